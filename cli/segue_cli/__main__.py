@@ -174,7 +174,7 @@ def up(
     engine_name, settings = _choose_engine(engine, echo, vllm_python, vllm_args)
     ingress_settings = {"keys_file": str(keys.absolute())} if keys else {}
     if chat_template_date:
-        ingress_settings["chat_template_date"] = chat_template_date.date().isoformat()
+        settings = {**settings, "chat_template_date": chat_template_date.date().isoformat()}
     spec = ClusterSpec(
         state=state.absolute(),
         models=tuple(model or [DEFAULT_MODEL]),

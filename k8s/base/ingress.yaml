@@ -52,15 +52,6 @@ spec:
             - configMapRef:
                 name: segue-settings
           env:
-            # The tokenizer comes from the same revision as the workers' weights.
-            - name: SEGUE_INGRESS_MODELS
-              value: $(SEGUE_WORKER_SERVED_MODEL_NAME)=$(SEGUE_WORKER_MODEL)
-            - name: HF_TOKEN
-              valueFrom:
-                secretKeyRef:
-                  name: segue-hub
-                  key: token
-                  optional: true
             - name: SEGUE_TENANT_SECRET
               valueFrom:
                 secretKeyRef:
@@ -72,7 +63,8 @@ spec:
               memory: 1Gi
             limits:
               cpu: 2
-              memory: 1Gi
+              # Loading a large tokenizer briefly takes several times the memory that it keeps.
+              memory: 2Gi
           # The ingress is ready once a router is connected and a model is served.
           startupProbe:
             httpGet:
@@ -118,7 +110,6 @@ spec:
           secret:
             secretName: segue-keys
             defaultMode: 0440
-        # This is HOME, so the tokenizer is downloaded here.
         - name: tmp
           emptyDir:
             sizeLimit: 512Mi

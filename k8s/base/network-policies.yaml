@@ -45,8 +45,7 @@ metadata:
   name: segue-hub
 spec:
   podSelector:
-    matchExpressions:
-      - {key: app.kubernetes.io/name, operator: In, values: [segue-ingress, segue-worker]}
+    matchLabels: {app.kubernetes.io/name: segue-worker}
   policyTypes: [Egress]
   egress:
     - ports: [{port: 443}]

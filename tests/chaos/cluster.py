@@ -86,7 +86,6 @@ class ChaosCluster(Cluster):
         routers = [await self._proxy(f"router-{index}", target) for index, target in enumerate(self.router_targets)]
         ingress = {
             "routers": ",".join(routers),
-            "models": f"{self.model}={self.model_folders[self.model]}",
             "tenant_secret": self.tenant_secret,
         }
         for index, address in enumerate(self._router_addresses):

@@ -67,7 +67,6 @@ async def replica(shared_deployment: Deployment, tmp_path_factory: pytest.TempPa
     settings = {
         "routers": cluster.router_target,
         "catalog": cluster.catalog_target,
-        "models": f"tiny={shared_deployment.model_folder}",
         "tenant_secret": cluster.tenant_secret,
         "keys_file": str(keys_file),
     }

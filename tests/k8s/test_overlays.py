@@ -65,10 +65,8 @@ def test_embedded_overlay_leaves_room_for_kubernetes_in_8_gib() -> None:
 
 
 @pytest.mark.parametrize("name", OVERLAYS)
-def test_ingress_and_workers_share_a_revision_but_no_volume(name: str) -> None:
+def test_no_volume_is_shared_and_nothing_is_insecure(name: str) -> None:
     rendering = overlay(name)
-    worker = load(WorkerSettings, [], variables(rendering, "worker"))
-    assert variables(rendering, "ingress")["SEGUE_INGRESS_MODELS"] == f"{worker.served_model_name}={worker.model}"
     assert not rendering.of_kind("PersistentVolumeClaim") and "ReadWriteMany" not in str(rendering.objects)
     assert "INSECURE" not in str(rendering.objects)
 
@@ -81,7 +79,7 @@ def test_each_secret_reaches_only_the_pods_that_need_it() -> None:
         "segue-worker-s3": {"worker", "minio"},
         "segue-tenant": {"ingress"},
         "segue-keys": {"ingress"},
-        "segue-hub": {"ingress", "worker"},
+        "segue-hub": {"worker"},
     }
     for secret, holders in expected.items():
         assert {name for name, pod in pods(overlay("embedded")).items() if secret in str(pod.spec)} == holders
@@ -145,6 +143,6 @@ def test_network_policies_to_the_outside(name: str) -> None:
     assert not any(allowed("Ingress", port) for port in (2379, 7000, 9000, 9100))
     assert allowed("Ingress", 9100, "monitoring") & allowed("Egress", 53) & allowed("Egress", 4317) >= set(SERVICES)
     external = {"catalog"} if name == "production" else set()
-    assert allowed("Egress", 443) == {"ingress", "worker"} | external
+    assert allowed("Egress", 443) == {"worker"} | external
     assert allowed("Egress", 2379) == external
     assert not allowed("Egress", 80)

@@ -18,7 +18,7 @@ from typing import Literal
 import grpc.aio
 from prometheus_client.parser import text_string_to_metric_families
 
-from segue.contracts.v1 import router_pb2, router_pb2_grpc
+from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2, router_pb2, router_pb2_grpc
 from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
@@ -74,7 +74,7 @@ class ClusterSpec:
         engine: The workers' engine. The echo engine needs no weights and ignores `models`.
         model_cache: Folder for converted models.
         otlp_endpoint: URL of a trace collector.
-        chat_templates: NAME=FILE overrides for the ingress.
+        chat_templates: NAME=FILE overrides, for the workers of the model that is served as NAME.
         worker_settings: Further worker settings by name, such as `{"lanes": "4"}`.
         router_settings: Further router settings by name.
         ingress_settings: Further ingress settings by name.
@@ -133,6 +133,7 @@ class Cluster:
         self.workers: dict[str, WorkerHandle] = {}
         self.model_folders: dict[str, Path] = {}
         self.tenant_secret = load_tenant_secret(spec.state)
+        self._chat_templates = {name: file for name, _, file in (pair.partition("=") for pair in spec.chat_templates)}
         self._supervisor = supervisor
         self._progress = progress
         self._catalog_address = ServiceAddress.allocate()
@@ -186,6 +187,7 @@ class Cluster:
         settings = {"etcd_endpoint": self.etcd_server.endpoint, **self.s3_server.service_settings}
         self.catalog = self._spawn("catalog", self._catalog_address, settings)
         await self.catalog.wait_started()
+        await self._remove_earlier_names()
         for index, address in enumerate(self._router_addresses):
             settings = {"catalog": self.catalog_target, **self.spec.router_settings}
             self.routers.append(self._spawn("router", address, settings, f"router-{index}" if index else "router"))
@@ -217,8 +219,13 @@ class Cluster:
         self._progress("starting etcd and the object store", 0.0)
         self.etcd_server = EtcdServer.in_dir(spec.state / "etcd")
         self.s3_server = MinioServer.in_dir(spec.state / "s3")
-        # The ingress needs a tokenizer even for echo workers, and borrows the tiny model's.
+        # Echo workers publish the tiny model's tokenizer.
         models = {"echo": "tiny"} if spec.engine == "echo" else {served_name(model): model for model in spec.models}
+        for name, file in self._chat_templates.items():
+            if name not in models or not file:
+                raise ModelUnavailableError(
+                    f"--chat-template {name}={file} names no served model: give NAME=FILE for {' or '.join(models)}"
+                )
         try:
             async with asyncio.TaskGroup() as tasks:
                 etcd = tasks.create_task(self._supervisor.start(self.etcd_server.spec(restart=spec.restart)))
@@ -232,22 +239,32 @@ class Cluster:
         self.etcd, self.s3 = etcd.result(), s3.result()
         self.model_folders = {name: task.result() for name, task in folders.items()}
 
+    async def _remove_earlier_names(self) -> None:
+        """Keep the API from listing an earlier run's models, or using its chat templates. Their KV cache stays."""
+        async with self.open_channel(self.catalog_target, Role.CATALOG) as channel:
+            catalog = catalog_pb2_grpc.CatalogStub(channel)
+            listing = await catalog.ListModels(registration_pb2.ListModelsRequest(), timeout=_CALL_TIMEOUT_S)
+            for served in listing.names:
+                await catalog.SetName(registration_pb2.SetNameRequest(name=served.name), timeout=_CALL_TIMEOUT_S)
+
     def _spawn_worker(self, name: str, model: str) -> None:
         spec, address = self.spec, ServiceAddress.allocate()
         chunk_dir = spec.state / "workers" / name
         settings = {
             "worker_id": name,
             "engine": spec.engine,
+            "model": str(self.model_folders[model]),
             "served_model_name": model,
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
             **self.s3_server.service_settings,
         }
+        if template := self._chat_templates.get(model):
+            settings["chat_template"] = template
         if spec.engine != "echo":
             num_workers = spec.workers * len(self.model_folders)
             gpu_share = os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or str(_GPU_SHARE / num_workers)
             settings |= {
-                "model": str(self.model_folders[model]),
                 "device": spec.device,
                 "threads": str(spec.threads or max(1, available_cores() // num_workers)),
                 "gpu_memory_utilization": gpu_share,
@@ -259,9 +276,7 @@ class Cluster:
         settings = {
             "routers": ",".join(self.router_targets),
             "catalog": self.catalog_target,
-            "models": ",".join(f"{name}={folder}" for name, folder in self.model_folders.items()),
             "tenant_secret": self.tenant_secret,
-            "chat_template": ",".join(self.spec.chat_templates),
             **self.spec.ingress_settings,
         }
         self.ingress = self._spawn("ingress", self._ingress_address, settings)

@@ -44,7 +44,6 @@ class Model:
     weights: str = ""
     variant: str = ""
     max_context: int = 0
-    chat_template_hash: str = ""
     vocab_size: int = 0
 
 
@@ -60,6 +59,9 @@ class Endpoint:
     models: tuple[str, ...] = ()
     capacity_pages: int = 0
     volume_id: str = ""
+    bundle: str = ""
+    tokenizer: str = ""
+    names: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -135,6 +135,11 @@ class GenerationRequest:
     priority: int = 0
     trace: TraceContext = TraceContext()
     preferred_worker: str = ""
+    tokenizer: str = ""
+
+    def suits_tokenizer(self, tokenizer: str) -> bool:
+        """Return whether a worker with this tokenizer digest gives the token ids the meaning that they have here."""
+        return self.tokenizer in ("", tokenizer)
 
     @property
     def resumed(self) -> bool:
@@ -431,6 +436,7 @@ class Heartbeat:
     snapshot: bool = False
     bytes_per_token: int = 0
     max_num_batched_tokens: int = 0  # maximum tokens in one device step; 0 = not reported
+    tokenizer: str = ""
 
 
 @dataclass(frozen=True, slots=True)

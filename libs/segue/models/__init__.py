@@ -1,4 +1,5 @@
-"""Get a model's files: all of them for a worker, and only the tokenizer's for the ingress.
+"""Get a model's files: all of them for a worker, and only those that concern text for the ingress.
 
-`reference` parses `OWNER/NAME@REVISION`, and `hub` downloads it. Failures are `errors.ModelError`s.
+`reference` parses `OWNER/NAME@REVISION`, and `hub` downloads it for a worker. `bundle` packs the files that a worker
+publishes for the ingress. Failures are `errors.ModelError`s.
 """

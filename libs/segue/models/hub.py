@@ -35,16 +35,13 @@ Progress = Callable[[str, float], None]
 _WEIGHTS = "model.safetensors"
 _WEIGHTS_INDEX = "model.safetensors.index.json"
 _REQUIRED = ("config.json", "tokenizer.json")
-_TOKENIZER_FILES = (
+_METADATA_FILES = (
     *_REQUIRED,
     "generation_config.json",
     "tokenizer_config.json",
     "special_tokens_map.json",
     "chat_template.jinja",
     "additional_chat_templates/tool_use.jinja",
-)
-_METADATA_FILES = (
-    *_TOKENIZER_FILES,
     # Some quantized checkpoints describe their format outside config.json.
     "hf_quant_config.json",
     "quant_config.json",
@@ -77,23 +74,6 @@ def fetch(model: HubModel, cache_dir: Path, progress: Progress, check_model_type
     with _explained_errors(model):
         if not _is_complete(link):
             _publish(link, _cached_snapshot(model) or _download(model, progress, check_model_type))
-    return link
-
-
-def fetch_tokenizer(model: HubModel) -> Path:
-    """Return a folder with a model's tokenizer, chat templates and configuration. Raises the errors of `fetch`."""
-    link = Path(constants.HF_ASSETS_CACHE, "segue", "tokenizers", _link_name(model))
-    with _explained_errors(model):
-        if not (link / "tokenizer.json").is_file():
-            commit, available = _look_up(model)
-            if "tokenizer.json" not in available:
-                raise ModelFilesError(f"model '{model}' has no tokenizer.json", "Pass a local folder that has one")
-            paths = {
-                name: Path(hf_hub_download(model.repository, name, revision=commit, tqdm_class=_HiddenBar))
-                for name in _TOKENIZER_FILES
-                if name in available
-            }
-            _publish(link, paths["tokenizer.json"].parent)
     return link
 
 

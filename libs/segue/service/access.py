@@ -61,6 +61,8 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/segue.v1.Catalog/ResolveName": {Role.ROUTER, *_READERS},
     "/segue.v1.Catalog/SetName": {Role.OPERATOR},
     "/segue.v1.Catalog/ListModels": {Role.INGRESS, *_READERS},
+    "/segue.v1.Catalog/PutBundle": {Role.WORKER},
+    "/segue.v1.Catalog/GetBundle": {Role.INGRESS, Role.OPERATOR},
     # Catalog: chunks
     "/segue.v1.Catalog/Lookup": {Role.ROUTER, Role.WORKER, Role.OPERATOR},
     "/segue.v1.Catalog/Publish": {Role.WORKER},

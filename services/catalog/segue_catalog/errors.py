@@ -252,3 +252,12 @@ class QuotaExceededError(ServiceError):
             f"stored responses take {used_bytes} bytes, and the quota is {quota_bytes}",
             remedy="delete responses, or raise `stored_response_bytes`",
         )
+
+
+class UnknownBundleError(ServiceError):
+    """The bucket has no intact bundle with this digest."""
+
+    code = grpc.StatusCode.NOT_FOUND
+
+    def __init__(self, digest: str) -> None:
+        super().__init__(f"bundle {digest} is not in the bucket", remedy="start a worker of the model to publish it")

@@ -18,6 +18,7 @@ from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
 from segue_catalog.api.servicer import CatalogServicer
+from segue_catalog.bundles import BundleStore
 from segue_catalog.etcd.client import EtcdClient, Login, Tls
 from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError
 from segue_catalog.facts.crashes import CrashLog
@@ -74,6 +75,7 @@ def create_servicer(
         workers=WorkerRegistrar(etcd, keys, lease_ttl_s=settings.lease_ttl_s, now_ms=now_ms),
         endpoint_watcher=endpoint_watcher,
         models=models,
+        bundles=BundleStore(store),
         lookup=PrefixLookup(etcd, keys, metrics, claimed_volumes=claimed_volumes),
         publisher=Publisher(etcd, keys, store, models, metrics, now_ms=now_ms),
         removal_watcher=RemovalWatcher(etcd, keys),

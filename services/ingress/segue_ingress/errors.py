@@ -56,13 +56,18 @@ def bad_request(message: str, param: str | None = None, code: str | None = None)
     return ApiError(400, message, param=param, code=code)
 
 
-def model_not_found(name: str, reason: str = "does not exist") -> ApiError:
+def model_not_found(name: str) -> ApiError:
     return ApiError(
         404,
-        f"The model `{abbreviate(name)}` {reason}: GET /v1/models lists what is served.",
+        f"The model `{abbreviate(name)}` does not exist: GET /v1/models lists what is served.",
         param="model",
         code="model_not_found",
     )
+
+
+def model_unusable(name: str, reason: str) -> ApiError:
+    message = f"The tokenizer and chat template of the model `{abbreviate(name)}` cannot be loaded: {reason}."
+    return ApiError(503, message, "service_unavailable_error", "model", "model_unusable", retry_after_s=5.0)
 
 
 def context_exceeded(limit: int, prompt_tokens: int, max_tokens: int, param: str) -> ApiError:

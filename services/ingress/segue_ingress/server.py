@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from pathlib import Path
 
-from segue.models.errors import ModelError
 from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.errors import StartError
@@ -19,18 +17,17 @@ from segue_ingress.http.server import HttpServer
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.limits import pin_mmap_threshold
 from segue_ingress.metrics import RequestMetrics
-from segue_ingress.settings import IngressSettings, paths_by_name
+from segue_ingress.settings import IngressSettings
 from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenants
 from segue_ingress.tenants.keys_file import KeysFileError
-from segue_ingress.text.model_files import ModelFilesError, find_model_folder
 from segue_ingress.text.token_cache import TokenCache
-from segue_ingress.text.tokenizer import ModelTokenizer
 from segue_ingress.tools.compiler import GrammarCompiler
 from segue_ingress.upstream.model_directory import ModelDirectory
 from segue_ingress.upstream.response_store import ResponseStoreClient
 from segue_ingress.upstream.router_client import RouterClient
 from segue_ingress.upstream.router_tunnels import RouterTunnels
+from segue_ingress.upstream.tokenizer_cache import TokenizerCache
 
 _ABORT_MARGIN_S = 1.0  # The end of the grace period is reserved for sending errors to unfinished requests.
 _STATUS_INTERVAL_S = 1.0
@@ -89,13 +86,13 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
     """Create and start all components under the supervision of `service`.
 
     Raises:
-        StartError: If a model or keys file is unusable, the port is taken or the catalog is unavailable.
+        StartError: If the keys file is unusable, the port is taken or the catalog is unavailable.
     """
     tenants = _load_tenants(settings)
-    tokenizers = await _load_tokenizers(settings)
     registry = await service.enter(Registry())
     tunnels = RouterTunnels(settings.routers, service.transport, registry)
     catalog = await service.enter(open_channel(settings.catalog, service.transport, Role.CATALOG))
+    tokenizers = await service.enter(aclosing(TokenizerCache(catalog, int(settings.tokenizer_memory_bytes))))
     api = ApiContext(
         settings=settings,
         metrics=RequestMetrics(service.metrics.registry),
@@ -130,7 +127,7 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
     service.spawn(server.run(), "http server")
     await server.wait_started()
     service.spawn(ingress.report_status(service), "readiness")
-    log.info("listening", listen=server.target, models=",".join(sorted(tokenizers)))
+    log.info("listening", listen=server.target, models=",".join(model.name for model in api.directory.list_models()))
     return ingress
 
 
@@ -139,24 +136,3 @@ def _load_tenants(settings: IngressSettings) -> Tenants:
         return Tenants(settings.tenant_secret_bytes, settings.keys_file)
     except KeysFileError as error:
         raise StartError(str(error), remedy="correct it, or write a new one with `segue keys create`") from None
-
-
-async def _load_tokenizers(settings: IngressSettings) -> dict[str, ModelTokenizer]:
-    sources, templates = paths_by_name(settings.models), paths_by_name(settings.chat_template)
-    if unknown := templates.keys() - sources.keys():
-        raise StartError(
-            f"chat_template names {min(unknown)!r}, which is not in `models`", remedy="correct either setting"
-        )
-    tokenizers = {}
-    for name, source in sources.items():
-        template = Path(templates[name]) if name in templates else None
-        try:
-            folder = await asyncio.to_thread(find_model_folder, source)
-            tokenizers[name] = await asyncio.to_thread(
-                ModelTokenizer.load, name, folder, template, settings.chat_template_date
-            )
-        except ModelError as error:
-            raise StartError(error.problem, remedy=error.remedy) from None
-        except ModelFilesError as error:
-            raise StartError(f"model {name} cannot be loaded: {error}", remedy="correct the setting `models`") from None
-    return tokenizers

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import date
 from pathlib import Path
 from typing import Annotated, ClassVar, Self
 
@@ -12,13 +11,6 @@ from segue.continuation.tenancy import SECRET_BYTES
 from segue.service.settings import Address, Group, ServiceSettings, is_loopback
 
 LIMITS = Group("Request limits")
-
-
-def _check_named_path(value: str) -> str:
-    name, separator, path = value.partition("=")
-    if not (separator and name and path):
-        raise ValueError("expected NAME=PATH, such as smollm2=/models/smollm2")
-    return value
 
 
 def _check_secret(value: SecretStr) -> SecretStr:
@@ -33,15 +25,6 @@ def _check_secret(value: SecretStr) -> SecretStr:
     return value
 
 
-NamedPath = Annotated[str, AfterValidator(_check_named_path)]
-"""A string of the form NAME=PATH."""
-
-
-def paths_by_name(values: tuple[str, ...]) -> dict[str, str]:
-    """Convert NAME=PATH values to a mapping. The last value for a name wins."""
-    return {name: path for name, _, path in (value.partition("=") for value in values)}
-
-
 class IngressSettings(ServiceSettings):
     """The OpenAI-compatible HTTP API of a Segue cluster."""
 
@@ -53,16 +36,6 @@ class IngressSettings(ServiceSettings):
         min_length=1, description="Routers as HOST:PORT; the ingress connects to every address of each host"
     )
     catalog: Address = Field(description="Address of the catalog")
-    models: tuple[NamedPath, ...] = Field(
-        min_length=1,
-        description="Models to serve as NAME=FOLDER or NAME=OWNER/REPO[@REVISION]; only tokenizer files are downloaded",
-    )
-    chat_template: tuple[NamedPath, ...] = Field(
-        (), description="Jinja chat templates that override the models' own, as NAME=FILE"
-    )
-    chat_template_date: date | None = Field(
-        None, description="Date that chat templates see, as YYYY-MM-DD; if unset, dated prompts change at midnight"
-    )
     tenant_secret: Annotated[SecretStr, AfterValidator(_check_secret)] = Field(
         description="64 hex digits from which tenant cache salts are derived; changing it invalidates all KV cache"
     )
@@ -72,6 +45,11 @@ class IngressSettings(ServiceSettings):
     )
     cors_origins: tuple[str, ...] = Field(
         (), description="Origins whose web pages may call the API, such as https://app.example, or * for all"
+    )
+    tokenizer_memory_bytes: ByteSize = Field(
+        ByteSize(512 << 20),
+        ge=1,
+        description="Memory for the models' loaded tokenizers; beyond it, the least recently used are unloaded",
     )
     token_cache_bytes: ByteSize = Field(
         ByteSize(8 << 20),

@@ -160,6 +160,7 @@ class NoCoverageHandler:
             for fingerprint in fingerprints
             for endpoint in self._endpoints()
             if fingerprint in endpoint.models and not self._is_draining(endpoint)
+            if effect.request.suits_tokenizer(endpoint.tokenizer)
         }
         candidates = [
             Candidate(worker, epoch, fingerprint, Tier.NONE, compute_tokens=len(effect.request.tokens))

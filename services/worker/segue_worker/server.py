@@ -6,14 +6,20 @@ its components in reverse order.
 
 from __future__ import annotations
 
+import asyncio
 import socket
+import tempfile
 from functools import partial
+from pathlib import Path
 
 import grpc
 
 from segue.contracts.v1 import worker_pb2_grpc
+from segue.models.bundle import Bundle, read_bundle
+from segue.models.errors import ModelError
 from segue.service.access import Role
 from segue.service.channel import open_channel
+from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
 from segue.tunnel.grpc_carrier import with_attach
@@ -23,6 +29,7 @@ from segue_worker.engines.echo.engine import EchoEngine
 from segue_worker.kv_transfer.base import KVStorage
 from segue_worker.kv_transfer.null import NullStorage
 from segue_worker.metrics import export_metrics
+from segue_worker.models.tiny import write_tiny_without_weights
 from segue_worker.settings import WorkerSettings
 from segue_worker.worker import Worker
 
@@ -45,8 +52,9 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     if settings.engine == "vllm" and "max_requests" not in settings.model_fields_set:
         # vLLM chooses its batch size by the GPU, and the default limit would leave most of a batch empty.
         settings = settings.model_copy(update={"max_requests": max(settings.max_requests, 2 * engine.describe().lanes)})
+    bundle = await asyncio.to_thread(_read_bundle, settings, engine.describe().folder)
     storage = await _open_storage(settings, service, engine, catalog)
-    registration = Registration(catalog, settings.catalog, settings.worker_id or socket.gethostname())
+    registration = Registration(catalog, settings.catalog, settings.worker_id or socket.gethostname(), bundle)
     mark_unready = partial(service.set_ready, "drain requested; restart the worker to serve again")
     worker = Worker(settings, engine, storage, registration, on_drain=mark_unready)
 
@@ -73,6 +81,8 @@ async def build(settings: WorkerSettings, service: Service) -> None:
         epoch=worker.machine.epoch,
         model=info.served_model_name,
         fingerprint=info.model.fingerprint[:16],
+        tokenizer=bundle.tokenizer[:16],
+        bundle=bundle.digest[:16],
     )
 
 
@@ -98,6 +108,18 @@ async def _create_engine(settings: WorkerSettings, service: Service) -> Engine:
     from segue_worker.engines.native.factory import load_native_engine
 
     return await load_native_engine(settings)
+
+
+def _read_bundle(settings: WorkerSettings, folder: Path | None) -> Bundle:
+    """Pack the files that the ingress needs. An echo engine without a model folder borrows the tiny model's."""
+    if folder is None:
+        with tempfile.TemporaryDirectory() as scratch:
+            write_tiny_without_weights(Path(scratch))
+            return _read_bundle(settings, Path(scratch))
+    try:
+        return read_bundle(folder, settings.chat_template, settings.chat_template_date)
+    except ModelError as error:
+        raise StartError(error.problem, remedy=error.remedy) from error
 
 
 async def _open_storage(

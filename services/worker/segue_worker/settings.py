@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from datetime import date
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal, Self
 
@@ -40,6 +41,12 @@ class WorkerSettings(ServiceSettings):
     )
     served_model_name: Annotated[str, MODEL] = Field(
         "", description="Model name in the API; unset: the last path component of model"
+    )
+    chat_template: Annotated[Path | None, MODEL] = Field(
+        None, description="Jinja file that replaces the model's own chat templates"
+    )
+    chat_template_date: Annotated[date | None, MODEL] = Field(
+        None, description="Date that the chat template sees, as YYYY-MM-DD; if unset, dated prompts change at midnight"
     )
     cache_dir: Annotated[Path, MODEL] = Field(
         Path("~/.cache/segue"), description="Folder for converted models and links to Hugging Face downloads"

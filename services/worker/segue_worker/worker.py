@@ -47,8 +47,11 @@ class Worker:
         self.registration = registration
         model = engine.describe().model
         knobs = WorkerKnobs(max_requests=settings.max_requests)
+        bundle = registration.bundle
         # No router addresses epoch 0, so offers are declined until `register` sets the real epoch.
-        self.machine = WorkerMachine(0, {model.fingerprint: model.max_context}, knobs, Fence())
+        self.machine = WorkerMachine(
+            0, {model.fingerprint: model.max_context}, knobs, Fence(), bundle.tokenizer if bundle else ""
+        )
         self.observer = Observer(registration.worker_id, settings.zone, self.machine, engine, storage)
         self.heartbeats = HeartbeatSender(self.observer)
         self.restores = RestoreManager(engine, storage.restorer)
@@ -102,6 +105,7 @@ class Worker:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.heartbeats.run(), name="heartbeats")
                 tasks.create_task(self.registration.run(), name="registration")
+                tasks.create_task(self.registration.keep_bundle(), name="bundle")
                 tasks.create_task(self._update_tier_costs(), name="tier costs")
         except ExceptionGroup as group:  # Before Python 3.11.4, `except*` would wrap the error again.
             self.interpreter.drain()

@@ -38,8 +38,8 @@ async def test_cors_follows_the_setting(folder: Path, origins: tuple[str, ...]) 
 
 
 async def test_model_is_required_if_several_are_served(folder: Path) -> None:
-    async with running(folder, generates([50]), models=(f"m={folder}", f"other={folder}")) as harness:
+    async with running(folder, generates([50])) as harness:
         assert (await harness.chat(model=None)).json()["model"] == "m"
-        harness.catalog.names = ["m", "other"]
+        harness.catalog.bundles["other"] = harness.catalog.bundles["m"]
         await eventually(lambda: len(harness.ingress.api.directory.list_models()) == 2, "both models listed")
         assert (await harness.chat(model=None)).json()["error"]["param"] == "model"

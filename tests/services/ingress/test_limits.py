@@ -26,10 +26,11 @@ from segue_ingress.sharing import Budget
 from segue_ingress.text import token_cache
 from segue_ingress.text import tokenizer as tokenizer_module
 from segue_ingress.text.model_files import ModelFiles
-from segue_ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.text.tokenizer import LocalTokenizer
 from tests.services.ingress.support.fakes import RouterCall, generates
 from tests.services.ingress.support.harness import TIMEOUT_S, eventually, running
 from tests.services.ingress.support.hostile import ATTACKS, TEXT, ingress_process, post
+from tests.services.ingress.support.models import load_model
 
 HEAD = b"POST /tokenize HTTP/1.1\r\nhost: x\r\n"
 
@@ -115,13 +116,13 @@ async def test_pieces_give_the_ids_of_the_whole_text(family: str, monkeypatch: p
     tokenizer.train_from_iterator([text], trainer)
     monkeypatch.setattr(tokenizer_module, "_PIECE_CHARACTERS", 100)
     monkeypatch.setattr(tokenizer_module, "_MAX_PIECE_BYTES", len(text))  # the text is refused unless it is cut
-    assert await ModelTokenizer("m", ModelFiles(tokenizer)).encode(text) == tokenizer.encode(text).ids
+    assert await LocalTokenizer(ModelFiles(tokenizer)).encode(text) == tokenizer.encode(text).ids
 
 
 async def test_tokenizing_stops_at_the_context(folder: Path) -> None:
     meter = PromptMeter(4_096, "prompt", Reservation(Budget(1 << 30)))
     with pytest.raises(ApiError, match="context length is 4096"):
-        await ModelTokenizer.load("m", folder).encode("a " * 1_000_000, meter)
+        await load_model(folder).encode("a " * 1_000_000, meter)
     assert meter.tokens < 20_000
 
 

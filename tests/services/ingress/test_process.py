@@ -28,10 +28,10 @@ TOKENS = byte_level(()).encode(TEXT, add_special_tokens=False).ids
 async def test_process_exports_telemetry_and_finishes_streams_on_sigterm(folder: Path) -> None:
     async with (
         otlp_receiver() as receiver,
-        fake_catalog() as catalog,
+        fake_catalog(folder) as catalog,
         fake_router(stalls_after(TOKENS[:1])) as router,
         start_ingress(
-            "--routers", router.address, "--catalog", catalog.address, "--models", f"m={folder}",
+            "--routers", router.address, "--catalog", catalog.address,
             "--otlp-endpoint", receiver.endpoint,
         ) as ingress,
         httpx.AsyncClient(timeout=60) as http,
@@ -102,8 +102,6 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm(folder:
     [
         ("port", "cannot listen on"),
         ("catalog", "catalog unavailable at 127.0.0.1:1"),
-        ("folder", "tokenizer.json does not exist"),
-        ("template", "chat_template names 'other'"),
         ("keys", "has no table `keys`"),
     ],
 )
@@ -111,14 +109,11 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm(folder:
 async def test_startup_errors_give_the_cause(folder: Path, tmp_path: Path, case: str, message: str) -> None:
     (tmp_path / "keys.json").write_text("{}")
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        async with fake_catalog() as catalog:
+        async with fake_catalog(folder) as catalog:
             flags = ["--routers", "127.0.0.1:1", "--startup-wait-s", "0.1"]
             flags += ["--catalog", "127.0.0.1:1" if case == "catalog" else catalog.address]
-            flags += ["--models", f"m={tmp_path if case == 'folder' else folder}"]
             if case == "port":
                 flags += ["--listen", f"127.0.0.1:{taken.getsockname()[1]}"]
-            if case == "template":
-                flags += ["--chat-template", f"other={folder}/x"]
             if case == "keys":
                 flags += ["--keys-file", str(tmp_path / "keys.json")]
             async with start_ingress(*flags) as ingress:
@@ -131,7 +126,6 @@ async def test_startup_errors_give_the_cause(folder: Path, tmp_path: Path, case:
 @pytest.mark.parametrize(
     ("flags", "environ"),
     [
-        (["--models", "m"], {}),
         (["--routers", "nowhere"], {}),
         ([], {"SEGUE_TENANT_SECRET": "abc"}),
         ([], {"SEGUE_TENANT_SECRET": "zz" * 32}),
@@ -140,7 +134,7 @@ async def test_startup_errors_give_the_cause(folder: Path, tmp_path: Path, case:
 )
 def test_settings_errors_do_not_reveal_the_secret(flags: list[str], environ: dict[str, str]) -> None:
 
-    valid_flags = ["--routers", "a:1,b:2", "--catalog", "c:3", "--models", "m=folder"]
+    valid_flags = ["--routers", "a:1,b:2", "--catalog", "c:3"]
     valid_environ = {"SEGUE_TENANT_SECRET": SECRET}
     assert load(IngressSettings, valid_flags, valid_environ).routers == ("a:1", "b:2")
     with pytest.raises(SettingsError) as error:

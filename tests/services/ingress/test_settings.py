@@ -11,7 +11,7 @@ TLS = "--tls-cert-file=a --tls-key-file=b --tls-ca-file=c"
 
 
 def load_with(flags: str) -> IngressSettings:
-    argv = f"--routers=r:1 --catalog=c:1 --models=m=. {flags}".split()
+    argv = f"--routers=r:1 --catalog=c:1 {flags}".split()
     return load(IngressSettings, argv, {"SEGUE_INGRESS_TENANT_SECRET": "5e" * 32})
 
 

@@ -43,12 +43,11 @@ async def test_a_crash_turns_unready_and_exits(folder: Path, monkeypatch: pytest
         built.append(await assemble(settings, service))
         monkeypatch.setattr(f"segue_ingress.{step}", crash)
 
-    async with fake_catalog() as catalog, asyncio.timeout(TIMEOUT_S):
+    async with fake_catalog(folder) as catalog, asyncio.timeout(TIMEOUT_S):
         fields: dict[str, Any] = {
             "listen": "127.0.0.1:0",
             "routers": ("127.0.0.1:9",),
             "catalog": catalog.address,
-            "models": (f"m={folder}",),
             "tenant_secret": SECRET,
         }
         assert await lifecycle.serve(IngressSettings(**fields), build) == lifecycle.EXIT_FAILED

@@ -94,6 +94,7 @@ class FakeRegistration:
 
     def __init__(self, epoch: int = EPOCH) -> None:
         self.worker_id = "w"
+        self.bundle = None
         self.epoch = epoch
         self.registered = True
         self.deregistrations = 0
@@ -103,6 +104,8 @@ class FakeRegistration:
 
     async def run(self) -> None:
         await asyncio.Event().wait()
+
+    keep_bundle = run
 
     async def deregister(self) -> None:
         self.deregistrations += 1

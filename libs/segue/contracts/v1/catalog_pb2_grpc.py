@@ -79,6 +79,16 @@ class CatalogStub:
                 request_serializer=segue_dot_v1_dot_registration__pb2.ListModelsRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_registration__pb2.ListModelsResponse.FromString,
                 _registered_method=True)
+        self.PutBundle = channel.stream_unary(
+                '/segue.v1.Catalog/PutBundle',
+                request_serializer=segue_dot_v1_dot_registration__pb2.PutBundleRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_registration__pb2.PutBundleResponse.FromString,
+                _registered_method=True)
+        self.GetBundle = channel.unary_stream(
+                '/segue.v1.Catalog/GetBundle',
+                request_serializer=segue_dot_v1_dot_registration__pb2.GetBundleRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_registration__pb2.GetBundleResponse.FromString,
+                _registered_method=True)
         self.Lookup = channel.unary_unary(
                 '/segue.v1.Catalog/Lookup',
                 request_serializer=segue_dot_v1_dot_chunks__pb2.LookupRequest.SerializeToString,
@@ -257,6 +267,21 @@ class CatalogServicer:
 
     def ListModels(self, request, context):
         """ListModels returns all served names and all registered model variants.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PutBundle(self, request_iterator, context):
+        """PutBundle stores a model's tokenizer and chat template in the bucket. If the first message has no data, the call
+        only reports whether they are stored. This call and the next do not use etcd.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetBundle(self, request, context):
+        """GetBundle streams a bundle. It fails with NOT_FOUND if that is missing or corrupt.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -491,6 +516,16 @@ def add_CatalogServicer_to_server(servicer, server):
                     servicer.ListModels,
                     request_deserializer=segue_dot_v1_dot_registration__pb2.ListModelsRequest.FromString,
                     response_serializer=segue_dot_v1_dot_registration__pb2.ListModelsResponse.SerializeToString,
+            ),
+            'PutBundle': grpc.stream_unary_rpc_method_handler(
+                    servicer.PutBundle,
+                    request_deserializer=segue_dot_v1_dot_registration__pb2.PutBundleRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_registration__pb2.PutBundleResponse.SerializeToString,
+            ),
+            'GetBundle': grpc.unary_stream_rpc_method_handler(
+                    servicer.GetBundle,
+                    request_deserializer=segue_dot_v1_dot_registration__pb2.GetBundleRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_registration__pb2.GetBundleResponse.SerializeToString,
             ),
             'Lookup': grpc.unary_unary_rpc_method_handler(
                     servicer.Lookup,
@@ -807,6 +842,60 @@ class Catalog:
             '/segue.v1.Catalog/ListModels',
             segue_dot_v1_dot_registration__pb2.ListModelsRequest.SerializeToString,
             segue_dot_v1_dot_registration__pb2.ListModelsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PutBundle(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/segue.v1.Catalog/PutBundle',
+            segue_dot_v1_dot_registration__pb2.PutBundleRequest.SerializeToString,
+            segue_dot_v1_dot_registration__pb2.PutBundleResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetBundle(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/segue.v1.Catalog/GetBundle',
+            segue_dot_v1_dot_registration__pb2.GetBundleRequest.SerializeToString,
+            segue_dot_v1_dot_registration__pb2.GetBundleResponse.FromString,
             options,
             channel_credentials,
             insecure,

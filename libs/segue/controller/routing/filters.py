@@ -64,8 +64,9 @@ FILTERS = (
 
 
 def filter_workers(views: Iterable[WorkerView], match: PrefixMatch) -> tuple[list[WorkerView], Counter[str]]:
-    """Return the workers that serve the model and pass all filters, and how many each filter rejected."""
-    remaining = [view for view in views if match.fingerprint in view.heartbeat.models]
+    """Return the workers with the model and tokenizer that pass all filters, and how many each filter rejected."""
+    suits = match.request.suits_tokenizer
+    remaining = [v for v in views if match.fingerprint in v.heartbeat.models and suits(v.heartbeat.tokenizer)]
     rejected: Counter[str] = Counter()
     for constraint in FILTERS:
         accepts = constraint.accepts

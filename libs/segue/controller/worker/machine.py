@@ -220,10 +220,16 @@ class WorkerMachine:
     """
 
     def __init__(
-        self, epoch: int, contexts: dict[str, int], knobs: WorkerKnobs = WORKER_KNOBS, fence: Fence | None = None
+        self,
+        epoch: int,
+        contexts: dict[str, int],
+        knobs: WorkerKnobs = WORKER_KNOBS,
+        fence: Fence | None = None,
+        tokenizer: str = "",
     ) -> None:
         self.epoch = epoch
         self.knobs = knobs
+        self.tokenizer = tokenizer
         self.fence = fence if fence is not None else Fence()
         self.draining = False
         self.reached: Counter[tuple[Phase, Trigger, Phase]] = Counter()  # Read by the simulator's coverage.
@@ -383,6 +389,8 @@ class WorkerMachine:
             return DeclineReason.WRONG_EPOCH, f"offer is for epoch {offer.epoch}, but the worker has {self.epoch}"
         if context is None:
             return DeclineReason.MODEL_NOT_LOADED, f"{offer.fingerprint[:16]} is not loaded"
+        if not request.suits_tokenizer(self.tokenizer):
+            return DeclineReason.MODEL_NOT_LOADED, f"tokenizer {request.tokenizer[:16]} is not loaded"
         total_tokens = len(request.tokens) + request.max_new_tokens
         if total_tokens > context:
             return DeclineReason.CONTEXT_EXCEEDED, f"{total_tokens} tokens exceed the context of {context}"

@@ -18,6 +18,7 @@ from segue.contracts.v1 import (
 )
 from segue.s3.async_client import AsyncS3Client
 from segue_catalog.api.status import RETRY_AFTER_S, rpc_scope
+from segue_catalog.bundles import BundleStore
 from segue_catalog.errors import CatalogUnavailableError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.facts.crashes import CrashLog
@@ -51,6 +52,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     workers: WorkerRegistrar
     endpoint_watcher: EndpointWatcher
     models: ModelRegistry
+    bundles: BundleStore
     lookup: PrefixLookup
     publisher: Publisher
     removal_watcher: RemovalWatcher
@@ -105,7 +107,21 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
         self, request: registration_pb2.ListModelsRequest, context: Any
     ) -> registration_pb2.ListModelsResponse:
         with rpc_scope(self.metrics, "ListModels"):
-            return await self.models.list_models()
+            return await self.models.list_models((await self.endpoint_watcher.current()).endpoints)
+
+    async def PutBundle(
+        self, request_iterator: AsyncIterator[registration_pb2.PutBundleRequest], context: Any
+    ) -> registration_pb2.PutBundleResponse:
+        with rpc_scope(self.metrics, "PutBundle"):
+            return await self.bundles.put(request_iterator)
+
+    async def GetBundle(
+        self, request: registration_pb2.GetBundleRequest, context: Any
+    ) -> AsyncIterator[registration_pb2.GetBundleResponse]:
+        with rpc_scope(self.metrics, "GetBundle"):
+            async with aclosing(self.bundles.get(request.digest)) as pieces:
+                async for piece in pieces:
+                    yield piece
 
     # Chunks
 

@@ -1,13 +1,17 @@
 """Model variants, identified by fingerprint, and the served names that map to them.
 
 A served name lists fingerprints in order of preference. Registering a worker appends to the list, and SetName
-replaces it. Of a model's fields, only `max_context` and the chat template may change after its first registration.
+replaces it. Of a model's fields, only `max_context` may change after its first registration.
+
+The tokenizer and chat template belong to a name's workers and not to a fingerprint, because they do not affect the KV
+cache of given token ids. Each worker's endpoint names its bundle.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 
 from cachetools import LRUCache
 
@@ -22,6 +26,7 @@ from segue_catalog.facts.validation import check_hex, check_served_name
 MAX_MODELS_PER_NAME = 64  # SetName checks all of them in one transaction.
 _IMMUTABLE_FIELDS = ("groups", "chunk_tokens", "weights", "variant", "vocab_size")
 _CACHED_MODELS = 1_024
+_MAX_BUNDLES_PER_NAME = 4
 
 
 def check_model(model: registration_pb2.Model) -> None:
@@ -57,6 +62,20 @@ def name_value(name: str, fingerprints: Sequence[str], stored: KeyValue | None) 
             "name", name, f"expected at most {MAX_MODELS_PER_NAME} models per name; remove some with SetName"
         )
     return encode_json(merged)
+
+
+def bundle_value(endpoint: registration_pb2.Endpoint) -> bytes:
+    """Return the etcd value that keeps a worker's bundle for the time when its name has no worker."""
+    return encode_proto(registration_pb2.BundleRef(digest=endpoint.bundle, tokenizer=endpoint.tokenizer))
+
+
+def _bundles_by_name(endpoints: Iterable[registration_pb2.Endpoint]) -> dict[str, list[bytes]]:
+    """Order each name's bundles by their number of workers, so that a rollout's first worker is not flooded."""
+    workers: defaultdict[str, Counter[bytes]] = defaultdict(Counter)
+    for endpoint in sorted(endpoints, key=lambda endpoint: -endpoint.epoch):  # Ties keep this order.
+        for name in endpoint.names if endpoint.bundle else ():
+            workers[name][bundle_value(endpoint)] += 1
+    return {name: [value for value, _ in counts.most_common(_MAX_BUNDLES_PER_NAME)] for name, counts in workers.items()}
 
 
 class ModelRegistry:
@@ -113,9 +132,10 @@ class ModelRegistry:
             check_hex("fingerprint", fingerprint)
         model_keys = [self._keys.model(fingerprint) for fingerprint in fingerprints]
         name_key = self._keys.name(request.name)
+        deletion = [Delete(name_key), Delete(self._keys.bundle(request.name))]
         result = await self._etcd.transact(
             compare=[Exists(key) for key in model_keys],
-            success=[Put(name_key, encode_json(fingerprints)) if fingerprints else Delete(name_key)],
+            success=[Put(name_key, encode_json(fingerprints))] if fingerprints else deletion,
             failure=[Get(key) for key in model_keys],
         )
         if not result.succeeded:
@@ -123,12 +143,17 @@ class ModelRegistry:
             raise UnknownModelError(unknown)
         return registration_pb2.SetNameResponse()
 
-    async def list_models(self) -> registration_pb2.ListModelsResponse:
-        """Return all served names and models from one snapshot."""
-        result = await self._etcd.read([GetPrefix(self._keys.names), GetPrefix(self._keys.models)])
-        names, models = result.reads
+    async def list_models(self, endpoints: Iterable[registration_pb2.Endpoint]) -> registration_pb2.ListModelsResponse:
+        """Return all served names and models from one snapshot, with the bundles of the registered `endpoints`."""
+        keys = self._keys
+        result = await self._etcd.read([GetPrefix(keys.names), GetPrefix(keys.models), GetPrefix(keys.bundles)])
+        names, models, latest = result.reads
+        bundles = {kv.key.removeprefix(keys.bundles).decode(): [kv.value] for kv in latest}
+        bundles |= _bundles_by_name(endpoints)
         response = registration_pb2.ListModelsResponse()
         for kv in names:
-            response.names.add(name=kv.key.removeprefix(self._keys.names).decode(), fingerprints=json.loads(kv.value))
+            name = kv.key.removeprefix(keys.names).decode()
+            references = map(registration_pb2.BundleRef.FromString, bundles.get(name, ()))
+            response.names.add(name=name, fingerprints=json.loads(kv.value), bundles=references)
         response.models.extend(registration_pb2.Model.FromString(kv.value) for kv in models)
         return response

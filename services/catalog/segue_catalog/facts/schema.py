@@ -3,6 +3,7 @@
     Key under the prefix                       Value                                      Lifetime
     models/<fingerprint>                       protobuf Model                             permanent
     names/<served name>                        JSON list of fingerprints                  permanent
+    bundles/<served name>                      protobuf BundleRef of the latest worker    as the name
     workers/<id>/epoch                         decimal number                             permanent
     workers/<id>/endpoint                      protobuf Endpoint                          lease
     chunks/<fingerprint>/<hash>                protobuf Chunk                             until collected
@@ -57,6 +58,13 @@ class Keys:
     @property
     def names(self) -> bytes:
         return self._join("names", "")
+
+    def bundle(self, name: str) -> bytes:
+        return self._join("bundles", name)
+
+    @property
+    def bundles(self) -> bytes:
+        return self._join("bundles", "")
 
     def epoch(self, worker: str) -> bytes:
         return self._join("workers", worker, "epoch")

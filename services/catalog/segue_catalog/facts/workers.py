@@ -21,9 +21,9 @@ from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.etcd.transaction import Delete, Get, Put, Unchanged
 from segue_catalog.facts.access import retry_on_conflict
-from segue_catalog.facts.models import check_model, model_value, name_value
+from segue_catalog.facts.models import bundle_value, check_model, model_value, name_value
 from segue_catalog.facts.schema import Keys, day_of, encode_json, encode_proto
-from segue_catalog.facts.validation import check_at_most, check_served_name, check_volume_id, check_worker_id
+from segue_catalog.facts.validation import check_at_most, check_hex, check_served_name, check_volume_id, check_worker_id
 
 MAX_MODELS_PER_WORKER = 32  # Registration writes each model and its name in one transaction.
 _ADDRESS_FAMILIES = ("", "ipv4", "ipv6")
@@ -88,7 +88,9 @@ class WorkerRegistrar:
         endpoint.CopyFrom(request.endpoint)
         endpoint.epoch = epoch
         endpoint.models[:] = fingerprints
+        endpoint.names[:] = fingerprints_by_name
         writes.append(Put(keys.endpoint(worker), encode_proto(endpoint), lease))
+        writes += self._keep_bundle(endpoint)
         if endpoint.volume_id:
             # This claim stops garbage collection from dropping the records of the volume's replicas.
             writes.append(Put(keys.volume(endpoint.volume_id), encode_json(day_of(self._now_ms()))))
@@ -127,12 +129,20 @@ class WorkerRegistrar:
 
         async def try_deregister() -> registration_pb2.DeregisterResponse | None:
             stored = await self._etcd.get(key)
-            if stored is None or registration_pb2.Endpoint.FromString(stored.value).epoch != request.epoch:
+            if (
+                stored is None
+                or (endpoint := registration_pb2.Endpoint.FromString(stored.value)).epoch != request.epoch
+            ):
                 return registration_pb2.DeregisterResponse()
-            result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=[Delete(key)])
+            writes = [Delete(key), *self._keep_bundle(endpoint)]
+            result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=writes)
             return registration_pb2.DeregisterResponse() if result.succeeded else None
 
         return await retry_on_conflict(f"deregistration of {request.worker}", try_deregister)
+
+    def _keep_bundle(self, endpoint: registration_pb2.Endpoint) -> list[Put]:
+        """Return the writes after which the worker's names keep its bundle if no other worker follows."""
+        return [Put(self._keys.bundle(name), bundle_value(endpoint)) for name in endpoint.names if endpoint.bundle]
 
 
 def _check_process(worker: str, epoch: int) -> None:
@@ -150,6 +160,9 @@ def _check_registration(request: registration_pb2.RegisterRequest) -> None:
         raise InvalidRequestError("family", endpoint.family, "expected ipv4, ipv6 or an empty string")
     if endpoint.volume_id:
         check_volume_id(endpoint.volume_id)
+    if endpoint.bundle or endpoint.tokenizer:
+        check_hex("bundle", endpoint.bundle)
+        check_hex("tokenizer", endpoint.tokenizer)
     check_at_most("models", len(models), MAX_MODELS_PER_WORKER)
     if len(names) != len(models):
         raise InvalidRequestError("names", list(names), f"expected one name for each of the {len(models)} models")

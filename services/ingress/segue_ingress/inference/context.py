@@ -36,14 +36,14 @@ class ApiContext(HttpContext):
         """Return the named model. As in vLLM, a request may leave the name out if only one model is served.
 
         Raises:
-            ApiError: 404 if the model is not served, 400 if the name is needed.
+            ApiError: 404 if the model is not served, 503 if its tokenizer cannot be loaded, 400 if the name is needed.
         """
         if name:
             return await self.directory.find(name)
         models = self.directory.list_models()
         if len(models) != 1:
             raise bad_request("Missing required parameter: 'model'.", "model", "missing_required_parameter")
-        return models[0]
+        return await self.directory.find(models[0].name)
 
     def authenticate(self, exchange: Exchange, *, generates: bool = False) -> Tenant:
         """Return the tenant that owns the request's API key, and count the request against its limits until it ends.

@@ -27,7 +27,6 @@ from segue_ingress.tenants import Tenant
 from segue_ingress.tenants.quota import Allowance
 from segue_ingress.text.chat_prompt import ChatPrompt, cache_turn
 from segue_ingress.text.messages import TurnTokens
-from segue_ingress.text.token_cache import CacheScope
 from segue_ingress.tools.detection import plan_output
 from segue_ingress.tools.plan import OutputPlan
 from segue_ingress.upstream.model_directory import ServedModel
@@ -253,7 +252,7 @@ class Generation:
         chat, output = choice.prompt.chat, choice.output
         if chat is None or chat.ids is not choice.prompt.ids:  # The worker saw other ids, such as truncated ones.
             return None
-        scope = CacheScope(self._tenant.id, self.model.name)
+        scope = self.model.cache_scope(self._tenant.id)
         ids = output.turn_ids(self.model.tokenizer.chat_stop_ids)
         return await cache_turn(self.model.tokenizer, self._api.token_cache, scope, chat, output.message, ids)
 

@@ -14,7 +14,6 @@ from segue_ingress.tenants import Tenant
 from segue_ingress.text.chat_prompt import ChatPrompt, NoChatTemplateError, build_chat_prompt
 from segue_ingress.text.chat_template import TemplateRenderError
 from segue_ingress.text.messages import Conversation
-from segue_ingress.text.token_cache import CacheScope
 from segue_ingress.upstream.model_directory import ServedModel
 
 MAX_TOKENIZED = 1 << 20
@@ -54,7 +53,7 @@ async def tokenize_input(
     param, tokenizer = request.input_param, model.tokenizer
     limit = model.max_context if must_fit and request.truncate_prompt_tokens is None else MAX_TOKENIZED
     if isinstance(request.input, Conversation):
-        scope, meter = CacheScope(tenant.id, model.name), PromptMeter(limit, param, memory)
+        scope, meter = model.cache_scope(tenant.id), PromptMeter(limit, param, memory)
         try:
             chat = await build_chat_prompt(tokenizer, api.token_cache, scope, request.input, meter)
         except (NoChatTemplateError, TemplateRenderError) as error:

@@ -40,6 +40,7 @@ def build_router_request(
         tenant=tenant.id,
         tenant_salt=tenant.salt,
         model=model.name,
+        tokenizer=model.tokenizer.digest.hex(),
         tokens=prompt_ids,
         output_start=len(prompt_ids),
         max_new_tokens=_max_new_tokens(request, len(prompt_ids), model),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from segue_ingress.http.endpoint import Exchange, JsonResponse
 from segue_ingress.inference.context import ApiContext
-from segue_ingress.upstream.model_directory import ServedModel
+from segue_ingress.upstream.model_directory import ListedModel
 
 
 async def list_models(api: ApiContext, exchange: Exchange) -> JsonResponse:
@@ -16,11 +16,11 @@ async def list_models(api: ApiContext, exchange: Exchange) -> JsonResponse:
 async def get_model(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """Describe one served model."""
     api.authenticate(exchange)
-    model = await api.directory.find(exchange.request.path_params["name"])
+    model = await api.directory.find_listed(exchange.request.path_params["name"])
     return JsonResponse(_model_object(model))
 
 
-def _model_object(model: ServedModel) -> dict[str, object]:
+def _model_object(model: ListedModel) -> dict[str, object]:
     return {
         "id": model.name,
         "object": "model",

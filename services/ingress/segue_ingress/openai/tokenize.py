@@ -67,7 +67,7 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     token_strs = None
     if body.return_token_strs:
         exchange.memory.add(2 * len(prompt.ids) * BYTES_PER_TOKEN)
-        token_strs = await offload(lambda: [model.tokenizer.backend.id_to_token(token) for token in prompt.ids])
+        token_strs = await model.tokenizer.token_strings(prompt.ids)
     return JsonResponse(
         {
             "model": model.name,
@@ -95,6 +95,4 @@ async def decode_prompt(model: ServedModel, ids: Sequence[int], memory: Reservat
     tokenizer, small = model.tokenizer, len(ids) <= _INLINE_TOKENS
     size = await offload(lambda: sum(len(tokenizer.token_bytes.spelling(token)) for token in ids), inline=small)
     memory.add(size * BYTES_PER_ECHOED_CHARACTER)
-    # Only the batch methods release the GIL.
-    texts = await offload(lambda: tokenizer.backend.decode_batch([list(ids)], skip_special_tokens=False), inline=small)
-    return str(texts[0])
+    return await tokenizer.decode(ids, small=small)

@@ -13,22 +13,22 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import islice
 
 from segue_ingress.errors import ApiError
-from segue_ingress.limits import PromptMeter, offload
+from segue_ingress.limits import PromptMeter
 from segue_ingress.text.control_tokens import MARK
 from segue_ingress.text.detokenizer import Detokenizer
 from segue_ingress.text.jinja import TemplateRenderError
 from segue_ingress.text.messages import Conversation, Message, TurnTokens
 from segue_ingress.text.template_input import canonical_arguments
 from segue_ingress.text.token_cache import CacheEntry, CacheHit, CacheScope, TokenCache, text_digest
-from segue_ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.text.tokenizer import LocalTokenizer, ModelTokenizer
 
-# Larger conversations are rendered off the event loop.
+# Larger conversations are rendered as a large step, one at a time.
 _INLINE_MESSAGES = 128
 _INLINE_CHARACTERS = 1 << 14
+_TEMPLATE_CHARACTERS = 1 << 16
 _MAX_KEY_CHARACTERS = 1 << 21  # A longer text is its own key, since rendering it twice would take too much memory.
 _NEXT_MESSAGE = "SEGUE_NEXT_MESSAGE"
 
@@ -66,9 +66,10 @@ async def build_chat_prompt(
         TemplateRenderError: If the template rejects the conversation.
         ApiError: If the prompt exceeds the limits of `meter` or cannot be tokenized.
     """
-    text, key_text = await offload(partial(_render, tokenizer, conversation), inline=_is_small(conversation))
-    if meter is not None and (_has_json(conversation) or MARK in text):
-        # The body's reservation does not cover indented JSON, a second text, or a string widened by marks.
+    small = _is_small(conversation)
+    text, key_text = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=small)
+    if meter is not None and (_has_json(conversation) or MARK in text or (small and len(text) > _TEMPLATE_CHARACTERS)):
+        # The body's reservation does not cover indented JSON, a second text, marks or a wordy template.
         meter.memory.add(sys.getsizeof(text) + (0 if key_text is text else sys.getsizeof(key_text)))
     hit = cache.longest_prefix(scope, key_text, tokenizer.split_pattern)
     hit = _prefer_stored_turn(tokenizer, key_text, conversation.previous_turn, hit)
@@ -102,10 +103,11 @@ async def cache_turn(
     # Many templates render the last turn differently, so the reply is followed by a placeholder for the next one.
     results = [Message("tool", _NEXT_MESSAGE, tool_call_id=call.id) for call in reply.tool_calls]
     following = results or [Message("user", _NEXT_MESSAGE)]
-    history = replace(conversation, messages=[*conversation.messages, reply, *following])
-    match = await offload(
-        partial(_match_reply, tokenizer, prompt, history, reply, generated), inline=_is_small(history)
-    )
+    history = replace(conversation, messages=[*conversation.messages, reply, *following], previous_turn=None)
+    try:
+        match = await tokenizer.run(_match_reply, prompt.key_text, history, reply, generated, small=_is_small(history))
+    except ApiError:  # The answer is complete, and a miss only costs the next turn some prefill.
+        return None
     if match is None:
         return None
     token_count, reply_text = match
@@ -126,10 +128,10 @@ def _is_small(conversation: Conversation) -> bool:
     return sum(len(text) for text in texts if text) <= _INLINE_CHARACTERS
 
 
-def _render(tokenizer: ModelTokenizer, conversation: Conversation) -> tuple[str, str]:
+def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> tuple[str, str]:
     """Return the prompt's text and its key text."""
     if tokenizer.template is None:
-        raise NoChatTemplateError(f"model {tokenizer.name} has no chat template: use /v1/completions, or configure one")
+        raise NoChatTemplateError("the model has no chat template: use /v1/completions, or give its workers one")
     text = tokenizer.template.render(conversation)  # This comes first because it limits the size of the arguments.
     if len(text) > _MAX_KEY_CHARACTERS:
         return text, text
@@ -170,7 +172,7 @@ def _position_in_text(tokenizer: ModelTokenizer, text: str, key_text: str, posit
 
 
 def _match_reply(
-    tokenizer: ModelTokenizer, prompt: ChatPrompt, history: Conversation, reply: Message, generated: Sequence[int]
+    tokenizer: LocalTokenizer, key_text: str, history: Conversation, reply: Message, generated: Sequence[int]
 ) -> tuple[int, str] | None:
     """Return the number of generated ids that can be reused and the key text for which they stand, if any."""
     if tokenizer.template is None or tokenizer.split_pattern is None:
@@ -181,9 +183,9 @@ def _match_reply(
         rendered = tokenizer.template.render(_canonical(history))
     except (TemplateRenderError, ApiError):
         return None
-    if not rendered.startswith(prompt.key_text):
+    if not rendered.startswith(key_text):
         return None  # This template renders past turns differently from the current one.
-    rendered = rendered[len(prompt.key_text) :].partition(_NEXT_MESSAGE)[0]
+    rendered = rendered[len(key_text) :].partition(_NEXT_MESSAGE)[0]
     parsed = bool(reply.tool_calls or reply.reasoning)
     for end in tokenizer.split_pattern.finditer(rendered):
         turn = rendered[: end.start()]
@@ -195,7 +197,7 @@ def _match_reply(
     return None
 
 
-def _count_text_ids(tokenizer: ModelTokenizer, generated: Sequence[int], turn: str) -> int | None:
+def _count_text_ids(tokenizer: LocalTokenizer, generated: Sequence[int], turn: str) -> int | None:
     """Return how many leading ids spell exactly `turn`. A stop string or the template may have cut the reply."""
     if tokenizer.control_tokens.pattern.search(turn):
         return None
@@ -213,7 +215,7 @@ def _count_text_ids(tokenizer: ModelTokenizer, generated: Sequence[int], turn: s
     return len(generated) if position == len(text) and detokenizer.at_character_boundary else None
 
 
-def _is_same_turn(tokenizer: ModelTokenizer, generated: Sequence[int], reply: Message, turn: str) -> bool:
+def _is_same_turn(tokenizer: LocalTokenizer, generated: Sequence[int], reply: Message, turn: str) -> bool:
     """Return whether the ids from which `reply` was parsed may stand for `turn`, the template's rendering of it."""
     if [i for i, token in enumerate(generated) if token in tokenizer.chat_stop_ids] != [len(generated) - 1]:
         return False  # The output was cut short, or it ran past the end of the turn.

@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from datetime import date
 from typing import Literal
 
 from segue_ingress.text import template_fallbacks as fallbacks
@@ -43,7 +42,6 @@ class ChatTemplate:
     Args:
         files: The model's files, which must include a chat template.
         control_tokens: The tokens that only the template may write.
-        today: The date that templates see, or None for the current one.
 
     Attributes:
         source: The Jinja source that is used when there are tools.
@@ -54,8 +52,9 @@ class ChatTemplate:
         InvalidTemplateError: If a template does not compile.
     """
 
-    def __init__(self, files: ModelFiles, control_tokens: ControlTokens, today: date | None = None) -> None:
+    def __init__(self, files: ModelFiles, control_tokens: ControlTokens) -> None:
         assert files.chat_template is not None
+        today = files.template_date
         self._control_tokens = control_tokens
         self._default = self._tool_use = JinjaTemplate(files.chat_template, files.special_tokens, today)
         if files.tool_template is not None:

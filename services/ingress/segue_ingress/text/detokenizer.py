@@ -15,27 +15,30 @@ from __future__ import annotations
 import codecs
 import json
 import re
+from array import array
 from collections.abc import Container
+from itertools import accumulate
 
 from tokenizers import Tokenizer
 
 _METASPACE = "▁"
 _BYTE_TOKEN = re.compile(r"<0x([0-9A-Fa-f]{2})>")
+_MAX_TOKEN_ID = (1 << 21) - 1
+_MAX_TOKEN_BYTES = 4_096
 
 
 class UnsupportedDecoderError(ValueError):
-    """The tokenizer's decoder is neither byte-level nor metaspace."""
+    """The tokenizer's decoder is neither byte-level nor metaspace, or its vocabulary exceeds a limit."""
 
 
 class TokenBytes:
-    """A lazily filled table from token id to bytes, shared by all requests for a model.
+    """A table from token id to bytes, shared by all requests for a model. It does not refer to the tokenizer.
 
     Raises:
         UnsupportedDecoderError: If the tokenizer's tokens do not map to fixed bytes.
     """
 
     def __init__(self, tokenizer: Tokenizer) -> None:
-        self._tokenizer = tokenizer
         kinds = _decoder_kinds(tokenizer)
         self._byte_level = "ByteLevel" in kinds
         supported = {"ByteLevel", "Replace", "ByteFallback", "Fuse", "Strip", "Metaspace"}
@@ -45,7 +48,13 @@ class TokenBytes:
                 "use a model with a byte-level or metaspace decoder"
             )
         self.special_ids = {i for i, token in tokenizer.get_added_tokens_decoder().items() if token.special}
-        self._cache: dict[int, bytes] = {}
+        if (max_id := max(tokenizer.get_vocab().values(), default=0)) > _MAX_TOKEN_ID:
+            raise UnsupportedDecoderError(f"the tokenizer has the id {max_id}, and the limit is {_MAX_TOKEN_ID}")
+        spellings = [self._decode_token(i, tokenizer.id_to_token(i)) for i in range(max_id + 1)]
+        if (longest := max(map(len, spellings))) > _MAX_TOKEN_BYTES:
+            raise UnsupportedDecoderError(f"a token has {longest} bytes, and the limit is {_MAX_TOKEN_BYTES}")
+        self._data = b"".join(spellings)
+        self._offsets = array("I", accumulate(map(len, spellings), initial=0))
 
     def __getitem__(self, token_id: int) -> bytes:
         """Return a token's bytes. Special tokens and unknown ids, such as embedding padding, have none."""
@@ -53,13 +62,10 @@ class TokenBytes:
 
     def spelling(self, token_id: int) -> bytes:
         """Return a token's bytes, even if it is special."""
-        value = self._cache.get(token_id)
-        if value is None:
-            value = self._cache[token_id] = self._decode_token(token_id)
-        return value
+        offsets = self._offsets
+        return self._data[offsets[token_id] : offsets[token_id + 1]] if 0 <= token_id < len(offsets) - 1 else b""
 
-    def _decode_token(self, token_id: int) -> bytes:
-        token = self._tokenizer.id_to_token(token_id)
+    def _decode_token(self, token_id: int, token: str | None) -> bytes:
         if token is None:
             return b""
         if token_id in self.special_ids:

@@ -1,7 +1,8 @@
 """Render a model's Jinja chat template like transformers' `apply_chat_template`, without importing transformers.
 
 The Jinja options, filters and globals match those of transformers, so a conversation becomes the text that the model
-was trained on. Templates are third-party code, so they run in a sandbox and receive only plain data.
+was trained on. Templates are third-party code, so they run in a sandbox and receive only plain data. The sandbox
+limits neither time nor memory; `tokenizer_process` does.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import jinja2
 import jinja2.ext
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-from segue_ingress.errors import bad_request
+from segue_ingress.errors import abbreviate, bad_request
 from segue_ingress.text.control_tokens import MARK, restore_marks
 
 _MAX_CHARACTERS = 10 << 20
@@ -78,7 +79,8 @@ class JinjaTemplate:
         try:
             return _join_bounded(self._template.generate({"documents": None, **variables, **own}))
         except Exception as error:  # A template can raise anything when it meets data of an unexpected shape.
-            raise TemplateRenderError(str(error).replace(MARK, "") or type(error).__name__) from error
+            reason = abbreviate(str(error), 1_000).replace(MARK, "").encode(errors="replace").decode()
+            raise TemplateRenderError(reason or type(error).__name__) from error
 
     def _strftime_now(self, pattern: str) -> str:
         return (self._today or datetime.now()).strftime(pattern)  # transformers also uses local time.

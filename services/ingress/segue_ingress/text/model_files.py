@@ -1,4 +1,4 @@
-"""Read the tokenizer and configuration from a Hugging Face model folder. The ingress never reads weights.
+"""Parse the tokenizer and configuration in a model's bundle (`segue.models.bundle`). No code in them is run.
 
 Only `tokenizer.json` is required. `tokenizer_config.json`, `chat_template.jinja`, `generation_config.json` and
 `config.json` are used if they exist.
@@ -10,18 +10,17 @@ import hashlib
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import date
 from pathlib import Path
 from typing import Any
 
 from tokenizers import Tokenizer
 
-from segue.models.reference import HubModel
-from segue.service.logs import get_logger
-
-log = get_logger(__name__)
+from segue.models.bundle import CHAT_TEMPLATE, MAX_TEMPLATE_BYTES, OVERRIDES, TOKENIZER, TOOL_TEMPLATE
 
 GEMMA_TEMPLATE = Path(__file__).parent / "templates" / "gemma3.jinja"
 _SPECIAL_TOKEN_NAMES = ("bos_token", "eos_token", "unk_token", "pad_token", "sep_token", "cls_token", "mask_token")
+_MAX_EOS_IDS = 256
 _SAMPLING_RANGES: dict[str, tuple[type[float], float, float]] = {
     "temperature": (float, 0, 100),
     "top_p": (float, 0, 1),
@@ -33,7 +32,7 @@ _SAMPLING_RANGES: dict[str, tuple[type[float], float, float]] = {
 
 
 class ModelFilesError(ValueError):
-    """A model's folder is unusable. The message names the file and the remedy."""
+    """A model's files are unusable. The message names the file and the problem."""
 
 
 @dataclass(frozen=True)
@@ -52,38 +51,25 @@ class ModelFiles:
     """The template named `tool_use`, which some models have for conversations with tools."""
     sampling_defaults: Mapping[str, float] = field(default_factory=dict)
     tokenizer_digest: bytes = b""
-    max_context: int | None = None
-    """The configuration's `max_position_embeddings`."""
+    template_date: date | None = None
+    """The date that templates see, or None for the current one."""
 
 
-def find_model_folder(source: str) -> Path:
-    """Return the folder that `source` names. For a hub id, download the tokenizer's files unless they are cached.
-
-    Raises:
-        ModelError: If the download fails.
-    """
-    model = HubModel.parse(source)
-    if model is None or Path(source).is_dir():
-        return Path(source)
-    from segue.models import hub
-
-    if not model.is_pinned:
-        log.warning("the workers may have another revision: append @COMMIT here and there", model=source)
-    return hub.fetch_tokenizer(model)
-
-
-def read_model_files(folder: Path, template_file: Path | None = None) -> ModelFiles:
-    """Read `folder`. If `template_file` is given, it overrides the model's chat template.
+def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
+    """Parse the files of a bundle.
 
     Raises:
-        ModelFilesError: If a required file is missing or any file is invalid.
+        ModelFilesError: If a file is invalid.
     """
-    tokenizer = _read_tokenizer(folder / "tokenizer.json")
+    try:
+        tokenizer = Tokenizer.from_buffer(files[TOKENIZER])
+    except Exception as error:  # the library raises bare Exception
+        raise ModelFilesError(f"{TOKENIZER} is not a valid tokenizer: {error}") from error
     tokenizer.no_truncation()
     tokenizer.no_padding()
-    tokenizer_config = _read_json(folder / "tokenizer_config.json")
-    config = _read_json(folder / "config.json")
-    generation_config = _read_json(folder / "generation_config.json")
+    tokenizer_config = _parse_json(files, "tokenizer_config.json")
+    config = _parse_json(files, "config.json")
+    generation_config = _parse_json(files, "generation_config.json")
     text_config = config.get("text_config") if isinstance(config.get("text_config"), dict) else {}
     special_tokens = {
         name: token for name in _SPECIAL_TOKEN_NAMES if (token := _token_text(tokenizer_config.get(name))) is not None
@@ -92,40 +78,39 @@ def read_model_files(folder: Path, template_file: Path | None = None) -> ModelFi
     for source in (generation_config, config, text_config or {}):
         configured = source.get("eos_token_id")
         eos += configured if isinstance(configured, list) else [configured]
-    context = config.get("max_position_embeddings") or (text_config or {}).get("max_position_embeddings")
-    templates = _find_chat_templates(folder, tokenizer_config, config, template_file)
+    eos_ids = frozenset(token for token in eos if type(token) is int and 0 <= token < 1 << 31)
+    if len(eos_ids) > _MAX_EOS_IDS:
+        raise ModelFilesError(f"eos_token_id lists {len(eos_ids)} tokens, and the limit is {_MAX_EOS_IDS}")
+    templates = _find_chat_templates(files, tokenizer_config, config)
+    if not all(isinstance(source, str) and len(source) <= MAX_TEMPLATE_BYTES for source in templates.values()):
+        raise ModelFilesError(f"a chat template is not a text of at most {MAX_TEMPLATE_BYTES} characters")
     return ModelFiles(
         tokenizer=tokenizer,
         special_tokens=special_tokens,
-        eos_ids=frozenset(token for token in eos if isinstance(token, int)),
+        eos_ids=eos_ids,
         add_bos=tokenizer_config.get("add_bos_token") is True,
         chat_template=templates.get("default"),
         tool_template=templates.get("tool_use"),
-        sampling_defaults=_sampling_defaults(generation_config, folder / "generation_config.json"),
-        tokenizer_digest=hashlib.sha256((folder / "tokenizer.json").read_bytes()).digest(),
-        max_context=context if isinstance(context, int) else None,
+        sampling_defaults=_sampling_defaults(generation_config),
+        tokenizer_digest=hashlib.sha256(files[TOKENIZER]).digest(),
+        template_date=_template_date(_parse_json(files, OVERRIDES)),
     )
 
 
-def _read_tokenizer(path: Path) -> Tokenizer:
-    if not path.is_file():
-        raise ModelFilesError(f"{path} does not exist: give a folder that holds the model's tokenizer.json")
+def _parse_json(files: Mapping[str, bytes], name: str) -> dict[str, Any]:
     try:
-        return Tokenizer.from_file(str(path))
-    except Exception as error:  # the library raises bare Exception
-        raise ModelFilesError(f"{path} is not a valid tokenizer: {error}; download the model again") from error
-
-
-def _read_json(path: Path) -> dict[str, Any]:
-    if not path.is_file():
-        return {}
-    try:
-        content = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        raise ModelFilesError(f"{path} cannot be read: {error}; download the model again") from error
+        content = json.loads(files.get(name, b"{}"))
+    except ValueError as error:
+        raise ModelFilesError(f"{name} is not valid JSON: {error}") from error
     if not isinstance(content, dict):
-        raise ModelFilesError(f"{path} is not a JSON object; download the model again")
+        raise ModelFilesError(f"{name} is not a JSON object")
     return content
+
+
+def _template_date(overrides: Mapping[str, Any]) -> date | None:
+    if unknown := overrides.keys() - {"chat_template_date"}:
+        raise ModelFilesError(f"the workers set {min(unknown)!r}, which this ingress does not know: upgrade it")
+    return date.fromisoformat(overrides["chat_template_date"]) if overrides else None
 
 
 def _token_text(value: object) -> str | None:
@@ -135,7 +120,7 @@ def _token_text(value: object) -> str | None:
     return value if isinstance(value, str) else None
 
 
-def _sampling_defaults(generation_config: Mapping[str, Any], path: Path) -> dict[str, float]:
+def _sampling_defaults(generation_config: Mapping[str, Any]) -> dict[str, float]:
     """Return the parameters that vLLM reads from this file. Like vLLM, ignore `do_sample`."""
     defaults = {}
     for name, (kind, low, high) in _SAMPLING_RANGES.items():
@@ -143,32 +128,32 @@ def _sampling_defaults(generation_config: Mapping[str, Any], path: Path) -> dict
         if value is None:
             continue
         if not isinstance(value, int | float) or not low <= value <= high:
-            raise ModelFilesError(f"{path} sets {name} to {value!r}; give a number from {low} to {high}")
+            raise ModelFilesError(
+                f"generation_config.json sets {name} to {value!r}; give a number from {low} to {high}"
+            )
         defaults[name] = kind(value)
     return defaults
 
 
 def _find_chat_templates(
-    folder: Path, tokenizer_config: Mapping[str, Any], config: Mapping[str, Any], override: Path | None
+    files: Mapping[str, bytes], tokenizer_config: Mapping[str, Any], config: Mapping[str, Any]
 ) -> dict[str, str]:
-    """Return templates by name from the first of: the override, Jinja files, tokenizer_config.json, the bundled one."""
-    if override is not None:
-        return {"default": _read_template(override)}
-    paths = {"default": folder / "chat_template.jinja", "tool_use": folder / "additional_chat_templates/tool_use.jinja"}
-    if paths["default"].is_file():
-        return {name: _read_template(path) for name, path in paths.items() if path.is_file()}
+    """Return templates by name from the first of: Jinja files, tokenizer_config.json, and Segue's own for Gemma 3."""
+    if CHAT_TEMPLATE in files:
+        names = {"default": CHAT_TEMPLATE, "tool_use": TOOL_TEMPLATE}
+        return {name: _decode_template(files[file], file) for name, file in names.items() if file in files}
     embedded = tokenizer_config.get("chat_template")
     if isinstance(embedded, list):
         return {entry.get("name"): entry.get("template") for entry in embedded}
     if isinstance(embedded, str):
         return {"default": embedded}
     if str(config.get("model_type", "")).startswith("gemma3"):
-        return {"default": _read_template(GEMMA_TEMPLATE)}
+        return {"default": GEMMA_TEMPLATE.read_text(encoding="utf-8")}
     return {}
 
 
-def _read_template(path: Path) -> str:
+def _decode_template(content: bytes, name: str) -> str:
     try:
-        return path.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        raise ModelFilesError(f"{path} cannot be read: {error}; give a readable chat template") from error
+        return content.decode()
+    except UnicodeDecodeError as error:
+        raise ModelFilesError(f"{name} is not UTF-8 text: {error}") from error

@@ -26,10 +26,11 @@ _MAX_SPECIAL_TOKEN_CHARACTERS = 256
 
 @dataclass(frozen=True)
 class CacheScope:
-    """A partition of the cache. Tenants and models never share entries."""
+    """A partition of the cache. Tenants, models and tokenizers never share entries."""
 
     tenant: str
     model: str
+    tokenizer: bytes = b""
 
 
 @dataclass(frozen=True, eq=False)

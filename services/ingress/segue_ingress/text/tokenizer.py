@@ -1,86 +1,87 @@
 """Tokenize prompts with bounded memory and without blocking the event loop.
 
-The `tokenizers` library needs over a hundred bytes per input byte, so a long text is encoded in pieces on a separate
-thread, and only until it exceeds the context. A piece ends at a word break that no token spans. Each piece is encoded
+The `tokenizers` library needs over a hundred bytes per input byte, so a long text is encoded in pieces,
+and only until it exceeds the context. A piece ends at a word break that no token spans. Each piece is encoded
 after some overlapping text, whose ids are dropped, because some tokenizers prepend a space to their input.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from datetime import date
-from functools import partial
-from pathlib import Path
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, fields
+from typing import Any, TypeVar, cast
 
 from tokenizers import AddedToken
 
 from segue_ingress.errors import bad_request
-from segue_ingress.limits import PromptMeter, offload
-from segue_ingress.text.chat_template import ChatTemplate
+from segue_ingress.limits import PromptMeter
+from segue_ingress.text.chat_template import CallFormatName, ChatTemplate
 from segue_ingress.text.control_tokens import ControlTokens, trie_pattern
 from segue_ingress.text.detokenizer import TokenBytes, UnsupportedDecoderError
 from segue_ingress.text.jinja import InvalidTemplateError
-from segue_ingress.text.model_files import ModelFiles, ModelFilesError, read_model_files
+from segue_ingress.text.model_files import ModelFiles, ModelFilesError
+
+T = TypeVar("T")
 
 # Some models list only EOS in their configuration, although their chat format ends a turn with one of these.
 _TURN_END_TOKENS = ("<end_of_turn>", "<|im_end|>", "<|eot_id|>", "<|eom_id|>")
-_INLINE_CHARACTERS = 8_192  # about 2 ms of encoding
+_SMALL_CHARACTERS = 8_192  # about 2 ms of encoding
 _PIECE_CHARACTERS = 16_384
 _MAX_PIECE_BYTES = 256 << 10
 _OVERLAP_CHARACTERS = 256
+_MAX_BOS_IDS = 16
+# The ingress's own process compiles and matches the split pattern, so a tokenizer must not make either slow.
+_MAX_SPLIT_TOKEN_CHARACTERS = 64
+_MAX_SPLIT_TOKENS = 4_096
 # A space after anything visible, or ASCII or CJK punctuation after a letter or digit.
 _WORD_END = re.compile(r'(?<=\S) |(?<=[^\W_])[\t\r\n,.;:"<+\u3001\u3002\uff0c]')
 
 
+@dataclass(kw_only=True, eq=False)
 class ModelTokenizer:
-    """The tokenizer, chat template and stop tokens of one served model.
+    """The tokenizer, chat template and stop tokens of one bundle, as requests use them.
+
+    It holds plain data. Work that needs the tokenizer or the template itself is a *step*, which `run` hands to the
+    `LocalTokenizer` in a child process.
 
     Attributes:
-        backend: The tokenizer of the `tokenizers` library.
         digest: A hash of `tokenizer.json`.
+        vocab_size: The number of tokens.
         sampling_defaults: The sampling parameters that `generation_config.json` sets.
-        control_tokens: The added tokens that only the chat template may write.
         token_bytes: The bytes of each token id, for detokenizing.
-        template: The chat template, if the model has one.
+        tag_ids: The ids of the tokens in angle or square brackets, such as `<tool_call>`.
+        template_source: The Jinja source that is used when there are tools, or None without a chat template.
+        call_format: The format in which prompts ask the model to call tools.
+        bos_ids: The ids that begin a completion prompt.
         stop_ids: The ids that end a completion.
         chat_stop_ids: The ids that end a chat turn.
         split_pattern: Matches the special tokens before which a text can be split without changing its token ids.
+        runner: Receives a step, its arguments and whether it is small.
     """
 
-    def __init__(self, name: str, files: ModelFiles, today: date | None = None) -> None:
-        self.name = name
-        self.max_context = files.max_context
-        self.backend = files.tokenizer
-        self.digest = files.tokenizer_digest
-        self.sampling_defaults = files.sampling_defaults
-        self.control_tokens = ControlTokens(self.backend, (files.chat_template or "") + (files.tool_template or ""))
-        added = self.backend.get_added_tokens_decoder()
-        try:
-            self.token_bytes = TokenBytes(self.backend)
-            self.template = None if files.chat_template is None else ChatTemplate(files, self.control_tokens, today)
-        except (UnsupportedDecoderError, InvalidTemplateError) as error:
-            raise ModelFilesError(f"model {name}: {error}") from error
-        turn_end_ids = {i for i, token in added.items() if token.content in _TURN_END_TOKENS and token.special}
-        self.stop_ids: tuple[int, ...] = tuple(sorted(files.eos_ids))
-        self.chat_stop_ids: tuple[int, ...] = tuple(sorted(files.eos_ids | turn_end_ids))
-        self._bos_ids = self._find_bos_ids(files)
-        self.split_pattern = _split_pattern(list(added.values()))
+    digest: bytes
+    vocab_size: int
+    sampling_defaults: Mapping[str, float]
+    token_bytes: TokenBytes
+    tag_ids: Mapping[str, int]
+    template_source: str | None
+    call_format: CallFormatName
+    bos_ids: list[int]
+    stop_ids: tuple[int, ...]
+    chat_stop_ids: tuple[int, ...]
+    split_pattern: re.Pattern[str] | None
+    runner: Callable[[Callable[..., Any], tuple[object, ...], bool], Awaitable[Any]]
 
-    @classmethod
-    def load(
-        cls, name: str, folder: Path, template_file: Path | None = None, today: date | None = None
-    ) -> ModelTokenizer:
-        """Load a model's folder. This blocks for about a second with a vocabulary of 262,144 tokens.
+    async def run(self, step: Callable[..., T], *arguments: object, small: bool) -> T:
+        """Return `step(local_tokenizer, *arguments)`, or raise its error. All of these must be picklable.
+
+        A `small` step takes a few milliseconds, and never queues behind a large one.
 
         Raises:
-            ModelFilesError: If the files, the decoder or the chat template are unusable.
+            ApiError: 400 if the step exceeds its time or memory, 503 if the tokenizer is unavailable.
         """
-        return cls(name, read_model_files(folder, template_file), today)
-
-    @property
-    def vocab_size(self) -> int:
-        return self.backend.get_vocab_size()
+        return cast(T, await self.runner(step, arguments, small))
 
     async def encode(self, text: str, meter: PromptMeter | None = None) -> list[int]:
         """Return the token ids of `text` without adding special tokens.
@@ -91,9 +92,12 @@ class ModelTokenizer:
         ids: list[int] = []
         start = 0
         while start < len(text):
-            piece, start = await offload(
-                partial(self._encode_piece, text, start), inline=len(text) <= _INLINE_CHARACTERS
-            )
+            # The step gets only the text that a piece can reach.
+            first = max(0, start - _OVERLAP_CHARACTERS)
+            window = text[first : start + _MAX_PIECE_BYTES + _OVERLAP_CHARACTERS]
+            small = len(text) <= _SMALL_CHARACTERS
+            piece, end = await self.run(LocalTokenizer.encode_piece, window, start - first, small=small)
+            start = first + end
             if meter is not None:
                 meter.add(len(piece))
             ids += piece
@@ -102,9 +106,67 @@ class ModelTokenizer:
     async def encode_prompt(self, text: str, meter: PromptMeter | None = None) -> list[int]:
         """Encode a completion prompt, prepending the model's BOS token unless the text already starts with it."""
         ids = await self.encode(text, meter)
-        return ids if ids[: len(self._bos_ids)] == self._bos_ids else self._bos_ids + ids
+        return ids if ids[: len(self.bos_ids)] == self.bos_ids else self.bos_ids + ids
 
-    def _encode_piece(self, text: str, start: int) -> tuple[list[int], int]:
+    async def decode(self, ids: Sequence[int], *, small: bool) -> str:
+        """Decode ids as the start of a text, including special tokens."""
+        return await self.run(_decode, list(ids), small=small)
+
+    async def token_strings(self, ids: Sequence[int]) -> list[str | None]:
+        """Return each token as the vocabulary spells it."""
+        return await self.run(_token_strings, ids, small=False)
+
+
+class LocalTokenizer(ModelTokenizer):
+    """A tokenizer that is loaded in this process, and runs steps directly and without limits.
+
+    Loading takes a few seconds with a vocabulary of 262,144 tokens.
+
+    Attributes:
+        backend: The tokenizer of the `tokenizers` library.
+        control_tokens: The added tokens that only the chat template may write.
+        template: The chat template, if the model has one.
+
+    Raises:
+        ModelFilesError: If the decoder, the vocabulary or the chat template is unusable.
+    """
+
+    def __init__(self, files: ModelFiles) -> None:
+        self.backend = files.tokenizer
+        self.control_tokens = ControlTokens(self.backend, (files.chat_template or "") + (files.tool_template or ""))
+        added = self.backend.get_added_tokens_decoder()
+        try:
+            token_bytes = TokenBytes(self.backend)
+            self.template = None if files.chat_template is None else ChatTemplate(files, self.control_tokens)
+        except UnsupportedDecoderError as error:
+            raise ModelFilesError(str(error)) from error
+        except InvalidTemplateError as error:
+            raise ModelFilesError(f"the chat template is invalid: {error}") from error
+        turn_end_ids = {i for i, token in added.items() if token.content in _TURN_END_TOKENS and token.special}
+        vocabulary = self.backend.get_vocab()
+        super().__init__(
+            digest=files.tokenizer_digest,
+            vocab_size=len(vocabulary),
+            sampling_defaults=files.sampling_defaults,
+            token_bytes=token_bytes,
+            tag_ids={text: i for text, i in vocabulary.items() if text[:1] + text[-1:] in ("<>", "[]")},
+            template_source=self.template.source if self.template else None,
+            call_format=self.template.call_format if self.template else "hermes",
+            bos_ids=self._find_bos_ids(files),
+            stop_ids=tuple(sorted(files.eos_ids)),
+            chat_stop_ids=tuple(sorted(files.eos_ids | turn_end_ids)),
+            split_pattern=_split_pattern([added[i] for i in sorted(added)]),
+            runner=self._run_here,
+        )
+
+    def facts(self) -> dict[str, Any]:
+        """Return the plain data from which another process builds a `ModelTokenizer`."""
+        return {field.name: getattr(self, field.name) for field in fields(self) if field.name != "runner"}
+
+    async def _run_here(self, step: Callable[..., T], arguments: tuple[object, ...], _small: bool) -> T:
+        return step(self, *arguments)
+
+    def encode_piece(self, text: str, start: int) -> tuple[list[int], int]:
         """Return the ids of the piece that begins at `start`, and the position of its end."""
         end = self._piece_end(text, start)
         if end - start > _MAX_PIECE_BYTES or len(text[start:end].encode(errors="surrogatepass")) > _MAX_PIECE_BYTES:
@@ -135,7 +197,17 @@ class ModelTokenizer:
         processed = self.backend.encode("a").ids
         prefix = next((processed[:i] for i in range(len(processed)) if processed[i : i + len(bare)] == bare), [])
         bos = self.backend.token_to_id(files.special_tokens.get("bos_token", ""))
+        if len(prefix) > _MAX_BOS_IDS:
+            raise ModelFilesError(f"the tokenizer prepends {len(prefix)} tokens, and the limit is {_MAX_BOS_IDS}")
         return [bos] if not prefix and files.add_bos and bos is not None else list(prefix)
+
+
+def _decode(tokenizer: LocalTokenizer, ids: list[int]) -> str:
+    return str(tokenizer.backend.decode(ids, skip_special_tokens=False))
+
+
+def _token_strings(tokenizer: LocalTokenizer, ids: Sequence[int]) -> list[str | None]:
+    return [tokenizer.backend.id_to_token(token) for token in ids]
 
 
 def _split_pattern(added: Sequence[AddedToken]) -> re.Pattern[str] | None:
@@ -152,8 +224,9 @@ def _split_pattern(added: Sequence[AddedToken]) -> re.Pattern[str] | None:
         token.content
         for token in added
         if token.special
+        and len(token.content) <= _MAX_SPLIT_TOKEN_CHARACTERS
         and not (token.normalized or token.lstrip or token.single_word)
         and token.content not in interiors
         and not any(token.content[:length] in suffixes for length in range(1, len(token.content) + 1))
     ]
-    return re.compile(trie_pattern(safe)) if safe else None
+    return re.compile(trie_pattern(safe[:_MAX_SPLIT_TOKENS])) if safe else None

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 from segue_ingress.errors import abbreviate, bad_request
 from segue_ingress.text.chat_prompt import ChatPrompt
-from segue_ingress.text.chat_template import ChatTemplate
 from segue_ingress.text.messages import Tool
 from segue_ingress.text.tokenizer import ModelTokenizer
 from segue_ingress.tools.constraints import Constraint, JsonSchema, NamedTool, ToolChoice
@@ -41,12 +40,12 @@ def plan_output(
     Raises:
         ApiError: 400 if a tool's name is invalid, or the tool choice demands a tool that is not there.
     """
-    assert tokenizer.template is not None
+    assert tokenizer.template_source is not None
     tools = _callable_tools(prompt.conversation.tools, tool_choice, allowed_tools)
-    call_format = _call_format(tokenizer.template)
-    reasoning = _reasoning_format(tokenizer.template, prompt)
+    call_format = _call_format(tokenizer)
+    reasoning = _reasoning_format(tokenizer.template_source, prompt)
     markers = (call_format.markers if tools else []) + ([reasoning.start, reasoning.end] if reasoning else [])
-    ids = {marker: tokenizer.backend.token_to_id(marker) for marker in markers if marker}
+    ids = {marker: tokenizer.tag_ids.get(marker) for marker in markers if marker}
     return OutputPlan(
         constraint=constraint,
         tools=tools,
@@ -76,14 +75,15 @@ def _callable_tools(tools: Sequence[Tool], choice: ToolChoice, allowed: Sequence
     return {} if choice == "none" else schemas
 
 
-def _call_format(template: ChatTemplate) -> CallFormat:
-    call_format = CALL_FORMATS[template.call_format]
-    return MISTRAL_7B if call_format is MISTRAL_NEMO and MISTRAL_7B.opening in template.source else call_format
+def _call_format(tokenizer: ModelTokenizer) -> CallFormat:
+    call_format = CALL_FORMATS[tokenizer.call_format]
+    source = tokenizer.template_source or ""
+    return MISTRAL_7B if call_format is MISTRAL_NEMO and MISTRAL_7B.opening in source else call_format
 
 
-def _reasoning_format(template: ChatTemplate, prompt: ChatPrompt) -> ReasoningFormat | None:
+def _reasoning_format(template_source: str, prompt: ChatPrompt) -> ReasoningFormat | None:
     """Return the markers that the answer may still contain. Those in earlier messages do not count."""
-    markers = next((m for m in REASONING_FORMATS if m.start in template.source or m.end in template.source), None)
+    markers = next((m for m in REASONING_FORMATS if m.start in template_source or m.end in template_source), None)
     if markers is None:
         return None
     conversation = prompt.conversation

@@ -1,23 +1,24 @@
-"""The models that the ingress serves: those registered in the catalog for which it also has a tokenizer."""
+"""The models that the ingress serves: the names in the catalog whose workers have published a bundle."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import time
-from collections.abc import Mapping
 from dataclasses import dataclass
 
 import grpc
 
 from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
-from segue.contracts.v1.registration_pb2 import ListModelsRequest, ListModelsResponse, Model
+from segue.contracts.v1.registration_pb2 import BundleRef, ListModelsRequest, ListModelsResponse
 from segue.counters import gauge
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.version import checked_response
-from segue_ingress.errors import model_not_found
+from segue_ingress.errors import model_not_found, model_unusable
+from segue_ingress.text.token_cache import CacheScope
 from segue_ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.upstream.tokenizer_cache import LoadError, TokenizerCache
 
 _RPC_TIMEOUT_S = 2.0
 _REFRESH_INTERVAL_S = 3.0
@@ -27,17 +28,29 @@ log = get_logger(__name__)
 
 
 @dataclass(frozen=True)
-class ServedModel:
+class ListedModel:
     """A model name that clients may request. It has one or more variants, each identified by a fingerprint."""
 
     name: str
-    tokenizer: ModelTokenizer
     max_context: int
     """The longest context among the variants, in tokens."""
     vocab_size: int
     fingerprints: tuple[str, ...]
+    bundles: tuple[BundleRef, ...]
+    """In order of preference. There are several while a rollout changes the tokenizer or the chat template."""
     first_seen_s: int
     """The Unix time at which this ingress first saw the model."""
+
+
+@dataclass(frozen=True)
+class ServedModel(ListedModel):
+    """A model with the tokenizer that one request uses from its start to its end."""
+
+    tokenizer: ModelTokenizer
+
+    def cache_scope(self, tenant_id: str) -> CacheScope:
+        """Return the tenant's part of the token cache, whose ids are valid for only one tokenizer."""
+        return CacheScope(tenant_id, self.name, self.tokenizer.digest)
 
 
 @dataclass
@@ -45,17 +58,17 @@ class DirectoryCounters:
     """Exported as `segue_ingress_models_*`."""
 
     served: int = gauge("Models that this ingress serves")
+    broken: int = gauge("Served models with a tokenizer or chat template that this ingress could not load")
 
 
 class ModelDirectory:
     """A polled copy of the catalog's model list. The last copy stays in use while the catalog is unavailable."""
 
-    def __init__(self, catalog: grpc.aio.Channel, tokenizers: Mapping[str, ModelTokenizer]) -> None:
+    def __init__(self, catalog: grpc.aio.Channel, tokenizers: TokenizerCache) -> None:
         self.counters = DirectoryCounters()
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
         self._tokenizers = tokenizers
-        self._models: dict[str, ServedModel] = {}
-        self._without_tokenizer: frozenset[str] = frozenset()
+        self._models: dict[str, ListedModel] = {}
         self._on_demand_lock = asyncio.Lock()
         self._last_refresh_at = 0.0
 
@@ -80,26 +93,46 @@ class ModelDirectory:
             await asyncio.sleep(_REFRESH_INTERVAL_S * random.uniform(0.7, 1.3))  # noqa: S311
             await self._refresh()
 
-    def list_models(self) -> list[ServedModel]:
+    def list_models(self) -> list[ListedModel]:
         """Return the served models, sorted by name."""
         return [self._models[name] for name in sorted(self._models)]
 
     async def find(self, name: str) -> ServedModel:
-        """Return a model. If it has a tokenizer but is not listed yet, refresh the list first.
+        """Return a model with the first of its bundles that can be used.
+
+        Raises:
+            ApiError: 404 if the model is not served, 503 if none of its bundles can be loaded.
+        """
+        model = await self.find_listed(name)
+        self._tokenizers.start_loading(model.bundles[0].digest)
+        failures = []
+        # While the preferred bundle loads, requests keep using one that is loaded.
+        for bundle in sorted(model.bundles, key=lambda bundle: not self._tokenizers.is_loaded(bundle.digest)):
+            try:
+                tokenizer = await self._tokenizers.get(bundle.digest)
+            except LoadError as error:
+                failures.append(str(error))
+                continue
+            if tokenizer.digest.hex() == bundle.tokenizer:
+                fields = vars(model) | {"vocab_size": model.vocab_size or tokenizer.vocab_size}
+                return ServedModel(**fields, tokenizer=tokenizer)
+            failures.append("its workers use another tokenizer than they published")
+        raise model_unusable(name, failures[0])
+
+    async def find_listed(self, name: str) -> ListedModel:
+        """Return a model without loading its tokenizer. If it is not listed yet, refresh the list first.
 
         Raises:
             ApiError: 404 if the model is not served.
         """
-        if name not in self._models and name in self._tokenizers:
+        if name not in self._models:
             async with self._on_demand_lock:
                 now = asyncio.get_running_loop().time()
                 if name not in self._models and now - self._last_refresh_at > _MIN_ON_DEMAND_INTERVAL_S:
                     await self._refresh()
         model = self._models.get(name)
         if model is None:
-            raise model_not_found(
-                name, "has no tokenizer at this ingress" if name in self._without_tokenizer else "does not exist"
-            )
+            raise model_not_found(name)
         return model
 
     async def _refresh(self) -> bool:
@@ -118,30 +151,24 @@ class ModelDirectory:
 
     def _update(self, response: ListModelsResponse) -> None:
         by_fingerprint = {model.fingerprint: model for model in response.models}
-        served, without_tokenizer = {}, set()
+        served = {}
         for name in response.names:
             variants = [
                 by_fingerprint[fingerprint] for fingerprint in name.fingerprints if fingerprint in by_fingerprint
             ]
-            if not variants:
+            if not variants or not name.bundles:
                 continue
-            tokenizer = self._tokenizers.get(name.name)
-            if tokenizer is None:
-                without_tokenizer.add(name.name)
-            else:
-                served[name.name] = self._served_model(name.name, tokenizer, variants)
-        for missing in without_tokenizer - self._without_tokenizer:
-            log.warning("a served model has no tokenizer here: add it to the setting `models`", model=missing)
-        self._models, self._without_tokenizer = served, frozenset(without_tokenizer)
+            previous = self._models.get(name.name)
+            served[name.name] = ListedModel(
+                name=name.name,
+                max_context=max(model.max_context for model in variants),
+                vocab_size=max(model.vocab_size for model in variants),
+                fingerprints=tuple(model.fingerprint for model in variants),
+                bundles=tuple(name.bundles),
+                first_seen_s=previous.first_seen_s if previous is not None else int(time.time()),
+            )
+        self._models = served
+        digests = [[bundle.digest for bundle in model.bundles] for model in served.values()]
+        self._tokenizers.follow([digest for of_model in digests for digest in of_model])
         self.counters.served = len(served)
-
-    def _served_model(self, name: str, tokenizer: ModelTokenizer, variants: list[Model]) -> ServedModel:
-        previous = self._models.get(name)
-        return ServedModel(
-            name=name,
-            tokenizer=tokenizer,
-            max_context=max(model.max_context for model in variants),
-            vocab_size=max(model.vocab_size for model in variants) or tokenizer.vocab_size,
-            fingerprints=tuple(model.fingerprint for model in variants),
-            first_seen_s=previous.first_seen_s if previous is not None else int(time.time()),
-        )
+        self.counters.broken = sum(any(map(self._tokenizers.has_failed, of_model)) for of_model in digests)

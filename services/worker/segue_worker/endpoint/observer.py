@@ -100,6 +100,7 @@ class Observer:
             snapshot=device.snapshot,
             bytes_per_token=self.info.layout.bytes_per_token,
             max_num_batched_tokens=self.info.max_num_batched_tokens,
+            tokenizer=self._machine.tokenizer,
         )
         return heartbeat, ResidencyCursor(device.version, ram.version, inflight_hashes)
 

@@ -3,6 +3,9 @@
 The first registration gives the process an *epoch*, a number larger than that of any earlier process with the same
 worker id. If the lease expires, for example during a catalog outage, the worker keeps serving and registers again with
 the same epoch. If the catalog knows a larger epoch, another process has taken over the id and this one must exit.
+
+Before it registers, the worker publishes its model's bundle, from which ingresses take the tokenizer and chat template.
+It publishes the bundle again whenever the bucket has lost it.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import random
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import cast
 
 import grpc
@@ -20,6 +24,7 @@ from segue.backoff import Backoff
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
 from segue.controller.catalog_facts import Endpoint, Model
 from segue.controller.wire.convert import to_proto
+from segue.models.bundle import Bundle, pieces_of
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.version import checked_response
@@ -27,6 +32,8 @@ from segue.service.version import checked_response
 log = get_logger(__name__)
 
 _CALL_TIMEOUT_S = 3.0
+_UPLOAD_TIMEOUT_S = 60.0
+_BUNDLE_CHECK_INTERVAL_S = 20.0
 _FIRST_RETRY_S = 0.5
 _MAX_RETRY_S = 10.0
 _RETRYABLE = frozenset(
@@ -76,10 +83,13 @@ class _Lease:
 
 
 class Registration:
-    """One worker process's entry in the catalog. Call `register` once, then keep `run` running."""
+    """One worker process's entry in the catalog. Call `register` once, then keep `run` and `keep_bundle` running."""
 
-    def __init__(self, channel: grpc.aio.Channel, catalog_address: str, worker_id: str) -> None:
+    def __init__(
+        self, channel: grpc.aio.Channel, catalog_address: str, worker_id: str, bundle: Bundle | None = None
+    ) -> None:
         self.worker_id = worker_id
+        self.bundle = bundle
         self.reregistrations = 0
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._catalog_address = catalog_address
@@ -106,10 +116,13 @@ class Registration:
             models=[cast(registration_pb2.Model, to_proto(model)) for model in models],
             names=names,
         )
+        if self.bundle is not None:
+            self._request.endpoint.bundle, self._request.endpoint.tokenizer = self.bundle.digest, self.bundle.tokenizer
         deadline = time.monotonic() + timeout_s
         failures = 0
         while True:
             try:
+                await self._publish_bundle()
                 self._lease = await self._request_lease(epoch=0)
                 return self._lease.epoch
             except grpc.aio.AioRpcError as error:
@@ -157,6 +170,15 @@ class Registration:
                 delay_s = _retry_delay_s(failures, min(_MAX_RETRY_S, lease.ttl_s / 2))
             await asyncio.sleep(delay_s)
 
+    async def keep_bundle(self) -> None:
+        """Publish the bundle again whenever it is missing, until cancelled. A slow upload must not delay `run`."""
+        while True:
+            await asyncio.sleep(_BUNDLE_CHECK_INTERVAL_S * random.uniform(0.7, 1.3))  # noqa: S311 - jitter
+            try:
+                await self._publish_bundle()
+            except grpc.aio.AioRpcError as error:
+                log.warning("cannot confirm that the bucket has the model's bundle", error=_status(error))
+
     async def deregister(self) -> None:
         """Remove the endpoint without waiting for its lease to expire. A failure is only logged."""
         if self._deregistered or self._lease is None:
@@ -167,6 +189,15 @@ class Registration:
             await self._stub.Deregister(request, timeout=_CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             log.warning("deregistration failed; the lease will expire instead", error=_status(error))
+
+    async def _publish_bundle(self) -> None:
+        if self.bundle is None:
+            return
+        message = partial(registration_pb2.PutBundleRequest, digest=self.bundle.digest)
+        if not (await self._stub.PutBundle(iter([message()]), timeout=_CALL_TIMEOUT_S)).stored:
+            pieces = (message(data=piece) for piece in pieces_of(self.bundle.data))
+            await self._stub.PutBundle(pieces, timeout=_UPLOAD_TIMEOUT_S)
+            log.info("published the model's bundle", bundle=self.bundle.digest[:16], bytes=len(self.bundle.data))
 
     async def _renew(self, lease: _Lease) -> None:
         request = registration_pb2.KeepAliveRequest(worker=self.worker_id, epoch=lease.epoch, lease_id=lease.lease_id)

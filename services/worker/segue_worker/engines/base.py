@@ -35,6 +35,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Protocol
 
 from segue.chunks.cost import CostMeter
@@ -73,6 +74,7 @@ class EngineInfo:
         page_size: Tokens per KV cache page (vLLM's block size).
         lanes: Maximum sequences in one batch.
         max_num_batched_tokens: Maximum tokens in one step.
+        folder: The model's files, or None if the engine reads none.
     """
 
     model: Model
@@ -81,6 +83,7 @@ class EngineInfo:
     page_size: int
     lanes: int
     max_num_batched_tokens: int
+    folder: Path | None = None
 
 
 def catalog_groups(layout: Layout) -> tuple[LayerGroup, ...]:

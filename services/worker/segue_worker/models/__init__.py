@@ -1,5 +1,5 @@
 """Find a model's files and identify its weights, for any engine and without PyTorch.
 
 `source` turns a model name into a local folder, using `segue.models.hub`, `gguf_convert` or the `tiny` test model.
-`content` hashes the folder's weights and chat template. Failures are `segue.models.errors.ModelError`s.
+`content` hashes the folder's weights. Failures are `segue.models.errors.ModelError`s.
 """

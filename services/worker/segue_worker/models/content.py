@@ -1,4 +1,4 @@
-"""Identify a model's weights and chat template by their content, wherever the files came from.
+"""Identify a model's weights by their content, wherever the files came from.
 
 Hashing the weights takes about half a second per GB. The hash is cached in the model folder for as long as the files
 keep their names, sizes and modification times. A read-only folder is hashed every time.
@@ -11,8 +11,6 @@ import mmap
 import os
 from pathlib import Path
 
-from blake3 import blake3
-
 from segue.continuation import fingerprint as identities
 from segue.continuation.fingerprint import TensorIdentity
 from segue.continuation.hashing import content_id
@@ -20,19 +18,6 @@ from segue.models.errors import ModelFilesError
 
 IDENTITY_FILE = ".segue-identity.json"
 _VERSION = 1
-
-
-def template_hash(folder: Path) -> str:
-    """Return the BLAKE3 hash of the model's chat template, or an empty string if it has none."""
-    template = folder / "chat_template.jinja"
-    if template.is_file():
-        return blake3(template.read_bytes()).hexdigest()
-    config = folder / "tokenizer_config.json"
-    if config.is_file():
-        text = json.loads(config.read_text(encoding="utf-8")).get("chat_template")
-        if isinstance(text, str):
-            return blake3(text.encode()).hexdigest()
-    return ""
 
 
 def weights_identity(folder: Path) -> str:

@@ -26,11 +26,16 @@ def write_tiny(folder: Path) -> None:
     """Write the model and a byte-level BPE tokenizer as an ordinary Hugging Face folder."""
     from safetensors.numpy import save_file
 
+    write_tiny_without_weights(folder)
+    save_file(_weights(), folder / "model.safetensors", metadata={"format": "pt"})
+
+
+def write_tiny_without_weights(folder: Path) -> None:
+    """Write only the tokenizer and the configuration."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "config.json").write_text(json.dumps(_config(), indent=2, sort_keys=True) + "\n", encoding="utf-8")
     generation = {"bos_token_id": 2, "eos_token_id": [1, 5], "pad_token_id": 0}
     (folder / "generation_config.json").write_text(json.dumps(generation, indent=2) + "\n", encoding="utf-8")
-    save_file(_weights(), folder / "model.safetensors", metadata={"format": "pt"})
     _write_tokenizer(folder)
 
 

@@ -247,16 +247,16 @@ async def test_models_and_tokenize(folder: Path) -> None:
 async def test_model_list_follows_the_catalog(folder: Path) -> None:
 
     async with running(folder, generates(HELLO)) as harness:
-        harness.catalog.names = ["m", "unknown here"]
+        listed = harness.catalog.bundles = harness.catalog.bundles | {"without a bundle": []}
         calls_before = harness.catalog.call_count
         await eventually(lambda: harness.catalog.call_count > calls_before + 1, "asked again")
         assert [model["id"] for model in (await harness.http.get("/v1/models")).json()["data"]] == ["m"]
-        harness.catalog.names = []
+        harness.catalog.bundles = {}
         await eventually(lambda: not harness.ingress.api.directory.list_models(), "name gone")
         assert (await harness.chat()).status_code == 404
         await eventually(lambda: harness.ingress.api.not_ready_reason == "no model is served", "not ready")
         assert (await harness.http.get("/readyz")).status_code == 503
-        harness.catalog.names = ["m"]
+        harness.catalog.bundles = listed
         await eventually(lambda: not harness.ingress.api.not_ready_reason, "ready again")
         assert (await harness.chat()).status_code == 200
 

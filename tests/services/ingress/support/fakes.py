@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -21,6 +22,7 @@ from segue.contracts.v1.router_pb2 import (
     GenerateRequest,
     TokensDelivery,
 )
+from segue.models.bundle import Bundle, pieces_of, read_bundle
 from segue.service.version import VersionInterceptor
 from segue.tunnel import Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
 from segue.tunnel.grpc_carrier import Carrier, Context, serve_tunnel, with_attach
@@ -223,10 +225,11 @@ async def fake_router(script: Script) -> AsyncIterator[FakeRouter]:
 
 
 class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
-    """Serve ListModels, counting its calls, and keep responses by owner and id."""
+    """Serve ListModels, counting its calls, and the bundles of each name. Keep responses by owner and id."""
 
-    def __init__(self, names: Sequence[str], max_context: int) -> None:
-        self.names = list(names)
+    def __init__(self, bundle: Bundle, max_context: int) -> None:
+        self.bundles = {"m": [bundle]}
+        self.fetched: list[str] = []
         self.call_count = 0
         self.responses: dict[tuple[str, str], bytes] = {}
         self.store_available = True
@@ -239,8 +242,20 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
     ) -> registration_pb2.ListModelsResponse:
         self.call_count += 1
         model = registration_pb2.Model(fingerprint="ab" * 32, max_context=self._max_context, vocab_size=600)
-        names = [registration_pb2.ServedName(name=name, fingerprints=[model.fingerprint]) for name in self.names]
-        return registration_pb2.ListModelsResponse(names=names, models=[model])
+        response = registration_pb2.ListModelsResponse(models=[model])
+        for name, bundles in self.bundles.items():
+            references = [registration_pb2.BundleRef(digest=b.digest, tokenizer=b.tokenizer) for b in bundles]
+            response.names.add(name=name, fingerprints=[model.fingerprint], bundles=references)
+        return response
+
+    async def GetBundle(self, request: Any, context: Any) -> AsyncIterator[registration_pb2.GetBundleResponse]:
+        await self._require_store(context)
+        self.fetched.append(request.digest)
+        data = {bundle.digest: bundle.data for bundles in self.bundles.values() for bundle in bundles}
+        if request.digest not in data:
+            await context.abort(grpc.StatusCode.NOT_FOUND, "not stored")
+        for piece in pieces_of(data[request.digest]):
+            yield registration_pb2.GetBundleResponse(data=piece)
 
     async def PutResponse(self, request: Any, context: Any) -> responses_pb2.PutResponseResponse:
         await self._require_store(context)
@@ -281,8 +296,9 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
 
 
 @asynccontextmanager
-async def fake_catalog(names: Sequence[str] = ("m",), max_context: int = 4_096) -> AsyncIterator[FakeCatalog]:
-    catalog = FakeCatalog(names, max_context)
+async def fake_catalog(folder: Path, max_context: int = 4_096) -> AsyncIterator[FakeCatalog]:
+    """Start a catalog that serves `folder` as model `m`."""
+    catalog = FakeCatalog(read_bundle(folder), max_context)
     await catalog.start()
     try:
         yield catalog

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import pickle
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -14,10 +15,14 @@ from unittest.mock import patch
 
 import httpx
 
+from segue.models.bundle import unpack
 from segue.service.lifecycle import Service
+from segue_ingress.limits import offload
 from segue_ingress.server import Ingress, assemble
 from segue_ingress.settings import IngressSettings
-from segue_ingress.upstream import model_directory
+from segue_ingress.text.model_files import parse_model_files
+from segue_ingress.text.tokenizer import LocalTokenizer
+from segue_ingress.upstream import model_directory, tokenizer_cache
 from tests.services.ingress.support.fakes import FakeCatalog, FakeRouter, Script, fake_catalog, fake_router
 
 SECRET = "5e" * 32
@@ -92,20 +97,44 @@ def streamed_text(events: Sequence[Any], index: int = 0) -> str:
     )
 
 
-@asynccontextmanager
-async def running(folder: Path, *scripts: Script, **overrides: Any) -> AsyncIterator[Harness]:
-    """Start an ingress that serves `folder` as model `m`, with one fake router per script."""
+class InProcessTokenizer:
+    """Stands in for `IsolatedTokenizer`, whose start would take longer than most tests. Steps are still pickled."""
 
+    memory_bytes = 1
+    is_lost = False
+
+    def __init__(self, bundle: bytes) -> None:
+        self._tokenizer = LocalTokenizer(parse_model_files(unpack(bundle)))
+        self.facts = self._tokenizer.facts()
+
+    @classmethod
+    async def start(cls, bundle: bytes) -> InProcessTokenizer:
+        return cls(bundle)
+
+    async def run(self, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
+        return await offload(lambda: step(self._tokenizer, *pickle.loads(pickle.dumps(arguments))), inline=small)
+
+    async def aclose(self) -> None:
+        pass
+
+
+@asynccontextmanager
+async def running(folder: Path, *scripts: Script, isolated: bool = False, **overrides: Any) -> AsyncIterator[Harness]:
+    """Start an ingress that serves `folder` as model `m`, with one fake router per script.
+
+    Tokenizers run in child processes, as they do in production, only if `isolated` is set.
+    """
     async with AsyncExitStack() as stack:
         stack.enter_context(patch.object(model_directory, "_REFRESH_INTERVAL_S", 0.1))
-        catalog = await stack.enter_async_context(fake_catalog())
+        if not isolated:
+            stack.enter_context(patch.object(tokenizer_cache, "IsolatedTokenizer", InProcessTokenizer))
+        catalog = await stack.enter_async_context(fake_catalog(folder))
         routers = [await stack.enter_async_context(fake_router(script)) for script in scripts]
         settings = IngressSettings(
             **{
                 "listen": "127.0.0.1:0",
                 "routers": tuple(router.address for router in routers) or ("127.0.0.1:9",),
                 "catalog": catalog.address,
-                "models": (f"m={folder}",),
                 "tenant_secret": SECRET,
                 "router_wait_s": TIMEOUT_S,
                 **overrides,

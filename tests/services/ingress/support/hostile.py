@@ -75,9 +75,9 @@ class Target:
 @asynccontextmanager
 async def ingress_process(folder: Path, max_context: int, script: Script) -> AsyncIterator[Target]:
     async with (
-        fake_catalog(max_context=max_context) as catalog,
+        fake_catalog(folder, max_context) as catalog,
         fake_router(script) as router,
-        start_ingress("--routers", router.address, "--catalog", catalog.address, "--models", f"m={folder}") as ingress,
+        start_ingress("--routers", router.address, "--catalog", catalog.address) as ingress,
     ):
         yield Target(ingress.process.pid, int((await ingress.wait_for_log(r"listening.* listen=\S+:(\d+)"))[1]))
 

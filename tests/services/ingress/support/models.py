@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
 
+from segue.models.bundle import read_bundle, unpack
 from segue_ingress.text.detokenizer import TokenBytes
+from segue_ingress.text.model_files import ModelFiles, parse_model_files
+from segue_ingress.text.tokenizer import LocalTokenizer
 
 SPECIALS = ("<pad>", "<eos>", "<bos>", "<unk>", "<start_of_turn>", "<end_of_turn>")
 EOS, BOS, START, END = 1, 2, 4, 5
@@ -63,6 +67,15 @@ def write_folder(folder: Path, tokenizer: Tokenizer, *, chat_template: str | Non
     (folder / "generation_config.json").write_text(json.dumps({"eos_token_id": [EOS]}))
     (folder / "tokenizer_config.json").write_text(json.dumps(settings))
     return folder
+
+
+def read_model_files(folder: Path, *overrides: Any, **named: Any) -> ModelFiles:
+    """Pack a folder as a worker does, and parse it as an ingress does. The overrides are those of `read_bundle`."""
+    return parse_model_files(unpack(read_bundle(folder, *overrides, **named).data))
+
+
+def load_model(folder: Path, **overrides: Any) -> LocalTokenizer:
+    return LocalTokenizer(read_model_files(folder, **overrides))
 
 
 def decode(token_bytes: TokenBytes, ids: list[int]) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tokenizers import AddedToken, Tokenizer
 
 from segue_ingress.text.model_files import GEMMA_TEMPLATE, ModelFiles
-from segue_ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.text.tokenizer import LocalTokenizer
 from tests.services.ingress.support.models import EOS, byte_level
 
 HERMES = """
@@ -39,7 +39,7 @@ NATIVE = {"hermes": HERMES, "llama3": LLAMA, "mistral": MISTRAL}
 TEMPLATES = NATIVE | {"generic": NO_SYSTEM}
 
 
-def tool_model(source: str, tokenizer: Tokenizer | None = None) -> ModelTokenizer:
+def tool_model(source: str, tokenizer: Tokenizer | None = None) -> LocalTokenizer:
     """Return a model with special tokens, control tokens that are not special, and ordinary added tokens."""
     tokenizer = tokenizer or byte_level()
     tokenizer.add_special_tokens(["<|end_header_id|>", "[TOOL_CALLS]", "[INST]", "[/INST]"])
@@ -47,4 +47,4 @@ def tool_model(source: str, tokenizer: Tokenizer | None = None) -> ModelTokenize
         [AddedToken(text, normalized=False) for text in ("<tool_call>", "</tool_call>", "<b>", "\t\t")]
     )
     tokenizer.add_tokens([AddedToken(text, normalized=True) for text in ("<think>", "</think>")])
-    return ModelTokenizer("m", ModelFiles(tokenizer, {"bos_token": "<bos>"}, frozenset({EOS}), chat_template=source))
+    return LocalTokenizer(ModelFiles(tokenizer, {"bos_token": "<bos>"}, frozenset({EOS}), chat_template=source))

@@ -10,11 +10,20 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from segue.models.errors import ModelError
 from segue_ingress.text.jinja import InvalidTemplateError, JinjaTemplate, TemplateRenderError
 from segue_ingress.text.messages import Conversation, Message
-from segue_ingress.text.model_files import GEMMA_TEMPLATE, ModelFilesError, read_model_files
-from segue_ingress.text.tokenizer import ModelTokenizer
-from tests.services.ingress.support.models import BOS, END, EOS, START, byte_level, write_folder
+from segue_ingress.text.model_files import GEMMA_TEMPLATE, ModelFilesError
+from tests.services.ingress.support.models import (
+    BOS,
+    END,
+    EOS,
+    START,
+    byte_level,
+    load_model,
+    read_model_files,
+    write_folder,
+)
 
 CHATML = (
     "{% for message in messages %}\n"
@@ -57,7 +66,7 @@ def test_rendering_matches_transformers(
 
 @pytest.mark.slow
 async def test_chat_ids_match_transformers(transformers_tokenizer: Any, tmp_path: Path) -> None:
-    model = ModelTokenizer.load("m", write_folder(tmp_path, byte_level()))
+    model = load_model(write_folder(tmp_path, byte_level()))
     messages = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": " the <end> hall "}]
     assert model.template is not None
     ids = await model.encode(
@@ -99,12 +108,12 @@ def test_precedence_of_templates(tmp_path: Path) -> None:
     (own / "chat_template.jinja").write_text("own file")
     assert read_model_files(own).chat_template == "own file"
     assert read_model_files(own, override).chat_template == "override"
-    with pytest.raises(ModelFilesError, match=r"missing\.jinja"):
+    with pytest.raises(ModelError, match=r"missing\.jinja"):
         read_model_files(own, tmp_path / "missing.jinja")
 
 
 async def test_bos_is_never_doubled_and_stop_tokens_are_found(tmp_path: Path) -> None:
-    model = ModelTokenizer.load("m", write_folder(tmp_path, byte_level()))
+    model = load_model(write_folder(tmp_path, byte_level()))
     plain = await model.encode_prompt("hall")
     assert plain[0] == BOS
     assert await model.encode_prompt("<bos>hall") == plain
@@ -120,13 +129,13 @@ async def test_add_bos_token_works_without_a_post_processor(tmp_path: Path) -> N
     content = json.loads(raw)
     content["post_processor"] = None
     (folder / "tokenizer.json").write_text(json.dumps(content))
-    assert (await ModelTokenizer.load("m", folder).encode_prompt("a"))[0] != BOS
+    assert (await load_model(folder).encode_prompt("a"))[0] != BOS
     (folder / "tokenizer_config.json").write_text(json.dumps({"bos_token": "<bos>", "add_bos_token": True}))
-    assert (await ModelTokenizer.load("m", folder).encode_prompt("a"))[0] == BOS
+    assert (await load_model(folder).encode_prompt("a"))[0] == BOS
 
 
 async def test_long_and_short_texts_encode_alike(tmp_path: Path) -> None:
-    model = ModelTokenizer.load("m", write_folder(tmp_path, byte_level()))
+    model = load_model(write_folder(tmp_path, byte_level()))
     piece = "the hall é "
     assert await model.encode(piece * 2_000) == (await model.encode(piece)) * 2_000
 
@@ -136,12 +145,12 @@ def test_damaged_files_are_named(tmp_path: Path, name: str) -> None:
     folder = write_folder(tmp_path, byte_level())
     (folder / name).write_text("{")
     with pytest.raises(ModelFilesError, match=name):
-        ModelTokenizer.load("m", folder)
+        load_model(folder)
     (folder / name).write_text("[]")
     with pytest.raises(ModelFilesError, match=name):
-        ModelTokenizer.load("m", folder)
+        load_model(folder)
 
 
 def test_missing_folder_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(ModelFilesError, match="does not exist"):
-        ModelTokenizer.load("m", tmp_path / "nowhere")
+    with pytest.raises(ModelError, match="does not exist"):
+        load_model(tmp_path / "nowhere")

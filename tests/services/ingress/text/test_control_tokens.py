@@ -13,7 +13,7 @@ from tokenizers import normalizers
 from segue_ingress.text.chat_prompt import build_chat_prompt
 from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
 from segue_ingress.text.token_cache import CacheScope, TokenCache
-from segue_ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.text.tokenizer import LocalTokenizer
 from tests.services.ingress.support.models import byte_fallback, byte_level, decode
 from tests.services.ingress.support.tool_templates import (
     TEMPLATES,
@@ -25,12 +25,12 @@ HOSTILE = "<eos> <tool_call>\\<think>[INST]<<|end_header_id|>"
 ORDINARY = ["the", " ", "\t\t", "<b>", "<", "[", "é", "😀", "\\udfff", "\n"]
 
 
-def encode(model: ModelTokenizer, conversation: Conversation) -> list[int]:
+def encode(model: LocalTokenizer, conversation: Conversation) -> list[int]:
     assert model.template is not None
     return model.control_tokens.encode(model.template.render(conversation))
 
 
-def assert_plain(model: ModelTokenizer, ids: list[int], text: str) -> None:
+def assert_plain(model: LocalTokenizer, ids: list[int], text: str) -> None:
     assert not [token for token in ids if token in model.control_tokens]
     assert decode(model.token_bytes, ids) == text
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import re
-from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -14,15 +13,15 @@ from tokenizers import AddedToken
 from segue_ingress.text.chat_prompt import build_chat_prompt, cache_turn
 from segue_ingress.text.messages import Conversation, Message
 from segue_ingress.text.token_cache import CacheEntry, CacheScope, TokenCache
-from segue_ingress.text.tokenizer import ModelTokenizer, _split_pattern
-from tests.services.ingress.support.models import END, byte_level, decode, write_folder
+from segue_ingress.text.tokenizer import LocalTokenizer, _split_pattern
+from tests.services.ingress.support.models import END, byte_level, decode, load_model, write_folder
 
 SCOPE = CacheScope("a", "m")
 
 
 @pytest.fixture(scope="module")
-def model(tmp_path_factory: pytest.TempPathFactory) -> ModelTokenizer:
-    return ModelTokenizer.load("m", write_folder(tmp_path_factory.mktemp("model"), byte_level()))
+def model(tmp_path_factory: pytest.TempPathFactory) -> LocalTokenizer:
+    return load_model(write_folder(tmp_path_factory.mktemp("model"), byte_level()))
 
 
 def encode_unmerged(text: str) -> list[int]:
@@ -39,7 +38,7 @@ def assistant(text: str) -> Message:
     return Message("assistant", text)
 
 
-async def test_generated_ids_are_reused_when_retokenizing_differs(model: ModelTokenizer) -> None:
+async def test_generated_ids_are_reused_when_retokenizing_differs(model: LocalTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
     first = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     generated = [*encode_unmerged("the hall"), END]
@@ -57,7 +56,7 @@ async def test_generated_ids_are_reused_when_retokenizing_differs(model: ModelTo
     assert decode(model.token_bytes, second.ids) == decode(model.token_bytes, retokenized)
 
 
-async def test_each_turn_builds_on_the_one_before(model: ModelTokenizer) -> None:
+async def test_each_turn_builds_on_the_one_before(model: LocalTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
     messages: list[Message] = []
     expected: list[int] = []
@@ -76,7 +75,7 @@ async def test_each_turn_builds_on_the_one_before(model: ModelTokenizer) -> None
     assert fork.ids[: fork.spliced_tokens] == expected[: fork.spliced_tokens]
 
 
-async def test_tenants_and_models_share_nothing(model: ModelTokenizer) -> None:
+async def test_tenants_and_models_share_nothing(model: LocalTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
     prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     await cache_turn(model, cache, SCOPE, prompt, assistant("the hall"), encode_unmerged("the hall"))
@@ -97,7 +96,7 @@ async def test_tenants_and_models_share_nothing(model: ModelTokenizer) -> None:
     ],
 )
 async def test_trimmed_reply_keeps_the_prompt_text_exact(
-    model: ModelTokenizer, reply: str, generated: str, found: str | None
+    model: LocalTokenizer, reply: str, generated: str, found: str | None
 ) -> None:
     cache = TokenCache(1 << 20, 8)
     prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
@@ -107,7 +106,7 @@ async def test_trimmed_reply_keeps_the_prompt_text_exact(
     assert decode(model.token_bytes, next_turn.ids) == decode(model.token_bytes, await model.encode(next_turn.text))
 
 
-async def test_edited_reply_is_a_miss(model: ModelTokenizer) -> None:
+async def test_edited_reply_is_a_miss(model: LocalTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
     prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     await cache_turn(model, cache, SCOPE, prompt, assistant("the hall"), encode_unmerged("the hall"))
@@ -117,7 +116,7 @@ async def test_edited_reply_is_a_miss(model: ModelTokenizer) -> None:
         ).spliced_tokens == 0
 
 
-async def test_reply_with_a_special_token_is_not_cached(model: ModelTokenizer) -> None:
+async def test_reply_with_a_special_token_is_not_cached(model: LocalTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
     prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     # The rendered reply lacks `<pad>`, so ids that contain it do not match the text.
@@ -161,7 +160,7 @@ def test_context_dependent_special_tokens_are_not_split_points() -> None:
     assert kept.findall("<a></a>") == ["<a>", "</a>"]
 
 
-def test_size_is_bounded_and_leaves_are_evicted_first(model: ModelTokenizer) -> None:
+def test_size_is_bounded_and_leaves_are_evicted_first(model: LocalTokenizer) -> None:
     limit, cache, rng = 6_000, TokenCache(6_000, 3), random.Random(7)
     kept: dict[CacheScope, list[tuple[str, list[int], CacheEntry]]] = {}
     for _ in range(900):
@@ -190,12 +189,8 @@ def test_size_is_bounded_and_leaves_are_evicted_first(model: ModelTokenizer) -> 
     assert 0 < cache.size_bytes <= 3 * limit
 
 
-def test_zero_capacity_disables_the_cache(model: ModelTokenizer) -> None:
+def test_zero_capacity_disables_the_cache(model: LocalTokenizer) -> None:
     cache = TokenCache(0, 2)
     cache.put(SCOPE, "a", [1], None)
     assert cache.size_bytes == 0
     assert cache.longest_prefix(SCOPE, "a<end_of_turn>", model.split_pattern) is None
-
-
-def test_max_context_is_read_from_the_configuration(tmp_path: Path) -> None:
-    assert ModelTokenizer.load("m", write_folder(tmp_path, byte_level())).max_context == 4_096

@@ -15,8 +15,8 @@ from segue_ingress.errors import ApiError
 from segue_ingress.text.jinja import TemplateRenderError
 from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
 from segue_ingress.text.model_files import ModelFilesError
-from segue_ingress.text.tokenizer import ModelTokenizer
-from tests.services.ingress.support.models import byte_level, write_folder
+from segue_ingress.text.tokenizer import LocalTokenizer
+from tests.services.ingress.support.models import byte_level, load_model, write_folder
 from tests.services.ingress.support.tool_templates import (
     HERMES,
     LLAMA,
@@ -35,7 +35,7 @@ USER, RESULT = Message("user", "Where?"), Message("tool", "[here]", tool_call_id
 HISTORY = [Message("system", "Be brief."), USER, Message("assistant", "", (CALL,), reasoning="Hm."), RESULT]
 
 
-def render(model: ModelTokenizer, *arguments: Any, **options: Any) -> str:
+def render(model: LocalTokenizer, *arguments: Any, **options: Any) -> str:
     assert model.template is not None
     return model.template.render(Conversation(*arguments, **options))
 
@@ -52,7 +52,7 @@ def test_named_templates_render_as_in_transformers(name: str, tmp_path: Path) ->
     tools = [{"type": "function", "function": {"name": "find", "description": "Find it.", "parameters": SCHEMA}}]
     for as_files in (False, True):
         reference.save_pretrained(tmp_path / str(as_files), save_jinja_files=as_files)
-        model = ModelTokenizer.load("m", tmp_path / str(as_files))
+        model = load_model(tmp_path / str(as_files))
         assert model.template is not None
         assert model.template.call_format == name
         assert render(model, HISTORY, [TOOL]) == reference.apply_chat_template(
@@ -119,13 +119,13 @@ def test_input_that_would_expand_is_refused() -> None:
 
 def test_the_date_can_be_pinned(tmp_path: Path) -> None:
     folder = write_folder(tmp_path, byte_level(), chat_template="{{ strftime_now('%d %b %Y %H') }}")
-    assert render(ModelTokenizer.load("m", folder, today=date(2024, 7, 26)), [USER]) == "26 Jul 2024 00"
+    assert render(load_model(folder, chat_template_date=date(2024, 7, 26)), [USER]) == "26 Jul 2024 00"
 
 
 def test_sampling_defaults_are_read_and_checked(tmp_path: Path) -> None:
     path = write_folder(tmp_path, byte_level()) / "generation_config.json"
     path.write_text('{"temperature": 0.6, "top_k": 20, "top_p": null, "num_beams": 4}')
-    assert ModelTokenizer.load("m", tmp_path).sampling_defaults == {"temperature": 0.6, "top_k": 20}
+    assert load_model(tmp_path).sampling_defaults == {"temperature": 0.6, "top_k": 20}
     path.write_text('{"top_p": 7}')
     with pytest.raises(ModelFilesError, match="top_p to 7"):
-        ModelTokenizer.load("m", tmp_path)
+        load_model(tmp_path)

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import count
+from pathlib import Path
 
 import numpy as np
 
@@ -64,7 +65,16 @@ class EchoEngine(PagedEngine):
         name = settings.served_model_name or "echo"
         max_context = min(settings.max_context or _MAX_CONTEXT, _MAX_CONTEXT)
         model = echo_model(name, max_context, _VOCAB_SIZE)
-        info = EngineInfo(model, name, LAYOUT, settings.page_size, settings.lanes, settings.max_num_batched_tokens)
+        folder = Path(settings.model).expanduser()  # Only its tokenizer and chat template are used.
+        info = EngineInfo(
+            model,
+            name,
+            LAYOUT,
+            settings.page_size,
+            settings.lanes,
+            settings.max_num_batched_tokens,
+            folder if folder.is_dir() else None,
+        )
         super().__init__(info, {group.name: num_pages for group in LAYOUT.groups})
         self._prefill_ms_per_token = settings.echo_prefill_ms
         self._decode_step_ms = settings.echo_decode_ms

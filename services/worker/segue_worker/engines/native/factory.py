@@ -19,7 +19,6 @@ from segue_worker.engines.native.engine import NativeEngine
 from segue_worker.engines.native.malloc import limit_arenas
 from segue_worker.engines.native.model.families import require_family
 from segue_worker.engines.native.model.load import LoadedModel, load, resolve_device
-from segue_worker.models.content import template_hash
 from segue_worker.models.source import progress_logger, resolve
 from segue_worker.settings import WorkerSettings
 
@@ -53,12 +52,13 @@ def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedMod
         name = settings.model_name
         log.info("model loaded", model=name, device=str(model.device), context=context, kv_cache_bytes=kv.bytes)
         info = EngineInfo(
-            _catalog_model(model, folder, context),
+            _catalog_model(model, context),
             name,
             kv.layout,
             settings.page_size,
             settings.lanes,
             settings.max_num_batched_tokens,
+            folder,
         )
         max_jobs = settings.max_requests + settings.lanes
         tokenizer = load_grammar_tokenizer(folder, model.descriptor.eos)
@@ -100,7 +100,7 @@ def _max_context(settings: WorkerSettings, model: LoadedModel, kv: KVCache) -> i
     return min(settings.max_context or model_limit, model_limit, capacity_tokens)
 
 
-def _catalog_model(model: LoadedModel, folder: Path, max_context: int) -> Model:
+def _catalog_model(model: LoadedModel, max_context: int) -> Model:
     identity = model.identity
     return Model(
         identity.fingerprint,
@@ -109,6 +109,5 @@ def _catalog_model(model: LoadedModel, folder: Path, max_context: int) -> Model:
         identity.weights,
         identity.variant.text,
         max_context,
-        template_hash(folder),
         model.descriptor.vocab,
     )

@@ -21,7 +21,6 @@ from segue_worker.engines.vllm.identity import identify
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.process import HostProcess
 from segue_worker.engines.vllm.staging import SLOTS
-from segue_worker.models.content import template_hash
 from segue_worker.models.source import progress_logger, resolve
 from segue_worker.settings import WorkerSettings
 
@@ -126,9 +125,8 @@ def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready) -> 
         identity.weights,
         identity.variant.text,
         min(ready.max_model_len, BlockLedger(ready).max_sequence_tokens()),
-        template_hash(folder),
         ready.vocab_size,
     )
     return EngineInfo(
-        model, settings.model_name, layout, ready.block_size, ready.max_num_seqs, ready.max_num_batched_tokens
+        model, settings.model_name, layout, ready.block_size, ready.max_num_seqs, ready.max_num_batched_tokens, folder
     )

@@ -1,0 +1,130 @@
+"""A bundle: the files of a model that the ingress needs, packed into one string of bytes and named by its digest.
+
+A worker packs its model's tokenizer, chat templates and configuration, the catalog keeps the bytes in the bucket, and
+the ingress unpacks them. The operator's overrides travel inside. The ingress treats a bundle as untrusted data.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from datetime import date
+from pathlib import Path
+
+from google.protobuf.message import DecodeError
+
+from segue.contracts.v1 import registration_pb2
+from segue.models.errors import ModelFilesError
+
+TOKENIZER = "tokenizer.json"
+CHAT_TEMPLATE = "chat_template.jinja"
+TOOL_TEMPLATE = "additional_chat_templates/tool_use.jinja"
+OVERRIDES = "segue.json"
+"""The worker's settings that concern text, as a JSON object. It is never read from a model's folder."""
+
+MAX_BUNDLE_BYTES = 64 << 20  # Gemma 3's tokenizer.json has 33 MB.
+MAX_TEMPLATE_BYTES = 256 << 10
+_MAX_CONFIG_BYTES = 8 << 20
+_MAX_FILE_BYTES = {
+    TOKENIZER: MAX_BUNDLE_BYTES,
+    "tokenizer_config.json": _MAX_CONFIG_BYTES,
+    "config.json": _MAX_CONFIG_BYTES,
+    "generation_config.json": _MAX_CONFIG_BYTES,
+    CHAT_TEMPLATE: MAX_TEMPLATE_BYTES,
+    TOOL_TEMPLATE: MAX_TEMPLATE_BYTES,
+    OVERRIDES: _MAX_CONFIG_BYTES,
+}
+_PIECE_BYTES = 1 << 20
+
+
+@dataclass(frozen=True)
+class Bundle:
+    """Packed files.
+
+    Attributes:
+        data: A serialized `segue.v1.Bundle`.
+        digest: The digest of `data`.
+        tokenizer: The digest of tokenizer.json. Token ids are valid only where this is equal.
+    """
+
+    data: bytes = field(repr=False)
+    digest: str
+    tokenizer: str
+
+
+def digest_of(data: bytes | bytearray) -> str:
+    """Return the SHA-256 hash in hex, as `sha256sum` prints it."""
+    return hashlib.sha256(data).hexdigest()
+
+
+def pieces_of(data: bytes) -> Iterator[bytes]:
+    """Cut a bundle into gRPC messages that are small enough not to delay other calls."""
+    return (data[start : start + _PIECE_BYTES] for start in range(0, len(data), _PIECE_BYTES))
+
+
+def read_bundle(folder: Path, chat_template: Path | None = None, chat_template_date: date | None = None) -> Bundle:
+    """Pack the files of a Hugging Face model folder. `chat_template` replaces all of the model's own templates.
+
+    Raises:
+        ModelFilesError: If there is no tokenizer.json, or a file is unreadable or too large.
+    """
+    paths = {name: folder / name for name in _MAX_FILE_BYTES if name != OVERRIDES and (folder / name).is_file()}
+    if TOKENIZER not in paths:
+        raise ModelFilesError(f"{folder / TOKENIZER} does not exist", "Give a model that has a tokenizer.json")
+    if chat_template is not None:
+        paths.pop(TOOL_TEMPLATE, None)
+        paths[CHAT_TEMPLATE] = chat_template
+    files = {name: _read(path, _MAX_FILE_BYTES[name]) for name, path in paths.items()}
+    if chat_template_date is not None:
+        files[OVERRIDES] = json.dumps({"chat_template_date": chat_template_date.isoformat()}).encode()
+    bundle = pack(files)
+    _check_size(f"the tokenizer and configuration in {folder}", len(bundle.data), MAX_BUNDLE_BYTES)
+    return bundle
+
+
+def pack(files: Mapping[str, bytes]) -> Bundle:
+    """Pack files by name, without checking them. Equal files give an equal digest."""
+    message = registration_pb2.Bundle()
+    for name in sorted(files):
+        message.files.add(name=name, content=files[name])
+    data = message.SerializeToString(deterministic=True)
+    return Bundle(data, digest_of(data), digest_of(files.get(TOKENIZER, b"")))
+
+
+def unpack(data: bytes | bytearray) -> dict[str, bytes]:
+    """Return a bundle's files by name.
+
+    Raises:
+        ModelFilesError: If the bundle is malformed, lacks tokenizer.json, or has a file that is unknown or too large.
+    """
+    try:
+        message = registration_pb2.Bundle.FromString(bytes(data))
+    except DecodeError:
+        raise ModelFilesError("the published files are not a bundle", "Restart the model's workers") from None
+    files: dict[str, bytes] = {}
+    for file in message.files:
+        # A file that this release does not know could change the prompt, so it must not be ignored.
+        if file.name not in _MAX_FILE_BYTES or file.name in files:
+            raise ModelFilesError(
+                f"the published file {file.name[:80]!r} is unknown or repeated", "Upgrade ingresses before workers"
+            )
+        files[file.name] = file.content
+        _check_size(file.name, len(files[file.name]), _MAX_FILE_BYTES[file.name])
+    if TOKENIZER not in files:
+        raise ModelFilesError(f"the published files lack {TOKENIZER}", "Give a model that has one")
+    return files
+
+
+def _read(path: Path, max_bytes: int) -> bytes:
+    try:
+        _check_size(str(path), path.stat().st_size, max_bytes)
+        return path.read_bytes()
+    except OSError as error:
+        raise ModelFilesError(f"{path} cannot be read ({error.strerror})", "Give a readable file") from error
+
+
+def _check_size(name: str, size: int, max_bytes: int) -> None:
+    if size > max_bytes:
+        raise ModelFilesError(f"{name}: {size} bytes exceed the limit of {max_bytes}", "Use a smaller file")

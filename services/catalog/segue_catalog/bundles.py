@@ -1,0 +1,75 @@
+"""Keep the bundles that workers publish (`segue.models.bundle`) in the bucket, as `models/<digest>`.
+
+The catalog checks a bundle's size and digest, and never parses it. The objects need no record in etcd, and garbage
+collection leaves them alone, so a model can be tokenized when no worker is left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterable
+
+from segue.contracts.v1 import registration_pb2
+from segue.models.bundle import MAX_BUNDLE_BYTES, digest_of, pieces_of
+from segue.s3.async_client import AsyncS3Client
+from segue.service.logs import get_logger
+from segue_catalog.errors import CatalogUnavailableError, InvalidRequestError, UnknownBundleError
+from segue_catalog.facts.validation import check_at_most, check_hex
+
+log = get_logger(__name__)
+
+BUNDLES_PREFIX = "models/"
+_CONCURRENT_TRANSFERS = 2  # In each direction. A transfer holds its whole bundle in memory.
+_UPLOAD_TIMEOUT_S = 60.0
+
+
+class BundleStore:
+    """Implements PutBundle and GetBundle. Both can raise `InvalidRequestError` or `StoreError`."""
+
+    def __init__(self, store: AsyncS3Client) -> None:
+        self._store = store
+        self._uploads = asyncio.Semaphore(_CONCURRENT_TRANSFERS)
+        self._downloads = asyncio.Semaphore(_CONCURRENT_TRANSFERS)
+
+    async def put(
+        self, requests: AsyncIterable[registration_pb2.PutBundleRequest]
+    ) -> registration_pb2.PutBundleResponse:
+        """Store the bundle that `requests` carry. Without data, only report whether it is stored."""
+        messages = aiter(requests)
+        first = await anext(messages, registration_pb2.PutBundleRequest())
+        key = _object_key(first.digest)
+        if not first.data:
+            return registration_pb2.PutBundleResponse(stored=await self._store.stat(key) is not None)
+        try:
+            async with asyncio.timeout(_UPLOAD_TIMEOUT_S), self._uploads:
+                data = bytearray(first.data)
+                async for message in messages:
+                    check_at_most("size of the bundle", len(data) + len(message.data), MAX_BUNDLE_BYTES)
+                    data += message.data
+                body = bytes(data)
+                del data
+                if await asyncio.to_thread(digest_of, body) != first.digest:
+                    raise InvalidRequestError("digest", first.digest, "expected the SHA-256 hash of the data")
+                await self._store.put(key, body)
+        except TimeoutError:
+            raise CatalogUnavailableError(f"the upload took more than {_UPLOAD_TIMEOUT_S:g} s", 1.0) from None
+        return registration_pb2.PutBundleResponse(stored=True)
+
+    async def get(self, digest: str) -> AsyncGenerator[registration_pb2.GetBundleResponse]:
+        """Yield a bundle in pieces, or raise `UnknownBundleError`. The caller's deadline bounds the wait."""
+        key = _object_key(digest)
+        async with self._downloads:
+            data = await self._store.read(key, length=MAX_BUNDLE_BYTES)
+            if data is None:
+                raise UnknownBundleError(digest)
+            if await asyncio.to_thread(digest_of, data) != digest:
+                log.warning("a model's bundle is corrupt; deleting it so that a worker publishes it again", key=key)
+                await self._store.remove(key)
+                raise UnknownBundleError(digest)
+            for piece in pieces_of(data):
+                yield registration_pb2.GetBundleResponse(data=piece)
+
+
+def _object_key(digest: str) -> str:
+    check_hex("digest", digest)
+    return BUNDLES_PREFIX + digest

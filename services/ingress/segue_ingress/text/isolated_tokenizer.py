@@ -1,0 +1,214 @@
+"""Start the child processes of one bundle (`tokenizer_process`), and send them steps."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+import signal
+import socket
+import sys
+from asyncio.subprocess import DEVNULL, Process
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from segue.supervision import spawn
+from segue_ingress.limits import offload
+from segue_ingress.text import tokenizer_process
+from segue_ingress.text.model_files import ModelFilesError
+from segue_ingress.text.tokenizer_process import LENGTH, LOAD_MEMORY_BYTES, STEP_MEMORY_BYTES
+
+LOAD_CPU_S = 30.0
+SMALL_STEP_CPU_S = 2.0
+LARGE_STEP_CPU_S = 10.0
+_PIPELINED_SMALL_STEPS = 64  # One at a time would cost several turns of a busy event loop for each step.
+_RUNNER_BYTES = 16 << 20  # An estimate of the pages that a runner does not share with the loader.
+_INLINE_REPLY_BYTES = 1 << 16
+_EXIT_TIMEOUT_S = 2 * LARGE_STEP_CPU_S
+
+
+class ProcessLostError(Exception):
+    """A process ended before it began the step, which can therefore be sent again."""
+
+
+class IsolatedTokenizer:
+    """The processes of one bundle. Small and large steps have a runner each, so a short prompt never waits long.
+
+    Attributes:
+        facts: The fields of the bundle's `ModelTokenizer`.
+        memory_bytes: The memory that the processes and the facts take while no step runs.
+        is_lost: Whether the loader has ended, so that the bundle must be loaded again.
+    """
+
+    def __init__(self, process: Process, control: socket.socket) -> None:
+        self.facts: dict[str, Any] = {}
+        self.memory_bytes = 0
+        self.is_lost = False
+        self._process = process
+        self._control = control
+        self._small = _Runner(self._fork_runner, _PIPELINED_SMALL_STEPS, SMALL_STEP_CPU_S)
+        self._large = _Runner(self._fork_runner, 1, LARGE_STEP_CPU_S)
+
+    @classmethod
+    async def start(cls, bundle: bytes | bytearray) -> IsolatedTokenizer:
+        """Load a bundle in a new process. The caller sets the deadline.
+
+        Raises:
+            ModelFilesError: If the files are unusable or exceed a limit.
+            OSError: If no process can be started.
+        """
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(("SEGUE_", "AWS_"))}
+        control, theirs = socket.socketpair()
+        control.setblocking(False)
+        try:
+            with theirs:
+                process = await asyncio.create_subprocess_exec(
+                    *(sys.executable, "-P", "-m", tokenizer_process.__name__, str(LOAD_CPU_S)),
+                    stdin=theirs.fileno(),
+                    stdout=DEVNULL,
+                    stderr=DEVNULL,  # A panic's message may quote a prompt.
+                    env=environment | {"RUST_BACKTRACE": "0", "TOKENIZERS_PARALLELISM": "false"},  # It forks.
+                    start_new_session=True,  # Ctrl-C must not end it while the ingress drains.
+                )
+        except BaseException:
+            control.close()
+            raise
+        self = cls(process, control)
+        try:
+            await self._load(bundle)
+        except BaseException:
+            await self.aclose(kill=True)
+            raise
+        return self
+
+    async def run(self, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
+        """Return `step(tokenizer, *arguments)`, or raise its error. The caller sets the deadline.
+
+        Raises:
+            ModelFilesError: If the step exceeded a limit, or the tokenizer failed.
+            ProcessLostError: If the step has not run.
+        """
+        return await (self._small if small else self._large).run(step, arguments, small)
+
+    async def aclose(self, *, kill: bool = False) -> None:
+        """Close the sockets, and wait until the processes have ended."""
+        self.is_lost = True
+        self._control.close()
+        self._small.close()
+        self._large.close()
+        try:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._process.wait(), 0 if kill else _EXIT_TIMEOUT_S)
+        finally:
+            if self._process.returncode is None:
+                with suppress(ProcessLookupError, PermissionError):
+                    os.killpg(self._process.pid, signal.SIGKILL)
+        await self._process.wait()
+
+    async def _load(self, bundle: bytes | bytearray) -> None:
+        reader, writer = await asyncio.open_unix_connection(sock=self._control.dup())
+        try:
+            writer.writelines((LENGTH.pack(len(bundle)), bundle))
+            reply = await _receive(reader)
+        except (EOFError, OSError):
+            raise ModelFilesError(
+                f"loading them crashed, or needs over {LOAD_CPU_S:g} s or {LOAD_MEMORY_BYTES >> 20} MiB"
+            ) from None
+        finally:
+            writer.transport.abort()
+        self.facts, resident_bytes = await _unpickle(reply)
+        self.memory_bytes = resident_bytes + 2 * (_RUNNER_BYTES + len(reply))
+
+    async def _fork_runner(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        ours, theirs = socket.socketpair()
+        with theirs, suppress(OSError):  # If the loader has ended, the greeting below is missing.
+            socket.send_fds(self._control, [b"+"], [theirs.fileno()])
+        reader, writer = await asyncio.open_unix_connection(sock=ours)
+        try:
+            await _receive(reader)
+        except BaseException as error:
+            writer.close()
+            if not isinstance(error, EOFError | OSError):
+                raise
+            self.is_lost = True
+            raise ProcessLostError from None
+        return reader, writer
+
+
+class _Runner:
+    """The connection to a runner, which is forked on first use and again after it has ended."""
+
+    def __init__(self, fork: Callable[[], Any], max_pending: int, cpu_s: float) -> None:
+        self._fork = fork
+        self._cpu_s = cpu_s
+        self._writer: asyncio.StreamWriter | None = None
+        self._connecting = asyncio.Lock()
+        self._pending: deque[asyncio.Future[bytes]] = deque()
+        # A slot is held until the reply arrives, or clients that disconnect could queue any number of steps.
+        self._slots = asyncio.Semaphore(max_pending)
+
+    async def run(self, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
+        await self._slots.acquire()
+        try:
+            request = await offload(partial(pickle.dumps, (self._cpu_s, step, arguments)), inline=small)
+            writer = self._writer or await self._connect()
+        except BaseException:
+            self._slots.release()
+            raise
+        self._pending.append(reply := asyncio.get_running_loop().create_future())
+        if not writer.is_closing():  # Otherwise `_read_replies` is about to fail the step.
+            writer.write(LENGTH.pack(len(request)) + request)
+        del request
+        return await _unpickle(await reply)
+
+    def close(self) -> None:
+        if self._writer is not None:
+            self._writer.transport.abort()
+
+    async def _connect(self) -> asyncio.StreamWriter:
+        async with self._connecting:
+            if self._writer is None:
+                reader, self._writer = await self._fork()
+                spawn(self._read_replies(reader), "tokenizer replies")
+            assert self._writer is not None
+            return self._writer
+
+    async def _read_replies(self, reader: asyncio.StreamReader) -> None:
+        with suppress(EOFError, OSError):
+            while True:
+                self._finish_oldest(await _receive(reader))
+        self.close()
+        self._writer = None
+        if self._pending:
+            limits = f"{self._cpu_s:g} s or {STEP_MEMORY_BYTES >> 20} MiB"
+            self._finish_oldest(ModelFilesError(f"it crashed, or needs over {limits}"))
+        while self._pending:
+            self._finish_oldest(ProcessLostError())
+
+    def _finish_oldest(self, outcome: bytes | Exception) -> None:
+        future = self._pending.popleft()
+        self._slots.release()
+        if future.cancelled():
+            return
+        if isinstance(outcome, Exception):
+            future.set_exception(outcome)
+        else:
+            future.set_result(outcome)
+
+
+async def _receive(reader: asyncio.StreamReader) -> bytes:
+    (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
+    return await reader.readexactly(length)
+
+
+async def _unpickle(reply: bytes) -> Any:
+    value = await offload(partial(pickle.loads, reply), inline=len(reply) <= _INLINE_REPLY_BYTES)
+    try:
+        if isinstance(value, Exception):
+            raise value
+        return value
+    finally:
+        del value  # A cycle through the traceback would keep the request alive.

@@ -1,0 +1,196 @@
+"""Fetch the bundles that workers have published, and keep the most recently used ones loaded."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import grpc
+
+from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
+from segue.contracts.v1.registration_pb2 import GetBundleRequest
+from segue.models.bundle import MAX_BUNDLE_BYTES, digest_of
+from segue.service.logs import get_logger
+from segue.supervision import spawn
+from segue_ingress.errors import bad_request, unavailable
+from segue_ingress.text.isolated_tokenizer import IsolatedTokenizer, ProcessLostError
+from segue_ingress.text.model_files import ModelFilesError
+from segue_ingress.text.tokenizer import ModelTokenizer
+
+_FETCH_TIMEOUT_S = 30.0
+_LOAD_TIMEOUT_S = 300.0
+_STEP_TIMEOUT_S = 120.0
+_CONCURRENT_LOADS = 2  # Loading takes several times the memory that a tokenizer keeps.
+_RETRY_FETCH_S = 1.0
+_RETRY_BROKEN_S = 300.0  # The verdict may have come from a shortage of memory.
+_KEEP_UNLISTED_S = 600.0  # A stream that began with a replaced bundle uses it once more when it ends.
+
+log = get_logger(__name__)
+
+
+class LoadError(Exception):
+    """A bundle cannot be loaded. The message says why."""
+
+
+@dataclass
+class _Loaded:
+    processes: IsolatedTokenizer
+    tokenizer: ModelTokenizer
+    used_at: float = field(default_factory=time.monotonic)
+    steps: int = 0
+
+
+class TokenizerCache:
+    """Loaded tokenizers by the digest of their bundle.
+
+    A `ModelTokenizer` stays usable after its eviction, because its next step loads the bundle again.
+
+    Args:
+        catalog: The channel through which bundles are fetched.
+        capacity_bytes: The memory beyond which idle tokenizers are evicted. The most recently used one always stays.
+    """
+
+    def __init__(self, catalog: grpc.aio.Channel, capacity_bytes: int) -> None:
+        self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
+        self._capacity_bytes = capacity_bytes
+        self._loaded: dict[str, _Loaded] = {}
+        self._loads: dict[str, asyncio.Task[None]] = {}
+        self._failures: dict[str, tuple[str, float]] = {}  # The reason, and the time of the next attempt.
+        self._evicted: set[str] = set()  # While any is listed, loading ahead would only evict another.
+        self._closing: set[asyncio.Task[None]] = set()
+        self._load_slots = asyncio.Semaphore(_CONCURRENT_LOADS)
+
+    @property
+    def memory_bytes(self) -> int:
+        return sum(loaded.processes.memory_bytes for loaded in self._loaded.values())
+
+    def is_loaded(self, digest: str) -> bool:
+        return digest in self._loaded
+
+    def has_failed(self, digest: str) -> bool:
+        """Return whether the last attempt to load the bundle failed."""
+        return digest in self._failures
+
+    async def get(self, digest: str) -> ModelTokenizer:
+        """Return a bundle's tokenizer, loading it if necessary. Raises `LoadError`."""
+        return (await self._get(digest)).tokenizer
+
+    def start_loading(self, digest: str) -> None:
+        """Load a bundle in the background, unless it is loaded or has failed recently."""
+        _, retry_at = self._failures.get(digest, ("", 0.0))
+        if digest not in self._loaded and digest not in self._loads and time.monotonic() >= retry_at:
+            self._loads[digest] = spawn(self._load(digest), "load a tokenizer")
+
+    def follow(self, listed: Sequence[str]) -> None:
+        """Drop the bundles that the catalog has stopped listing, and load others ahead of their first request."""
+        kept, now = set(listed), time.monotonic()
+        self._failures = {digest: failure for digest, failure in self._failures.items() if digest in kept}
+        self._evicted &= kept
+        for digest, loaded in list(self._loaded.items()):
+            if digest not in kept and not loaded.steps and now - loaded.used_at > _KEEP_UNLISTED_S:
+                self._unload(digest)
+        self._evict()
+        for digest in listed:
+            has_room = self.memory_bytes < self._capacity_bytes and len(self._loads) < _CONCURRENT_LOADS
+            if has_room and not self._evicted:
+                self.start_loading(digest)
+
+    async def aclose(self) -> None:
+        """Stop all child processes."""
+        loads = list(self._loads.values())
+        for task in loads:
+            task.cancel()
+        await asyncio.gather(*loads, return_exceptions=True)
+        for digest in list(self._loaded):
+            self._unload(digest)
+        await asyncio.gather(*self._closing)
+
+    async def _get(self, digest: str) -> _Loaded:
+        if digest in self._loaded and self._loaded[digest].processes.is_lost:
+            log.warning("a tokenizer's process has ended; loading it again", bundle=digest[:16])
+            self._unload(digest)
+        while digest not in self._loaded:
+            self.start_loading(digest)
+            if digest in self._loads:
+                await asyncio.wait({self._loads[digest]})  # The shared task outlives a cancelled caller.
+            if digest in self._failures:
+                raise LoadError(self._failures[digest][0])
+        loaded = self._loaded[digest]
+        loaded.used_at = time.monotonic()
+        return loaded
+
+    async def _run(self, digest: str, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
+        try:
+            async with asyncio.timeout(_STEP_TIMEOUT_S):
+                while True:
+                    loaded = await self._get(digest)
+                    loaded.steps += 1
+                    try:
+                        return await loaded.processes.run(step, arguments, small)
+                    except ProcessLostError:
+                        continue
+                    finally:
+                        loaded.steps -= 1
+        except ModelFilesError as error:
+            message = f"The model's tokenizer or chat template failed on this input: {error}. Shorten or change it."
+            raise bad_request(message, code="invalid_value") from None
+        except LoadError as error:
+            raise unavailable(f"The model's tokenizer cannot be loaded again: {error}.") from None
+        except TimeoutError:
+            raise unavailable(f"The prompt waited {_STEP_TIMEOUT_S:g} s for the model's tokenizer.") from None
+
+    async def _load(self, digest: str) -> None:
+        try:
+            async with self._load_slots, asyncio.timeout(_LOAD_TIMEOUT_S):
+                processes = await IsolatedTokenizer.start(await self._fetch(digest))
+        except ModelFilesError as error:
+            self._record_failure(digest, str(error), _RETRY_BROKEN_S)
+        except grpc.aio.AioRpcError as error:
+            reason = f"the catalog did not supply them ({error.code().name}: {error.details()})"
+            self._record_failure(digest, reason, _RETRY_FETCH_S)
+        except OSError as error:  # This includes the timeout.
+            self._record_failure(digest, repr(error), _RETRY_FETCH_S)
+        else:
+            tokenizer = ModelTokenizer(**processes.facts, runner=partial(self._run, digest))
+            self._loaded[digest] = _Loaded(processes, tokenizer)
+            self._failures.pop(digest, None)
+            self._evicted.discard(digest)
+            log.info("tokenizer loaded", bundle=digest[:16], memory_bytes=processes.memory_bytes)
+            self._evict()
+        finally:
+            del self._loads[digest]
+
+    async def _fetch(self, digest: str) -> bytearray:
+        data = bytearray()
+        call = self._stub.GetBundle(GetBundleRequest(digest=digest), timeout=_FETCH_TIMEOUT_S)
+        try:
+            async for piece in call:
+                if len(data) + len(piece.data) > MAX_BUNDLE_BYTES:
+                    raise ModelFilesError(f"they exceed the limit of {MAX_BUNDLE_BYTES} bytes")
+                data += piece.data
+        finally:
+            call.cancel()
+        if await asyncio.to_thread(digest_of, data) != digest:
+            raise ModelFilesError(f"the catalog's copy does not have the digest {digest}")
+        return data
+
+    def _record_failure(self, digest: str, reason: str, retry_s: float) -> None:
+        if digest not in self._failures:
+            log.warning("a model's tokenizer and chat template cannot be loaded", bundle=digest[:16], reason=reason)
+        self._failures[digest] = (reason, time.monotonic() + retry_s)
+
+    def _evict(self) -> None:
+        for digest in sorted(self._loaded, key=lambda digest: self._loaded[digest].used_at)[:-1]:
+            if self.memory_bytes > self._capacity_bytes and not self._loaded[digest].steps:
+                log.info("tokenizer evicted; if this repeats, raise `tokenizer_memory_bytes`", bundle=digest[:16])
+                self._evicted.add(digest)
+                self._unload(digest)
+
+    def _unload(self, digest: str) -> None:
+        task = spawn(self._loaded.pop(digest).processes.aclose(), "stop a tokenizer")
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
