@@ -56,10 +56,10 @@ def bad_request(message: str, param: str | None = None, code: str | None = None)
     return ApiError(400, message, param=param, code=code)
 
 
-def model_not_found(name: str) -> ApiError:
+def model_not_found(name: str, reason: str = "does not exist") -> ApiError:
     return ApiError(
         404,
-        f"The model `{abbreviate(name)}` does not exist: GET /v1/models lists what is served.",
+        f"The model `{abbreviate(name)}` {reason}: GET /v1/models lists what is served.",
         param="model",
         code="model_not_found",
     )

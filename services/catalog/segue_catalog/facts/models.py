@@ -66,16 +66,15 @@ def name_value(name: str, fingerprints: Sequence[str], stored: KeyValue | None) 
 
 def bundle_value(endpoint: registration_pb2.Endpoint) -> bytes:
     """Return the etcd value that keeps a worker's bundle for the time when its name has no worker."""
-    return encode_proto(registration_pb2.BundleRef(digest=endpoint.bundle, tokenizer=endpoint.tokenizer))
+    kept = registration_pb2.Endpoint(models=endpoint.models, bundle=endpoint.bundle, tokenizer=endpoint.tokenizer)
+    return encode_proto(kept)
 
 
-def _bundles_by_name(endpoints: Iterable[registration_pb2.Endpoint]) -> dict[str, list[bytes]]:
-    """Order each name's bundles by their number of workers, so that a rollout's first worker is not flooded."""
-    workers: defaultdict[str, Counter[bytes]] = defaultdict(Counter)
-    for endpoint in sorted(endpoints, key=lambda endpoint: -endpoint.epoch):  # Ties keep this order.
-        for name in endpoint.names if endpoint.bundle else ():
-            workers[name][bundle_value(endpoint)] += 1
-    return {name: [value for value, _ in counts.most_common(_MAX_BUNDLES_PER_NAME)] for name, counts in workers.items()}
+def _rank_bundles(endpoints: Iterable[registration_pb2.Endpoint]) -> list[registration_pb2.BundleRef]:
+    """Order bundles by their number of workers, so that a rollout's first worker does not get all requests."""
+    newest_first = sorted(endpoints, key=lambda endpoint: -endpoint.epoch)  # Ties keep this order.
+    ranked = Counter((e.bundle, e.tokenizer) for e in newest_first).most_common(_MAX_BUNDLES_PER_NAME)
+    return [registration_pb2.BundleRef(digest=digest, tokenizer=tokenizer) for (digest, tokenizer), _ in ranked]
 
 
 class ModelRegistry:
@@ -148,12 +147,19 @@ class ModelRegistry:
         keys = self._keys
         result = await self._etcd.read([GetPrefix(keys.names), GetPrefix(keys.models), GetPrefix(keys.bundles)])
         names, models, latest = result.reads
-        bundles = {kv.key.removeprefix(keys.bundles).decode(): [kv.value] for kv in latest}
-        bundles |= _bundles_by_name(endpoints)
+        kept = {kv.key: registration_pb2.Endpoint.FromString(kv.value) for kv in latest}
+        by_fingerprint = defaultdict(list)
+        for endpoint in endpoints:
+            for fingerprint in endpoint.models if endpoint.bundle else ():
+                by_fingerprint[fingerprint].append(endpoint)
         response = registration_pb2.ListModelsResponse()
         for kv in names:
-            name = kv.key.removeprefix(keys.names).decode()
-            references = map(registration_pb2.BundleRef.FromString, bundles.get(name, ()))
-            response.names.add(name=name, fingerprints=json.loads(kv.value), bundles=references)
+            name, fingerprints = kv.key.removeprefix(keys.names).decode(), json.loads(kv.value)
+            able = [endpoint for fingerprint in fingerprints for endpoint in by_fingerprint[fingerprint]]
+            own = [endpoint for endpoint in able if name in endpoint.names]
+            if not own and (last := kept.get(keys.bundle(name))) and set(last.models) & set(fingerprints):
+                own = [last]
+            # A name that SetName has given to another name's variants has no workers of its own.
+            response.names.add(name=name, fingerprints=fingerprints, bundles=_rank_bundles(own or able))
         response.models.extend(registration_pb2.Model.FromString(kv.value) for kv in models)
         return response

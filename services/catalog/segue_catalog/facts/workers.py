@@ -134,7 +134,7 @@ class WorkerRegistrar:
                 or (endpoint := registration_pb2.Endpoint.FromString(stored.value)).epoch != request.epoch
             ):
                 return registration_pb2.DeregisterResponse()
-            writes = [Delete(key), *self._keep_bundle(endpoint)]
+            writes: list[Put | Delete] = [Delete(key), *self._keep_bundle(endpoint)]
             result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=writes)
             return registration_pb2.DeregisterResponse() if result.succeeded else None
 

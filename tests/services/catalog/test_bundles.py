@@ -1,0 +1,97 @@
+"""The tokenizers and chat templates that workers publish, and which of them a served name uses."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+
+import pytest
+
+from segue.contracts.v1 import maintenance_pb2, registration_pb2
+from segue.models.bundle import Bundle, pack, pieces_of
+from segue_catalog import bundles
+from segue_catalog.etcd.transaction import DeletePrefix
+from tests.services.catalog.support.factories import DAY_MS, make_model, registration
+from tests.services.catalog.support.server import RunningCatalog, expect_error, job_result
+
+OLD, NEW = (pack({"tokenizer.json": content}) for content in (b"old", b"new"))
+
+
+async def put(catalog: RunningCatalog, digest: str, pieces: Iterable[bytes] = (b"",)) -> bool:
+    requests = (registration_pb2.PutBundleRequest(digest=digest, data=piece) for piece in pieces)
+    return (await catalog.stub.PutBundle(requests)).stored
+
+
+async def get(catalog: RunningCatalog, digest: str) -> list[bytes]:
+    return [piece.data async for piece in catalog.stub.GetBundle(registration_pb2.GetBundleRequest(digest=digest))]
+
+
+async def listed(catalog: RunningCatalog, *workers: str, name: str = "gemma") -> list[str]:
+    await catalog.wait_for_workers(*workers)
+    names = (await catalog.stub.ListModels(registration_pb2.ListModelsRequest())).names
+    return [bundle.digest for served in names if served.name == name for bundle in served.bundles]
+
+
+async def test_a_large_bundle_survives_collection_and_the_loss_of_etcd(catalog: RunningCatalog) -> None:
+    bundle = pack({"tokenizer.json": os.urandom(35 << 20)})
+    assert not await put(catalog, bundle.digest)
+    assert await put(catalog, bundle.digest, pieces_of(bundle.data))
+
+    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.prefix.encode())])
+    await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest()))
+    for _ in range(2):  # An orphan is recorded by one collection and deleted by the next.
+        catalog.clock.advance(1_000 * DAY_MS)
+        await catalog.collect()
+
+    assert await put(catalog, bundle.digest)
+    pieces = await get(catalog, bundle.digest)
+    assert max(map(len, pieces)) == 1 << 20
+    is_equal = b"".join(pieces) == bundle.data
+    assert is_equal
+
+
+async def test_wrong_and_oversized_uploads_are_refused(
+    catalog: RunningCatalog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "SHA-256" in (await expect_error(put(catalog, OLD.digest, [NEW.data]), "INVALID_ARGUMENT")).message
+    await expect_error(put(catalog, "../segue-owner", [NEW.data]), "INVALID_ARGUMENT")
+    monkeypatch.setattr(bundles, "MAX_BUNDLE_BYTES", len(OLD.data) - 1)
+    error = await expect_error(put(catalog, OLD.digest, [OLD.data[:5], OLD.data[5:]]), "INVALID_ARGUMENT")
+    assert "size of the bundle" in error.message
+    assert not await catalog.objects()
+
+
+async def test_a_corrupt_bundle_is_deleted_so_that_a_worker_publishes_it_again(catalog: RunningCatalog) -> None:
+    await catalog.store.put(f"models/{OLD.digest}", NEW.data)
+    await expect_error(get(catalog, OLD.digest), "NOT_FOUND")
+    assert not await put(catalog, OLD.digest)
+
+
+async def test_a_name_follows_most_of_its_workers_and_keeps_the_last_ones_bundle(catalog: RunningCatalog) -> None:
+    model, epochs = make_model(), {}
+
+    async def register(worker: str, bundle: Bundle) -> None:
+        catalog.clock.advance(1)
+        request = registration(worker, model, bundle=bundle.digest, tokenizer=bundle.tokenizer)
+        epochs[worker] = (await catalog.stub.Register(request)).epoch
+
+    async def deregister(worker: str) -> None:
+        await catalog.stub.Deregister(registration_pb2.DeregisterRequest(worker=worker, epoch=epochs[worker]))
+
+    for worker, bundle in (("a", OLD), ("b", OLD), ("c", NEW)):
+        await register(worker, bundle)
+    assert await listed(catalog, "a", "b", "c") == [OLD.digest, NEW.digest]
+    await deregister("a")
+    assert await listed(catalog, "b", "c") == [NEW.digest, OLD.digest]
+    await deregister("c")  # The rollout is undone.
+    assert await listed(catalog, "b") == [OLD.digest]
+    await deregister("b")
+    assert await listed(catalog) == [OLD.digest]
+
+
+async def test_a_name_that_is_set_to_other_variants_gets_their_bundle(catalog: RunningCatalog) -> None:
+    old, new = make_model(), make_model()
+    await catalog.stub.Register(registration("a", old, bundle=OLD.digest, tokenizer=OLD.tokenizer))
+    await catalog.stub.Register(registration("b", new, name="next", bundle=NEW.digest, tokenizer=NEW.tokenizer))
+    await catalog.stub.SetName(registration_pb2.SetNameRequest(name="gemma", fingerprints=[new.fingerprint]))
+    assert await listed(catalog, "a", "b") == [NEW.digest]
