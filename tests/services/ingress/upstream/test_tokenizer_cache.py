@@ -190,7 +190,7 @@ async def test_the_ids_of_earlier_turns_do_not_cross_tokenizers(folder: Path, tm
         await harness.chat(messages=[*history, {"role": "user", "content": "x"}])
         await respond(input="y", previous_response_id=first)
         requests = [call.submit.request for call in harness.router.calls[-2:]]
-        return [(request.tokenizer, request.tokens[request.tokens.index(END) - 1]) for request in requests]
+        return [(request.tokenizer, request.tokens[list(request.tokens).index(END) - 1]) for request in requests]
 
     async with running(folder, generates([*reply, END])) as harness:
         first = (await respond(input="the")).json()["id"]
