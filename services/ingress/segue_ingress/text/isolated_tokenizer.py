@@ -16,7 +16,8 @@ from functools import partial
 from typing import Any
 
 from segue.supervision import spawn
-from segue_ingress.limits import offload
+from segue_ingress.limits import CURRENT_TENANT, offload
+from segue_ingress.sharing import FairQueue
 from segue_ingress.text import tokenizer_process
 from segue_ingress.text.model_files import ModelFilesError
 from segue_ingress.text.tokenizer_process import LENGTH, LOAD_MEMORY_BYTES, STEP_MEMORY_BYTES
@@ -24,10 +25,10 @@ from segue_ingress.text.tokenizer_process import LENGTH, LOAD_MEMORY_BYTES, STEP
 LOAD_CPU_S = 30.0
 SMALL_STEP_CPU_S = 2.0
 LARGE_STEP_CPU_S = 10.0
-_PIPELINED_SMALL_STEPS = 64  # One at a time would cost several turns of a busy event loop for each step.
+_PIPELINED_SMALL_STEPS = 16  # One at a time would cost several turns of a busy event loop for each step.
 _RUNNER_BYTES = 16 << 20  # An estimate of the pages that a runner does not share with the loader.
 _INLINE_REPLY_BYTES = 1 << 16
-_EXIT_TIMEOUT_S = 2 * LARGE_STEP_CPU_S
+_STEP_END_TIMEOUT_S = 2 * LARGE_STEP_CPU_S
 
 
 class ProcessLostError(Exception):
@@ -101,7 +102,7 @@ class IsolatedTokenizer:
         self._large.close()
         try:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._process.wait(), 0 if kill else _EXIT_TIMEOUT_S)
+                await asyncio.wait_for(self._process.wait(), 0 if kill else _STEP_END_TIMEOUT_S)
         finally:
             if self._process.returncode is None:
                 with suppress(ProcessLookupError, PermissionError):
@@ -139,7 +140,7 @@ class IsolatedTokenizer:
 
 
 class _Runner:
-    """The connection to a runner, which is forked on first use and again after it has ended."""
+    """The connection to a runner, which is forked on first use and again after it has ended. Tenants share its time."""
 
     def __init__(self, fork: Callable[[], Any], max_pending: int, cpu_s: float) -> None:
         self._fork = fork
@@ -147,22 +148,23 @@ class _Runner:
         self._writer: asyncio.StreamWriter | None = None
         self._connecting = asyncio.Lock()
         self._pending: deque[asyncio.Future[bytes]] = deque()
-        # A slot is held until the reply arrives, or clients that disconnect could queue any number of steps.
-        self._slots = asyncio.Semaphore(max_pending)
+        self._turns = FairQueue(max_pending)
 
     async def run(self, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
-        await self._slots.acquire()
-        try:
+        async with self._turns.turn(CURRENT_TENANT.get()):
             request = await offload(partial(pickle.dumps, (self._cpu_s, step, arguments)), inline=small)
             writer = self._writer or await self._connect()
-        except BaseException:
-            self._slots.release()
-            raise
-        self._pending.append(reply := asyncio.get_running_loop().create_future())
-        if not writer.is_closing():  # Otherwise `_read_replies` is about to fail the step.
-            writer.write(LENGTH.pack(len(request)) + request)
-        del request
-        return await _unpickle(await reply)
+            self._pending.append(pending := asyncio.get_running_loop().create_future())
+            if not writer.is_closing():  # Otherwise `_read_replies` is about to fail the step.
+                writer.write(LENGTH.pack(len(request)) + request)
+            del request
+            try:
+                reply = await asyncio.shield(pending)
+            except asyncio.CancelledError:
+                # The step runs anyway, so a client that disconnects keeps its turn and cannot queue more steps.
+                await asyncio.wait([pending], timeout=_STEP_END_TIMEOUT_S)
+                raise
+        return await _unpickle(reply)
 
     def close(self) -> None:
         if self._writer is not None:
@@ -179,24 +181,16 @@ class _Runner:
     async def _read_replies(self, reader: asyncio.StreamReader) -> None:
         with suppress(EOFError, OSError):
             while True:
-                self._finish_oldest(await _receive(reader))
+                reply = await _receive(reader)
+                self._pending.popleft().set_result(reply)
+                del reply
         self.close()
         self._writer = None
         if self._pending:
             limits = f"{self._cpu_s:g} s or {STEP_MEMORY_BYTES >> 20} MiB"
-            self._finish_oldest(ModelFilesError(f"it crashed, or needs over {limits}"))
+            self._pending.popleft().set_result(pickle.dumps(ModelFilesError(f"it crashed, or needs over {limits}")))
         while self._pending:
-            self._finish_oldest(ProcessLostError())
-
-    def _finish_oldest(self, outcome: bytes | Exception) -> None:
-        future = self._pending.popleft()
-        self._slots.release()
-        if future.cancelled():
-            return
-        if isinstance(outcome, Exception):
-            future.set_exception(outcome)
-        else:
-            future.set_result(outcome)
+            self._pending.popleft().set_result(pickle.dumps(ProcessLostError()))
 
 
 async def _receive(reader: asyncio.StreamReader) -> bytes:
