@@ -51,10 +51,12 @@ class PlannedPrompt:
     Attributes:
         chunks: The prompt's chunks, by model fingerprint.
         burst: The burst that the request belongs to or starts.
+        claimant: The request's `tenant_tag`, if the workers are full and would have to pause another tenant's answers.
     """
 
     chunks: Mapping[str, Sequence[chains.Node]]
     burst: Burst | None = None
+    claimant: str | None = None
 
 
 NO_PROMPT = PlannedPrompt({})

@@ -21,8 +21,8 @@ class RouterKnobs:
         max_worker_losses: Lost workers after which a request fails and its prompt is quarantined, despite progress.
         drop_window_ms: An attempt that broke off this shortly before its worker crashed is attributed to that crash.
         prompt_quarantine_ms: How long a crash counts against the prompts that were on the worker.
-        max_queue_size: Requests that may wait for capacity, across all tenants.
-        max_queue_size_per_tenant: The same limit for one tenant.
+        max_queue_size: A new request is refused if this many would be ahead of it in a fair queue.
+        max_queue_wait_ms: A new request is shed if it is predicted to wait longer than this.
         wake_passes: Queued requests that may try one freed slot before the wake-up is dropped.
         retry_after_ms: Retry hint for a request that is refused because of overload or a lack of workers.
         tenant_weights: Fair-queue weight by tenant. Unlisted tenants have weight 1.
@@ -37,7 +37,7 @@ class RouterKnobs:
     drop_window_ms: float = 2_000.0
     prompt_quarantine_ms: float = 600_000.0
     max_queue_size: int = 1_024
-    max_queue_size_per_tenant: int = 128
+    max_queue_wait_ms: float = 15_000.0
     wake_passes: int = 16
     retry_after_ms: int = 1_000
     tenant_weights: tuple[tuple[str, float], ...] = ()
@@ -50,6 +50,9 @@ class WorkerKnobs:
 
     Attributes:
         max_requests: Concurrent assignments. Further offers are declined with QUEUE_FULL.
+        lanes: The engine's maximum sequences in one batch.
+        step_tokens: The engine's maximum tokens in one step.
+        page_tokens: The engine's tokens per KV cache page.
         queue_margin_ratio: An offer is declined with QUEUE_LONGER if the real queue exceeds the router's prediction
             by more than this fraction and also by more than `queue_margin_ms`.
         queue_margin_ms: The absolute part of that margin.
@@ -57,6 +60,9 @@ class WorkerKnobs:
     """
 
     max_requests: int = 64
+    lanes: int = 8
+    step_tokens: int = 512
+    page_tokens: int = 16
     queue_margin_ratio: float = 0.5
     queue_margin_ms: float = 200.0
     attempts_remembered: int = 8_192

@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 
+from blake3 import blake3
+
 from segue.controller.catalog_facts import ChunkEntry
 
 MAX_PROMPT_LOGPROBS = 1 << 19
@@ -70,6 +72,7 @@ class ResultStatus(IntEnum):
     CANCELLED = 2
     FAILED = 3
     INVALID = 4
+    PAUSED = 5
 
 
 class StatusCode(IntEnum):
@@ -135,6 +138,7 @@ class GenerationRequest:
     priority: int = 0
     trace: TraceContext = TraceContext()
     preferred_worker: str = ""
+    interrupted: bool = False
     tokenizer: str = ""
 
     def suits_tokenizer(self, tokenizer: str) -> bool:
@@ -145,6 +149,11 @@ class GenerationRequest:
     def resumed(self) -> bool:
         """Whether the input ends with the output of earlier attempts."""
         return len(self.tokens) > self.output_start
+
+    @property
+    def tenant_tag(self) -> str:
+        """Identifies the tenant in a worker's reports, which must not reveal its name."""
+        return blake3(f"{self.tenant_salt} {self.tenant}".encode()).hexdigest(8)
 
     @property
     def scores_prompt(self) -> bool:
@@ -281,6 +290,7 @@ class Offer:
     fingerprint: str
     candidate: Candidate
     chain: tuple[ChunkEntry, ...] = ()
+    tenant_weight: float = 0.0  # 0 means 1.
     suspect: int = 0  # The prompt's key if it may have crashed a worker; see `router.quarantine`.
 
 
@@ -314,6 +324,7 @@ class Load:
     decoding: int = 0
     waiting: int = 0
     pages: Pages = Pages()
+    dominant_tenant: str = ""  # The `tenant_tag` of the tenant with the most reserved KV cache for its weight.
 
 
 @dataclass(frozen=True, slots=True)
@@ -475,6 +486,7 @@ class Submission:
         sliced: Whether the request is one slice of a longer output, which the ingress can shorten.
         has_alternative: Whether the ingress can try another router if this one reaches no worker.
         lost_workers: Workers that crashed under the request in earlier submissions.
+        admitted: Whether it is a later choice or slice of a client request, and so must not be shed.
     """
 
     request: GenerationRequest
@@ -484,6 +496,7 @@ class Submission:
     sliced: bool = False
     has_alternative: bool = False
     lost_workers: int = 0
+    admitted: bool = False
 
 
 @dataclass(frozen=True, slots=True)

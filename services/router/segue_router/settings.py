@@ -45,14 +45,14 @@ class RouterSettings(ServiceSettings):
     max_requests: Annotated[int, QUEUEING] = Field(
         0, ge=0, description="Maximum concurrent requests from all ingresses; 0 means no limit"
     )
-    max_queue_size: Annotated[int, QUEUEING] = Field(
-        1_024, ge=0, description="Maximum requests waiting for worker capacity"
+    max_queue_wait_s: Annotated[float, QUEUEING] = Field(
+        15.0, ge=0, le=86_400, description="Predicted queue wait above which a new request gets 429 at once"
     )
-    max_queue_size_per_tenant: Annotated[int, QUEUEING] = Field(
-        128, ge=0, description="Maximum waiting requests of one tenant"
+    max_queue_size: Annotated[int, QUEUEING] = Field(
+        1_024, ge=0, description="Maximum requests ahead of a new one in the router's fair queue"
     )
     tenant_weights: Annotated[tuple[str, ...], QUEUEING] = Field(
-        (), description="Fair-queueing weights as TENANT=WEIGHT; unlisted tenants have weight 1"
+        (), description="Shares of a busy cluster as TENANT=WEIGHT; unlisted tenants have weight 1"
     )
 
     lookup_budget_ms: Annotated[float, ROUTING] = Field(
@@ -96,7 +96,7 @@ class RouterSettings(ServiceSettings):
             max_worker_losses=self.max_worker_losses,
             prompt_quarantine_ms=self.prompt_quarantine_s * 1_000,
             max_queue_size=self.max_queue_size,
-            max_queue_size_per_tenant=self.max_queue_size_per_tenant,
+            max_queue_wait_ms=self.max_queue_wait_s * 1_000,
             tenant_weights=tuple(_parse_weights(self.tenant_weights).items()),
         )
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from segue.controller.protocol import Pages
-from segue.controller.worker.machine import Phase
+from segue.controller.worker.state import Phase
 from segue.counters import counter, counter_by, gauge, gauge_by
 from segue.paging.eviction import EvictionReason
 from segue.service.metrics import Metrics

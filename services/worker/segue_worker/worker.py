@@ -45,8 +45,9 @@ class Worker:
         self.engine = engine
         self.storage = storage
         self.registration = registration
-        model = engine.describe().model
-        knobs = WorkerKnobs(max_requests=settings.max_requests)
+        info = engine.describe()
+        model = info.model
+        knobs = WorkerKnobs(settings.max_requests, info.lanes, info.max_num_batched_tokens, info.page_size)
         bundle = registration.bundle
         # No router addresses epoch 0, so offers are declined until `register` sets the real epoch.
         self.machine = WorkerMachine(

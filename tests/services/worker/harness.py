@@ -29,7 +29,7 @@ from segue.controller.protocol import (
 )
 from segue.controller.wire.codec import TunnelCodec
 from segue.controller.wire.merging import merge_deltas
-from segue.controller.worker.machine import Phase
+from segue.controller.worker.state import Phase
 from segue.service.channel import open_channel
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
@@ -273,6 +273,7 @@ class FakeRouter:
         queue_ms: float = 1e9,
         output_start: int | None = None,
         traceparent: str = "",
+        **fields: Any,
     ) -> Exchange:
         """Send an offer and wait for its reply."""
         request_id = request_id or f"r{next(_request_numbers)}"
@@ -286,6 +287,7 @@ class FakeRouter:
             tenant_salt=SALT,
             deadline_ms=deadline_ms,
             trace=TraceContext(traceparent),
+            **fields,
         )
         candidate = Candidate("w", epoch, fingerprint, tier, cached_tokens=cached_tokens, queue_ms=queue_ms)
         offer = Offer(AssignmentId(request_id, attempt), epoch, request, fingerprint, candidate, chain)

@@ -46,6 +46,7 @@ class ResultStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RESULT_STATUS_CANCELLED: _ClassVar[ResultStatus]
     RESULT_STATUS_FAILED: _ClassVar[ResultStatus]
     RESULT_STATUS_INVALID: _ClassVar[ResultStatus]
+    RESULT_STATUS_PAUSED: _ClassVar[ResultStatus]
 TIER_UNSPECIFIED: Tier
 TIER_GPU: Tier
 TIER_INFLIGHT: Tier
@@ -74,6 +75,7 @@ RESULT_STATUS_COMPLETED: ResultStatus
 RESULT_STATUS_CANCELLED: ResultStatus
 RESULT_STATUS_FAILED: ResultStatus
 RESULT_STATUS_INVALID: ResultStatus
+RESULT_STATUS_PAUSED: ResultStatus
 
 class Sampling(_message.Message):
     __slots__ = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "presence_penalty", "frequency_penalty", "logit_bias", "logprobs", "grammar", "seed", "min_tokens", "prompt_logprobs")
@@ -121,7 +123,7 @@ class TraceContext(_message.Message):
     def __init__(self, traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ...) -> None: ...
 
 class GenerationRequest(_message.Message):
-    __slots__ = ("request_id", "tenant", "tenant_salt", "model", "tokens", "output_start", "max_new_tokens", "sampling", "stop_token_ids", "choice_index", "deadline_ms", "priority", "trace", "preferred_worker", "tokenizer")
+    __slots__ = ("request_id", "tenant", "tenant_salt", "model", "tokens", "output_start", "max_new_tokens", "sampling", "stop_token_ids", "choice_index", "deadline_ms", "priority", "trace", "preferred_worker", "interrupted", "tokenizer")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     TENANT_SALT_FIELD_NUMBER: _ClassVar[int]
@@ -136,6 +138,7 @@ class GenerationRequest(_message.Message):
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     TRACE_FIELD_NUMBER: _ClassVar[int]
     PREFERRED_WORKER_FIELD_NUMBER: _ClassVar[int]
+    INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
     TOKENIZER_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     tenant: str
@@ -151,8 +154,9 @@ class GenerationRequest(_message.Message):
     priority: int
     trace: TraceContext
     preferred_worker: str
+    interrupted: bool
     tokenizer: str
-    def __init__(self, request_id: _Optional[str] = ..., tenant: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., model: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., output_start: _Optional[int] = ..., max_new_tokens: _Optional[int] = ..., sampling: _Optional[_Union[Sampling, _Mapping]] = ..., stop_token_ids: _Optional[_Iterable[int]] = ..., choice_index: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., priority: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., preferred_worker: _Optional[str] = ..., tokenizer: _Optional[str] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[str] = ..., tenant: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., model: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., output_start: _Optional[int] = ..., max_new_tokens: _Optional[int] = ..., sampling: _Optional[_Union[Sampling, _Mapping]] = ..., stop_token_ids: _Optional[_Iterable[int]] = ..., choice_index: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., priority: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., preferred_worker: _Optional[str] = ..., interrupted: _Optional[bool] = ..., tokenizer: _Optional[str] = ...) -> None: ...
 
 class AssignmentId(_message.Message):
     __slots__ = ("request_id", "attempt")

@@ -2,6 +2,6 @@
 
 `machine` has the theory, the transition table and `RouterMachine`. `events` are its inputs, `effects` its outputs, and
 `state` its record of each request. It uses `fair_queue` for requests that wait for capacity, `offer_windows` to limit
-unanswered offers, and `quarantine` to reject prompts that crash workers. Workers are ranked in
-`segue.controller.routing`.
+unanswered offers, `backlog` to shed overload, and `quarantine` to reject prompts that crash workers. Workers are ranked
+in `segue.controller.routing`.
 """

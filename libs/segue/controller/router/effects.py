@@ -47,6 +47,7 @@ class Outcome(Enum):
     TIMED_OUT = "timed-out"
     WORKER_LOST = "worker-lost"
     WORKER_RETIRED = "worker-retired"
+    PAUSED = "paused"
     ROUTE_DROPPED = "route-dropped"
     FAILED = "failed"
     CANCELLED = "cancelled"

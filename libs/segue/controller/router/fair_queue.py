@@ -1,49 +1,53 @@
 """A bounded, weighted fair queue for requests that wait for worker capacity.
 
-Interrupted streams are served first and are exempt from the size limits, because they were already admitted once.
-
-Other requests use start-time fair queueing. Each tenant has a virtual time that advances by cost / weight when one of
-its requests is served, and the tenant with the lowest virtual time goes next. Within a tenant, requests are ordered by
-priority and then by arrival. A returning tenant starts at the current virtual time, so idling earns no credit.
+It uses start-time fair queueing. A *flow* is one tenant's requests for one model. Each flow has a virtual time that
+advances by cost / weight when one of its requests is served, and the flow with the lowest virtual time goes next. A
+returning flow starts at the current virtual time, so idling earns no credit. Within a flow, interrupted streams go
+first, and the others are ordered by priority and then by arrival.
 
 Dequeuing has two steps, because under overload most dequeued requests still find no worker. `checkout` removes a
-request tentatively. `commit` then charges its tenant, or `restore` puts it back without changing any tenant's share.
+request tentatively. `commit` then charges its flow, or `restore` puts it back without changing any flow's share.
+
+The size limit applies to the requests that would be ahead of a new one if the flows took turns. One flow can therefore
+fill the queue without keeping others out, and the total stays below `max_size` times (1 + ln `max_size`).
 """
 
 from __future__ import annotations
 
 from bisect import insort
 from dataclasses import dataclass, field
-from enum import Enum
 
-
-class Refusal(Enum):
-    """The limit that prevented a request from being queued: the total or the per-tenant size."""
-
-    QUEUE = "queue"
-    TENANT = "tenant"
+_FlowKey = tuple[str, str]  # Model and tenant.
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Waiter:
-    """A queue entry, which sorts by priority and then by arrival.
+    """A queue entry, which sorts in the order of its flow.
 
     Attributes:
+        uninterrupted: False for a stream that was paused or lost its worker, which therefore sorts first.
         key: The request id.
         cost: Input plus maximum output tokens, so that tenants share work rather than request counts.
-        streaming: Whether the client has already received tokens.
+        admitted: Whether the request was admitted before, which exempts it from the size limit.
     """
 
+    uninterrupted: bool
     negative_priority: int
     arrival: int
     key: str
+    model: str = field(compare=False)
     tenant: str = field(compare=False)
     cost: float = field(compare=False)
-    streaming: bool = field(compare=False, default=False)
+    admitted: bool = field(compare=False, default=False)
+
+    @property
+    def flow(self) -> _FlowKey:
+        return self.model, self.tenant
 
 
 @dataclass(slots=True)
-class _Tenant:
+class _Flow:
+    weight: float
     virtual_time: float
     waiters: list[Waiter] = field(default_factory=list)
     checked_out: dict[str, float] = field(default_factory=dict)  # Cost by request id.
@@ -52,16 +56,13 @@ class _Tenant:
 class FairQueue:
     """Orders waiting requests fairly across tenants. A tenant that is missing from `weights` has weight 1."""
 
-    def __init__(self, max_size: int, max_per_tenant: int, weights: dict[str, float] | None = None) -> None:
+    def __init__(self, max_size: int, weights: dict[str, float] | None = None) -> None:
         self._max_size = max_size
-        self._max_per_tenant = max_per_tenant
         self._weights = weights or {}
-        self._streams: list[Waiter] = []
-        self._tenants: dict[str, _Tenant] = {}
+        self._flows: dict[_FlowKey, _Flow] = {}
         self._by_key: dict[str, Waiter] = {}
-        self._non_streaming_count = 0
-        self._virtual_time = 0.0  # The virtual time of the tenant that was served last.
-        self._idle: dict[str, float] = {}  # Virtual times of idle tenants that are still ahead of their share.
+        self._virtual_time = 0.0  # The virtual time of the flow that was served last.
+        self._idle: dict[_FlowKey, float] = {}  # Virtual times of idle flows that are still ahead of their share.
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -69,35 +70,30 @@ class FairQueue:
     def __contains__(self, key: str) -> bool:
         return key in self._by_key
 
-    def tenant_length(self, tenant: str) -> int:
-        """Return the number of a tenant's queued requests, excluding interrupted streams."""
-        entry = self._tenants.get(tenant)
-        return len(entry.waiters) if entry else 0
+    def has_waiters(self, model: str) -> bool:
+        """Return whether any request for the model is queued."""
+        return any(key[0] == model and flow.waiters for key, flow in self._flows.items())
 
-    def add(self, waiter: Waiter) -> Refusal | None:
-        """Queue a request and return None, or return the limit that it would exceed."""
-        if not waiter.streaming:
-            if self._non_streaming_count >= self._max_size:
-                return Refusal.QUEUE
-            if self.tenant_length(waiter.tenant) >= self._max_per_tenant:
-                return Refusal.TENANT
+    def add(self, waiter: Waiter) -> bool:
+        """Queue a request, or return False if `max_size` requests would be ahead of it."""
+        own = len(self._flows[waiter.flow].waiters) if waiter.flow in self._flows else 0
+        ahead = sum(min(len(flow.waiters), own + 1) for flow in self._flows.values())
+        if ahead >= self._max_size and not waiter.admitted:
+            return False
         self._insert(waiter)
-        return None
+        return True
 
     def restore(self, waiter: Waiter) -> None:
-        """Return a checked-out request to its previous position, ignoring the size limits."""
+        """Return a checked-out request to its previous position, ignoring the size limit."""
         self._insert(waiter)
-        if not waiter.streaming:
-            del self._tenants[waiter.tenant].checked_out[waiter.key]
+        del self._flows[waiter.flow].checked_out[waiter.key]
 
     def commit(self, waiter: Waiter) -> None:
-        """Make a checkout final and charge the request's cost to its tenant."""
-        if waiter.streaming:
-            return
-        tenant = self._tenants[waiter.tenant]
-        self._virtual_time = max(self._virtual_time, tenant.virtual_time)
-        tenant.virtual_time += tenant.checked_out.pop(waiter.key) / self._weight(waiter.tenant)
-        self._remove_tenant_if_idle(waiter.tenant)
+        """Make a checkout final and charge the request's cost to its flow."""
+        flow = self._flows[waiter.flow]
+        self._virtual_time = max(self._virtual_time, flow.virtual_time)
+        flow.virtual_time += flow.checked_out.pop(waiter.key) / flow.weight
+        self._remove_flow_if_idle(waiter.flow)
 
     def take(self) -> Waiter | None:
         """Check out and commit the next request, if there is one."""
@@ -107,64 +103,52 @@ class FairQueue:
         return waiter
 
     def checkout(self, skip: set[str]) -> Waiter | None:
-        """Tentatively remove the next request whose key is not in `skip`. `commit` or `restore` must follow."""
-        for waiter in self._streams:
-            if waiter.key not in skip:
-                self._remove(waiter)
-                return waiter
-        best: tuple[float, str] | None = None
+        """Tentatively remove the next request whose key is not in `skip`. `commit` or `restore` must follow.
+
+        The requests in `skip` found no worker. A flow with fewer of them goes first whatever its virtual time, so that
+        one flow's blocked requests cannot use up the tries of the others.
+        """
+        best: tuple[int, float, _FlowKey] | None = None
         chosen: Waiter | None = None
-        for name, tenant in self._tenants.items():
-            rank = (tenant.virtual_time + sum(tenant.checked_out.values()) / self._weight(name), name)
-            if best is not None and rank >= best:
+        for key, flow in self._flows.items():
+            skipped = next((index for index, waiter in enumerate(flow.waiters) if waiter.key not in skip), None)
+            if skipped is None:
                 continue
-            first = next((waiter for waiter in tenant.waiters if waiter.key not in skip), None)
-            if first is not None:
-                best, chosen = rank, first
+            rank = (skipped, flow.virtual_time + sum(flow.checked_out.values()) / flow.weight, key)
+            if best is None or rank < best:
+                best, chosen = rank, flow.waiters[skipped]
         if chosen is None:
             return None
-        self._tenants[chosen.tenant].checked_out[chosen.key] = chosen.cost
+        self._flows[chosen.flow].checked_out[chosen.key] = chosen.cost
         self._remove(chosen)
         return chosen
 
     def discard(self, key: str) -> None:
-        """Remove a cancelled or expired request, if it is queued, without charging its tenant."""
+        """Remove a cancelled or expired request, if it is queued, without charging its flow."""
         waiter = self._by_key.get(key)
         if waiter is not None:
             self._remove(waiter)
 
-    def _weight(self, tenant: str) -> float:
-        return self._weights.get(tenant, 1.0)
-
     def _insert(self, waiter: Waiter) -> None:
         self._by_key[waiter.key] = waiter
-        if waiter.streaming:
-            insort(self._streams, waiter)
-            return
-        tenant = self._tenants.get(waiter.tenant)
-        if tenant is None:
-            virtual_time = max(self._idle.pop(waiter.tenant, 0.0), self._virtual_time)
-            tenant = self._tenants[waiter.tenant] = _Tenant(virtual_time)
-        insort(tenant.waiters, waiter)
-        self._non_streaming_count += 1
+        flow = self._flows.get(waiter.flow)
+        if flow is None:
+            virtual_time = max(self._idle.pop(waiter.flow, 0.0), self._virtual_time)
+            flow = self._flows[waiter.flow] = _Flow(self._weights.get(waiter.tenant, 1.0), virtual_time)
+        insort(flow.waiters, waiter)
 
     def _remove(self, waiter: Waiter) -> None:
         del self._by_key[waiter.key]
-        if waiter.streaming:
-            self._streams.remove(waiter)
-            return
-        tenant = self._tenants[waiter.tenant]
-        tenant.waiters.remove(waiter)
-        self._non_streaming_count -= 1
-        self._remove_tenant_if_idle(waiter.tenant)
+        self._flows[waiter.flow].waiters.remove(waiter)
+        self._remove_flow_if_idle(waiter.flow)
 
-    def _remove_tenant_if_idle(self, name: str) -> None:
-        tenant = self._tenants[name]
-        if tenant.waiters or tenant.checked_out:
+    def _remove_flow_if_idle(self, key: _FlowKey) -> None:
+        flow = self._flows[key]
+        if flow.waiters or flow.checked_out:
             return
-        del self._tenants[name]
+        del self._flows[key]
         self._idle = {
             other: virtual_time for other, virtual_time in self._idle.items() if virtual_time > self._virtual_time
         }
-        if tenant.virtual_time > self._virtual_time:
-            self._idle[name] = tenant.virtual_time
+        if flow.virtual_time > self._virtual_time:
+            self._idle[key] = flow.virtual_time

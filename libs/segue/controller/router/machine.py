@@ -17,7 +17,9 @@ runs, and the resulting phase is checked against the row.
 
 Under overload, freed capacity starts a wake round. Queued requests are planned in fair order, each at most once per
 round, and a request that cannot use the slot passes it on. A new request is planned at once, so that an impossible one
-fails fast, but it then queues behind the requests that already wait.
+fails fast, but it then queues behind the requests that already wait, and so does the next slice of a long answer. A new
+request whose predicted wait is too long is shed (see `backlog`). A request that a worker pauses is resumed like one
+whose worker failed, except that nothing counts against it.
 
 Request ids can repeat, so each submission has its own number, its *origin*. Whatever workers and the network do, each
 submission gets:
@@ -60,6 +62,7 @@ from segue.controller.protocol import (
     Submission,
     TokensDelivery,
 )
+from segue.controller.router.backlog import Backlog
 from segue.controller.router.effects import (
     AttemptRecord,
     CancelTimer,
@@ -93,12 +96,12 @@ from segue.controller.router.events import (
     Submitted,
     WorkerConnected,
 )
-from segue.controller.router.fair_queue import FairQueue, Refusal, Waiter
+from segue.controller.router.fair_queue import FairQueue, Waiter
 from segue.controller.router.offer_windows import OfferWindows
 from segue.controller.router.quarantine import CrashHistory, Quarantine, Verdict, prompt_key
 from segue.controller.router.state import Attempt, Phase, RequestState
 from segue.controller.routing.bursts import PrefixHolds
-from segue.controller.routing.plan import HeldPrefix, Hold, ObstacleKind
+from segue.controller.routing.plan import Demand, HeldPrefix, Hold, ObstacleKind
 
 
 class Trigger(StrEnum):
@@ -119,6 +122,7 @@ class Trigger(StrEnum):
     RESULT_SHORT = "result-short"  # The worker completed, but some of its tokens never arrived.
     RESULT_FAILED = "result-failed"
     RESULT_CANCELLED = "result-cancelled"  # The worker cancelled on its own, for example in a drain.
+    RESULT_PAUSED = "result-paused"  # The worker needs the room for another tenant.
     WORKER_LOST = "worker-lost"
     WORKER_RETIRED = "worker-retired"
     ROUTE_DROPPED = "route-dropped"
@@ -156,6 +160,7 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
             Trigger.RESULT_SHORT,
             Trigger.RESULT_FAILED,
             Trigger.RESULT_CANCELLED,
+            Trigger.RESULT_PAUSED,
             Trigger.WORKER_LOST,
             Trigger.WORKER_RETIRED,
             Trigger.ROUTE_DROPPED,
@@ -174,6 +179,9 @@ CAPACITY_DECLINES = frozenset({DeclineReason.INSUFFICIENT_PAGES, DeclineReason.Q
 
 _MAX_LAST_ATTEMPT = 1 << 31  # Later attempt numbers must still fit their 32-bit field.
 _MAX_OFFER_TIMEOUT_FACTOR = 8
+_MAX_RETRY_AFTER_MS = 60_000  # The official clients ignore a longer one.
+# A queue this short is a burst, such as one agent's parallel requests on a slow device, and is never shed.
+MIN_REQUESTS_AHEAD = 16
 
 
 class RouterMachine:
@@ -187,10 +195,12 @@ class RouterMachine:
         self.knobs = knobs
         self.fence = fence if fence is not None else Fence()
         self._quarantine = Quarantine(knobs)
-        self._queue = FairQueue(knobs.max_queue_size, knobs.max_queue_size_per_tenant, dict(knobs.tenant_weights))
+        self._weights = dict(knobs.tenant_weights)
+        self._queue = FairQueue(knobs.max_queue_size, self._weights)
+        self._backlog = Backlog(self._weights)
         self._holds = PrefixHolds()
         self._failed_leaders: list[Process] = []  # Processes that abandoned a shared prefill during this event.
-        self._windows = OfferWindows(knobs.max_inflight_offers, knobs.max_queue_size, dict(knobs.tenant_weights))
+        self._windows = OfferWindows(knobs.max_inflight_offers, knobs.max_queue_size, self._weights)
         self._requests: dict[str, RequestState] = {}
         self._by_process: dict[Process, dict[str, None]] = {}  # Ordered sets of the request ids active on each.
         self._arrivals = 0
@@ -306,6 +316,7 @@ class RouterMachine:
             fingerprint=event.submission.fingerprint,
             has_alternative=event.submission.has_alternative,
             sliced=event.submission.sliced,
+            admitted=event.submission.admitted or delivered_elsewhere > 0,
             attempt_number=event.submission.last_attempt,
         )
         self._requests[request.request_id] = state
@@ -324,7 +335,7 @@ class RouterMachine:
         if plan.obstacle is None:
             if not plan.ranked:
                 raise ControllerBugError(state.phase.value, "Planned", "neither candidates nor an obstacle")
-            if not self._begin_or_fence(state, Trigger.PLAN_RANKED, event):
+            if not self._begin_or_fence(state, Trigger.PLAN_RANKED, event) or not self._admit(state, plan.demand):
                 return
             state.plan, state.obstacle = plan, None
             state.ranked = plan.ranked[: self.knobs.ranked_recorded]
@@ -334,8 +345,8 @@ class RouterMachine:
             if plan.hold is not None and self._hold_for_prefix(state, plan.hold):
                 state.ranked, state.remaining = (), []
                 return
-            is_new = not state.admitted and state.waiter is None
-            if is_new and len(self._queue):
+            is_new = state.last is None and state.waiter is None and not state.interrupted
+            if is_new and self._queue.has_waiters(state.request.model):
                 state.ranked, state.remaining = (), []
                 if self._enqueue(state):
                     self._start_wake_round()
@@ -348,7 +359,7 @@ class RouterMachine:
             if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
                 error = self._error(state.request.request_id, code, plan.obstacle.detail, state)
                 self._end_request(state, replace(error, refused=plan.obstacle.kind is ObstacleKind.REFUSED))
-        elif self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event):
+        elif self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event) and self._admit(state, plan.demand):
             self._enqueue(state)
 
     def _on_reply(self, event: ReplyReceived) -> None:
@@ -407,6 +418,7 @@ class RouterMachine:
         if attempt.first_delta_ms is None:
             attempt.first_delta_ms = self._now - attempt.offered_ms
             attempt.timings = delta.timings
+            self._backlog.discard(state.request)
             started = (attempt.report(delta.index, delta.usage, attempt.first_delta_ms),)
             state.failed_attempts, state.avoid = 0, ()  # Progress resets the retry limit.
             self._share(self._quarantine.advanced(state.crashes, self._now))
@@ -461,6 +473,12 @@ class RouterMachine:
             if self._begin_or_fence(state, Trigger.RESULT_FAILED, event):
                 self._end_attempt(state, Outcome.FAILED, result.error)
                 self._fail(state, StatusCode.INVALID_ARGUMENT, result.error)
+        elif result.status is ResultStatus.PAUSED:
+            if self._begin_or_fence(state, Trigger.RESULT_PAUSED, event):
+                self._store_result(attempt, result)
+                self._end_attempt(state, Outcome.PAUSED, "paused for another tenant", count_failure=False)
+                state.remaining = []  # The plan is as old as the attempt.
+                self._offer_next(state)
         elif result.status is not ResultStatus.COMPLETED:
             failed = result.status is ResultStatus.FAILED
             trigger = Trigger.RESULT_FAILED if failed else Trigger.RESULT_CANCELLED
@@ -621,6 +639,7 @@ class RouterMachine:
         else:
             self._last_plan_id += 1
             state.plan_id = self._last_plan_id
+            state.plans += 1
             state.phase = Phase.PLANNING
             request = state.attempt_request(self._now)
             held = state.held
@@ -633,6 +652,24 @@ class RouterMachine:
             self._effects.append(
                 replace(effect, skip_fast_path=skip_fast_path, held=held, has_alternative=state.has_alternative)
             )
+
+    def _admit(self, state: RequestState, demand: Demand | None) -> bool:
+        """Add a planned request to the backlog. If its first wait is too long, shed it and return False."""
+        request, is_first_plan = state.request, state.plans == 1
+        if demand is None:  # No worker serves the model, so there is nothing to predict from.
+            return True
+        if is_first_plan and not state.admitted:
+            wait, limit_ms = self._backlog.wait(request, state.arrival, demand), self.knobs.max_queue_wait_ms
+            if wait.ms > limit_ms and wait.requests_ahead >= MIN_REQUESTS_AHEAD:
+                detail = (
+                    f"the cluster is overloaded: the request would wait about {wait.ms / 1e3:.0f} s, and the limit is "
+                    f"{limit_ms / 1e3:g} s; try again later"
+                )
+                error = self._error(request.request_id, StatusCode.RESOURCE_EXHAUSTED, detail, state)
+                self._end_request(state, replace(error, retry_after_ms=min(round(wait.ms), _MAX_RETRY_AFTER_MS)))
+                return False
+        self._backlog.put(request, state.arrival, demand)
+        return True
 
     def _offer_next(self, state: RequestState) -> None:
         """Offer the request to the best remaining candidate. If there is none, queue it or plan again."""
@@ -665,9 +702,10 @@ class RouterMachine:
         self._by_process.setdefault(process, {})[request.request_id] = None
         self._windows.release_slot(request.request_id)
         self._windows.sent(process)
-        offer = Offer(assignment, candidate.epoch, request, candidate.fingerprint, candidate, option.chain)
-        if suspect := self._quarantine.suspect(state.crashes, self._now):
-            offer = replace(offer, suspect=suspect)
+        weight, suspect = self._weights.get(request.tenant, 0.0), self._quarantine.suspect(state.crashes, self._now)
+        offer = Offer(
+            assignment, candidate.epoch, request, candidate.fingerprint, candidate, option.chain, weight, suspect
+        )
         self._quarantine.attempt_started(state.crashes, process)
         timer = TimerId(TimerKind.OFFER, request.request_id, assignment.attempt)
         self._effects += [
@@ -679,7 +717,7 @@ class RouterMachine:
     def _hold_for_offer_slot(self, state: RequestState, process: Process) -> None:
         """Hold the request until the process answers an earlier offer, or fail it if too many are held."""
         self._windows.release_slot(state.request.request_id)
-        if self._windows.hold(_waiter(state), process) is None:
+        if self._windows.hold(_waiter(state), process):
             state.phase = Phase.HELD
             return
         text = f"{self.knobs.max_queue_size} requests already wait for the chosen worker; try again later"
@@ -733,7 +771,7 @@ class RouterMachine:
         state.plan = replace(state.plan, prompt=NO_PROMPT)  # The fleet has it, and a stream may run for minutes.
         attempt = _active_attempt(state)
         self._windows.answered((attempt.candidate.worker, attempt.candidate.epoch))
-        state.phase = Phase.ACCEPTED
+        state.phase, state.admitted = Phase.ACCEPTED, True
         self._leave_queue(state)
         timer = TimerId(TimerKind.OFFER, attempt.assignment.request_id, attempt.assignment.attempt)
         self._effects += [CancelTimer(timer), OfferAccepted(attempt.assignment)]
@@ -811,13 +849,11 @@ class RouterMachine:
             self._woken_this_round.add(waiter.key)
             self._wake_next(state.wakes_left)
             return True
-        refusal = self._queue.add(_waiter(state))
-        if refusal is None:
+        if self._queue.add(_waiter(state)):
             state.phase = Phase.WAITING
             return True
-        limit = self.knobs.max_queue_size if refusal is Refusal.QUEUE else self.knobs.max_queue_size_per_tenant
-        scope = "requests" if refusal is Refusal.QUEUE else "requests of this tenant"
-        self._fail(state, StatusCode.RESOURCE_EXHAUSTED, f"{limit} {scope} already wait for capacity; try again later")
+        text = f"{self.knobs.max_queue_size} requests already wait for capacity; try again later"
+        self._fail(state, StatusCode.RESOURCE_EXHAUSTED, text)
         return False
 
     def _leave_queue(self, state: RequestState) -> bool:
@@ -896,6 +932,9 @@ class RouterMachine:
         """Send the final delivery and forget the request. Every request ends here."""
         request_id = state.request.request_id
         self._record_decision(state)
+        self._backlog.discard(state.request)
+        if state.generated:
+            self._backlog.learn(state.request, len(state.generated))
         self._windows.discard(request_id)
         self._remove_hold(state)
         state.phase = Phase.DONE
@@ -906,7 +945,7 @@ class RouterMachine:
         ]
         if self._leave_queue(state):  # Pass the unused slot on.
             self._wake_next(state.wakes_left)
-        elif state.admitted and len(self._queue):  # The request may have freed capacity on its worker.
+        elif state.last is not None and len(self._queue):  # The request may have freed capacity on its worker.
             self._start_wake_round()
 
     def _record_decision(self, state: RequestState) -> None:
@@ -920,7 +959,8 @@ def _waiter(state: RequestState) -> Waiter:
     """Build the request's entry for a fair queue."""
     request = state.request
     cost = float(len(request.tokens) + request.max_new_tokens)
-    return Waiter(-request.priority, state.arrival, request.request_id, request.tenant, cost, state.delivered > 0)
+    order = (not state.interrupted, -request.priority, state.arrival)
+    return Waiter(*order, request.request_id, request.model, request.tenant, cost, state.admitted)
 
 
 def _fatal_status(state: RequestState, obstacle: ObstacleKind) -> StatusCode | None:

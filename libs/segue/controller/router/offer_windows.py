@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 
 from segue.controller.protocol import Process
-from segue.controller.router.fair_queue import FairQueue, Refusal, Waiter
+from segue.controller.router.fair_queue import FairQueue, Waiter
 
 
 class OfferWindows:
@@ -19,7 +19,7 @@ class OfferWindows:
 
     Args:
         max_inflight: Maximum unanswered offers per worker process.
-        max_held: Maximum waiting requests per worker process.
+        max_held: The size limit of each worker process's fair queue.
         weights: Fair-queue weights by tenant.
     """
 
@@ -51,17 +51,16 @@ class OfferWindows:
         if self._unanswered[process] <= 0:
             del self._unanswered[process]
 
-    def hold(self, waiter: Waiter, process: Process) -> Refusal | None:
-        """Queue a request until a slot opens and return None, or return the limit that it would exceed."""
+    def hold(self, waiter: Waiter, process: Process) -> bool:
+        """Queue a request until a slot opens, or return False if too many would be ahead of it."""
         queue = self._queues.get(process)
         if queue is None:
-            queue = FairQueue(self._max_held, self._max_held, self._weights)
-        refusal = queue.add(waiter)
-        if refusal is not None:
-            return refusal
+            queue = FairQueue(self._max_held, self._weights)
+        if not queue.add(waiter):
+            return False
         self._queues[process] = queue
         self._held_for[waiter.key] = process
-        return None
+        return True
 
     def wake_next(self) -> str | None:
         """Reserve a free slot for the next held request and return its id, or None if no request can proceed."""

@@ -87,6 +87,7 @@ class RequestState:
     fingerprint: str = ""  # The model variant, fixed by the first token. Empty allows any.
     sliced: bool = False  # Whether the submission is one slice of a longer output.
     has_alternative: bool = False  # Whether the ingress can try another router.
+    admitted: bool = False  # A worker accepted it or another part of the client's request, so it is never shed.
     phase: Phase = Phase.PLANNING
     generated: list[int] = field(default_factory=list)  # Tokens delivered by this router, across attempts.
     attempt_number: int = 0
@@ -98,6 +99,7 @@ class RequestState:
     last_failure: str = ""
     plan_delay_ms: float = 0.0  # Applies to the next plan only.
     # The current plan.
+    plans: int = 0  # The number of plans that were requested.
     plan_id: int = 0
     plan: Plan = NO_PLAN
     planned_ms: float = 0.0
@@ -121,9 +123,9 @@ class RequestState:
     first: Attempt | None = None  # The first attempt that delivered tokens.
 
     @property
-    def admitted(self) -> bool:
-        """Whether this or another router offered the request before, in which case it may bypass the queue."""
-        return self.attempt_number > 0 or self.delivered_elsewhere > 0
+    def interrupted(self) -> bool:
+        """Whether the stream was paused or lost its worker or router. The end of a slice is no interruption."""
+        return self.request.interrupted or bool(self.generated)
 
     @property
     def delivered(self) -> int:
@@ -149,6 +151,7 @@ class RequestState:
             tokens=self.request.tokens + tuple(self.generated),
             max_new_tokens=self.budget,
             deadline_ms=max(1, math.ceil(self.deadline_at_ms - now_ms)),
+            interrupted=self.interrupted,
         )
 
     def usage(self) -> Usage:

@@ -7,6 +7,7 @@
 3. `score` predicts TTFT for a shortlist of workers. `restore` prices loading from RAM, SSD, peers and S3.
 4. `pick` orders the candidates and breaks near ties.
 5. `bursts` holds or spreads requests that share a new prefix.
+6. `demand` estimates the request's device time, from which the router predicts queue waits.
 
 The steps read a `fleet.Fleet`, the router's view of its workers, which contains the `prefix_index` and the
 `calibration` state. `fact_cache` caches catalog lookups and `knobs` lists the parameters. Nothing here does I/O or

@@ -79,7 +79,7 @@ def filter_workers(views: Iterable[WorkerView], match: PrefixMatch) -> tuple[lis
 def can_allocate(view: WorkerView, match: PrefixMatch, resident_tokens: int) -> bool:
     """Return whether free and evictable pages cover the sequence if its first `resident_tokens` are in pages."""
     pages, page_tokens = view.load.pages, view.heartbeat.page_tokens or 1
-    if not pages.total:
+    if not pages.total or view.worker in match.claimable:
         return True
     # The pages of the reused prefix cannot also be evicted to make room.
     evictable = max(0, pages.evictable - resident_tokens // page_tokens)

@@ -22,6 +22,7 @@ from segue.controller.routing.prefix_index import PrefixIndex
 
 _MAX_REQUESTS_WITH_STALE_WORKERS = 4_096
 _MAX_BURSTS = 4_096
+_CLAIM_BACKOFF_MS = 1_000.0  # An offer carries the whole prompt, so a declined claim is not repeated sooner.
 _OVERLOAD_QUEUE_MS = 5_000.0  # Timings taken behind a longer queue describe the overload and are not learned from.
 
 
@@ -49,6 +50,7 @@ class WorkerView:
         withheld: An operator has drained the worker at this router.
         assumed_loads: This router's recent assignments, in the order of their offers.
         assignments: All of this router's running assignments, each with its predicted first decode step in ms.
+        claims: By tenant tag, the last offer that was sent although the worker was full, unless it was accepted.
         other_assignments: The number of assignments from other routers.
         idle_at_ms: When all reported and assumed prefill work should be done.
         free_pages: Reported free pages less assumed ones.
@@ -64,6 +66,7 @@ class WorkerView:
     withheld: bool = False
     assumed_loads: dict[AssignmentId, AssumedLoad] = field(default_factory=dict)
     assignments: dict[AssignmentId, float] = field(default_factory=dict)
+    claims: dict[str, tuple[AssignmentId, float]] = field(default_factory=dict)
     other_assignments: int = 0
     idle_at_ms: float = 0.0
     free_pages: int = 0
@@ -127,6 +130,15 @@ class Fleet:
         """Return the live worker that has this SSD volume."""
         return self._volume_owners.get(volume_id)
 
+    def claimable_workers(self, tenant: str, now_ms: float) -> set[str]:
+        """Return the workers on which another tenant holds the most KV cache, unless they just declined this tenant."""
+        return {
+            worker
+            for worker, view in self._views.items()
+            if view.load.dominant_tenant not in ("", tenant)
+            and (tenant not in view.claims or now_ms >= view.claims[tenant][1] + _CLAIM_BACKOFF_MS)
+        }
+
     def active_burst(self, chunks: Sequence[chains.Node], now_ms: float) -> Burst | None:
         """Return the unexpired burst to which a prompt with these chunks belongs."""
         for chunk in chunks:
@@ -153,6 +165,7 @@ class Fleet:
         for assignment, assumed in list(view.assumed_loads.items()):
             if self._is_settled(assumed, now_ms):
                 self._drop_assumed_load(view, assignment)
+        view.claims = {tenant: claim for tenant, claim in view.claims.items() if now_ms < claim[1] + _CLAIM_BACKOFF_MS}
         view.heartbeat = heartbeat
         view.costs.update(heartbeat)
         view.set_load(heartbeat.load, now_ms)
@@ -210,6 +223,7 @@ class Fleet:
         match feedback:
             case OfferAccepted():
                 self._stale_workers.pop(assignment.request_id, None)
+                view.claims = {tenant: claim for tenant, claim in view.claims.items() if claim[0] != assignment}
                 if assumed := view.assumed_loads.get(assignment):
                     assumed.accepted_ms = now_ms
             case AttemptMeasured():
@@ -227,6 +241,8 @@ class Fleet:
         view = self._process(candidate.worker, candidate.epoch)
         if view is None:
             return
+        if prompt.claimant is not None:
+            view.claims[prompt.claimant] = (assignment, now_ms)
         if prompt.burst is not None:
             self._register_burst(prompt.burst, now_ms).record(assignment.request_id, view.worker)
         prefill_start_ms = now_ms + max(candidate.queue_ms, candidate.load_ms) + candidate.restore_ms

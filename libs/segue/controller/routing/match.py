@@ -93,10 +93,14 @@ class PrefixMatch:
         gpu: Each worker's longest prefix in device pages.
         inflight: Each worker's longest prefixes in running prefills, longest first.
         local_tokens: The end of each worker's last chunk or page in its own GPU, RAM or SSD.
+        claimable: Workers that count as having room, because they may pause another tenant's answers.
     """
 
-    def __init__(self, request: GenerationRequest, variant: Variant, fleet: Fleet) -> None:
+    def __init__(
+        self, request: GenerationRequest, variant: Variant, fleet: Fleet, claimable: Collection[str] = ()
+    ) -> None:
         self.request = request
+        self.claimable = claimable
         self.variant = variant
         self.fingerprint = variant.model.fingerprint
         self.prompt_tokens = len(request.tokens)

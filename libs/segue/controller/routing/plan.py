@@ -92,6 +92,23 @@ class HeldPrefix:
 
 
 @dataclass(frozen=True, slots=True)
+class Demand:
+    """The device time that a request needs, and the capacity that this router has for it (`router.backlog`).
+
+    Attributes:
+        prefill_ms: Time to restore and prefill its input.
+        decode_ms: Its part of the decode steps of a full batch, if it generates all of its `max_new_tokens`.
+        workers: The workers that serve the model, times the fraction of their assignments that came from this router.
+        free_lanes: The same part of the lanes that are not decoding and that the KV cache has room for.
+    """
+
+    prefill_ms: float
+    decode_ms: float
+    workers: float = 1.0
+    free_lanes: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
     """Either ranked candidates or an obstacle, never both.
 
@@ -104,6 +121,7 @@ class Plan:
         hold: Set if the request should wait instead of being offered now.
         is_leader: The best candidate prefills a prefix so long that other requests may be held for it.
         tiebreak: How near ties were ordered.
+        demand: Set if any worker serves the model, even if none has room now.
         prompt: Passed to the fleet with each offer, until one is accepted.
     """
 
@@ -115,4 +133,5 @@ class Plan:
     hold: Hold | None = None
     is_leader: bool = False
     tiebreak: TieBreak = DEFAULT_TIEBREAK
+    demand: Demand | None = None
     prompt: PlannedPrompt = field(default=NO_PROMPT, repr=False)

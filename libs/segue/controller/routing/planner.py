@@ -10,11 +10,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 
 from segue.continuation.chain import CHUNK_TOKENS, TAIL_TOKENS
 from segue.controller.feedback import PlannedPrompt
 from segue.controller.protocol import Candidate, GenerationRequest, Pruned, RankedCandidate, Tier
 from segue.controller.routing.bursts import BurstPolicy, initial_tiebreak
+from segue.controller.routing.demand import estimate_demand
 from segue.controller.routing.filters import FILTERS, filter_workers
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import Prefix, PrefixMatch, Variant, page_prefixes
@@ -45,14 +47,31 @@ def plan_request(
     """
     if preferred := _plan_on_preferred_worker(request, variants, fleet, now_ms, avoid):
         return preferred
+    plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, held, claimable=())
+    if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_CAPACITY:
+        return plan
+    # Every worker is full, but one may make room if another tenant has more than its share.
+    if claimable := fleet.claimable_workers(request.tenant_tag, now_ms):
+        plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, held, claimable)
+    return plan
+
+
+def _plan_on_all_workers(
+    request: GenerationRequest,
+    variants: Sequence[Variant],
+    fleet: Fleet,
+    now_ms: float,
+    avoid: Collection[str],
+    held: HeldPrefix | None,
+    claimable: Collection[str],
+) -> Plan:
     knobs = fleet.knobs
     pruned: Counter[str] = Counter()
     scorers: dict[str, Scorer] = {}
     candidates: list[Candidate] = []
     tiebreak = DEFAULT_TIEBREAK
-    for variant in variants:
-        match = PrefixMatch(request, variant, fleet)
-
+    matches = [PrefixMatch(request, variant, fleet, claimable) for variant in variants]
+    for match in matches:
         # Filter.
         views, rejected = filter_workers(fleet.views().values(), match)
         pruned.update(rejected)
@@ -70,7 +89,8 @@ def plan_request(
         for terms in shortlisted:
             candidates += scorer.candidates(terms)
     if not candidates:
-        return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, variants, pruned))
+        demand = next(filter(None, (estimate_demand(match, fleet, None) for match in matches)), None)
+        return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, variants, pruned), demand=demand)
 
     # Pick.
     ranked = rank(request.request_id, candidates, avoid, tiebreak)
@@ -91,9 +111,15 @@ def plan_request(
     # Only the kept candidates are recorded, so the final order must follow from them alone.
     kept = rank(request.request_id, kept, avoid, tiebreak)
     offers = tuple(scorers[candidate.fingerprint].with_chain(candidate) for candidate in kept)
-    prompt = PlannedPrompt({variant.model.fingerprint: variant.chain.chunks for variant in variants}, burst)
+    chunks = {variant.model.fingerprint: variant.chain.chunks for variant in variants}
     return Plan(
-        offers, _pruned_counts(pruned), hold=hold, is_leader=policy.is_leader(), tiebreak=tiebreak, prompt=prompt
+        offers,
+        _pruned_counts(pruned),
+        hold=hold,
+        is_leader=policy.is_leader(),
+        tiebreak=tiebreak,
+        demand=estimate_demand(scorers[kept[0].fingerprint].match, fleet, None if hold else kept[0]),
+        prompt=PlannedPrompt(chunks, burst, claimant=request.tenant_tag if claimable else None),
     )
 
 
@@ -121,9 +147,7 @@ def gpu_only_plan(request: GenerationRequest, plan: Plan, avoid: Collection[str]
     ranked = rank(request.request_id, hits, avoid, plan.tiebreak)
     if plan.hold is not None or not ranked or ranked[0] != plan.ranked[0].candidate:
         return None
-    return Plan(
-        tuple(map(RankedCandidate, ranked)), plan.pruned, is_fast_path=True, tiebreak=plan.tiebreak, prompt=plan.prompt
-    )
+    return replace(plan, ranked=tuple(map(RankedCandidate, ranked)), is_fast_path=True, is_leader=False)
 
 
 def _plan_on_preferred_worker(
@@ -143,7 +167,8 @@ def _plan_on_preferred_worker(
         (terms,) = worker_terms(views, match.prompt_tokens, now_ms)
         if ranked := rank(request.request_id, list(scorer.candidates(terms))):
             prompt = PlannedPrompt({match.fingerprint: variant.chain.chunks})
-            return Plan(tuple(map(scorer.with_chain, ranked)), _pruned_counts(pruned), is_fast_path=True, prompt=prompt)
+            offers, demand = tuple(map(scorer.with_chain, ranked)), estimate_demand(match, fleet, ranked[0])
+            return Plan(offers, _pruned_counts(pruned), is_fast_path=True, demand=demand, prompt=prompt)
     return None
 
 

@@ -3,15 +3,20 @@
 `WorkerMachine.handle` takes an event and the time, and returns effects for the interpreter to apply in order. An offer
 that passes the admission checks goes through:
 
-    RESERVING -> [RESTORING] -> QUEUED -> [PREFILLING] -> DECODING -> ENDING -> GONE
-        |             |___________|____________|_____________|
-        | cancel                        | cancel
-        v                               v
-      VOIDED -> GONE                  FENCED -> GONE
+    [CLAIMING] <-> RESERVING -> [RESTORING] -> WAITING -> QUEUED -> [PREFILLING] -> DECODING -> ENDING -> GONE
+                       |             |______________________|____________|_____________|
+                       | cancel                                   | cancel
+                       v                                          v
+                     VOIDED -> GONE                             FENCED -> GONE
 
 A cancel comes from the router, a lost tunnel, a newer attempt of the same request, or the end of a drain. It stops
 output at once, but the pages stay reserved until the engine reports `Quiesced`. Releasing them under a running kernel
-or copy would be a use after free.
+or copy would be a use after free. Nothing runs in CLAIMING and WAITING, so a cancel ends those at once.
+
+The engine gets only as many assignments as it has lanes. `shares.TenantShares` chooses which of the WAITING ones is
+next, and which assignments to *pause* for a tenant that has less than its share. A pause is a cancel whose result is
+PAUSED, after which the router resumes the request. An offer that needs the paused assignments' pages is CLAIMING until
+they are released.
 
 `TABLE` lists the legal transitions. A local event without a row is a bug and raises, unless the assignment has already
 ended or been cancelled. Late events are normal then, and are ignored and counted (fenced).
@@ -20,14 +25,13 @@ Whatever routers and tunnels do, the machine guarantees:
 
 - Every offer gets one reply and, if accepted, one result, unless a lost tunnel or an early cancel prevents it.
 - Every reservation is released exactly once, after the operation on its pages has quiesced.
-- After a cancel, the only message sent for the assignment is its CANCELLED result.
+- After a cancel, the only message sent for the assignment is its CANCELLED or PAUSED result.
 - A failed restore falls back to prefill and does not fail the request.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
 from enum import StrEnum
 
 from segue.controller.errors import ControllerBugError
@@ -45,9 +49,7 @@ from segue.controller.protocol import (
     Pages,
     Result,
     ResultStatus,
-    TierTokens,
     Timings,
-    Usage,
 )
 from segue.controller.worker.effects import (
     Drained,
@@ -81,20 +83,8 @@ from segue.controller.worker.events import (
     TunnelLost,
     WorkerEvent,
 )
-
-
-class Phase(StrEnum):
-    """The state of an assignment."""
-
-    RESERVING = "reserving"
-    VOIDED = "voided"  # Cancelled while the reservation is pending.
-    RESTORING = "restoring"
-    QUEUED = "queued"
-    PREFILLING = "prefilling"
-    DECODING = "decoding"
-    ENDING = "ending"  # The result is sent, but the engine may still use the pages.
-    FENCED = "fenced"  # Cancelled, but the engine or a restore may still use the pages.
-    GONE = "gone"
+from segue.controller.worker.shares import MIN_RUN_TOKENS, Resource, TenantShares
+from segue.controller.worker.state import AssignmentState, Phase
 
 
 class Trigger(StrEnum):
@@ -102,9 +92,11 @@ class Trigger(StrEnum):
 
     RESERVED = "reserved"
     REFUSED = "refused"
+    ROOM_MADE = "room-made"
     FETCH_STARTED = "fetch-started"
     RESTORED = "restored"
     RESTORE_FAILED = "restore-failed"
+    SUBMITTED = "submitted"
     LANE_GRANTED = "lane-granted"
     PREFILLED = "prefilled"
     TOKENS = "tokens"
@@ -119,13 +111,15 @@ RUNNING = (Phase.RESTORING, Phase.QUEUED, Phase.PREFILLING, Phase.DECODING)
 
 # (current phase, trigger) -> the phases that may follow.
 TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
-    (Phase.RESERVING, Trigger.RESERVED): frozenset({Phase.RESTORING, Phase.QUEUED}),
-    (Phase.RESERVING, Trigger.REFUSED): frozenset({Phase.GONE}),
+    (Phase.RESERVING, Trigger.RESERVED): frozenset({Phase.RESTORING, Phase.WAITING}),
+    (Phase.RESERVING, Trigger.REFUSED): frozenset({Phase.CLAIMING, Phase.GONE}),
+    (Phase.CLAIMING, Trigger.ROOM_MADE): frozenset({Phase.RESERVING}),
     (Phase.VOIDED, Trigger.RESERVED): frozenset({Phase.GONE}),
     (Phase.VOIDED, Trigger.REFUSED): frozenset({Phase.GONE}),
     (Phase.RESTORING, Trigger.FETCH_STARTED): frozenset({Phase.RESTORING}),
-    (Phase.RESTORING, Trigger.RESTORED): frozenset({Phase.QUEUED}),
-    (Phase.RESTORING, Trigger.RESTORE_FAILED): frozenset({Phase.QUEUED}),
+    (Phase.RESTORING, Trigger.RESTORED): frozenset({Phase.WAITING}),
+    (Phase.RESTORING, Trigger.RESTORE_FAILED): frozenset({Phase.WAITING}),
+    (Phase.WAITING, Trigger.SUBMITTED): frozenset({Phase.QUEUED}),
     (Phase.QUEUED, Trigger.LANE_GRANTED): frozenset({Phase.PREFILLING}),
     (Phase.QUEUED, Trigger.PREFILLED): frozenset({Phase.DECODING}),
     (Phase.PREFILLING, Trigger.PREFILLED): frozenset({Phase.DECODING}),
@@ -138,8 +132,8 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
     (Phase.RESERVING, Trigger.CANCEL): frozenset({Phase.VOIDED}),
     (Phase.RESERVING, Trigger.TUNNEL_LOST): frozenset({Phase.VOIDED}),
     **{
-        (phase, trigger): frozenset({Phase.FENCED})
-        for phase in RUNNING
+        (phase, trigger): frozenset({Phase.FENCED if phase in RUNNING else Phase.GONE})
+        for phase in (*RUNNING, Phase.CLAIMING, Phase.WAITING)
         for trigger in (Trigger.CANCEL, Trigger.TUNNEL_LOST)
     },
     (Phase.ENDING, Trigger.QUIESCED): frozenset({Phase.GONE}),
@@ -147,66 +141,10 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
 }
 
 
-@dataclass(slots=True)
-class AssignmentState:
-    """The progress of one assignment. Timestamps use the caller's clock and are None until the event occurs."""
-
-    offer: Offer
-    tunnel: int
-    phase: Phase = Phase.RESERVING
-    cached_tokens: int = 0  # Prefix length on the device when the run starts, including restored tokens.
-    restored_by_tier: tuple[TierTokens, ...] = ()
-    computed_tokens: int = 0
-    generated_tokens: int = 0
-    accepted_at_ms: float | None = None
-    fetch_at_ms: float | None = None
-    restored_at_ms: float | None = None
-    scheduled_at_ms: float | None = None
-    prefilled_at_ms: float | None = None
-    first_token_at_ms: float | None = None
-
-    @property
-    def next_index(self) -> int:
-        """The position of the next token in the request's output, across attempts."""
-        request = self.offer.request
-        return len(request.tokens) - request.output_start + self.generated_tokens
-
-    def usage(self) -> Usage:
-        """Return the attempt's token counts so far."""
-        return Usage(
-            prompt_tokens=self.offer.request.output_start,
-            cached_tokens=self.cached_tokens,
-            restored_tokens=sum(part.tokens for part in self.restored_by_tier),
-            computed_tokens=self.computed_tokens,
-            generated_tokens=self.generated_tokens,
-            restored_by_tier=self.restored_by_tier,
-        )
-
-    def timings(self) -> Timings:
-        """Return the duration of each phase, or 0 for a phase that has not ended."""
-        accepted, restored = self.accepted_at_ms, self.restored_at_ms
-        if accepted is None:
-            return Timings()
-        fetch = self.fetch_at_ms if self.fetch_at_ms is not None else accepted
-        restore_ms = 0.0 if restored is None else restored - fetch
-        ready = accepted if restored is None else restored
-        scheduled = self.scheduled_at_ms if self.scheduled_at_ms is not None else ready
-        prefilled = self.prefilled_at_ms
-        return Timings(
-            queue_ms=(fetch - accepted) + (scheduled - ready),
-            restore_ms=restore_ms,
-            prefill_ms=0.0 if prefilled is None else prefilled - scheduled,
-            first_token_ms=0.0
-            if prefilled is None or self.first_token_at_ms is None
-            else self.first_token_at_ms - prefilled,
-            ttft_ms=0.0 if self.first_token_at_ms is None else self.first_token_at_ms - accepted,
-        )
-
-
 # Stands in for the tunnel id of a cancel, which applies to offers on every tunnel.
 _ANY_TUNNEL = None
 
-_WAITING = frozenset({Phase.RESERVING, Phase.RESTORING, Phase.QUEUED})
+_NOT_STARTED = frozenset({Phase.CLAIMING, Phase.RESERVING, Phase.RESTORING, Phase.WAITING, Phase.QUEUED})
 # In these phases the assignment sends no more messages, and late engine events are expected.
 _CLOSED = frozenset({Phase.VOIDED, Phase.ENDING, Phase.FENCED})
 
@@ -236,6 +174,9 @@ class WorkerMachine:
         self.declines: Counter[DeclineReason] = Counter()
         self._contexts = dict(contexts)
         self._assignments: dict[AssignmentId, AssignmentState] = {}
+        self._shares = TenantShares(knobs)
+        self._claims: list[AssignmentState] = []  # The CLAIMING assignments, oldest first.
+        self._arrivals = 0
         # The highest attempt seen per (request id, tunnel), oldest first. The tunnel is part of the key because a
         # router that takes over a request numbers its attempts from 1 again.
         self._attempts: dict[tuple[str, int | None], int] = {}
@@ -262,8 +203,8 @@ class WorkerMachine:
     def load(self, queue_ms: float, pages: Pages) -> Load:
         """Combine the engine's queue time and page counts with the machine's assignment counts."""
         phases = [state.phase for state in self._assignments.values()]
-        waiting = sum(phase in _WAITING for phase in phases)
-        return Load(queue_ms, len(phases), phases.count(Phase.DECODING), waiting, pages)
+        waiting = sum(phase in _NOT_STARTED for phase in phases)
+        return Load(queue_ms, len(phases), phases.count(Phase.DECODING), waiting, pages, self._shares.dominant_tenant())
 
     # --- Events ---
 
@@ -299,8 +240,12 @@ class WorkerMachine:
                 self._cancelled_by_drain, self._drained_emitted = 0, False
                 self._assignments.clear()
                 self._attempts.clear()
+                self._shares, self._claims = TenantShares(self.knobs), []
             case _:
                 self._on_local_event(event)
+        if not isinstance(event, TokensSampled):  # Most events are tokens, and they free nothing.
+            self._fill_lanes()
+            self._retry_claims()
         if self.draining and not self._assignments and not self._drained_emitted:
             self._drained_emitted = True
             self._effects.append(Drained(self._cancelled_by_drain))
@@ -314,11 +259,7 @@ class WorkerMachine:
                     self._on_reserved(state, event)
             case ReservationRefused():
                 if state := self._state_for(event.assignment, Trigger.REFUSED, event):
-                    if state.phase is Phase.RESERVING:
-                        self._decline(
-                            state.offer, state.tunnel, event.reason, event.detail, event.queue_ms, event.pages
-                        )
-                    self._remove(state, release=False, trigger=Trigger.REFUSED)
+                    self._on_refused(state, event)
             case FetchStarted():
                 if state := self._state_for(event.assignment, Trigger.FETCH_STARTED, event):
                     state.fetch_at_ms = self._now
@@ -373,12 +314,20 @@ class WorkerMachine:
         if offer.epoch == self.epoch:
             self._supersede(offer.assignment, event)
             self._remember_attempt(offer.assignment, event.tunnel)
-        if refusal is not None:
+        self._arrivals += 1
+        state = AssignmentState(offer, event.tunnel, self._arrivals)
+        is_full = refusal is not None and refusal[0] is DeclineReason.QUEUE_FULL
+        victims = self._shares.victims(state, Resource.ASSIGNMENTS, shortfall=1) if is_full else []
+        if refusal is not None and not victims:
             reason, detail = refusal
             self._decline(offer, event.tunnel, reason, detail, event.queue_ms, event.pages)
             return
-        self._assignments[offer.assignment] = AssignmentState(offer, event.tunnel)
-        self._effects.append(Reserve(offer))
+        self._assignments[offer.assignment] = state
+        if victims:
+            state.phase = Phase.CLAIMING
+            self._claim(state, victims)
+        else:
+            self._effects.append(Reserve(offer))
 
     def _check_admission(self, event: OfferReceived) -> tuple[DeclineReason, str] | None:
         """Return the reason and message of the first admission check that fails, or None if all pass."""
@@ -401,6 +350,9 @@ class WorkerMachine:
             return DeclineReason.DUPLICATE, f"attempt {max(known, offer.assignment.attempt)} was already seen"
         if self.draining:
             return DeclineReason.DRAINING, "the worker is draining"
+        # The router offers a paused request again at once, and it must not take back the pages that it is giving up.
+        if any(paused.request.tenant == request.tenant for claim in self._claims for paused in claim.paused_for_it):
+            return DeclineReason.INSUFFICIENT_PAGES, "room is being made for another tenant"
         if len(self._assignments) >= self.knobs.max_requests:
             return DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active"
         if offer.suspect and any(
@@ -411,10 +363,37 @@ class WorkerMachine:
             return DeclineReason.QUEUE_FULL, "another prompt that may have crashed a worker is being tried"
         predicted = offer.candidate.queue_ms
         margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms)
-        # A resumed stream goes to the front of the engine's queue, so the queue's length does not concern it.
+        # This decline counts towards the router's limit of attempts, which must not end a stream that has begun.
         if event.queue_ms > predicted + margin and not request.resumed:
             return DeclineReason.QUEUE_LONGER, f"the queue is {event.queue_ms:.0f} ms, predicted {predicted:.0f}"
         return None
+
+    def _on_refused(self, state: AssignmentState, event: ReservationRefused) -> None:
+        """Claim the missing pages from tenants that have more than their share, or else decline the offer."""
+        if state.phase is Phase.RESERVING:
+            if event.reason is DeclineReason.INSUFFICIENT_PAGES:
+                available = (event.pages.free + event.pages.evictable) * self.knobs.page_tokens
+                # Token counts only approximate pages. If the estimate is too low, the claim is repeated.
+                shortfall = max(1, self._shares.needed_tokens(state) - available)
+                if victims := self._shares.victims(state, Resource.KV_TOKENS, shortfall):
+                    self._transition(state, Trigger.REFUSED, Phase.CLAIMING)
+                    self._claim(state, victims)
+                    return
+            self._decline(state.offer, state.tunnel, event.reason, event.detail, event.queue_ms, event.pages)
+        self._remove(state, release=False, trigger=Trigger.REFUSED)
+
+    def _claim(self, state: AssignmentState, victims: list[AssignmentState]) -> None:
+        state.paused_for_it = tuple(victim.offer for victim in victims)
+        self._claims.append(state)
+        for victim in victims:
+            self._pause(victim)
+
+    def _retry_claims(self) -> None:
+        """Reserve pages for each claim whose paused assignments have all been released."""
+        for state in tuple(self._claims):
+            if not any(paused.assignment in self._assignments for paused in state.paused_for_it):
+                self._transition(state, Trigger.ROOM_MADE, Phase.RESERVING)
+                self._effects.append(Reserve(state.offer))
 
     def _supersede(self, assignment: AssignmentId, event: OfferReceived) -> None:
         """Cancel earlier attempts of the request. A new attempt means that the router abandoned them."""
@@ -472,13 +451,32 @@ class WorkerMachine:
         """Cancel the assignment. Return False if it had already ended or been cancelled."""
         if self.fence.stops(WorkerFence.FENCED, (state.phase, trigger) not in TABLE, event):
             return False
-        running = state.phase in RUNNING
         if trigger is Trigger.CANCEL:
             self._emit_result(state, ResultStatus.CANCELLED, error=error)
-        if running:
-            self._effects.append(Stop(state.offer.assignment))
-        self._transition(state, trigger, Phase.FENCED if running else Phase.VOIDED)
+        self._stop(state, trigger)
         return True
+
+    def _pause(self, state: AssignmentState) -> None:
+        self._emit_result(state, ResultStatus.PAUSED)
+        self._stop(state, Trigger.CANCEL)
+
+    def _stop(self, state: AssignmentState, trigger: Trigger) -> None:
+        if state.phase in RUNNING:
+            self._effects.append(Stop(state.offer.assignment))
+            self._transition(state, trigger, Phase.FENCED)
+        elif state.phase is Phase.RESERVING:
+            self._transition(state, trigger, Phase.VOIDED)
+        else:
+            self._remove(state, release=state.phase is Phase.WAITING, trigger=trigger)
+
+    def _fill_lanes(self) -> None:
+        """Submit waiting assignments to the engine in fair order, pausing others where the shares demand it."""
+        while turn := self._shares.next_turn():
+            state, victims = turn
+            for victim in victims:
+                self._pause(victim)
+            self._transition(state, Trigger.SUBMITTED, Phase.QUEUED)
+            self._effects.append(StartRun(state.offer.assignment, state.offer.request, state.cached_tokens))
 
     def _on_reserved(self, state: AssignmentState, event: ReservationMade) -> None:
         if state.phase is Phase.VOIDED:
@@ -489,20 +487,18 @@ class WorkerMachine:
         offer = state.offer
         # Another request may have brought the prefix onto the device since the router planned.
         restore = bool(offer.chain) and offer.chain[-1].chunk.end > event.resident_tokens
-        self._transition(state, Trigger.RESERVED, Phase.RESTORING if restore else Phase.QUEUED)
+        self._transition(state, Trigger.RESERVED, Phase.RESTORING if restore else Phase.WAITING)
+        self._shares.add(state)
         load = self.load(event.queue_ms, event.pages)
         self._effects.append(Reply(state.tunnel, OfferReply(offer.assignment, self.epoch, True, load=load)))
         if restore:
             self._effects.append(StartRestore(offer, event.resident_tokens))
-        else:
-            self._effects.append(StartRun(offer.assignment, offer.request, state.cached_tokens))
 
     def _on_restore_ended(self, state: AssignmentState, event: RestoreDone | RestoreFailed, trigger: Trigger) -> None:
         state.restored_at_ms = self._now
         state.cached_tokens = max(state.cached_tokens, event.cached_tokens)
         state.restored_by_tier = event.restored
-        self._transition(state, trigger, Phase.QUEUED)
-        self._effects.append(StartRun(state.offer.assignment, state.offer.request, state.cached_tokens))
+        self._transition(state, trigger, Phase.WAITING)
 
     def _on_tokens(self, state: AssignmentState, event: TokensSampled) -> None:
         if not event.tokens:
@@ -528,6 +524,8 @@ class WorkerMachine:
         )
         self._effects.append(EmitDelta(state.tunnel, delta))
         self._transition(state, Trigger.TOKENS, Phase.DECODING)
+        if state.generated_tokens - len(event.tokens) < MIN_RUN_TOKENS <= state.generated_tokens:
+            self._fill_lanes()
 
     def _emit_result(
         self,
@@ -545,6 +543,11 @@ class WorkerMachine:
         if phase not in TABLE[state.phase, trigger]:
             raise ControllerBugError(state.phase.value, trigger.value, f"the action leads to {phase.value}")
         self.reached[state.phase, trigger, phase] += 1
+        if state.phase is Phase.CLAIMING:
+            self._claims.remove(state)
+            state.paused_for_it = ()
+        if phase in _CLOSED or phase is Phase.GONE:
+            self._shares.discard(state)
         state.phase = phase
 
     def _remove(self, state: AssignmentState, release: bool, trigger: Trigger) -> None:

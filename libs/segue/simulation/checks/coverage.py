@@ -18,6 +18,7 @@ from segue.controller.router.state import Phase
 from segue.controller.worker import machine as worker
 from segue.controller.worker.effects import WorkerEffect
 from segue.controller.worker.events import WorkerEvent
+from segue.controller.worker.state import Phase as WorkerPhase
 
 
 class Coverage:
@@ -25,7 +26,7 @@ class Coverage:
 
     def __init__(self) -> None:
         self.router_transitions: Counter[tuple[Phase, router.Trigger, Phase]] = Counter()
-        self.worker_transitions: Counter[tuple[worker.Phase, worker.Trigger, worker.Phase]] = Counter()
+        self.worker_transitions: Counter[tuple[WorkerPhase, worker.Trigger, WorkerPhase]] = Counter()
         self.declines: Counter[DeclineReason] = Counter()
         self.rejections: Counter[Rejection] = Counter()
         self.fence = Fence()

@@ -26,6 +26,9 @@ class Invariant(StrEnum):
     RESERVATION = "reservation"
     """An accepted assignment never runs out of pages."""
 
+    FAIRNESS = "fairness"
+    """No lane is idle, or held beyond a tenant's share, while a request waits. A lone tenant is never paused."""
+
     DURABILITY = "durability"
     """The catalog lists only chunks that were stored durably."""
 

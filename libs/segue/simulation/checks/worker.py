@@ -1,11 +1,12 @@
 """Checks the worker machine against an independent model that is built only from its events and effects.
 
 Every offer must get one justified answer, and every cancel must stop its assignment. An assignment that has ended or
-been cancelled must not send or start anything.
+been cancelled must not send or start anything. Lanes must be shared evenly, since simulated tenants have equal weights.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass
 
 from segue.controller.protocol import AssignmentId, DeclineReason, ResultStatus
@@ -31,9 +32,12 @@ _QUEUE_MARGIN_RATIO = 0.5
 @dataclass(slots=True)
 class _TrackedAssignment:
     tunnel: int
+    tenant: str
     suspect: int = 0  # Reset by the first token.
+    reserving: bool = False
     accepted: bool = False
-    running: bool = False
+    restoring: bool = False
+    submitted: bool = False
     closed: bool = False  # Ended or cancelled, but not yet released.
 
 
@@ -51,8 +55,11 @@ class WorkerChecker:
         cancelled = [key for key, state in self.assignments.items() if self._cancels(event, key, state)]
         match event:
             case events.OfferReceived():
-                self._check_admission(event, [effect for effect in effects if isinstance(effect, Reserve | Reply)])
-                effects = [effect for effect in effects if not isinstance(effect, Reserve | Reply)]
+                effects = self._check_admission(event, effects)
+            case events.RestoreDone() | events.RestoreFailed() if not self.assignments[event.assignment].closed:
+                self.assignments[event.assignment].restoring = False
+            case events.ReservationMade() | events.ReservationRefused():
+                self.assignments[event.assignment].reserving = False
             case events.CancelReceived() | events.DrainExpired() if effects and not cancelled:
                 raise self._violation(f"{event} applies to no assignment but caused {effects}")
             case events.DrainRequested():
@@ -60,20 +67,38 @@ class WorkerChecker:
             case events.Restarted():
                 self._epoch, self._draining = event.epoch, False
                 self.assignments.clear()
+        before = dict(self.assignments)
+        if isinstance(event, events.TunnelLost):
+            for key in cancelled:
+                before[key].closed = True
         for effect in effects:
             self._record_effect(effect)
-        if isinstance(event, events.ReservationRefused):
+        if isinstance(event, events.ReservationRefused) and not _pauses(effects):
             refused = self.assignments.pop(event.assignment)
             if not refused.closed and not any(isinstance(effect, Reply) for effect in effects):
                 raise self._violation(f"{event} did not decline the offer")
-        for key in cancelled:
-            state = self.assignments[key]
-            # At this point, `closed` means that a result was sent. Only a lost tunnel must prevent that.
-            if state.closed == isinstance(event, events.TunnelLost):
-                raise self._violation(f"{event} sent {'a' if state.closed else 'no'} result for {key}")
-            if state.running and Stop(key) not in effects:
+        for key in (*cancelled, *_pauses(effects)):
+            state = before[key]
+            if not state.closed:
+                raise self._violation(f"{event} sent no result for {key}")
+            if (state.restoring or state.submitted) and Stop(key) not in effects:
                 raise self._violation(f"{event} did not stop {key}")
-            state.closed = True
+            if not state.accepted and not state.reserving:  # It was waiting for room, and had no pages.
+                del self.assignments[key]
+        self._check_shares({before[key].tenant for key in _pauses(effects)})
+
+    def _check_shares(self, paused_tenants: set[str]) -> None:
+        live = [state for state in self.assignments.values() if not state.closed]
+        lanes = Counter(state.tenant for state in live if state.submitted)
+        if lanes.total() > self._spec.lanes:
+            raise Invariant.FAIRNESS.violated(f"{self._spec.name} submitted more requests than it has lanes: {lanes}")
+        for state in live:
+            waits = state.accepted and not state.restoring and not state.submitted
+            if waits and (lanes.total() < self._spec.lanes or lanes[state.tenant] + 1 < max(lanes.values())):
+                raise Invariant.FAIRNESS.violated(f"{state.tenant} waits on {self._spec.name}, whose lanes are {lanes}")
+        for tenant in paused_tenants:
+            if all(state.tenant == tenant for state in live):
+                raise Invariant.FAIRNESS.violated(f"{self._spec.name} paused {tenant} although it is alone")
 
     def _cancels(self, event: events.WorkerEvent, key: AssignmentId, state: _TrackedAssignment) -> bool:
         """Return whether `event` must cancel the given assignment."""
@@ -91,9 +116,14 @@ class WorkerChecker:
                 return self._draining
         return False
 
-    def _check_admission(self, event: events.OfferReceived, answers: list[Reserve | Reply]) -> None:
-        """Check that an offer is admitted if no decline reason applies, and otherwise declined for one that does."""
+    def _check_admission(self, event: events.OfferReceived, effects: list[WorkerEffect]) -> list[WorkerEffect]:
+        """Check that an offer is admitted if no decline reason applies, and otherwise declined for one that does.
+
+        Returns:
+            The effects without the decline, which concerns no assignment.
+        """
         offer, spec = event.offer, self._spec
+        answers = [effect for effect in effects if isinstance(effect, Reply) or effect == Reserve(offer)]
         margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
         is_new = len(offer.request.tokens) == offer.request.output_start
         suspects = {state.suspect for state in self.assignments.values()}
@@ -110,13 +140,23 @@ class WorkerChecker:
         }
         reasons = [reason for reason, applies in conditions.items() if applies]
         match answers:
-            case [Reserve(reserved)] if reserved == offer and not reasons:
-                self.assignments[offer.assignment] = _TrackedAssignment(event.tunnel, offer.suspect)
-                return
-            case [Reply(reply=reply)] if reply.assignment == offer.assignment and not reply.accepted:
+            case [Reserve()] if not reasons:
+                self.assignments[offer.assignment] = _TrackedAssignment(
+                    event.tunnel, offer.request.tenant, offer.suspect
+                )
+                return effects
+            case [] | [Reserve()] if reasons[:1] == [DeclineReason.QUEUE_FULL] and _pauses(effects):
+                self.assignments[offer.assignment] = _TrackedAssignment(
+                    event.tunnel, offer.request.tenant, offer.suspect
+                )
+                return effects
+            case [Reply(reply=reply) as decline] if reply.assignment == offer.assignment and not reply.accepted:
                 # An attempt that has already ended is a duplicate too, but this model does not remember those.
-                if reply.reason in (*reasons, DeclineReason.DUPLICATE):
-                    return
+                reasons.append(DeclineReason.DUPLICATE)
+                if any(not (other.accepted or other.reserving) for other in self.assignments.values()):
+                    reasons.append(DeclineReason.INSUFFICIENT_PAGES)  # Room is being made for another offer.
+                if reply.reason in reasons:
+                    return [effect for effect in effects if effect is not decline]
         raise self._violation(f"{event} has decline reasons {reasons} but was answered with {answers}")
 
     def _record_effect(self, effect: WorkerEffect) -> None:
@@ -126,10 +166,12 @@ class WorkerChecker:
                 if state.accepted:
                     raise self._violation(f"{reply.assignment} was answered twice")
                 state.accepted = reply.accepted
+            case Reserve():
+                self._open_assignment(effect.offer.assignment, effect).reserving = True
             case StartRestore():
-                self._open_assignment(effect.offer.assignment, effect).running = True
+                self._open_assignment(effect.offer.assignment, effect).restoring = True
             case StartRun():
-                self._open_assignment(effect.assignment, effect).running = True
+                self._open_assignment(effect.assignment, effect).submitted = True
             case EmitDelta(delta=delta):
                 if not self._open_assignment(delta.assignment, effect).accepted:
                     raise self._violation(f"{delta.assignment} sent tokens before it was accepted")
@@ -152,3 +194,8 @@ class WorkerChecker:
 
     def _violation(self, detail: str) -> ViolationError:
         return Invariant.FENCING.violated(f"{self._spec.name}: {detail}")
+
+
+def _pauses(effects: list[WorkerEffect]) -> list[AssignmentId]:
+    results = (effect.result for effect in effects if isinstance(effect, EmitResult))
+    return [result.assignment for result in results if result.status is ResultStatus.PAUSED]

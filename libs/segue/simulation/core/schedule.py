@@ -159,7 +159,7 @@ class Settings:
     coalesce_min_prefill_ms: float = 100.0
     max_attempts: int = 6
     max_queue_size: int = 64
-    max_queue_size_per_tenant: int = 16
+    max_queue_wait_ms: float = 15_000.0
     prompt_quarantine_ms: float = 60_000.0
     checkpoints: bool = True
     settle_ms: float = 3_000.0

@@ -42,6 +42,7 @@ class EngineHost(Protocol):
 
 
 class _Stage(Enum):
+    RESERVED = auto()  # Also after the restore.
     RESTORE = auto()
     QUEUED = auto()
     PREFILL = auto()
@@ -55,7 +56,7 @@ class _Job:
     request: GenerationRequest
     spec: RequestSpec
     tokens: tuple[int, ...]  # The input and the tokens sampled so far.
-    stage: _Stage = _Stage.QUEUED
+    stage: _Stage = _Stage.RESERVED
     cached: int = 0  # Length of the prefix that needs no prefill.
     computed: int = 0  # Tokens that have KV cache, once prefill has begun.
     restore_target: int = 0
@@ -88,7 +89,7 @@ class Engine:
 
     def queue_ms(self) -> float:
         """Estimate how long a new job would wait for a lane."""
-        waiting = self._jobs_in(_Stage.RESTORE, _Stage.QUEUED)
+        waiting = self._jobs_in(_Stage.RESERVED, _Stage.RESTORE, _Stage.QUEUED)
         if self._free_lanes and not waiting:
             return 0.0
         work_ms = 0.0
@@ -110,16 +111,28 @@ class Engine:
                 prefixes.setdefault(chunk.hash, (chunk.end, max(0.0, ready_at_ms - self._env.queue.now)))
         return prefixes
 
-    def restore(self, offer: Offer, cached_tokens: int) -> None:
+    def admit(self, offer: Offer, cached_tokens: int) -> None:
+        """Count a reservation towards the queue time."""
+        request = offer.request
+        spec = self._env.requests[request.request_id]
+        self._jobs[offer.assignment] = _Job(offer.assignment, request, spec, request.tokens, cached=cached_tokens)
+
+    def release(self, assignment: AssignmentId) -> None:
+        """Forget a reservation that was never run."""
+        self._jobs.pop(assignment, None)
+
+    def restore(self, offer: Offer) -> None:
         """Start loading the offered chunks, one at a time."""
-        job = self._add_job(offer.assignment, offer.request)
-        job.stage, job.cached, job.restore_target = _Stage.RESTORE, cached_tokens, offer.chain[-1].chunk.end
+        job = self._jobs[offer.assignment]
+        job.stage, job.restore_target = _Stage.RESTORE, offer.chain[-1].chunk.end
+        self._cache.mark_in_use(job.assignment)
         self._schedule_step(job, 0.5, self._begin_restore, self._cache.begin_restore(job.assignment))
 
-    def run(self, assignment: AssignmentId, request: GenerationRequest, cached_tokens: int) -> None:
+    def run(self, assignment: AssignmentId, cached_tokens: int) -> None:
         """Queue a job for prefill and decode."""
-        job = self._jobs.get(assignment) or self._add_job(assignment, request)
+        job = self._jobs[assignment]
         job.stage, job.cached = _Stage.QUEUED, cached_tokens
+        self._cache.mark_in_use(assignment)
         self._host.call_later(0.0, self._assign_lanes)
 
     def stop(self, assignment: AssignmentId) -> None:
@@ -176,6 +189,9 @@ class Engine:
 
     def _end_restore(self, job: _Job) -> None:
         cached = self._cache.end_restore(job.assignment, job.cached)
+        job.stage, job.cached = _Stage.RESERVED, cached
+        self._cache.quiesce(job.assignment)
+        self._host.call_later(0.0, self._assign_lanes)
         if cached < job.restore_target:
             self._host.feed(events.RestoreFailed(job.assignment, cached, job.restored, "chunk missing or corrupt"))
         else:
@@ -277,11 +293,6 @@ class Engine:
             )
 
     # --- Helpers ---
-
-    def _add_job(self, assignment: AssignmentId, request: GenerationRequest) -> _Job:
-        self._cache.mark_in_use(assignment)
-        self._jobs[assignment] = _Job(assignment, request, self._env.requests[request.request_id], request.tokens)
-        return self._jobs[assignment]
 
     def _jobs_in(self, *stages: _Stage) -> list[_Job]:
         return [job for job in self._jobs.values() if job.stage in stages and not job.stopping]

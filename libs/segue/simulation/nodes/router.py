@@ -64,7 +64,7 @@ class RouterNode(SimulatedProcess):
             max_inflight_offers=settings.max_inflight_offers,
             max_attempts=settings.max_attempts,
             max_queue_size=settings.max_queue_size,
-            max_queue_size_per_tenant=settings.max_queue_size_per_tenant,
+            max_queue_wait_ms=settings.max_queue_wait_ms,
             prompt_quarantine_ms=settings.prompt_quarantine_ms,
         )
         self.machine = RouterMachine(knobs, fence=coverage.fence)

@@ -60,7 +60,9 @@ class WorkerNode(SimulatedProcess):
     def __init__(self, env: Environment, spec: WorkerSpec) -> None:
         super().__init__(env, spec.name)
         self.spec = spec
-        knobs = WorkerKnobs(max_requests=spec.max_requests, queue_margin_ms=spec.queue_margin_ms)
+        knobs = WorkerKnobs(
+            spec.max_requests, spec.lanes, page_tokens=spec.page_tokens, queue_margin_ms=spec.queue_margin_ms
+        )
         self.machine = WorkerMachine(0, {workload.FINGERPRINT: spec.context}, knobs, env.coverage.fence)
         self.machine.reached = env.coverage.worker_transitions
         self.machine.declines = env.coverage.declines
@@ -157,12 +159,13 @@ class WorkerNode(SimulatedProcess):
             case Reserve():
                 self._reserve(effect.offer)
             case StartRestore():
-                self.engine.restore(effect.offer, effect.resident_tokens)
+                self.engine.restore(effect.offer)
             case StartRun():
-                self.engine.run(effect.assignment, effect.request, effect.cached_tokens)
+                self.engine.run(effect.assignment, effect.cached_tokens)
             case Stop():
                 self.engine.stop(effect.assignment)
             case Release():
+                self.engine.release(effect.assignment)
                 self.checkpoint(self.cache.release(effect.assignment))
             case Drained():
                 self.call_later(1.0, self._exit_after_drain)
@@ -179,10 +182,12 @@ class WorkerNode(SimulatedProcess):
         except InsufficientPagesError:
             self.call_later(self.spec.reserve_ms, self._on_refused, offer.assignment, DeclineReason.INSUFFICIENT_PAGES)
         else:
-            self.call_later(self.spec.reserve_ms, self._on_reserved, offer.assignment, cached_tokens)
+            self.call_later(self.spec.reserve_ms, self._on_reserved, offer, cached_tokens)
 
-    def _on_reserved(self, assignment: AssignmentId, cached_tokens: int) -> None:
-        self.feed(events.ReservationMade(assignment, cached_tokens, self.engine.queue_ms(), self.cache.pages()))
+    def _on_reserved(self, offer: Offer, cached_tokens: int) -> None:
+        queue_ms = self.engine.queue_ms()
+        self.engine.admit(offer, cached_tokens)
+        self.feed(events.ReservationMade(offer.assignment, cached_tokens, queue_ms, self.cache.pages()))
 
     def _on_refused(self, assignment: AssignmentId, reason: DeclineReason) -> None:
         self.feed(events.ReservationRefused(assignment, reason, "", self.engine.queue_ms(), self.cache.pages()))

@@ -171,6 +171,7 @@ class Generation:
             choice.prefill,
             gate=partial(self._within_allowance, choice),
             max_slice_tokens=self._quota.max_slice_tokens,
+            admitted=choice.index > 0,
         )
         await self._emit(choice, choice.output.finish())
         finished = await self._finish(choice, result)

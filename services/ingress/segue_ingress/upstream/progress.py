@@ -47,8 +47,9 @@ class Progress:
         routers_used: One plus the number of failovers.
     """
 
-    def __init__(self, request: GenerationRequest, slice_tokens: int) -> None:
+    def __init__(self, request: GenerationRequest, slice_tokens: int, *, admitted: bool = False) -> None:
         self.request = request
+        self._admitted = admitted
         self.delivered: list[int] = []
         self.attempts: list[AttemptReport] = []
         self.usage: Usage | None = None
@@ -58,6 +59,7 @@ class Progress:
         self._last_attempt = 0  # The router's number for the last attempt of the previous slice.
         self._attempt_offset = 0  # Converts the current router's attempt numbers to those in `attempts`.
         self._usage_is_final = False
+        self._interrupted = False  # Whether the current slice lost its router in the middle of the stream.
         self._fingerprint = ""
         self._lost_workers = 0
 
@@ -99,6 +101,7 @@ class Progress:
         request.tokens.extend(self.delivered)
         request.max_new_tokens = self._slice_end - len(self.delivered)
         request.deadline_ms = max(1, remaining_ms)  # Zero would select the router's default deadline.
+        request.interrupted = self._interrupted
         if self._slice_start and self.attempts:
             request.preferred_worker = self.attempts[-1].worker
         return GenerateRequest(
@@ -108,6 +111,7 @@ class Progress:
             last_attempt=self._last_attempt,
             sliced=self._sliced,
             lost_workers=self._lost_workers,
+            admitted=self._admitted,
         )
 
     def add_delivery(self, delivery: TokensDelivery) -> TokenBatch:
@@ -148,6 +152,7 @@ class Progress:
         """Count a failover, and prepare for deliveries from the next router."""
         if self.finish_reason is None:
             self.routers_used += 1
+        self._interrupted = bool(self.delivered)
         self.router_refused()
 
     def router_refused(self) -> None:
@@ -160,7 +165,7 @@ class Progress:
         """Begin another slice if the current one ended at its limit and the output goes on. Return whether it does."""
         if self.finish_reason is not None or not self.slice_finished:
             return False
-        self._slice_start, self._usage_is_final = len(self.delivered), True
+        self._slice_start, self._usage_is_final, self._interrupted = len(self.delivered), True, False
         if self.attempts:
             self._last_attempt = self.attempts[-1].attempt - self._attempt_offset
         return True

@@ -154,12 +154,14 @@ class RouterClient:
         *,
         gate: SliceGate = nullcontext,
         max_slice_tokens: int | None = None,
+        admitted: bool = False,
     ) -> GenerationResult:
         """Run `request` and pass each token to `on_tokens` exactly once.
 
         The request's deadline applies to each slice, so a long answer that keeps advancing does not time out. A sliced
         output ends early if it outgrows every worker's KV cache. Cancelling this coroutine cancels the request at the
         router and its worker. `max_slice_tokens` can make this request's slices shorter than the configured ones.
+        `admitted` marks a later choice of a client's request, which the router must not shed.
 
         Raises:
             ApiError: If the request is rejected, fails, misses its deadline or loses too many routers.
@@ -170,7 +172,7 @@ class RouterClient:
             request = _following(request, shared)
         shared.claimed = True
         slice_tokens = min(self._slice_tokens, max_slice_tokens or self._slice_tokens)
-        progress, spans = Progress(request, slice_tokens), _SubmissionSpans()
+        progress, spans = Progress(request, slice_tokens, admitted=admitted), _SubmissionSpans()
 
         async def on_batch(batch: TokenBatch) -> bool:
             if not shared.computed.is_set():

@@ -55,7 +55,8 @@ from segue.controller.worker.events import (
     TunnelLost,
     WorkerEvent,
 )
-from segue.controller.worker.machine import Phase, WorkerMachine
+from segue.controller.worker.machine import WorkerMachine
+from segue.controller.worker.state import Phase
 from segue.supervision import report_crash
 from segue_worker.endpoint.fault_injection import crash_if_triggered
 from segue_worker.endpoint.heartbeats import HeartbeatSender
@@ -120,8 +121,7 @@ class Interpreter:
         self._crash_on = crash_on
         self._admitted: dict[AssignmentId, _Admitted] = {}
         self._sinks: dict[AssignmentId, ResponseSink] = {}
-        # The sink of the offer being handled. It joins `_sinks` only if accepted, since its id may be a duplicate.
-        self._offer_sink: ResponseSink | None = None
+        self._duplicate_sink: ResponseSink | None = None  # Set while an offer with a known id is being declined.
         self._held_results: list[tuple[ResponseSink, Result]] | None = None
         self._inbox = Inbox(self._handle)
 
@@ -137,12 +137,15 @@ class Interpreter:
         self._inbox.feed(Restarted(epoch))
 
     def offer(self, offer: Offer, tunnel_id: int, sink: ResponseSink) -> None:
-        """Accept or decline an offer. The reply is in `sink` when this returns."""
-        self._offer_sink = sink
+        """Accept or decline an offer. The reply goes to `sink` at once, unless others must first pause for it."""
+        if self.machine.phase(offer.assignment) is Phase.GONE:
+            self._sinks[offer.assignment] = sink
+        else:
+            self._duplicate_sink = sink
         try:
             self._inbox.feed(OfferReceived(offer, tunnel_id, self._engine.queue_ms(), self._page_counts()))
         finally:
-            self._offer_sink = None
+            self._duplicate_sink = None
 
     def decline_unknown_field(self, offer: Offer, detail: str, sink: ResponseSink) -> None:
         """Decline an offer that could not be decoded in full, and so must not reach the state machine."""
@@ -236,6 +239,8 @@ class Interpreter:
         try:
             for effect in self.machine.handle(event, time.monotonic() * 1e3):
                 self._apply(effect)
+            if isinstance(event, TunnelLost):
+                self._close_orphaned_sinks()
         except Exception as error:
             # The remaining effects are lost, so the machine and the engine may disagree from here on. Tunnel
             # callbacks and gRPC handlers would only log the error.
@@ -283,19 +288,17 @@ class Interpreter:
         return ReservationMade(assignment, reservation.cached_tokens, queue_ms, self._page_counts())
 
     def _send_reply(self, reply: OfferReply) -> None:
-        sink = self._offer_sink
-        assert sink is not None, "reservations are synchronous, so every reply is sent from inside `offer`"
-        sink.send(reply)
         if reply.accepted:
-            self._sinks[reply.assignment] = sink
-        else:
-            sink.close()
+            self._sinks[reply.assignment].send(reply)
+            return
+        sink = self._duplicate_sink or self._sinks.pop(reply.assignment)
+        sink.send(reply)
+        sink.close()
 
     def _send_result(self, result: Result) -> None:
         self.results[result.status.name.lower()] += 1
-        if result.assignment not in self._admitted:
-            return  # Its reservation crashed, and the worker is shutting down.
-        self._admitted[result.assignment].trace.finish(result)
+        if admitted := self._admitted.get(result.assignment):
+            admitted.trace.finish(result)
         sink = self._sinks.pop(result.assignment)
         if self._held_results is not None:
             self._held_results.append((sink, result))
@@ -307,10 +310,12 @@ class Interpreter:
         offer = self._admitted.pop(assignment).offer
         for token_range in self._engine.release(assignment):
             self._checkpoint(offer, token_range)
-        # An assignment whose tunnel was lost ends without a result, so its sink is still open.
-        if (sink := self._sinks.pop(assignment, None)) is not None:
-            sink.close()
         self._heartbeats.send_soon()
+
+    def _close_orphaned_sinks(self) -> None:
+        """Close the sinks of a lost tunnel's assignments, which end without a result."""
+        for assignment in [key for key in self._sinks if self.machine.phase(key) in (Phase.FENCED, Phase.GONE)]:
+            self._sinks.pop(assignment).close()
 
     def _checkpoint(self, offer: Offer, token_range: CheckpointRange) -> None:
         self._checkpointer.enqueue(replace(token_range, traceparent=offer.request.trace.traceparent))

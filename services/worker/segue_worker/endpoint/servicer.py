@@ -49,13 +49,13 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
             self._interpreter.decline_unknown_field(offer, unknown, sink)
         else:
             self._interpreter.offer(offer, next(self._call_ids), sink)
-        if sink.declined is not None:
-            raise DeclinedError(sink.declined.reason, sink.declined.detail, _RETRY_AFTER_S)
         try:
             while (response := await sink.receive()) is not None:
                 yield response
         finally:
             self._interpreter.caller_disconnected(offer.assignment, sink)  # No effect after the result.
+        if sink.declined is not None:
+            raise DeclinedError(sink.declined.reason, sink.declined.detail, _RETRY_AFTER_S)
 
     async def Describe(self, request: pb.DescribeRequest, context: Any) -> pb.DescribeResponse:
         return self._observer.describe()

@@ -9,18 +9,20 @@ One assignment goes through these calls:
     call                           caller            when
     reserve                        interpreter       an offer arrives
     plan_load, load, finish_load   restore manager   only if the reservation lists chunks to restore
-    submit                         interpreter       the cached prefix is in place
+    submit                         interpreter       the cached prefix is in place, and it is the request's turn
     (events)                       engine            once per step, ending with JobEnded
     cancel                         interpreter       optional, any time after submit
     release                        interpreter       after JobEnded, or instead of submit
+
+The worker decides the order of requests, and submits no more at a time than the engine has lanes. A reservation may
+therefore wait for minutes, and later ones may overtake it.
 
 Checkpoints outlive their assignment. The engine announces each completed token range with `RangeCompleted` or from
 `release`. The checkpointer may then `capture` it, and always ends with `settle_checkpoint`.
 
 An engine honours every field of `Sampling` (see common.proto) or ends the job as invalid. In particular:
 
-- A request that is `resumed` counts its earlier output for penalties, `min_tokens` and the grammar. It is scheduled
-  before waiting new requests, because its client is in the middle of a stream.
+- A request that is `resumed` counts its earlier output for penalties, `min_tokens` and the grammar.
 - A grammar is compiled and evaluated without stalling the event loop or other jobs. The request's stop tokens are
   allowed wherever it may end, even before `min_tokens` if nothing else is.
 - A request that `scores_prompt` reuses no KV cache, but leaves its own for others.
@@ -418,7 +420,7 @@ class Engine(KVConnector, Protocol):
     # Observation: called at any time for offer replies, heartbeats and metrics.
 
     def queue_ms(self) -> float:
-        """Predict how long a new request would wait before its prefill starts, counting requests being restored."""
+        """Predict how long a new request would wait before its prefill starts, counting unsubmitted requests."""
         ...
 
     def stats(self) -> EngineStats:

@@ -25,7 +25,7 @@ from segue.controller.protocol import (
 )
 from segue.controller.router import effects, events
 from segue.controller.router.machine import RouterMachine
-from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
+from segue.controller.routing.plan import Demand, Obstacle, ObstacleKind, Plan
 
 E = TypeVar("E")
 
@@ -52,7 +52,13 @@ class Driver:
     def submit(self, value: GenerationRequest, origin: int = 1, delivered: int = 0, fingerprint: str = "") -> None:
         self.feed(events.Submitted(Submission(value, delivered, fingerprint), origin))
 
-    def plan(self, *candidates: Candidate, obstacle: ObstacleKind | None = None, request_id: str = "") -> None:
+    def plan(
+        self,
+        *candidates: Candidate,
+        obstacle: ObstacleKind | None = None,
+        request_id: str = "",
+        demand: Demand | None = None,
+    ) -> None:
         """Answer the latest plan request, optionally the latest one for `request_id`."""
         plan_request = next(
             planned
@@ -61,7 +67,11 @@ class Driver:
         )
         ranked = tuple(RankedCandidate(candidate) for candidate in candidates)
         plan_obstacle = Obstacle(obstacle, "obstacle detail") if obstacle else None
-        self.feed(events.Planned(plan_request.request_id, plan_request.plan_id, Plan(ranked, (), plan_obstacle)))
+        self.feed(
+            events.Planned(
+                plan_request.request_id, plan_request.plan_id, Plan(ranked, (), plan_obstacle, demand=demand)
+            )
+        )
 
     @property
     def offer(self) -> Offer:

@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
+from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.controller.router.fair_queue import FairQueue, Refusal, Waiter
+from segue.controller.router.fair_queue import FairQueue, Waiter
 
 
 def waiter(
-    key: str, tenant: str = "t", arrival: int = 0, priority: int = 0, cost: float = 1.0, **fields: bool
+    key: str,
+    tenant: str = "t",
+    arrival: int = 0,
+    priority: int = 0,
+    cost: float = 1.0,
+    *,
+    model: str = "m",
+    interrupted: bool = False,
 ) -> Waiter:
-    return Waiter(-priority, arrival, key, tenant, cost, **fields)
+    return Waiter(not interrupted, -priority, arrival, key, model, tenant, cost, admitted=interrupted)
 
 
 def drain(queue: FairQueue) -> list[str]:
@@ -24,14 +34,14 @@ def drain(queue: FairQueue) -> list[str]:
 
 
 def test_tenant_requests_are_ordered_by_priority_then_arrival() -> None:
-    queue = FairQueue(10, 10)
+    queue = FairQueue(10)
     for key, arrival, priority in (("c", 3, 0), ("a", 1, 0), ("b", 2, 5)):
         queue.add(waiter(key, arrival=arrival, priority=priority))
     assert drain(queue) == ["b", "a", "c"]
 
 
 def test_tenants_share_tokens_by_weight() -> None:
-    queue = FairQueue(10_000, 10_000, {"gold": 2.0})
+    queue = FairQueue(10_000, {"gold": 2.0})
     for number in range(600):
         queue.add(waiter(f"gold{number}", "gold", number, cost=10))
         queue.add(waiter(f"many{number}", "many", number, cost=10))
@@ -46,7 +56,7 @@ def test_tenants_share_tokens_by_weight() -> None:
 
 
 def test_flooding_tenant_does_not_delay_another() -> None:
-    queue = FairQueue(1_000, 1_000)
+    queue = FairQueue(1_000)
     for number in range(500):
         queue.add(waiter(f"f{number}", "flood", number))
     for _ in range(100):
@@ -56,7 +66,7 @@ def test_flooding_tenant_does_not_delay_another() -> None:
 
 
 def test_idle_tenant_earns_no_credit() -> None:
-    queue = FairQueue(1_000, 1_000)
+    queue = FairQueue(1_000)
     queue.add(waiter("x", "idle"))
     drain(queue)
     for number in range(200):
@@ -71,7 +81,7 @@ def test_idle_tenant_earns_no_credit() -> None:
 
 @given(st.lists(st.tuples(st.sampled_from("xyz"), st.integers(1, 50), st.integers(0, 9), st.booleans()), max_size=30))
 def test_restored_checkouts_do_not_change_the_order(steps: list[tuple[str, int, int, bool]]) -> None:
-    reference, retried = (FairQueue(99, 99, {"x": 3.0}) for _ in range(2))
+    reference, retried = (FairQueue(99, {"x": 3.0}) for _ in range(2))
     for number, (tenant, cost, tries, served) in enumerate(steps):
         for queue in (reference, retried):
             queue.add(waiter(str(number), tenant, number, cost=cost))
@@ -83,16 +93,43 @@ def test_restored_checkouts_do_not_change_the_order(steps: list[tuple[str, int, 
     assert drain(retried) == drain(reference)
 
 
-def test_size_limits_exempt_interrupted_streams() -> None:
-    queue = FairQueue(3, 2)
-    assert queue.add(waiter("a", "x")) is None
-    assert queue.add(waiter("b", "x")) is None
-    assert queue.add(waiter("c", "x")) is Refusal.TENANT
-    assert queue.add(waiter("d", "y")) is None
-    assert queue.add(waiter("e", "z")) is Refusal.QUEUE
-    assert queue.add(waiter("s", "x", streaming=True)) is None
-    first = queue.take()
-    assert first is not None and first.key == "s"
+def test_a_tenant_that_fills_the_queue_is_refused_and_others_are_not() -> None:
+    queue = FairQueue(3)
+    assert [queue.add(waiter(key, "heavy")) for key in "abcd"] == [True, True, True, False]
+    assert [queue.add(waiter(key, "light")) for key in "ef"] == [True, False]
+    assert queue.add(waiter("stream", "heavy", interrupted=True))
+
+
+def test_the_size_is_bounded_however_many_tenants_there_are() -> None:
+    queue = FairQueue(64)
+    for tenant in range(200):
+        for number in range(70):
+            queue.add(waiter(f"{tenant}-{number}", str(tenant), number))
+    assert 64 < len(queue) <= 64 * (1 + math.log(64))
+
+
+def test_interrupted_streams_and_priority_overtake_only_their_own_tenant() -> None:
+    queue = FairQueue(10)
+    queue.add(waiter("new", "x", 0, priority=9))
+    queue.add(waiter("other", "y", 1))
+    queue.add(waiter("stream1", "x", 2, interrupted=True))
+    queue.add(waiter("stream2", "x", 3, interrupted=True))
+    assert drain(queue) == ["stream1", "other", "stream2", "new"]
+
+
+@pytest.mark.parametrize("other", [{"tenant": "z"}, {"model": "n"}])
+def test_blocked_requests_do_not_use_up_the_tries_of_another_tenant_or_model(other: dict[str, Any]) -> None:
+    queue = FairQueue(100)
+    queue.add(waiter("expensive", cost=1e6, **other))
+    drain(queue)
+    for number in range(20):
+        queue.add(waiter(f"blocked{number}", arrival=number))
+    queue.add(waiter("next", **other))
+    first = queue.checkout(set())
+    assert first is not None and first.key == "blocked0"
+    queue.restore(first)
+    second = queue.checkout({first.key})
+    assert second is not None and second.key == "next"
 
 
 @given(
@@ -102,17 +139,15 @@ def test_size_limits_exempt_interrupted_streams() -> None:
     )
 )
 def test_random_operations_match_a_reference_model(steps: list[tuple[str, str, int]]) -> None:
-    queue = FairQueue(8, 4)
+    queue = FairQueue(8)
     queued: dict[str, Waiter] = {}
     checked_out: list[Waiter] = []
     for number, (action, tenant, priority) in enumerate(steps):
         if action == "add":
-            entry = waiter(str(number), tenant, number, priority, streaming=priority == 3)
-            bounded = [other for other in queued.values() if not other.streaming]
-            refused = not entry.streaming and (
-                len(bounded) >= 8 or sum(other.tenant == tenant for other in bounded) >= 4
-            )
-            assert (queue.add(entry) is not None) == refused
+            entry = waiter(str(number), tenant, number, priority, interrupted=priority == 3)
+            lengths = Counter(other.tenant for other in queued.values())
+            refused = not entry.admitted and sum(min(length, lengths[tenant] + 1) for length in lengths.values()) >= 8
+            assert queue.add(entry) != refused
             if not refused:
                 queued[entry.key] = entry
         elif action == "take":
@@ -124,9 +159,7 @@ def test_random_operations_match_a_reference_model(steps: list[tuple[str, str, i
                 same_tenant = [
                     other for other in queued.values() if other.tenant == taken.tenant and other.key not in skip
                 ]
-                if not taken.streaming:
-                    assert not any(other.streaming and other.key not in skip for other in queued.values())
-                    assert taken == min(other for other in same_tenant if not other.streaming)
+                assert taken == min(same_tenant)
                 checked_out.append(queued.pop(taken.key))
         elif action == "restore" and checked_out:
             restored = checked_out.pop()

@@ -289,16 +289,16 @@ def test_impossible_request_fails_and_blocked_request_queues(kind: ObstacleKind,
         assert isinstance(driver.terminal, ErrorDelivery) and driver.terminal.code is code
 
 
-def test_queue_has_total_and_per_tenant_limits() -> None:
-    driver = Driver(RouterKnobs(max_queue_size=3, max_queue_size_per_tenant=2))
-    for number, tenant in enumerate("aaabb"):
+def test_a_full_queue_refuses_the_tenant_that_filled_it() -> None:
+    driver = Driver(RouterKnobs(max_queue_size=3))
+    for number, tenant in enumerate("aaaab"):
         driver.submit(request(f"r{number}", tenant=tenant), origin=number)
         driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=f"r{number}")
         # Answer any plan requests of queued requests that the arrival woke.
         while any(phase is Phase.PLANNING for phase in map(driver.machine.phase, [f"r{i}" for i in range(5)])):
             driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
     finals = [effect.delivery for effect in driver.all(effects.Deliver)]
-    assert [effect.request_id for effect in finals] == ["r2", "r4"]
+    assert [effect.request_id for effect in finals] == ["r3"]
     assert all(isinstance(effect, ErrorDelivery) and effect.code is StatusCode.RESOURCE_EXHAUSTED for effect in finals)
     assert all(isinstance(effect, ErrorDelivery) and effect.retry_after_ms for effect in finals)
 

@@ -7,14 +7,14 @@ import random
 import pytest
 
 from segue.controller.protocol import Process
-from segue.controller.router.fair_queue import Refusal, Waiter
+from segue.controller.router.fair_queue import Waiter
 from segue.controller.router.offer_windows import OfferWindows
 
 A, B = ("a", 1), ("b", 1)
 
 
 def waiter(key: str, arrival: int = 0, tenant: str = "t") -> Waiter:
-    return Waiter(0, arrival, key, tenant, 1.0)
+    return Waiter(True, 0, arrival, key, "m", tenant, 1.0)
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -35,7 +35,7 @@ def test_limit_holds_and_every_held_request_eventually_proceeds(seed: int) -> No
             sent[key] = process
         else:
             windows.release_slot(key)
-            assert windows.hold(waiter(key, int(key)), process) is None
+            assert windows.hold(waiter(key, int(key)), process)
 
     for number in range(60):
         place(str(number))
@@ -84,8 +84,8 @@ def test_busy_tenant_does_not_starve_another() -> None:
 def test_new_request_does_not_overtake_and_overflow_is_refused() -> None:
     windows = OfferWindows(1, 2, {})
     windows.sent(A)
-    assert windows.hold(waiter("x", 1), A) is None and windows.hold(waiter("y", 2), A) is None
-    assert windows.hold(waiter("z", 3), A) is Refusal.QUEUE
+    assert windows.hold(waiter("x", 1), A) and windows.hold(waiter("y", 2), A)
+    assert not windows.hold(waiter("z", 3), A)
     windows.answered(A)
     assert windows.wake_next() == "x" and windows.can_offer("x", A) and not windows.can_offer("w", A)
     windows.discard("x")

@@ -26,7 +26,8 @@ from segue.controller.protocol import (
     Usage,
 )
 from segue.controller.worker import effects, events
-from segue.controller.worker.machine import Phase, WorkerMachine
+from segue.controller.worker.machine import WorkerMachine
+from segue.controller.worker.state import Phase
 from tests.libs.controller.builders import make_offer, request
 
 PAGES = Pages(10, 4, 1, 2, 3)

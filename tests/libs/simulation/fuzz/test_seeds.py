@@ -19,7 +19,9 @@ def test_first_seeds_leave_no_state_in_the_fair_queue() -> None:
         world = World(schedule)
         assert world.run() is None, schedule.name
         assert all(call.outcome for call in world.cluster.ingress.calls.values())
-        assert not any(router.machine._queue._tenants for router in world.cluster.routers.values())
+        assert not any(
+            router.machine._queue._flows or len(router.machine._backlog) for router in world.cluster.routers.values()
+        )
 
 
 @pytest.mark.slow

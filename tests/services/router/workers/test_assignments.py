@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import replace
 
 from segue.contracts.v1 import router_pb2
@@ -188,7 +189,7 @@ async def test_resume_keeps_the_model_variant() -> None:
 
 
 async def test_load_is_balanced_between_heartbeats() -> None:
-    async with running(None, None, knobs={"max_inflight_offers": 40}) as harness:
+    async with running(None, None, knobs={"max_inflight_offers": 40, "max_queue_wait_ms": math.inf}) as harness:
         # Assumed load drains in real time, so each prompt must take far longer than this test.
         slow_prefill = (PrefillCost(100_000, 1_000.0),)
         for worker in harness.workers:

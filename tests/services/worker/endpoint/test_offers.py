@@ -18,7 +18,7 @@ from segue.controller.protocol import (
     SnapshotRequest,
     Tier,
 )
-from segue.controller.worker.machine import Phase
+from segue.controller.worker.state import Phase
 from segue.tunnel import CloseReason
 from tests.services.worker.harness import (
     CODEC,
@@ -105,9 +105,9 @@ async def test_decline_reasons_of_a_busy_worker() -> None:
 @pytest.mark.parametrize("phase", [Phase.QUEUED, Phase.PREFILLING, Phase.DECODING])
 @pytest.mark.parametrize("cause", ["cancel", "route closed", "tunnel closed", "malformed message"])
 async def test_pages_are_released_after_the_current_step_when_a_request_is_abandoned(phase: Phase, cause: str) -> None:
-    async with running(paused=True, lanes=1) as worker, connect(worker) as router:
-        if phase is Phase.QUEUED:
-            await router.offer(PROMPT)
+    async with running(paused=True, lanes=2) as worker, connect(worker) as router:
+        if phase is Phase.QUEUED:  # The engine takes the next request only after this one's step.
+            await worker.wait_for_phase(await router.offer(PROMPT), Phase.PREFILLING)
         exchange = await router.offer(PROMPT, 400)
         if phase is Phase.DECODING:
             await worker.engine.step()

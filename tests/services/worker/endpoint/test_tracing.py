@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from segue.controller.worker.machine import Phase
+from segue.controller.worker.state import Phase
 from segue.service import telemetry
 from tests.services.worker.harness import (
     connect,

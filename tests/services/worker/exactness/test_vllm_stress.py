@@ -10,7 +10,7 @@ from collections import Counter, deque
 import pytest
 
 from segue.controller.protocol import DeclineReason, ResultStatus, Sampling
-from segue.controller.worker.machine import Phase
+from segue.controller.worker.state import Phase
 from segue_worker.engines.vllm.factory import load_vllm_engine
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, ModelWorker, Turn, serve

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from bisect import insort
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -116,7 +115,7 @@ class EchoEngine(PagedEngine):
             raise InvalidJobError("the echo engine cannot follow a grammar; use a real model for structured output")
         if self._closing:
             raise RuntimeError("the worker is shutting down; retry on another worker")
-        insort(self._waiting, job, key=lambda job: job.queue_rank)
+        self._waiting.append(job)
         self._wakeup.set()
 
     def _abort(self, assignment: AssignmentId) -> None:

@@ -5,13 +5,14 @@ Waiting costs them nothing, because the scheduler would serve the leader's prefi
 early, the first follower becomes the new leader.
 
 A leader that restores the prefix depends on storage, which may be slow. Followers wait for such a leader only as long
-as computing the prefix would take.
+as computing the prefix would take. A request that waits for its turn is no leader: its followers could fill every lane,
+and its turn would never come.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
 
 from segue.controller.protocol import AssignmentId
@@ -33,7 +34,8 @@ class PrefillCoalescer:
 
     Args:
         pool: The page pool, which knows which prefixes are being computed.
-        restoring: A live view of the assignments that are being restored.
+        unsubmitted: A live view of the assignments that are reserved but not submitted.
+        restoring: A live view of the unsubmitted assignments that are being restored.
         start_job: Passes a job on to the step loop.
         estimate_ms: Predicts the time to finish the queued prefills plus prompts of the given lengths.
     """
@@ -41,11 +43,13 @@ class PrefillCoalescer:
     def __init__(
         self,
         pool: PagePool,
-        restoring: Collection[AssignmentId],
+        unsubmitted: Set[AssignmentId],
+        restoring: Set[AssignmentId],
         start_job: Callable[[Job], None],
         estimate_ms: Callable[[Sequence[int]], float],
     ) -> None:
         self._pool = pool
+        self._unsubmitted = unsubmitted
         self._restoring = restoring
         self._start_job = start_job
         self._estimate_ms = estimate_ms
@@ -60,7 +64,7 @@ class PrefillCoalescer:
 
     def submit(self, job: Job) -> None:
         """Start the job now, or hold it if an earlier request is producing a prefix that it can reuse."""
-        prefix = self._pool.pending_prefix(job.assignment)
+        prefix = self._pool.pending_prefix(job.assignment, ignore=self._unsubmitted - self._restoring)
         if prefix is None:
             self._start_job(job)
             return
@@ -88,7 +92,8 @@ class PrefillCoalescer:
 
     def _recheck(self, assignment: AssignmentId) -> None:
         follower = self._followers[assignment]
-        prefix = self._pool.pending_prefix(assignment, ignore=self._restoring if follower.timed_out else ())
+        ignore = self._unsubmitted if follower.timed_out else self._unsubmitted - self._restoring
+        prefix = self._pool.pending_prefix(assignment, ignore)
         if prefix is not None:
             follower.prefix = prefix
             return

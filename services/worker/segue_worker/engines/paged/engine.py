@@ -83,11 +83,14 @@ class PagedEngine(Engine):
             self._reload_cost,
         )
         self._jobs: dict[AssignmentId, Job] = {}
-        # For each assignment being restored: the prompt tokens left to prefill afterwards.
-        self._restoring: dict[AssignmentId, int] = {}
+        # For each assignment that is not submitted yet: the prompt tokens that it is expected to prefill.
+        self._unsubmitted: dict[AssignmentId, int] = {}
+        self._restoring: set[AssignmentId] = set()
         # For each planned restore: the destination pages, by chunk hash.
         self._load_targets: dict[AssignmentId, dict[str, ChunkPages]] = {}
-        self._coalescer = PrefillCoalescer(self.pool, self._restoring.keys(), self._start_job, self._estimate_queue_ms)
+        self._coalescer = PrefillCoalescer(
+            self.pool, self._unsubmitted.keys(), self._restoring, self._start_job, self._estimate_queue_ms
+        )
 
     # --- Supplied by subclasses ---
 
@@ -160,14 +163,18 @@ class PagedEngine(Engine):
             raise AdmissionError(DeclineReason.INSUFFICIENT_PAGES, str(error)) from error
         self._jobs[assignment] = Job(assignment, request, self.pool.job_pages(assignment), reserved.cached_tokens)
         if reserved.chunks_to_restore:
-            self._restoring[assignment] = len(request.tokens) - reserved.chunks_to_restore[-1].chunk.end
+            self._restoring.add(assignment)
+            expected = reserved.chunks_to_restore[-1].chunk.end
+        else:
+            shared = self.pool.pending_prefix(assignment)
+            expected = shared.end if shared else reserved.cached_tokens
+        self._unsubmitted[assignment] = len(request.tokens) - expected
         return Reservation(reserved.cached_tokens, reserved.chunks_to_restore)
 
     def submit(self, assignment: AssignmentId) -> None:
-        was_restoring = self._restoring.pop(assignment, None) is not None
+        del self._unsubmitted[assignment]
+        self._restoring.discard(assignment)
         self._coalescer.submit(self._jobs[assignment])
-        if was_restoring:
-            self._coalescer.start_ready_jobs()
 
     def cancel(self, assignment: AssignmentId) -> None:
         if self._coalescer.remove(assignment):
@@ -177,7 +184,8 @@ class PagedEngine(Engine):
 
     def release(self, assignment: AssignmentId) -> Sequence[CheckpointRange]:
         del self._jobs[assignment]
-        self._restoring.pop(assignment, None)
+        self._unsubmitted.pop(assignment, None)
+        self._restoring.discard(assignment)
         self._load_targets.pop(assignment, None)
         ranges = self.pool.release(assignment, time.monotonic())
         self._coalescer.start_ready_jobs()
@@ -233,6 +241,9 @@ class PagedEngine(Engine):
         del self._load_targets[assignment]
         cached_tokens = self.pool.finish_restore(assignment, end)
         self._jobs[assignment] = replace(self._jobs[assignment], cached_tokens=cached_tokens)
+        self._unsubmitted[assignment] = self._jobs[assignment].prefill_tokens
+        self._restoring.discard(assignment)
+        self._coalescer.start_ready_jobs()
         return cached_tokens
 
     # --- Checkpoint ---
@@ -260,7 +271,7 @@ class PagedEngine(Engine):
     # --- Observation ---
 
     def queue_ms(self) -> float:
-        return self._estimate_queue_ms([*self._coalescer.prefill_tokens(), *self._restoring.values()])
+        return self._estimate_queue_ms([*self._coalescer.prefill_tokens(), *self._unsubmitted.values()])
 
     def stats(self) -> EngineStats:
         return EngineStats(

@@ -50,11 +50,6 @@ class Job:
     cached_tokens: int = 0
 
     @property
-    def queue_rank(self) -> int:
-        """The key for a stable sort of waiting jobs. A stream that has begun goes before new requests."""
-        return 0 if self.request.resumed else 1
-
-    @property
     def prefill_tokens(self) -> int:
         """Prompt tokens that the job is expected to compute."""
         return len(self.request.tokens) - self.cached_tokens

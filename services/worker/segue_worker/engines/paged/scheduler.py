@@ -2,7 +2,7 @@
 
 A *lane* is a slot in the batch, which a job keeps until it ends. Each step follows these rules:
 
-1. Waiting jobs take the free lanes: resumed streams first, and otherwise in order of arrival.
+1. Waiting jobs take the free lanes in order of submission, which the worker has already made fair.
 2. Every decoding job gets one token.
 3. Prefilling jobs use the rest of the token budget in order of admission, so a long prompt spans several steps.
    While other jobs decode, the engine may lower that budget to keep their tokens flowing.

@@ -195,11 +195,7 @@ class VllmEngine(Engine):
 
     def submit(self, assignment: AssignmentId) -> None:
         job = self._assignments[assignment]
-        if job.stage is JobStage.RESTORING:
-            job.start = job.computed
-            self._enqueue(job)
-            self._start_followers()
-        elif self._awaits_restore(job):
+        if self._awaits_restore(job):
             # Storage may be slow, so wait only as long as computing the prefix would take.
             timeout_s = (self.queue_ms() + self._costs.prefill_ms(job.computed, job.start)) / 1e3
             job.stage, job.follow_timer = JobStage.FOLLOWING, self._event_loop.call_later(timeout_s, self._enqueue, job)
@@ -222,7 +218,7 @@ class VllmEngine(Engine):
 
     def _awaits_restore(self, job: Job) -> bool:
         """Return whether another job is restoring more of this one's prefix. vLLM itself shares running prefills."""
-        restoring = (other for other in self._jobs.values() if other.stage is JobStage.RESTORING)
+        restoring = (other for other in self._jobs.values() if other.stage is JobStage.RESTORING and other is not job)
         return any(job.tokens_shared_with(other) > job.computed for other in restoring)
 
     def _start_followers(self) -> None:
@@ -351,6 +347,8 @@ class VllmEngine(Engine):
         if job.page_start(end) > job.computed and not any(self._missing_pages(job, end).values()):
             job.computed = job.page_start(end)
             self._prefixes.extend(job, restored=True)
+        job.stage, job.start = JobStage.RESERVED, job.computed
+        self._start_followers()
         return job.computed
 
     def _missing_pages(self, job: Job, end: int) -> dict[str, set[int]]:

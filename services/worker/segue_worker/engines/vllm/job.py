@@ -15,7 +15,7 @@ from segue_worker.engines.vllm.host import protocol
 
 
 class JobStage(Enum):
-    """The stages of a job, in order. It may skip any of them."""
+    """The stages of a job, in order. It may skip any of them, and is RESERVED again after its restore."""
 
     RESERVED = auto()
     RESTORING = auto()

@@ -34,7 +34,7 @@ def record_step(costs: StepCosts, events: Sequence[protocol.Event], jobs: Mappin
 def predict_queue_ms(costs: StepCosts, jobs: Collection[Job], lanes: int, step_elapsed_ms: float) -> float:
     """Predict how long a new request would wait behind `jobs` before its prefill starts."""
     running = [job for job in jobs if job.stage in (JobStage.PREFILLING, JobStage.DECODING)]
-    waiting = [job for job in jobs if job.stage in (JobStage.RESTORING, JobStage.FOLLOWING, JobStage.QUEUED)]
+    waiting = [job for job in jobs if job.active and job.stage not in (JobStage.PREFILLING, JobStage.DECODING)]
     prefilling = [range(job.computed, len(job.tokens)) for job in running if job.stage is JobStage.PREFILLING]
     backlog = Backlog(
         decoding=len(running) - len(prefilling),

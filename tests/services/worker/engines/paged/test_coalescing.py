@@ -12,7 +12,7 @@ from segue.controller.protocol import (
     ResultStatus,
     Tier,
 )
-from segue.controller.worker.machine import Phase
+from segue.controller.worker.state import Phase
 from segue_worker.kv_transfer.base import (
     RestoreEnd,
 )
@@ -55,12 +55,18 @@ async def computed_tokens(worker: RunningWorker, *exchanges: Exchange) -> list[i
 
 
 async def test_a_hundred_followers_share_one_prefill_without_being_rechecked_every_step() -> None:
-    async with paused_worker(num_pages=20_000, max_requests=200) as worker, connect(worker) as router:
+    async with (
+        paused_worker(num_pages=20_000, max_requests=200, lanes=101, max_num_batched_tokens=102) as worker,
+        connect(worker) as router,
+    ):
         worker.engine.pool.pending_prefix = lookups = Mock(wraps=worker.engine.pool.pending_prefix)
-        exchanges = [await router.offer(branch(number)) for number in range(101)]
+        exchanges = [await router.offer(branch())]
+        exchanges += [
+            await router.offer(branch(number), tier=Tier.INFLIGHT, cached_tokens=1_280) for number in range(1, 101)
+        ]
         assert waiting(worker) == 100
         assert await computed_tokens(worker, *exchanges) == [1_401] + [9] * 100
-        assert worker.engine.steps > 50
+        assert worker.engine.steps > 20
         assert max(Counter(lookup.args[0] for lookup in lookups.call_args_list).values()) <= 3
         await worker.wait_idle()
 
@@ -93,7 +99,7 @@ async def test_a_cancelled_follower_is_released_without_waiting_for_a_step() -> 
 
 
 async def test_the_next_follower_continues_where_a_cancelled_leader_stopped() -> None:
-    async with paused_worker() as worker, connect(worker) as router:
+    async with paused_worker(lanes=5) as worker, connect(worker) as router:
         exchanges = [await router.offer(branch(number)) for number in range(5)]
         for index, leader in enumerate(exchanges[:3]):
             await worker.wait_for_phase(leader, Phase.PREFILLING)
@@ -163,7 +169,7 @@ async def test_one_follower_computes_for_all_when_a_restore_takes_longer_than_pr
 async def test_the_timeout_does_not_apply_to_a_leader_that_computes() -> None:
     prefill_ms = 1e-6
     async with (
-        paused_worker(echo_prefill_ms=prefill_ms, echo_decode_ms=0, lanes=1) as worker,
+        paused_worker(echo_prefill_ms=prefill_ms, echo_decode_ms=0, lanes=2) as worker,
         connect(worker) as router,
     ):
         await router.offer(PROMPT)
@@ -173,3 +179,11 @@ async def test_the_timeout_does_not_apply_to_a_leader_that_computes() -> None:
         await worker.engine.step()
         assert waiting(worker) == 0
         assert worker.engine.queue_ms() == pytest.approx((1_500 - 22 * 64 + 9) * prefill_ms)
+
+
+async def test_a_request_that_waits_for_its_turn_has_no_followers() -> None:
+    async with paused_worker(lanes=1) as worker, connect(worker) as router:
+        running, earlier = await router.offer((0, 1, 2)), await router.offer(PROMPT)
+        urgent = await router.offer(branch(), priority=1)
+        assert await computed_tokens(worker, running, urgent, earlier) == [3, 1_401, 1_500 - 1_392]
+        await worker.wait_idle()

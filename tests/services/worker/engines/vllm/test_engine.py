@@ -116,7 +116,7 @@ async def test_another_tenants_chunks_are_not_restored() -> None:
         assert not run.reservation.chunks_to_restore
 
 
-@pytest.mark.parametrize("ending", ["submit", "release", "timeout"])
+@pytest.mark.parametrize("ending", ["finish_load", "release", "timeout"])
 async def test_a_job_waits_while_another_restores_its_prefix(ending: str) -> None:
     async with scripted() as (driver, host):
         engine = driver.engine
@@ -128,9 +128,11 @@ async def test_a_job_waits_while_another_restores_its_prefix(ending: str) -> Non
         assert (await driver.finish(cancelled)).events[-1].cancelled
         if ending != "timeout":
             assert not host.commands
-            getattr(engine, ending)(leader.assignment)
-        for length in [300, 310] if ending == "submit" else [310]:
-            assert len((await host.take(protocol.Submit)).tokens) == length
+        if ending == "finish_load":
+            engine.finish_load(leader.assignment, 0)  # The leader may now have to wait for its turn.
+        elif ending == "release":
+            engine.release(leader.assignment)
+        assert len((await host.take(protocol.Submit)).tokens) == 310
 
 
 async def test_queue_time_uses_measured_steps_and_counts_a_shared_prefill_once() -> None:

@@ -267,7 +267,7 @@ class DeviceLoop:
     def _fill_lanes(self) -> list[JobEnded]:
         """Move waiting jobs into free lanes, and return the events of those that failed to start."""
         with self._lock:
-            waiting = sorted(self._waiting.values(), key=lambda entry: entry[0].queue_rank)
+            waiting = list(self._waiting.values())
         failures = []
         views = [lane.view() for lane in self._lanes.values()]
         refills = schedule(views, [job.prefill_tokens for job, _ in waiting], self._limits).refills

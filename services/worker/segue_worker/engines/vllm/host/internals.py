@@ -382,7 +382,8 @@ class JobRequest(Request):  # type: ignore[misc]
             params = SamplingParams(**parameters, structured_outputs=structured, extra_args={"earlier_output": output})
         except VLLMValidationError as error:
             raise ValueError(str(error)) from None
-        # A client's priority ranks only its own tenant's requests, at the router. Here it would overtake other tenants.
+        # Every request here has had its fair turn and has a lane. A stream goes on decoding in it instead of waiting
+        # for the queued prompts. A client's priority would overtake other tenants, so it is not used.
         priority = 0 if request.resumed else 1
         super().__init__(request.request_id, prompt, params, None, priority=priority, reasoning_ended=True)
         self.append_output_token_ids(output)

@@ -352,15 +352,6 @@ def test_neither_prefill_nor_decode_starves_at_the_smallest_token_budget(tiny: M
         assert {event.assignment for event in events} == {*range(7), "prompt"}
 
 
-def test_a_resumed_stream_gets_a_lane_before_new_requests(tiny: ModelPair) -> None:
-    harness = Harness(tiny, lanes=1)
-    for key, output_start in (("first", 20), ("second", 20), ("resumed", 15)):
-        harness.loop.submit(harness.job(key, tiny.prompt(20, seed=1), 2, output_start=output_start))
-    with harness:
-        harness.finish("first", "second", "resumed")
-    assert list(dict.fromkeys(batch[0].assignment for batch in harness.batches)) == ["resumed", "first", "second"]
-
-
 @pytest.mark.parametrize(("decoding", "ends"), [(False, [300]), (True, [100, 200, 300])])
 def test_a_slow_prefill_is_split_only_while_another_job_decodes(
     tiny: ModelPair, monkeypatch: pytest.MonkeyPatch, decoding: bool, ends: list[int]

@@ -1,0 +1,206 @@
+"""Divide one worker among its tenants: choose the next assignment to run, and those to pause for another tenant.
+
+Shares are weighted max-min fair. A tenant's *usage* of a resource is what it holds, divided by its weight. A free lane
+goes to the waiting tenant with the lowest usage, so a tenant that is alone may use everything. When a resource runs
+out, a tenant may claim it from another under either of two rules:
+
+1. The claimant's usage afterwards is lower than the other's usage before, and the other keeps an assignment. Each such
+   claim makes usage more even, so two tenants never take the same lane back and forth.
+2. The claimant holds nothing, its request has no output yet, and the other holds more than half of what is in use. This
+   lets a request start on a worker that a few large answers fill, whatever the weights. A tenant's last assignment
+   first generates `MIN_RUN_TOKENS`, so every answer keeps advancing.
+
+Only the worker can decide this, because a tenant's requests reach it through several routers.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from itertools import count
+
+from segue.continuation.chain import CHUNK_TOKENS
+from segue.controller.knobs import WorkerKnobs
+from segue.controller.worker.state import AssignmentState, Phase
+
+MIN_RUN_TOKENS = 32
+_PREFILL_STEPS_AHEAD = 4  # Enough that the engine never waits for the next prompt.
+
+
+class Resource(Enum):
+    """What tenants compete for."""
+
+    LANES = auto()
+    KV_TOKENS = auto()
+    ASSIGNMENTS = auto()  # Limited by `max_requests`.
+
+
+@dataclass(slots=True)
+class _Tenant:
+    """A tenant's accepted assignments that have not ended. A prefix that several of them share counts once."""
+
+    weight: float
+    turn: int  # When it last got a lane. This breaks ties, so that tenants with equal usage alternate.
+    assignments: list[AssignmentState] = field(default_factory=list)
+    chunks: Counter[int] = field(default_factory=Counter)
+    other_tokens: int = 0  # Reserved tokens outside the full chunks of the inputs.
+
+    def add(self, state: AssignmentState) -> None:
+        self.assignments.append(state)
+        self.chunks.update(state.chunk_keys)
+        self.other_tokens += _other_tokens(state)
+
+    def remove(self, state: AssignmentState) -> None:
+        self.assignments.remove(state)
+        for key in state.chunk_keys:
+            self.chunks[key] -= 1
+            if not self.chunks[key]:
+                del self.chunks[key]
+        self.other_tokens -= _other_tokens(state)
+
+    def copy(self) -> _Tenant:
+        return replace(self, assignments=list(self.assignments), chunks=self.chunks.copy())
+
+    def holders(self, resource: Resource) -> list[AssignmentState]:
+        if resource is Resource.LANES:
+            return [state for state in self.assignments if state.has_lane]
+        return self.assignments
+
+    def held(self, resource: Resource) -> int:
+        if resource is Resource.KV_TOKENS:
+            return len(self.chunks) * CHUNK_TOKENS + self.other_tokens
+        return len(self.holders(resource))
+
+    def usage(self, resource: Resource) -> float:
+        return self.held(resource) / self.weight
+
+    def next_to_run(self, step_tokens: int) -> AssignmentState | None:
+        """Return the first waiting assignment, unless the engine already has enough of this tenant's prompts.
+
+        Engines prefill in order of submission, so many long prompts would delay every other tenant's first token.
+        """
+        waiting = [state for state in self.assignments if state.phase is Phase.WAITING]
+        prompts = [
+            _prefill_tokens(state) for state in self.assignments if state.phase in (Phase.QUEUED, Phase.PREFILLING)
+        ]
+        # The longest prompt may be almost done, so it does not count.
+        if sum(prompts) - max(prompts, default=0) >= _PREFILL_STEPS_AHEAD * step_tokens:
+            waiting = [state for state in waiting if _prefill_tokens(state) <= CHUNK_TOKENS]
+        return min(waiting, key=_queue_order, default=None)
+
+
+class TenantShares:
+    """The accepted assignments of one worker by tenant. This class reads their phases and never changes them."""
+
+    def __init__(self, knobs: WorkerKnobs) -> None:
+        self._knobs = knobs
+        self._tenants: dict[str, _Tenant] = {}
+        self._turns = count()
+
+    def add(self, state: AssignmentState) -> None:
+        """Count an assignment whose offer was accepted."""
+        name = state.offer.request.tenant
+        if name not in self._tenants:
+            self._tenants[name] = _Tenant(_weight(state), next(self._turns))
+        self._tenants[name].weight = _weight(state)
+        self._tenants[name].add(state)
+
+    def discard(self, state: AssignmentState) -> None:
+        """Stop counting an assignment, if it is counted."""
+        name = state.offer.request.tenant
+        tenant = self._tenants.get(name)
+        if tenant is not None and state in tenant.assignments:
+            tenant.remove(state)
+            if not tenant.assignments:
+                del self._tenants[name]
+
+    def dominant_tenant(self) -> str:
+        """Return the tag of the tenant with the highest usage of KV cache, or an empty string if there is none."""
+        tenant = max(self._tenants.values(), key=lambda tenant: tenant.usage(Resource.KV_TOKENS), default=None)
+        return tenant.assignments[0].offer.request.tenant_tag if tenant else ""
+
+    def needed_tokens(self, state: AssignmentState) -> int:
+        """Return the tokens of KV cache that an offer would add to those that its tenant holds."""
+        tenant = self._tenants.get(state.offer.request.tenant)
+        new_chunks = sum(tenant is None or key not in tenant.chunks for key in state.chunk_keys)
+        return new_chunks * CHUNK_TOKENS + _other_tokens(state)
+
+    def next_turn(self) -> tuple[AssignmentState, list[AssignmentState]] | None:
+        """Take the next turn: return the assignment to submit and those to pause for it, or None if all must wait."""
+        lanes = {name: tenant.held(Resource.LANES) for name, tenant in self._tenants.items()}
+        has_free_lane = sum(lanes.values()) < self._knobs.lanes
+        usage = {name: lanes[name] / tenant.weight for name, tenant in self._tenants.items()}
+        waiting = [name for name, tenant in self._tenants.items() if len(tenant.assignments) > lanes[name]]
+        if not has_free_lane and 2 * max(lanes.values()) <= self._knobs.lanes:
+            # Only the first rule can apply. Checking it here spares a search for each of hundreds of tenants.
+            highest = max((usage[name] for name in lanes if lanes[name] > 1), default=0.0)
+            waiting = [name for name in waiting if (lanes[name] + 1) / self._tenants[name].weight < highest]
+        for name in sorted(waiting, key=lambda name: (usage[name], self._tenants[name].turn)):
+            if state := self._tenants[name].next_to_run(self._knobs.step_tokens):
+                victims = [] if has_free_lane else self.victims(state, Resource.LANES, shortfall=1)
+                if has_free_lane or victims:
+                    self._tenants[name].turn = next(self._turns)
+                    return state, victims
+        return None
+
+    def victims(self, state: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
+        """Return the assignments to pause so that `shortfall` of a resource is freed, or none if no rule allows it."""
+        request = state.offer.request
+        held = {name: tenant.held(resource) for name, tenant in self._tenants.items()}
+        in_use, own = sum(held.values()), held.pop(request.tenant, 0)
+        needed = self.needed_tokens(state) if resource is Resource.KV_TOKENS else 1
+        usage_after = (own + needed) / _weight(state)
+        is_newcomer = not own and not request.resumed
+        majority = next((name for name in held if is_newcomer and 2 * held[name] > in_use), None)
+        # Nothing may be paused unless the whole claim succeeds, so it is tried on copies.
+        donors = {
+            name: self._tenants[name].copy()
+            for name in held
+            if name == majority or held[name] / self._tenants[name].weight > usage_after
+        }
+        victims: list[AssignmentState] = []
+        while shortfall > 0:
+            if not donors:
+                return []
+            name = max(donors, key=lambda name: donors[name].usage(resource))
+            donor = donors[name]
+            holders = donor.holders(resource)
+            if len(holders) > 1:
+                may_pause = name == majority or donor.usage(resource) > usage_after
+            else:
+                may_pause = name == majority and any(last.generated_tokens >= MIN_RUN_TOKENS for last in holders)
+            if not may_pause:
+                del donors[name]
+                continue
+            victims.append(max(holders, key=_pause_order))
+            before = donor.held(resource)
+            donor.remove(victims[-1])
+            shortfall -= before - donor.held(resource)
+        return victims
+
+
+def _queue_order(state: AssignmentState) -> tuple[bool, int, int]:
+    """Order one tenant's assignments: interrupted streams first, then by priority, then by arrival."""
+    request = state.offer.request
+    return not request.interrupted, -request.priority, state.arrival
+
+
+def _pause_order(state: AssignmentState) -> tuple[bool, int, int]:
+    """The greatest is paused first: an assignment without a lane, then the lowest priority, then the newest."""
+    return not state.has_lane, -state.offer.request.priority, state.arrival
+
+
+def _weight(state: AssignmentState) -> float:
+    weight = state.offer.tenant_weight
+    return weight if weight > 0 else 1.0
+
+
+def _other_tokens(state: AssignmentState) -> int:
+    request = state.offer.request
+    return len(request.tokens) % CHUNK_TOKENS + request.max_new_tokens
+
+
+def _prefill_tokens(state: AssignmentState) -> int:
+    """Estimate the tokens to compute. The router's candidate also counts a prefix that another request is computing."""
+    return len(state.offer.request.tokens) - max(state.cached_tokens, state.offer.candidate.cached_tokens)

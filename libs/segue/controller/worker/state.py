@@ -1,0 +1,101 @@
+"""The mutable state that `WorkerMachine` keeps for each assignment, and the reports derived from it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import cached_property
+
+from segue.continuation.chain import CHUNK_TOKENS
+from segue.controller.protocol import Offer, TierTokens, Timings, Usage
+
+
+class Phase(StrEnum):
+    """The state of an assignment. `machine.TABLE` lists the transitions."""
+
+    RESERVING = "reserving"
+    VOIDED = "voided"  # Cancelled while the reservation is pending.
+    CLAIMING = "claiming"  # Not answered yet: the assignments that were paused for it still hold their pages.
+    RESTORING = "restoring"
+    WAITING = "waiting"  # Ready to run when it is its turn.
+    QUEUED = "queued"  # Submitted to the engine.
+    PREFILLING = "prefilling"
+    DECODING = "decoding"
+    ENDING = "ending"  # The result is sent, but the engine may still use the pages.
+    FENCED = "fenced"  # Cancelled, but the engine or a restore may still use the pages.
+    GONE = "gone"
+
+
+_IN_ENGINE = frozenset({Phase.QUEUED, Phase.PREFILLING, Phase.DECODING})
+
+
+@dataclass(eq=False)
+class AssignmentState:
+    """The progress of one assignment. Timestamps use the caller's clock and are None until the event occurs."""
+
+    offer: Offer
+    tunnel: int
+    arrival: int  # Sequence number for queue ordering.
+    phase: Phase = Phase.RESERVING
+    paused_for_it: tuple[Offer, ...] = ()  # While CLAIMING: the assignments whose release it waits for.
+    cached_tokens: int = 0  # Prefix length on the device when the run starts, including restored tokens.
+    restored_by_tier: tuple[TierTokens, ...] = ()
+    computed_tokens: int = 0
+    generated_tokens: int = 0
+    accepted_at_ms: float | None = None
+    fetch_at_ms: float | None = None
+    restored_at_ms: float | None = None
+    scheduled_at_ms: float | None = None
+    prefilled_at_ms: float | None = None
+    first_token_at_ms: float | None = None
+
+    @property
+    def next_index(self) -> int:
+        """The position of the next token in the request's output, across attempts."""
+        request = self.offer.request
+        return len(request.tokens) - request.output_start + self.generated_tokens
+
+    @property
+    def has_lane(self) -> bool:
+        """Whether the assignment is in the engine and has not ended."""
+        return self.phase in _IN_ENGINE
+
+    @cached_property
+    def chunk_keys(self) -> tuple[int, ...]:
+        """A key for each full chunk of the input. Inputs with a common prefix have the same keys for it."""
+        tokens, key, keys = self.offer.request.tokens, 0, []
+        for end in range(CHUNK_TOKENS, len(tokens) + 1, CHUNK_TOKENS):
+            key = hash((key, tokens[end - CHUNK_TOKENS : end]))
+            keys.append(key)
+        return tuple(keys)
+
+    def usage(self) -> Usage:
+        """Return the attempt's token counts so far."""
+        return Usage(
+            prompt_tokens=self.offer.request.output_start,
+            cached_tokens=self.cached_tokens,
+            restored_tokens=sum(part.tokens for part in self.restored_by_tier),
+            computed_tokens=self.computed_tokens,
+            generated_tokens=self.generated_tokens,
+            restored_by_tier=self.restored_by_tier,
+        )
+
+    def timings(self) -> Timings:
+        """Return the duration of each phase, or 0 for a phase that has not ended."""
+        accepted, restored = self.accepted_at_ms, self.restored_at_ms
+        if accepted is None:
+            return Timings()
+        fetch = self.fetch_at_ms if self.fetch_at_ms is not None else accepted
+        restore_ms = 0.0 if restored is None else restored - fetch
+        ready = accepted if restored is None else restored
+        scheduled = self.scheduled_at_ms if self.scheduled_at_ms is not None else ready
+        prefilled = self.prefilled_at_ms
+        return Timings(
+            queue_ms=(fetch - accepted) + (scheduled - ready),
+            restore_ms=restore_ms,
+            prefill_ms=0.0 if prefilled is None else prefilled - scheduled,
+            first_token_ms=0.0
+            if prefilled is None or self.first_token_at_ms is None
+            else self.first_token_at_ms - prefilled,
+            ttft_ms=0.0 if self.first_token_at_ms is None else self.first_token_at_ms - accepted,
+        )

@@ -1,0 +1,254 @@
+"""The worker machine divides its lanes, KV cache and assignments among tenants."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from segue.controller.inbox import Inbox
+from segue.controller.knobs import WorkerKnobs
+from segue.controller.protocol import AssignmentId, Cancel, DeclineReason, FinishReason, Offer, Pages, ResultStatus
+from segue.controller.worker import effects, events
+from segue.controller.worker.machine import WorkerMachine
+from segue.controller.worker.shares import MIN_RUN_TOKENS
+from segue.controller.worker.state import Phase
+from tests.libs.controller.builders import make_offer, request
+
+
+class Device:
+    """Interprets the machine for an engine whose pages hold one token each and are never shared."""
+
+    def __init__(self, lanes: int = 8, tokens: int = 10**9, max_requests: int = 64) -> None:
+        self.machine = WorkerMachine(7, {"f": 10**6}, WorkerKnobs(max_requests, lanes, page_tokens=1))
+        self.offers: dict[AssignmentId, Offer] = {}
+        self.started: list[AssignmentId] = []
+        self.paused: list[AssignmentId] = []
+        self.declined: dict[AssignmentId, DeclineReason] = {}
+        self._tokens = tokens
+        self._reserved: dict[AssignmentId, int] = {}
+        self._stopping: list[AssignmentId] = []
+        self.feed = Inbox(self._handle).feed
+
+    def offer(
+        self, tenant: str, prompt: int = 10, budget: int = 990, weight: float = 1.0, **fields: Any
+    ) -> AssignmentId:
+        name = f"{tenant}{len(self.offers)}"
+        generation = replace(request(name, prompt, budget, tenant=tenant, deadline_ms=1_000), **fields)
+        offer = make_offer(name, request=generation, tenant_weight=weight)
+        self.offers[offer.assignment] = offer
+        self.feed(events.OfferReceived(offer, 1, 0.0, self._pages()))
+        return offer.assignment
+
+    def fill(self, tenant: str, count: int, **options: Any) -> list[AssignmentId]:
+        return [self.offer(tenant, **options) for _ in range(count)]
+
+    def step(self) -> None:
+        """Let the stopped jobs quiesce."""
+        while self._stopping:
+            self.feed(events.Quiesced(self._stopping.pop()))
+
+    def decode(self, assignment: AssignmentId, tokens: int = 1) -> None:
+        if self.machine.phase(assignment) is Phase.QUEUED:
+            self.feed(events.PrefillDone(assignment, 1))
+        self.feed(events.TokensSampled(assignment, (0,) * tokens))
+
+    def finish(self, assignment: AssignmentId) -> None:
+        self.decode(assignment)
+        self.feed(events.Finished(assignment, FinishReason.STOP))
+        self.feed(events.Quiesced(assignment))
+
+    def running(self) -> list[AssignmentId]:
+        return [key for key in self.started if self.machine.phase(key) in (Phase.QUEUED, Phase.DECODING)]
+
+    def lanes(self) -> Counter[str]:
+        return Counter(self.offers[key].request.tenant for key in self.running())
+
+    def _pages(self) -> Pages:
+        return Pages(self._tokens, free=self._tokens - sum(self._reserved.values()))
+
+    def _handle(self, event: events.WorkerEvent) -> None:
+        for effect in self.machine.handle(event, 0.0):
+            match effect:
+                case effects.Reserve(offer):
+                    self.feed(self._reserve(offer))
+                case effects.StartRun():
+                    self.started.append(effect.assignment)
+                case effects.Stop():
+                    self._stopping.append(effect.assignment)
+                case effects.Release():
+                    del self._reserved[effect.assignment]
+                case effects.EmitResult(result=result) if result.status is ResultStatus.PAUSED:
+                    self.paused.append(result.assignment)
+                case effects.Reply(reply=reply) if not reply.accepted:
+                    self.declined[reply.assignment] = reply.reason
+
+    def _reserve(self, offer: Offer) -> events.WorkerEvent:
+        needed = len(offer.request.tokens) + offer.request.max_new_tokens
+        if needed > self._pages().free:
+            return events.ReservationRefused(offer.assignment, DeclineReason.INSUFFICIENT_PAGES, "", 0.0, self._pages())
+        self._reserved[offer.assignment] = needed
+        return events.ReservationMade(offer.assignment, 0, 0.0, self._pages())
+
+
+def test_a_lone_tenant_uses_everything_and_is_never_paused() -> None:
+    device = Device(tokens=20_000)
+    offered = device.fill("a", 21)
+    assert device.lanes() == {"a": 8} and not device.paused
+    assert device.declined == {offered[-1]: DeclineReason.INSUFFICIENT_PAGES}
+
+
+@pytest.mark.parametrize(("weight", "lanes"), [(1.0, 4), (3.0, 6), (0.01, 1)])
+def test_lanes_are_divided_by_weight_and_every_tenant_gets_one(weight: float, lanes: int) -> None:
+    device = Device()
+    device.fill("a", 20)
+    device.fill("b", 20, weight=weight)
+    device.fill("a", 5)
+    assert device.lanes() == {"a": 8 - lanes, "b": lanes} and len(device.paused) == lanes
+
+
+def test_priority_orders_and_protects_only_within_a_tenant() -> None:
+    device = Device(lanes=2)
+    low, high = device.offer("a", priority=1), device.offer("a", priority=9)
+    later, urgent, stream = device.offer("a"), device.offer("a", priority=99), device.offer("a", interrupted=True)
+    other = device.offer("b", priority=-99)
+    assert device.paused == [low] and device.running() == [high, other]
+    for _ in range(3):
+        device.finish(device.running()[0])
+    assert device.started[3:] == [stream, urgent, later]
+
+
+def test_a_slice_does_not_overtake_a_waiting_request() -> None:
+    device = Device(lanes=1)
+    running, waiting = device.fill("a", 2)
+    device.offer("a", output_start=5)
+    device.finish(running)
+    assert device.running() == [waiting]
+
+
+def test_tenants_alternate_on_a_single_lane() -> None:
+    device = Device(lanes=1)
+    device.fill("a", 5)
+    device.fill("b", 3)
+    for _ in range(6):
+        device.finish(device.running()[0])
+    assert "".join(key.request_id[0] for key in device.started) == "aababab"
+
+
+def test_a_tenants_only_answer_runs_a_while_and_does_not_take_its_lane_back() -> None:
+    device = Device(lanes=1)
+    long, short = device.offer("a"), device.offer("b")
+    device.decode(long, MIN_RUN_TOKENS - 1)
+    assert not device.paused
+    device.decode(long)
+    assert device.paused == [long] and device.running() == [short]
+    device.offer("a", output_start=5, interrupted=True)
+    device.decode(short, 10 * MIN_RUN_TOKENS)
+    assert device.running() == [short]
+
+
+def test_equal_tenants_do_not_pause_each_other() -> None:
+    device = Device(lanes=4)
+    for tenant in "abcd":
+        device.decode(device.offer(tenant), 100)
+    device.offer("e")
+    assert not device.paused
+
+
+def test_a_full_kv_cache_is_claimed_and_kept_from_the_paused_tenant() -> None:
+    device = Device(tokens=6_000)
+    heavy = device.fill("a", 6)
+    light = device.offer("b", budget=1_490)
+    assert device.paused == heavy[:3:-1] and device.machine.phase(light) is Phase.CLAIMING
+    assert device.declined[device.offer("a", budget=1)] is DeclineReason.INSUFFICIENT_PAGES
+    device.step()
+    assert device.lanes() == {"a": 4, "b": 1}
+    assert device.offer("a", interrupted=True) in device.declined and len(device.paused) == 2
+
+
+def test_waiting_reservations_are_paused_before_running_answers() -> None:
+    device = Device(lanes=2, tokens=6_000)
+    heavy = device.fill("a", 6)
+    device.offer("b")
+    assert device.paused == [heavy[5], heavy[1]]  # One for its pages, and one for its lane.
+
+
+def test_a_large_prompt_of_a_new_tenant_gets_room_and_keeps_it() -> None:
+    device = Device(lanes=16, tokens=10_000)
+    device.fill("a", 10)
+    large = device.offer("b", prompt=7_000)
+    device.step()
+    device.decode(large, 100)
+    assert device.offer("a", interrupted=True) in device.declined and device.lanes() == {"a": 2, "b": 1}
+
+
+def test_nothing_is_paused_for_a_claim_that_cannot_succeed() -> None:
+    device = Device(tokens=6_000)
+    device.fill("a", 4)
+    device.fill("b", 2)
+    assert device.offer("b", budget=2_990) in device.declined and not device.paused
+
+
+def test_a_shared_prompt_counts_once() -> None:
+    device = Device(lanes=32)
+    device.fill("choices", 16, prompt=10_240, budget=100)
+    single = device.offers[device.offer("single", prompt=20_000)].request
+    assert device.machine.load(0.0, Pages()).dominant_tenant == single.tenant_tag
+
+
+def test_a_full_queue_makes_room_for_another_tenant() -> None:
+    device = Device(lanes=2, max_requests=6)
+    heavy = device.fill("a", 7)
+    assert device.declined == {heavy[6]: DeclineReason.QUEUE_FULL}
+    light = device.offer("b")
+    assert device.paused == [heavy[5], heavy[1]] and light in device.running()
+
+
+@pytest.mark.parametrize("lost_tunnel", [False, True])
+def test_an_abandoned_claim_frees_the_worker_for_everyone(lost_tunnel: bool) -> None:
+    device = Device(tokens=2_000)
+    device.fill("a", 2)
+    light = device.offer("b")
+    assert device.machine.phase(light) is Phase.CLAIMING
+    device.feed(events.TunnelLost(1) if lost_tunnel else events.CancelReceived(Cancel(light, 7)))
+    device.step()
+    assert device.machine.phase(light) is Phase.GONE and device.offer("a") in device.running()
+
+
+def test_long_prompts_of_one_tenant_do_not_fill_the_engines_prefill_queue() -> None:
+    device = Device(lanes=256)
+    heavy = device.fill("a", 10, prompt=100_000)
+    light, short = device.offer("b", prompt=100_000), device.offer("a")
+    assert device.started == [*heavy[:2], light, short]
+    device.decode(heavy[0])
+    assert device.started[4:] == [heavy[2]]
+
+
+@given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 4)), max_size=30), st.integers(1, 6), st.booleans())
+def test_every_answer_ends_although_paused_ones_return_at_once(
+    arrivals: list[tuple[str, int]], lanes: int, tight: bool
+) -> None:
+    device, weights = Device(lanes, tokens=1_000 if tight else 10**9, max_requests=8), {"a": 1.0, "b": 1.0, "c": 5.0}
+    # The tenant, the generated tokens and the output length of each answer that is not on the worker.
+    outside = [(tenant, 0, 100 * size) for tenant, size in arrivals]
+    inside: dict[AssignmentId, tuple[str, int, int]] = {}
+    for _ in range(sum(length for _, _, length in outside) // 20 + 10):
+        for tenant, done, length in outside:
+            key = device.offer(tenant, 10 + done, length - done, weights[tenant], output_start=10)
+            inside[key] = (tenant, done, length)
+        device.step()
+        for key in device.running():
+            tenant, done, length = inside[key]
+            if key not in device.paused:
+                inside[key] = (tenant, done + 20, length)
+                if done + 20 < length:
+                    device.decode(key, 20)
+                else:
+                    device.finish(key)
+                    del inside[key]
+        outside = [inside.pop(key) for key in list(inside) if key in device.paused or key in device.declined]
+    assert not inside and not outside
