@@ -15,8 +15,10 @@ Only the worker can decide this, because a tenant's requests reach it through se
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import count
 
@@ -45,27 +47,38 @@ class _Tenant:
     assignments: list[AssignmentState] = field(default_factory=list)
     chunks: Counter[int] = field(default_factory=Counter)
     other_tokens: int = 0  # Reserved tokens outside the full chunks of the inputs.
+    submitted: dict[AssignmentState, int] = field(default_factory=dict)  # Those with a lane, and their prefill tokens.
+    submitted_chunks: Counter[int] = field(default_factory=Counter)
 
     def add(self, state: AssignmentState) -> None:
         self.assignments.append(state)
         self.chunks.update(state.chunk_keys)
         self.other_tokens += _other_tokens(state)
 
+    def submit(self, state: AssignmentState) -> None:
+        self.submitted[state] = self._prefill_tokens(state)
+        self.submitted_chunks.update(state.chunk_keys)
+
     def remove(self, state: AssignmentState) -> None:
         self.assignments.remove(state)
-        for key in state.chunk_keys:
-            self.chunks[key] -= 1
-            if not self.chunks[key]:
-                del self.chunks[key]
+        _subtract(self.chunks, state.chunk_keys)
         self.other_tokens -= _other_tokens(state)
+        if self.submitted.pop(state, None) is not None:
+            _subtract(self.submitted_chunks, state.chunk_keys)
 
     def copy(self) -> _Tenant:
-        return replace(self, assignments=list(self.assignments), chunks=self.chunks.copy())
+        return _Tenant(
+            self.weight,
+            self.turn,
+            self.assignments.copy(),
+            self.chunks.copy(),
+            self.other_tokens,
+            self.submitted.copy(),
+            self.submitted_chunks.copy(),
+        )
 
-    def holders(self, resource: Resource) -> list[AssignmentState]:
-        if resource is Resource.LANES:
-            return [state for state in self.assignments if state.has_lane]
-        return self.assignments
+    def holders(self, resource: Resource) -> Collection[AssignmentState]:
+        return self.submitted if resource is Resource.LANES else self.assignments
 
     def held(self, resource: Resource) -> int:
         if resource is Resource.KV_TOKENS:
@@ -81,13 +94,16 @@ class _Tenant:
         Engines prefill in order of submission, so many long prompts would delay every other tenant's first token.
         """
         waiting = [state for state in self.assignments if state.phase is Phase.WAITING]
-        prompts = [
-            _prefill_tokens(state) for state in self.assignments if state.phase in (Phase.QUEUED, Phase.PREFILLING)
-        ]
+        prompts = [tokens for state, tokens in self.submitted.items() if state.phase is not Phase.DECODING]
         # The longest prompt may be almost done, so it does not count.
         if sum(prompts) - max(prompts, default=0) >= _PREFILL_STEPS_AHEAD * step_tokens:
-            waiting = [state for state in waiting if _prefill_tokens(state) <= CHUNK_TOKENS]
+            waiting = [state for state in waiting if self._prefill_tokens(state) <= CHUNK_TOKENS]
         return min(waiting, key=_queue_order, default=None)
+
+    def _prefill_tokens(self, state: AssignmentState) -> int:
+        """Estimate the tokens to compute. The engine computes a prefix that submitted requests share only once."""
+        shared_chunks = bisect_left(state.chunk_keys, True, key=lambda key: key not in self.submitted_chunks)
+        return len(state.offer.request.tokens) - max(state.cached_tokens, shared_chunks * CHUNK_TOKENS)
 
 
 class TenantShares:
@@ -141,6 +157,7 @@ class TenantShares:
                 victims = [] if has_free_lane else self.victims(state, Resource.LANES, shortfall=1)
                 if has_free_lane or victims:
                     self._tenants[name].turn = next(self._turns)
+                    self._tenants[name].submit(state)
                     return state, victims
         return None
 
@@ -188,7 +205,7 @@ def _queue_order(state: AssignmentState) -> tuple[bool, int, int]:
 
 def _pause_order(state: AssignmentState) -> tuple[bool, int, int]:
     """The greatest is paused first: an assignment without a lane, then the lowest priority, then the newest."""
-    return not state.has_lane, -state.offer.request.priority, state.arrival
+    return state.phase in (Phase.RESTORING, Phase.WAITING), -state.offer.request.priority, state.arrival
 
 
 def _weight(state: AssignmentState) -> float:
@@ -201,6 +218,9 @@ def _other_tokens(state: AssignmentState) -> int:
     return len(request.tokens) % CHUNK_TOKENS + request.max_new_tokens
 
 
-def _prefill_tokens(state: AssignmentState) -> int:
-    """Estimate the tokens to compute. The router's candidate also counts a prefix that another request is computing."""
-    return len(state.offer.request.tokens) - max(state.cached_tokens, state.offer.candidate.cached_tokens)
+def _subtract(counts: Counter[int], keys: Iterable[int]) -> None:
+    """Like `Counter.subtract`, but a key whose count reaches zero is removed."""
+    for key in keys:
+        counts[key] -= 1
+        if not counts[key]:
+            del counts[key]

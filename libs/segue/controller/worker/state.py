@@ -26,9 +26,6 @@ class Phase(StrEnum):
     GONE = "gone"
 
 
-_IN_ENGINE = frozenset({Phase.QUEUED, Phase.PREFILLING, Phase.DECODING})
-
-
 @dataclass(eq=False)
 class AssignmentState:
     """The progress of one assignment. Timestamps use the caller's clock and are None until the event occurs."""
@@ -54,11 +51,6 @@ class AssignmentState:
         """The position of the next token in the request's output, across attempts."""
         request = self.offer.request
         return len(request.tokens) - request.output_start + self.generated_tokens
-
-    @property
-    def has_lane(self) -> bool:
-        """Whether the assignment is in the engine and has not ended."""
-        return self.phase in _IN_ENGINE
 
     @cached_property
     def chunk_keys(self) -> tuple[int, ...]:

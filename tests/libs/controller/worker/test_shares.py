@@ -221,11 +221,13 @@ def test_an_abandoned_claim_frees_the_worker_for_everyone(lost_tunnel: bool) -> 
 
 def test_long_prompts_of_one_tenant_do_not_fill_the_engines_prefill_queue() -> None:
     device = Device(lanes=256)
-    heavy = device.fill("a", 10, prompt=100_000)
-    light, short = device.offer("b", prompt=100_000), device.offer("a")
-    assert device.started == [*heavy[:2], light, short]
+    prompts = [{"prompt": 100_000, "tokens": (number,) * 100_000} for number in range(10)]
+    heavy = [device.offer("a", **prompt) for prompt in prompts]
+    light, short = device.offer("b", **prompts[0]), device.offer("a")
+    follower, _ = device.offer("a", **prompts[0]), device.offer("a", **prompts[9])
+    assert device.started == [*heavy[:2], light, short, follower]
     device.decode(heavy[0])
-    assert device.started[4:] == [heavy[2]]
+    assert device.started[5:] == [heavy[2]]
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 4)), max_size=30), st.integers(1, 6), st.booleans())

@@ -47,7 +47,9 @@ async def test_stream_resumes_on_another_router(folder: Path, count: int, gracef
         assert resubmitted.output_start == sent.output_start == len(sent.tokens)
         assert resubmitted.max_new_tokens == len(TOKENS) - count
         assert resubmitted.deadline_ms <= sent.deadline_ms
+        assert (sent.interrupted, resubmitted.interrupted) == (False, count > 0)
         for request in (sent, resubmitted):
+            request.ClearField("interrupted")
             request.ClearField("tokens")
             request.ClearField("deadline_ms")
             request.ClearField("max_new_tokens")

@@ -11,7 +11,11 @@ from segue.controller.worker.state import Phase
 from tests.services.worker.harness import connect, running, until
 
 LONG = 1_000
-FULL = {"lanes": {"lanes": 4}, "pages": {"num_pages": 4 * 64}, "assignments": {"max_requests": 4}}
+FULL = {
+    "lanes": {"lanes": 4},
+    "pages": {"lanes": 8, "num_pages": 4 * 64},
+    "assignments": {"lanes": 8, "max_requests": 4},
+}
 
 
 @pytest.mark.parametrize("resource", FULL)

@@ -60,10 +60,7 @@ async def test_a_hundred_followers_share_one_prefill_without_being_rechecked_eve
         connect(worker) as router,
     ):
         worker.engine.pool.pending_prefix = lookups = Mock(wraps=worker.engine.pool.pending_prefix)
-        exchanges = [await router.offer(branch())]
-        exchanges += [
-            await router.offer(branch(number), tier=Tier.INFLIGHT, cached_tokens=1_280) for number in range(1, 101)
-        ]
+        exchanges = [await router.offer(branch(number)) for number in range(101)]
         assert waiting(worker) == 100
         assert await computed_tokens(worker, *exchanges) == [1_401] + [9] * 100
         assert worker.engine.steps > 20
