@@ -316,7 +316,7 @@ class WorkerMachine:
             self._remember_attempt(offer.assignment, event.tunnel)
         self._arrivals += 1
         state = AssignmentState(offer, event.tunnel, self._arrivals)
-        is_full = refusal is not None and refusal[0] is DeclineReason.QUEUE_FULL
+        is_full = refusal is not None and refusal[0] is DeclineReason.QUEUE_FULL and not self._has_other_suspect(offer)
         victims = self._shares.victims(state, Resource.ASSIGNMENTS, shortfall=1) if is_full else []
         if refusal is not None and not victims:
             reason, detail = refusal
@@ -355,10 +355,7 @@ class WorkerMachine:
             return DeclineReason.INSUFFICIENT_PAGES, "room is being made for another tenant"
         if len(self._assignments) >= self.knobs.max_requests:
             return DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active"
-        if offer.suspect and any(
-            other.offer.suspect not in (0, offer.suspect) and not other.generated_tokens
-            for other in self._assignments.values()
-        ):
+        if self._has_other_suspect(offer):
             # If both ran and this worker crashed, routers could not tell which of them to quarantine.
             return DeclineReason.QUEUE_FULL, "another prompt that may have crashed a worker is being tried"
         predicted = offer.candidate.queue_ms
@@ -367,6 +364,12 @@ class WorkerMachine:
         if event.queue_ms > predicted + margin and not request.resumed:
             return DeclineReason.QUEUE_LONGER, f"the queue is {event.queue_ms:.0f} ms, predicted {predicted:.0f}"
         return None
+
+    def _has_other_suspect(self, offer: Offer) -> bool:
+        return bool(offer.suspect) and any(
+            other.offer.suspect not in (0, offer.suspect) and not other.generated_tokens
+            for other in self._assignments.values()
+        )
 
     def _on_refused(self, state: AssignmentState, event: ReservationRefused) -> None:
         """Claim the missing pages from tenants that have more than their share, or else decline the offer."""

@@ -139,16 +139,11 @@ class WorkerChecker:
             DeclineReason.QUEUE_LONGER: is_new and event.queue_ms > offer.candidate.queue_ms + margin_ms,
         }
         reasons = [reason for reason, applies in conditions.items() if applies]
+        claims = reasons[:1] == [DeclineReason.QUEUE_FULL] and not has_other_suspect and bool(_pauses(effects))
         match answers:
-            case [Reserve()] if not reasons:
-                self.assignments[offer.assignment] = _TrackedAssignment(
-                    event.tunnel, offer.request.tenant, offer.suspect
-                )
-                return effects
-            case [] | [Reserve()] if reasons[:1] == [DeclineReason.QUEUE_FULL] and _pauses(effects):
-                self.assignments[offer.assignment] = _TrackedAssignment(
-                    event.tunnel, offer.request.tenant, offer.suspect
-                )
+            case [] | [Reserve()] if claims or (answers and not reasons):
+                tenant = offer.request.tenant
+                self.assignments[offer.assignment] = _TrackedAssignment(event.tunnel, tenant, offer.suspect)
                 return effects
             case [Reply(reply=reply) as decline] if reply.assignment == offer.assignment and not reply.accepted:
                 # An attempt that has already ended is a duplicate too, but this model does not remember those.

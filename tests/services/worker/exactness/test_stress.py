@@ -32,7 +32,7 @@ async def cancel_in_phase(worker: ModelWorker, turn: Turn, phase: Phase, delay_s
     return in_phase
 
 
-@pytest.mark.parametrize("phase", [Phase.RESTORING, Phase.QUEUED, Phase.PREFILLING, Phase.DECODING])
+@pytest.mark.parametrize("phase", [Phase.RESTORING, Phase.WAITING, Phase.PREFILLING, Phase.DECODING])
 async def test_cancelling_at_random_moments(phase: Phase, tiny_folder, stores, tmp_path, soak: bool) -> None:
     text, rng = PromptGenerator(tiny_folder, seed=36), random.Random(36)
     message = text.continuation(200)

@@ -22,7 +22,7 @@ from tests.support.random_models import SLIDING_WINDOW_MODEL, write_random_model
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
 CLIENTS = 10
-PHASES = (Phase.RESTORING, Phase.QUEUED, Phase.PREFILLING, Phase.DECODING)
+PHASES = (Phase.RESTORING, Phase.WAITING, Phase.QUEUED, Phase.PREFILLING, Phase.DECODING)
 
 
 class Traffic:
@@ -108,7 +108,7 @@ async def test_500_mixed_requests(config, stores, tmp_path, soak: bool) -> None:
     model = str(write_random_model(tmp_path, **config))
     settings = WorkerSettings(**DEFAULT_SETTINGS | vllm_settings() | stores | sizes, model=model, staging_bytes="2MiB")
     goal = Counter(requests=5_000 if soak else 500, restores=20, declines=20)
-    goal.update(f"cancelled {phase.name}" for phase in PHASES)
+    goal.update(f"cancelled {phase.name}" for phase in PHASES if phase is not Phase.WAITING)  # Memory is full first.
     engine = await load_vllm_engine(settings)
     async with serve(ModelWorker, settings, engine, stores=True) as worker:
         traffic, total_blocks = Traffic(worker), engine.process.ready.total_blocks

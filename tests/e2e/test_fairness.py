@@ -1,0 +1,125 @@
+"""Through the HTTP API and two routers, a greedy tenant neither starves another nor hides an overload."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from segue_cli.demo.admin_client import describe
+from segue_cli.embedded.cluster import EngineName
+from segue_cli.embedded.polling import poll
+from segue_cli.keys.editor import generate_key
+from segue_ingress.settings import IngressSettings
+from tests.e2e.support import print_log, random_prompt
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
+from tests.support.random_models import write_random_model
+
+pytestmark = pytest.mark.slow
+
+SLICE_TOKENS = IngressSettings.model_fields["output_slice_tokens"].default
+LANES = 4
+KEYS = {"heavy": generate_key(), "light": generate_key()}
+
+
+@asynccontextmanager
+async def deploy_for_tenants(folder: Path, engine: EngineName, **worker_settings: str) -> AsyncIterator[Deployment]:
+    (folder / "keys.json").write_text(json.dumps({"keys": {key: tenant for tenant, key in KEYS.items()}}))
+    async with deploy(
+        str(write_random_model(folder / "model")),
+        engine=engine,
+        workers=1,
+        routers=2,
+        threads=1,
+        worker_settings={"lanes": str(LANES), **worker_settings},
+        router_settings=RELAXED_ROUTER_SETTINGS,
+        ingress_settings={"keys_file": str(folder / "keys.json")},
+        sink=print_log,
+    ) as deployment:
+        yield deployment
+
+
+async def complete(deployment: Deployment, tenant: str, prompt: list[int], **fields: Any) -> httpx.Response:
+    body = {"model": deployment.model, "prompt": prompt, "ignore_eos": True, "return_token_ids": True, **fields}
+    headers = {"authorization": f"Bearer {KEYS[tenant]}"}
+    return await deployment.http.post(
+        deployment.cluster.base_url + "/completions", json=body, headers=headers, timeout=500
+    )
+
+
+async def worker_status(deployment: Deployment) -> Any:
+    (worker,) = deployment.cluster.workers.values()
+    return await describe(worker.target)
+
+
+async def paused_attempts(deployment: Deployment) -> float:
+    (worker,) = deployment.cluster.workers.values()
+    lines = (await deployment.http.get(worker.metrics_url)).text.splitlines()
+    return sum(float(line.split()[-1]) for line in lines if 'status="paused"' in line)
+
+
+@pytest.fixture(scope="module", params=["native", pytest.param("vllm", marks=pytest.mark.vllm)])
+async def cluster(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> AsyncIterator[Deployment]:
+    """One worker whose KV cache holds a slice in every lane, unless the prompts are long."""
+    sizes = {"kv_cache_bytes": "8MiB", "max_context": "2048"}
+    async with deploy_for_tenants(tmp_path_factory.mktemp("fairness"), request.param, **sizes) as deployment:
+        yield deployment
+
+
+@pytest.mark.parametrize(
+    ("requests", "choices", "prompt_tokens"),
+    [(1, LANES, 20), (LANES, 1, 20), (LANES, 1, 600)],
+    ids=["n", "requests", "memory"],
+)
+async def test_a_short_request_pauses_a_long_answer_which_stays_the_same(
+    cluster: Deployment, requests: int, choices: int, prompt_tokens: int
+) -> None:
+    async def long_answers() -> list[list[int]]:
+        fields = {"n": choices, "max_tokens": SLICE_TOKENS + 8, "temperature": 1.0, "seed": 5}
+        prompts = [random_prompt(prompt_tokens, seed) for seed in range(requests)]
+        responses = await asyncio.gather(*(complete(cluster, "heavy", prompt, **fields) for prompt in prompts))
+        return [
+            choice["token_ids"] for response in responses for choice in response.raise_for_status().json()["choices"]
+        ]
+
+    memory_is_full, paused_before = prompt_tokens > 20, await paused_attempts(cluster)
+    disturbed = asyncio.create_task(long_answers())
+    async for _ in poll("the heavy tenant fills the worker", interval_s=0.01):
+        status = (await worker_status(cluster)).observation
+        room = (status.load.pages.free + status.load.pages.evictable) * status.page_tokens
+        if status.load.decoding == status.load.active and (
+            room < SLICE_TOKENS + prompt_tokens if memory_is_full else status.load.decoding == LANES
+        ):
+            break
+    assert (status.load.active < LANES) == memory_is_full
+    light = await complete(cluster, "light", random_prompt(room + 8 if memory_is_full else 8, seed=99), max_tokens=4)
+    assert light.status_code == 200, light.text
+    assert await paused_attempts(cluster) > paused_before
+    assert await disturbed == await long_answers()
+    await cluster.assert_no_leaks()
+
+
+async def test_overload_is_shed_from_the_heavy_tenant_only(tmp_path: Path) -> None:
+    # No answer ends during the test, so the outcome does not depend on how fast the requests arrive.
+    async with deploy_for_tenants(tmp_path, "echo", echo_decode_ms="200") as deployment:
+        heavy = [
+            asyncio.create_task(complete(deployment, "heavy", [7, number], max_tokens=1_000)) for number in range(80)
+        ]
+        refused = [await response for response, _ in zip(asyncio.as_completed(heavy), range(30), strict=False)]
+        assert Counter(response.status_code for response in refused) == {429: 30}
+        assert all(int(response.headers["retry-after"]) >= 15 and "would wait" in response.text for response in refused)
+        for _ in range(3):
+            assert (await complete(deployment, "light", [7, 8], max_tokens=2, n=2)).status_code == 200
+        assert sum(not request.done() for request in heavy) >= 16
+        for request in heavy:
+            request.cancel()
+        await deployment.assert_no_leaks()

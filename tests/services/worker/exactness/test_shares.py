@@ -1,0 +1,86 @@
+"""On real engines, another tenant starts within a few steps on a full worker, and the paused answer is unchanged."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from segue.controller.protocol import DeclineReason, ResultStatus, Sampling
+from segue_ingress.settings import IngressSettings
+from segue_worker.engines.vllm.factory import load_vllm_engine
+from segue_worker.settings import WorkerSettings
+from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, ModelWorker, Turn, run_worker, serve
+from tests.services.worker.harness import SALT, until
+from tests.support.engines import vllm_settings
+from tests.support.random_models import write_random_model
+
+SLICE_TOKENS = IngressSettings.model_fields["output_slice_tokens"].default
+LANES = 4
+MAX_STEPS = 50
+COMPARED_TOKENS = 120
+
+
+@pytest.fixture(scope="module", params=["native", pytest.param("vllm", marks=pytest.mark.vllm)])
+async def worker(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> AsyncIterator[ModelWorker]:
+    """A worker whose KV cache holds a slice in every lane, unless the prompts are long."""
+    folder: Path = write_random_model(tmp_path_factory.mktemp("model"))
+    if request.param == "native":
+        running = run_worker(folder, cache_tokens=5_400, lanes=LANES)
+    else:
+        sizes = {"kv_cache_bytes": "8MiB", "max_context": 2_048, "lanes": LANES}
+        settings = WorkerSettings(**DEFAULT_SETTINGS | vllm_settings() | sizes, model=str(folder))
+        running = serve(ModelWorker, settings, await load_vllm_engine(settings), stores=False)
+    async with running as started:
+        yield started
+
+
+def tokens(length: int, seed: int) -> list[int]:
+    return random.Random(seed).choices(range(6, 500), k=length)
+
+
+def fill(worker: ModelWorker, prompt_tokens: int) -> list[Turn]:
+    """Offer long answers of one tenant until the worker declines one."""
+    turns = []
+    while True:
+        sampling = Sampling(temperature=1.0, seed=len(turns))
+        prompt = tokens(prompt_tokens, seed=len(turns))
+        turn = worker.submit(prompt, SLICE_TOKENS, tenant="heavy", tenant_salt=SALT, sampling=sampling)
+        if not turn.reply.accepted:
+            assert turn.reply.reason is DeclineReason.INSUFFICIENT_PAGES
+            return turns
+        turns.append(turn)
+
+
+@pytest.mark.parametrize("full", ["lanes", "memory"])
+async def test_another_tenant_starts_soon_and_the_paused_answer_is_unchanged(worker: ModelWorker, full: str) -> None:
+    heavy = fill(worker, 20 if full == "lanes" else 600)
+    assert (len(heavy) >= LANES) == (full == "lanes")
+    running = heavy[:LANES]
+    await until(lambda: all(len(turn.output) >= 8 for turn in running))
+
+    pages = worker.engine.stats().largest_group
+    room = (pages.free + pages.evictable) * worker.engine.describe().page_size
+    light = worker.submit(tokens(8 if full == "lanes" else room + 8, seed=99), 4, tenant="light")
+    assert hasattr(light, "reply") == (full == "lanes"), "an offer that needs pages is answered once they are free"
+    offered_at, started_at = len(running[0].output), []
+    light.on_tokens = lambda: started_at.append(len(running[0].output))
+    await until(lambda: started_at)
+    await light
+    assert started_at[0] - offered_at <= MAX_STEPS
+
+    paused = running[-1]
+    assert await paused.status() is ResultStatus.PAUSED
+    worker.interpreter.cancel_all()
+    await until(lambda: worker.interpreter.idle)
+    fields = {"tenant": "heavy", "sampling": paused.request.sampling}
+    resumed = await worker.submit(
+        paused.tokens, COMPARED_TOKENS, tenant_salt=SALT, output_start=paused.request.output_start, **fields
+    )
+    whole = await worker.submit(paused.request.tokens, len(paused.output) + COMPARED_TOKENS, **fields)
+    assert paused.output + resumed.output == whole.output
+    assert worker.engine.stats().preemptions == 0
