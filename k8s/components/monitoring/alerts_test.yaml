@@ -50,6 +50,7 @@ tests:
     input_series:
       - {series: 'segue_router_num_requests_waiting{namespace="bad"}', values: 3x20}
       - {series: 'segue_router_num_requests_waiting{namespace="good"}', values: 50x9 0 50x9}
+      - {series: 'segue_router_requests_total{namespace="shedding", outcome="resource_exhausted"}', values: 0+5x20}
     alert_rule_test:
       - {alertname: SegueOverloaded, eval_time: 14m}
       - alertname: SegueOverloaded
@@ -57,7 +58,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, namespace: bad}
             exp_annotations:
-              summary: Requests have been queueing at the routers for 15 minutes.
+              summary: The routers have been queueing or shedding requests for 15 minutes.
+              runbook: docs/runbook.md#segueoverloaded
+          - exp_labels: {severity: warning, namespace: shedding}
+            exp_annotations:
+              summary: The routers have been queueing or shedding requests for 15 minutes.
               runbook: docs/runbook.md#segueoverloaded
   - interval: 1m
     input_series:

@@ -31,11 +31,13 @@ spec:
             summary: A router has no live worker.
             runbook: docs/runbook.md#seguerouterhasnoworkers
         - alert: SegueOverloaded
-          expr: sum by (namespace) (segue_router_num_requests_waiting) > 0
+          expr: >-
+            sum by (namespace) (segue_router_num_requests_waiting) > 0
+            or sum by (namespace) (rate(segue_router_requests_total{outcome="resource_exhausted"}[2m])) > 0
           for: 15m
           labels: {severity: warning}
           annotations:
-            summary: Requests have been queueing at the routers for 15 minutes.
+            summary: The routers have been queueing or shedding requests for 15 minutes.
             runbook: docs/runbook.md#segueoverloaded
         - alert: SegueFirstTokenSlow
           expr: histogram_quantile(0.95, sum by (namespace, le) (rate(segue_ingress_time_to_first_token_seconds_bucket[5m]))) > 10

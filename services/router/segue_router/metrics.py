@@ -73,7 +73,7 @@ class RouterMetrics:
                 self._declines.labels(reason.name.lower())
         for result in ("in_time", "late", "failed", "skipped", "shared", "covered"):
             self._lookups.labels(result)
-        for outcome_name in ("completed", "cancelled"):
+        for outcome_name in ("completed", "cancelled", "resource_exhausted"):
             self._requests.labels(outcome_name)
 
     def record_request(self, outcome: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from segue.controller.protocol import Candidate
+from segue.controller.routing.filters import serving_workers
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import PrefixMatch
 from segue.controller.routing.plan import Demand
@@ -16,9 +17,7 @@ def estimate_demand(match: PrefixMatch, fleet: Fleet, best: Candidate | None) ->
         fleet: The router's view of the workers.
         best: The candidate that gets the first offer. Without one, the longest prefix that is cached anywhere is free.
     """
-    views = [
-        view for view in fleet.views().values() if match.fingerprint in view.heartbeat.models and not view.draining
-    ]
+    views = [view for view in serving_workers(fleet.views().values(), match) if not view.draining]
     if not views:
         return None
     if best is not None:

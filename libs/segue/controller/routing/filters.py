@@ -63,10 +63,15 @@ FILTERS = (
 )
 
 
-def filter_workers(views: Iterable[WorkerView], match: PrefixMatch) -> tuple[list[WorkerView], Counter[str]]:
-    """Return the workers with the model and tokenizer that pass all filters, and how many each filter rejected."""
+def serving_workers(views: Iterable[WorkerView], match: PrefixMatch) -> list[WorkerView]:
+    """Return the workers that have the request's model variant and tokenizer."""
     suits = match.request.suits_tokenizer
-    remaining = [v for v in views if match.fingerprint in v.heartbeat.models and suits(v.heartbeat.tokenizer)]
+    return [view for view in views if match.fingerprint in view.heartbeat.models and suits(view.heartbeat.tokenizer)]
+
+
+def filter_workers(views: Iterable[WorkerView], match: PrefixMatch) -> tuple[list[WorkerView], Counter[str]]:
+    """Return the serving workers that pass all filters, and how many each filter rejected."""
+    remaining = serving_workers(views, match)
     rejected: Counter[str] = Counter()
     for constraint in FILTERS:
         accepts = constraint.accepts
