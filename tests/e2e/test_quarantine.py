@@ -99,7 +99,6 @@ async def test_a_poison_prompt_fails_and_is_then_refused_by_both_routers(
 
 async def test_the_choices_of_a_poison_prompt_share_its_limit(cluster: Poisoned) -> None:
     prompt = [*EVERY, 11]
-    # A choice can collect two strikes from its siblings' crashes, and end the request before the fifth crash.
     for _ in range(5):
         assert (await record_stream(cluster.deployment, prompt, LONG | {"n": 8})).errors
     await cluster.assert_refused(prompt)

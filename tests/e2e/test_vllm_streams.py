@@ -24,7 +24,7 @@ from tests.support.streams import RecordedStream, record_stream
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
-# Each victim gets its own prompt, because the router quarantines a prompt that two workers have died on.
+# Each victim gets its own prompt, because the router quarantines a prompt that too many workers have died on.
 VICTIMS = ("engine", "worker")
 KILL_AFTER_DELTAS = 12
 

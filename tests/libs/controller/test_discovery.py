@@ -39,6 +39,13 @@ def test_first_tunnel_is_elected_and_asked_for_a_snapshot() -> None:
     assert registry.heartbeat_received(1, heartbeat(3), 3) == [HeartbeatAccepted(heartbeat(3), False, True)]
 
 
+def test_the_loss_of_a_draining_worker_says_so() -> None:
+    registry = WorkerRegistry()
+    registry.tunnel_opened(1, "w", 0)
+    registry.heartbeat_received(1, heartbeat(1, draining=True), 1)
+    assert registry.tunnel_closed(1, 2)[-1] == WorkerUnavailable("w", 1, Loss.PROCESS, draining=True)
+
+
 def test_sequence_gap_discards_prefixes_until_a_snapshot() -> None:
     registry = WorkerRegistry()
     registry.tunnel_opened(1, "w", 0)

@@ -328,8 +328,7 @@ class RouterMachine:
         if state is None or self.fence.stops(RouterFence.STALE_PLAN, event.plan_id != state.plan_id, event):
             return
         if verdict := self._quarantine.verdict(state.crashes, self._now):
-            if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
-                self._end_request(state, self._conviction(event.request_id, verdict, state))
+            self._convict(state, verdict, event)
             return
         plan = event.plan
         if plan.obstacle is None:
@@ -886,6 +885,15 @@ class RouterMachine:
         state.plan_delay_ms = self._quarantine.interrupted(state.crashes, process, self._now)
         if state.plan_delay_ms:
             state.remaining, state.out_of_capacity = [], False
+
+    def _convict(self, state: RequestState, verdict: Verdict, event: Planned) -> None:
+        """Fail the request, or plan it again later if its prompt's last crash is too recent."""
+        if delay_ms := self._quarantine.unsettled_ms(state.crashes, self._now):
+            if self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event):
+                state.plan_delay_ms = delay_ms
+                self._request_plan(state, query_catalog=False)
+        elif self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
+            self._end_request(state, self._conviction(event.request_id, verdict, state))
 
     def _share(self, reports: list[CrashReport]) -> None:
         self._effects += map(ShareCrash, reports)

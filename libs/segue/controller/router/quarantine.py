@@ -33,6 +33,7 @@ MAX_STRIKES = 2
 SETTLE_MS = 1_000.0
 """Time to learn whether the worker really died, whether others died with it, and for other routers to be told."""
 
+_TIMER_SLACK_MS = 10.0  # A timer may fire slightly early.
 _THIS_ROUTER = ""
 
 _ReportId = tuple[str, Process]  # The reporting router and the crashed process.
@@ -113,6 +114,13 @@ class Quarantine:
         wait_s = math.ceil((until_ms - now_ms) / 1_000)
         detail = f"prompt quarantined after repeated worker crashes; change it, or retry in {wait_s} s"
         return Verdict(StatusCode.FAILED_PRECONDITION, detail, 1_000 * wait_s)
+
+    def unsettled_ms(self, history: CrashHistory, now_ms: float) -> float:
+        """Return how long to postpone a failure, so that other routers know of the crashes before the client does."""
+        own = [self._reports[key] for key in self._by_prompt.get(history.prompt, ()) if key[0] == _THIS_ROUTER]
+        crashed_ms = max((report.expires_ms for report in own), default=-math.inf) - self._knobs.prompt_quarantine_ms
+        remaining_ms = crashed_ms + SETTLE_MS - now_ms
+        return remaining_ms if remaining_ms > _TIMER_SLACK_MS else 0.0
 
     def suspect(self, history: CrashHistory, now_ms: float) -> int:
         """Return the prompt's key if another strike would convict the request, and otherwise 0."""

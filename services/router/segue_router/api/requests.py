@@ -26,6 +26,7 @@ from segue.controller.protocol import (
 )
 from segue.controller.router.effects import Deliver
 from segue.controller.router.events import RequestCancelled, RouterEvent, Submitted
+from segue.service.logs import get_logger
 from segue_router.metrics import RouterMetrics
 from segue_router.tracing import RequestSpans
 
@@ -33,6 +34,9 @@ DEFAULT_TENANT_SALT = "00" * 32
 """The salt of requests that name none, such as an operator's `Generate` call."""
 
 _SALT_PATTERN = re.compile(r"[0-9a-f]{64}")
+_CONVICTIONS = (StatusCode.INTERNAL, StatusCode.FAILED_PRECONDITION)
+
+log = get_logger(__name__)
 
 
 class DeliverySink(Protocol):
@@ -124,6 +128,8 @@ class ActiveRequests:
         self._spans.finish_request(effect.origin, delivery)
         self._metrics.record_request(_outcome_label(delivery))
         if requester is not None:
+            if isinstance(delivery, ErrorDelivery) and delivery.served.lost_workers and delivery.code in _CONVICTIONS:
+                log.warning("request may have crashed workers", tenant=requester.tenant, reason=delivery.message)
             if self._origin_by_request_id.get(requester.request_id) == effect.origin:
                 del self._origin_by_request_id[requester.request_id]
             requester.sink.deliver(delivery)

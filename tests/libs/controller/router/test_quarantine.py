@@ -49,6 +49,7 @@ def crash(driver: Driver, worker: str, tokens: int = 0, request_id: str = "r") -
 
 def failure(driver: Driver, request_id: str = "r") -> StatusCode | None:
     """Offer the waiting request a healthy worker, and return its error if it fails instead."""
+    driver.now += SETTLE_MS
     driver.plan(candidate_on("healthy"), request_id=request_id)
     if driver.machine.phase(request_id) is Phase.OFFERED:
         return None
@@ -83,7 +84,7 @@ def test_two_crashes_in_prefill_quarantine_only_that_prompt_of_that_tenant(answe
     assert failure(driver) is StatusCode.INTERNAL
     assert len(driver.all(effects.SendOffer)) == 2
 
-    driver.now += 100_000
+    driver.now += 99_000
     error = refusal(driver)
     assert error is not None and error.retry_after_ms == 500_000
     for other in (request("", 6), replace(POISON, tenant="bob"), replace(POISON, tenant_salt="ab" * 32)):
@@ -159,6 +160,10 @@ def test_a_quarantine_ends_waiting_requests_but_not_the_next_slice_of_a_healthy_
     driver.submit(replace(POISON, request_id="waiting"), origin=2)
     crash(driver, "a")
     crash(driver, "b")
+    driver.now += 400
+    driver.plan(candidate_on("healthy"), request_id="waiting")
+    postponed = driver.last(effects.PlanRequested)  # Its client must not get ahead of the crash reports.
+    assert (postponed.request_id, postponed.delay_ms) == ("waiting", SETTLE_MS - 400)
     assert failure(driver, "waiting") is StatusCode.FAILED_PRECONDITION
     driver.submit(replace(POISON, request_id="slice", tokens=(*POISON.tokens, 7)), origin=3, delivered=1)
     assert failure(driver, "slice") is None

@@ -69,6 +69,15 @@ def test_resubmission_pins_the_model_variant() -> None:
     assert progress.submission(50).fingerprint == "f1"
 
 
+def test_lost_workers_are_carried_across_slices_and_routers() -> None:
+    progress = Progress(REQUEST, 2)
+    queued = [delivery(tokens=TokensDelivery(index=index, tokens=[20], lost_workers=2 + index)) for index in (0, 1)]
+    progress.add_delivery(AttachMessage.FromString(merge_deliveries(*queued) or b"").delivery.tokens)
+    assert progress.next_slice()
+    progress.router_lost()
+    assert progress.submission(50).lost_workers == 3
+
+
 def test_expired_deadline_is_not_sent_as_zero() -> None:
     assert Progress(REQUEST, 10).submission(-5).request.deadline_ms == 1
 
