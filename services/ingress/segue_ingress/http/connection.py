@@ -118,7 +118,8 @@ class _EvictionOrder:
 
     def victim(self) -> BoundedProtocol:
         """Return the first connection of the tenant with the most."""
-        return next(iter(max(self._by_tenant.values(), key=len)))
+        longest_line = max(self._by_tenant.values(), key=len)
+        return next(iter(longest_line))
 
 
 @dataclass
