@@ -13,13 +13,13 @@ FRAME_S = 0.1
 
 
 def read_slowly(carrier: MemoryCarrier) -> None:
-    read = carrier.read
+    read = carrier._inbox.get
 
     async def slow_read() -> bytes | None:
         await asyncio.sleep(FRAME_S)
         return await read()
 
-    carrier.read = slow_read  # type: ignore[method-assign]
+    carrier._inbox.get = slow_read  # type: ignore[method-assign]
 
 
 @virtual_time
@@ -62,7 +62,7 @@ async def test_a_slow_reader_stays_within_one_window_of_a_fast_writer() -> None:
         sent_at = now()
         pair.accepting.tunnel.try_control(b"heartbeat")
         assert await pair.dialing.controls.get() == b"heartbeat"
-        assert now() - sent_at < 25 * FRAME_S
+        assert FRAME_S < now() - sent_at < 25 * FRAME_S
 
 
 @virtual_time
