@@ -108,7 +108,7 @@ def unpack(data: bytes | bytearray) -> dict[str, bytes]:
         # A file that this release does not know could change the prompt, so it must not be ignored.
         if file.name not in _MAX_FILE_BYTES or file.name in files:
             raise ModelFilesError(
-                f"the published file {file.name[:80]!r} is unknown or repeated", "Upgrade ingresses before workers"
+                f"the published file {file.name[:80]!r} is unknown or repeated", "Upgrade the ingresses"
             )
         files[file.name] = file.content
         _check_size(file.name, len(files[file.name]), _MAX_FILE_BYTES[file.name])

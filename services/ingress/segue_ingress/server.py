@@ -41,6 +41,7 @@ class Ingress:
 
     api: ApiContext
     tunnels: RouterTunnels
+    tokenizers: TokenizerCache
     registry: Registry
     server: HttpServer
 
@@ -53,6 +54,8 @@ class Ingress:
                 reason = "no router is connected"
             elif not api.directory.list_models():
                 reason = "no model is served"
+            elif not self.tokenizers.has_reached_bucket:  # Until then, other replicas serve better.
+                reason = "no tokenizer has been fetched"
             if api.not_ready_reason not in (reason, "stopping"):
                 api.not_ready_reason = reason
                 await service.set_ready(reason)
@@ -109,7 +112,7 @@ async def assemble(settings: IngressSettings, service: Service) -> Ingress:
         tenants=tenants,
     )
     server = HttpServer(build_app(api), settings.listen, settings.max_requests)
-    ingress = Ingress(api, tunnels, registry, server)
+    ingress = Ingress(api, tunnels, tokenizers, registry, server)
 
     service.metrics.export("", api.metrics.counters)
     service.metrics.export("router_tunnels", tunnels.counters)

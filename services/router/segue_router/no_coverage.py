@@ -7,7 +7,8 @@ If the ingress has another router to try, the request goes back to it. Otherwise
 - `direct`: offer it to workers in the endpoint map over a direct gRPC call. If there are none, hold it.
 
 A stream that has already delivered tokens needs the model variant that began it. It waits until its deadline, unless
-other weights have taken over (see `_stream_wait_s`).
+other weights have taken over (see `_stream_wait_s`). Every request also needs the tokenizer that made its ids, so even
+a new one ends early if another tokenizer has taken over.
 
 The same policy applies to an offer whose worker has just lost its tunnels. It waits for a tunnel until the offer
 times out, is dropped at once, or uses a direct call.
@@ -19,11 +20,12 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import product
 
 from cachetools import LRUCache
 
 from segue.controller.catalog_facts import Endpoint
-from segue.controller.protocol import Candidate, RankedCandidate, Tier
+from segue.controller.protocol import Candidate, GenerationRequest, RankedCandidate, Tier
 from segue.controller.router.effects import PlanRequested
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
@@ -70,7 +72,7 @@ class NoCoverageHandler:
         self._is_active = is_active
         self._waits: dict[str, _Wait] = {}
         self._listed: Sequence[Endpoint] = ()
-        self._newest_epochs: LRUCache[str, int] = LRUCache(_VARIANTS_REMEMBERED)  # By fingerprint.
+        self._newest_epochs: LRUCache[tuple[str, str], int] = LRUCache(_VARIANTS_REMEMBERED)
 
     def __len__(self) -> int:
         """Return the number of held requests."""
@@ -80,8 +82,8 @@ class NoCoverageHandler:
         """Record the catalog's endpoint map."""
         self._listed = endpoints
         for endpoint in endpoints:
-            for fingerprint in endpoint.models:
-                self._newest_epochs[fingerprint] = max(endpoint.epoch, self._newest_epochs.get(fingerprint, 0))
+            for key in product(endpoint.models, (endpoint.tokenizer, "")):  # A request may accept any tokenizer.
+                self._newest_epochs[key] = max(endpoint.epoch, self._newest_epochs.get(key, 0))
 
     def apply(self, effect: PlanRequested, plan: Plan, fingerprints: Sequence[str]) -> Plan:
         """Return `plan`, a refusal or a plan of direct calls. `fingerprints` are the variants of the model name."""
@@ -104,10 +106,13 @@ class NoCoverageHandler:
 
         loop = asyncio.get_running_loop()
         started_s = loop.time() if previous is None else previous.started_s
-        wait_s = self._stream_wait_s(pinned, fingerprints) if pinned else policy.no_coverage_wait_s
+        wait_s = self._stream_wait_s(effect.request, acceptable, fingerprints)
+        is_replaced = wait_s < math.inf
+        if not pinned:
+            wait_s = min(wait_s, policy.no_coverage_wait_s)
         remaining_s = started_s + wait_s - loop.time()
         if remaining_s <= 0:
-            return _replaced(effect.request.model) if pinned else self._refuse(wait_s)
+            return _replaced(effect.request.model) if is_replaced else self._refuse(wait_s)
         # A stream's limit depends on other workers, so it is checked again from time to time.
         delay_s = min(remaining_s, REPLACED_WAIT_S) if pinned else remaining_s
         self._waits[effect.request_id] = _Wait(started_s, loop.call_later(delay_s, self._on_timeout, effect.request_id))
@@ -123,17 +128,20 @@ class NoCoverageHandler:
         if self._waits:
             self._replan_waiting()
 
-    def _stream_wait_s(self, pinned: str, fingerprints: Sequence[str]) -> float:
-        """Return how long a stream may wait for the variant `pinned`, given the variants of its model name.
+    def _stream_wait_s(
+        self, request: GenerationRequest, acceptable: Sequence[str], fingerprints: Sequence[str]
+    ) -> float:
+        """Return how long a request may wait for an `acceptable` variant with its tokenizer, given its name's variants.
 
         Nothing announces whether a stopped worker will return, but a rollout, also a rollback, starts its workers later
         than those it replaces. An epoch is the Unix time at which a worker registered.
         """
         staying = [endpoint for endpoint in self._listed if not self._is_draining(endpoint)]
-        if any(pinned in endpoint.models for endpoint in staying):
+        if any(request.suits_tokenizer(e.tokenizer) and set(e.models).intersection(acceptable) for e in staying):
             return math.inf
         others = [endpoint.epoch for endpoint in staying if set(endpoint.models).intersection(fingerprints)]
-        if pinned not in fingerprints or max(others, default=0) > self._newest_epochs.get(pinned, 0):
+        newest = max((self._newest_epochs.get((variant, request.tokenizer), 0) for variant in acceptable), default=0)
+        if set(acceptable).isdisjoint(fingerprints) or max(others, default=0) > newest:
             return REPLACED_WAIT_S
         return self._pool.policy.no_coverage_wait_s if others else math.inf
 
@@ -171,5 +179,5 @@ class NoCoverageHandler:
 
 
 def _replaced(model: str) -> Plan:
-    detail = f"the weights of model {model!r} that began this answer have been replaced; send the request again"
+    detail = f"the weights or the tokenizer of model {model!r} have been replaced; send the request again"
     return Plan(obstacle=Obstacle(ObstacleKind.REPLACED, detail))

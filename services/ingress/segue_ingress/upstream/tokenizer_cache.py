@@ -52,9 +52,13 @@ class TokenizerCache:
     Args:
         catalog: The channel through which bundles are fetched.
         capacity_bytes: The memory beyond which idle tokenizers are evicted. The most recently used one always stays.
+
+    Attributes:
+        has_reached_bucket: Whether a fetch has ever been answered, even with a broken or missing bundle.
     """
 
     def __init__(self, catalog: grpc.aio.Channel, capacity_bytes: int) -> None:
+        self.has_reached_bucket = False
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
         self._capacity_bytes = capacity_bytes
         self._loaded: dict[str, _Loaded] = {}
@@ -150,6 +154,7 @@ class TokenizerCache:
         except ModelFilesError as error:
             self._record_failure(digest, str(error), _RETRY_BROKEN_S)
         except grpc.aio.AioRpcError as error:
+            self.has_reached_bucket |= error.code() is grpc.StatusCode.NOT_FOUND
             reason = f"the catalog did not supply them ({error.code().name}: {error.details()})"
             self._record_failure(digest, reason, _RETRY_FETCH_S)
         except OSError as error:  # This includes the timeout.
@@ -169,6 +174,7 @@ class TokenizerCache:
         call = self._stub.GetBundle(GetBundleRequest(digest=digest), timeout=_FETCH_TIMEOUT_S)
         try:
             async for piece in call:
+                self.has_reached_bucket = True
                 if len(data) + len(piece.data) > MAX_BUNDLE_BYTES:
                     raise ModelFilesError(f"they exceed the limit of {MAX_BUNDLE_BYTES} bytes")
                 data += piece.data

@@ -9,14 +9,16 @@ import signal
 import sys
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
+import grpc
 import httpx
 import pytest
 
 from segue.models.bundle import CHAT_TEMPLATE, TOKENIZER, Bundle, pack, read_bundle, unpack
 from segue.models.errors import ModelFilesError
 from segue_ingress.text import isolated_tokenizer
-from tests.services.ingress.support.fakes import generates
+from tests.services.ingress.support.fakes import FakeCatalog, generates
 from tests.services.ingress.support.harness import Harness, eventually, running
 from tests.services.ingress.support.models import END, byte_level, write_folder
 
@@ -125,7 +127,7 @@ async def test_a_large_step_does_not_delay_a_small_one_and_killed_processes_are_
     bundle = changed(folder, {CHAT_TEMPLATE: PLAIN})
     async with running(folder, generates([50]), isolated=True) as harness:
         await publish(harness, m=[bundle])
-        cache = harness.ingress.api.directory._tokenizers
+        cache = harness.ingress.tokenizers
         tokenizer = await cache.get(bundle.digest)
         assert await tokenizer.run(os_pid, small=True) != os.getpid()
         large_runner = await tokenizer.run(os_pid, small=False)
@@ -157,13 +159,24 @@ async def test_tokenizers_beyond_the_memory_limit_are_unloaded_and_come_back(fol
     bundles = {name: [changed(folder, {CHAT_TEMPLATE: name + PLAIN})] for name in "abc"}
     async with running(folder, generates([50]), tokenizer_memory_bytes=2) as harness:  # Each counts as one byte.
         await publish(harness, **bundles)
-        directory = harness.ingress.api.directory
-        held = (await directory.find("a")).tokenizer
+        held = (await harness.ingress.api.directory.find("a")).tokenizer
         for name in "bcm":
             assert (await harness.chat(model=name)).status_code == 200
-            assert directory._tokenizers.memory_bytes == 2
-        assert not directory._tokenizers.is_loaded(bundles["a"][0].digest)
+            assert harness.ingress.tokenizers.memory_bytes == 2
+        assert not harness.ingress.tokenizers.is_loaded(bundles["a"][0].digest)
         assert await held.encode("the") == byte_level().encode("the", add_special_tokens=False).ids
+
+
+async def test_a_new_ingress_is_not_ready_without_the_bucket(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(_catalog: FakeCatalog, context: Any) -> None:
+        await context.abort(grpc.StatusCode.UNAVAILABLE, "object store unavailable")
+
+    monkeypatch.setattr(FakeCatalog, "_require_store", refuse)
+    async with running(folder, generates([50])) as harness:
+        await eventually(lambda: harness.metric("models_broken") == 1, "the fetch fails")
+        await eventually(lambda: harness.ingress.api.not_ready_reason == "no tokenizer has been fetched", "not ready")
+        monkeypatch.undo()
+        await eventually(lambda: not harness.ingress.api.not_ready_reason, "ready")
 
 
 async def test_a_model_is_served_once_the_bucket_is_back(folder: Path) -> None:

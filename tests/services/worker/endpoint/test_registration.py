@@ -8,8 +8,12 @@ import signal
 import pytest
 
 from segue.controller.catalog_facts import Endpoint
+from segue.models.bundle import pack
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.settings import S3Config
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
+from segue_cli.embedded.polling import poll
 from segue_worker.endpoint.registration import (
     CatalogUnreachableError,
     DuplicateWorkerError,
@@ -60,6 +64,24 @@ async def test_a_renewal_keeps_its_place_at_a_slow_catalog(catalog: Process, mon
         await until(lambda: registration._lease is not first)
         renewing.cancel()
         assert registration.registered
+
+
+async def test_a_lost_bundle_is_published_again(catalog: Process, s3_server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue_worker.endpoint.registration._BUNDLE_CHECK_INTERVAL_S", 0.01)
+    bundle = pack({"tokenizer.json": b"{}"})
+    store = AsyncS3Client(S3Config(s3_server.endpoint, s3_server.bucket, s3_server.access_key, s3_server.secret_key))
+    key = f"models/{bundle.digest}"
+    async with open_channel(catalog.target, Transport()) as channel, asyncio.TaskGroup() as tasks:
+        registration = Registration(channel, catalog.target, "publisher", bundle)
+        await register(registration)
+        assert await store.read(key) == bundle.data
+        await store.remove(key)
+        keeping = tasks.create_task(registration.keep_bundle())
+        async for _ in poll("the bundle is back"):
+            if await store.read(key) == bundle.data:
+                break
+        keeping.cancel()
+    await store.close()
 
 
 async def test_a_newer_epoch_ends_lease_renewal(catalog: Process) -> None:

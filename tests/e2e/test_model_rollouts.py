@@ -1,0 +1,172 @@
+"""Workers bring their tokenizer and chat template into a running cluster, and change them in a rollout."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shutil
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from segue_cli.demo.admin_client import describe
+from segue_cli.demo.api_client import ApiClient, StreamBrokenError
+from segue_cli.embedded.children import Child, Supervisor
+from segue_cli.embedded.polling import poll
+from segue_cli.embedded.services import ServiceAddress, service_spec
+from tests.e2e.support import print_log
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
+
+pytestmark = pytest.mark.slow
+
+
+@dataclass
+class Rollout:
+    """A cluster to which a test adds workers."""
+
+    deployment: Deployment
+    supervisor: Supervisor
+    scratch: Path
+
+    async def add_worker(self, worker_id: str, model: str, folder: Path, **settings: str) -> tuple[Child, str]:
+        """Return the worker's process and address, once it has registered."""
+        cluster, address = self.deployment.cluster, ServiceAddress.allocate()
+        own = {"worker_id": worker_id, "served_model_name": model, "model": str(folder), "engine": "echo"}
+        settings = {**own, "catalog": cluster.catalog_target, **cluster.s3_server.service_settings, **settings}
+        child = await self.supervisor.start(service_spec("worker", address, settings, name=worker_id, restart=False))
+        await self.deployment.admin.wait_for_worker(worker_id)
+        return child, address.target
+
+    def template(self, text: str) -> str:
+        """Write a chat template that renders `text`, and return its path."""
+        path = self.scratch / f"{len(list(self.scratch.iterdir()))}.jinja"
+        path.write_text(text)
+        return str(path)
+
+    def swapped_folder(self) -> Path:
+        """Return a copy of the tiny model whose tokenizer has the ids of the digits and of ten letters swapped."""
+        folder = Path(shutil.copytree(self.deployment.model_folder, self.scratch / "swapped"))
+        tokenizer = json.loads((folder / "tokenizer.json").read_text())
+        vocab = tokenizer["model"]["vocab"]
+        for digit, letter in zip("0123456789", "abcdefghij", strict=True):
+            vocab[digit], vocab[letter] = vocab[letter], vocab[digit]
+        (folder / "tokenizer.json").write_text(json.dumps(tokenizer))
+        return folder
+
+    async def post(self, path: str, model: str, **body: Any) -> httpx.Response:
+        url = self.deployment.cluster.base_url.removesuffix("/v1") + path
+        return await self.deployment.http.post(url, json={"model": model, **body})
+
+    async def wait_for_prompt(self, model: str, expected: str) -> None:
+        """Wait until the ingress renders a chat as `expected`."""
+        async for _ in poll(f"{model} renders {expected!r}"):
+            messages = [{"role": "user", "content": "hi"}]
+            response = await self.post("/tokenize", model, messages=messages, return_token_strs=True)
+            if "".join(response.json().get("token_strs", ())) == expected:
+                return
+
+
+@pytest.fixture(scope="module")
+async def echo_deployment() -> AsyncIterator[Deployment]:
+    routing, slicing = RELAXED_ROUTER_SETTINGS, {"output_slice_tokens": "16"}
+    async with deploy(engine="echo", workers=1, router_settings=routing, ingress_settings=slicing, sink=print_log) as d:
+        yield d
+
+
+@pytest.fixture
+async def rollout(echo_deployment: Deployment, tmp_path: Path) -> AsyncIterator[Rollout]:
+    async with Supervisor(print_log) as supervisor:
+        yield Rollout(echo_deployment, supervisor, tmp_path)
+
+
+async def test_models_join_a_running_cluster_and_outlive_their_workers(rollout: Rollout) -> None:
+    deployment, folder = rollout.deployment, rollout.deployment.model_folder
+    ingress, dated = deployment.cluster.ingress, rollout.template("{{ strftime_now('%Y') }}:{{ messages[0].content }}")
+    await asyncio.gather(
+        rollout.add_worker("added", "added", folder, chat_template=dated, chat_template_date="1999-01-01"),
+        rollout.add_worker("broken", "broken", folder, chat_template=rollout.template("{% if %}")),
+    )
+    await rollout.wait_for_prompt("added", "1999:hi")
+    answer = await ApiClient(deployment.cluster.base_url, "added", deployment.http).complete([50, 51], 4)
+    assert answer.served.token_ids == [50, 51, 50, 51] and ingress.restarts == 0
+
+    await rollout.supervisor.stop_all()
+    ingress.kill()
+    await ingress.wait_restarted(1)
+    listed = (await deployment.http.get(f"{deployment.cluster.base_url}/models")).json()["data"]
+    assert {"added", "broken", "echo"} <= {model["id"] for model in listed}
+    await rollout.wait_for_prompt("added", "1999:hi")
+    refused = await rollout.post("/v1/completions", "broken", prompt="hi")
+    assert refused.status_code == 503 and "the chat template is invalid" in refused.text
+    await deployment.api.complete([50, 51], 4)
+
+
+async def test_ids_never_run_on_a_worker_with_the_same_weights_and_another_tokenizer(rollout: Rollout) -> None:
+    native = {"engine": "native", "device": "cpu", "threads": "1", "kv_cache_bytes": "16MiB"}
+    folders = {"original": rollout.deployment.model_folder, "swapped": rollout.swapped_folder()}
+    workers = await asyncio.gather(
+        *(
+            rollout.add_worker(name, "tiny", folder, chat_template=rollout.template(name), **native)
+            for name, folder in folders.items()
+        )
+    )
+    endpoints = [(await describe(target)).endpoint for _, target in workers]
+    assert endpoints[0].models == endpoints[1].models
+
+    for endpoint, (child, _) in sorted(zip(endpoints, workers, strict=True), key=lambda pair: -pair[0].epoch):
+        await rollout.wait_for_prompt("tiny", endpoint.worker)
+        body = {"max_tokens": 8, "structured_outputs": {"regex": "[0-9]{4}"}}
+        responses = await asyncio.gather(
+            *(rollout.post("/v1/completions", "tiny", prompt=f"number {i}", **body) for i in range(16))
+        )
+        for answer in (response.raise_for_status().json() for response in responses):
+            assert re.fullmatch("[0-9]{4}", answer["choices"][0]["text"])
+            assert answer["segue"]["worker"] == endpoint.worker
+        await rollout.supervisor.stop(child)
+
+
+async def test_a_stream_follows_a_new_template_but_not_a_new_tokenizer(rollout: Rollout) -> None:
+    deployment, folder = rollout.deployment, rollout.deployment.model_folder
+    api, swapped = ApiClient(deployment.cluster.base_url, "mixed", deployment.http), rollout.swapped_folder()
+
+    async def add(name: str, source: Path) -> Child:
+        template = rollout.template(name)
+        child, _ = await rollout.add_worker(name, "mixed", source, chat_template=template, echo_decode_ms="20")
+        await rollout.wait_for_prompt("mixed", name)
+        return child
+
+    async def start_stream() -> asyncio.Task[Any]:
+        """Start an answer that runs in slices for over ten minutes."""
+
+        async def count(*_: object) -> None:
+            nonlocal deltas
+            deltas += 1
+
+        return asyncio.create_task(api.complete([50, 51, 52], 32_000, on_delta=count))
+
+    async def assert_progress() -> None:
+        """Wait for several slices."""
+        before = deltas
+        async for _ in poll("the stream continues"):
+            assert not stream.done(), stream.result()
+            if deltas > before + 50:
+                return
+
+    deltas, first = 0, await add("first", folder)
+    stream = await start_stream()
+    await assert_progress()
+    second = await add("second", folder)
+    await add("swapped", swapped)
+    first.kill()
+    await first.wait_crashed()
+    await assert_progress()
+    assert (await api.complete([50], 4)).served.worker == "swapped"
+
+    await rollout.supervisor.stop(second)
+    with pytest.raises(StreamBrokenError, match="have been replaced"):
+        await asyncio.wait_for(stream, 120)
