@@ -142,7 +142,7 @@ class GenerationRequest:
     tokenizer: str = ""
 
     def suits_tokenizer(self, tokenizer: str) -> bool:
-        """Return whether a worker with this tokenizer digest gives the token ids the meaning that they have here."""
+        """Return whether a worker whose tokenizer has this digest may run the request."""
         return self.tokenizer in ("", tokenizer)
 
     @property

@@ -19,7 +19,7 @@ from segue_catalog.facts.validation import check_at_most, check_hex
 log = get_logger(__name__)
 
 BUNDLES_PREFIX = "models/"
-_CONCURRENT_TRANSFERS = 2  # In each direction. A transfer holds its whole bundle in memory.
+_CONCURRENT_DOWNLOADS = 2  # Each holds its whole bundle in memory. An upload holds it twice, and runs alone.
 _UPLOAD_TIMEOUT_S = 60.0
 
 
@@ -28,8 +28,8 @@ class BundleStore:
 
     def __init__(self, store: AsyncS3Client) -> None:
         self._store = store
-        self._uploads = asyncio.Semaphore(_CONCURRENT_TRANSFERS)
-        self._downloads = asyncio.Semaphore(_CONCURRENT_TRANSFERS)
+        self._uploads = asyncio.Lock()
+        self._downloads = asyncio.Semaphore(_CONCURRENT_DOWNLOADS)
 
     async def put(
         self, requests: AsyncIterable[registration_pb2.PutBundleRequest]

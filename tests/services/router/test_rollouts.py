@@ -191,7 +191,7 @@ async def test_a_stream_ends_when_its_only_worker_returns_with_other_weights() -
 
 
 async def test_a_request_is_not_held_for_a_tokenizer_that_has_been_replaced() -> None:
-    async with running(pool=NEVER) as harness:
+    async with running(Job.run, pool=NEVER) as harness:
         stream = await harness.ingress.submit(replace(request(), tokenizer="ef" * 32))
         await assert_unavailable(stream, "have been replaced", refused=False)
         assert not harness.worker.jobs
