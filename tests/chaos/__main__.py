@@ -107,7 +107,7 @@ async def run_seed(options: argparse.Namespace, seed: int, state: Path, log: Log
             load.stop()
         for injection in injector.injections:
             injection.measure_pause(injector.injections)
-        report = Report(list(load.streams), injector.injections, injector.problems)
+        report = Report(list(load.streams), injector.injections, injector.problems, greedy_streams=load.greedy_streams)
         log.announce("checking checkpoints, leaks and stored chunks")
         report.problems += await checks.checkpoints(cluster, load)
         report.problems += await checks.leaks(cluster)
@@ -115,7 +115,7 @@ async def run_seed(options: argparse.Namespace, seed: int, state: Path, log: Log
         report.problems += [f"{process} logged {count} tracebacks" for process, count in log.tracebacks.items()]
     report.problems += await checks.orphans(state)
     log.announce("comparing the tokens with transformers")
-    await compare_tokens(cluster.model_folders[cluster.model], load.streams, report)
+    await compare_tokens(cluster.model_folders[cluster.model], load.streams + load.greedy_streams, report)
     return report
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import signal
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
@@ -12,18 +13,22 @@ from dataclasses import dataclass, replace
 import grpc.aio
 import httpx
 
+from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import router_pb2, router_pb2_grpc
 from segue_cli.demo.admin_client import describe, is_routable
 from segue_cli.embedded.children import Child, ChildFailedError, Sink, Supervisor
 from segue_cli.embedded.cluster import Cluster, ClusterSpec
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import ServiceAddress, service_spec
+from segue_cli.keys.editor import generate_key
 from tests.chaos.disks import Disk, mounted_disk
 from tests.support.busy import with_busy_switch
 from tests.support.fault_proxy import FaultProxy
 from tests.support.hang import with_hang_switch
 from tests.support.paths import REPO_ROOT
 
+GREEDY_TENANT = "greedy"
+KEYS = {tenant: generate_key() for tenant in (DEFAULT_TENANT, GREEDY_TENANT)}
 _RECOVERY_TIMEOUT_S = 300.0
 _PROBE_TIMEOUT_S = 2.0
 _PROBE_INTERVAL_S = 0.5
@@ -84,7 +89,10 @@ class ChaosCluster(Cluster):
             self.set_healthy(replica, True)
 
         routers = [await self._proxy(f"router-{index}", target) for index, target in enumerate(self.router_targets)]
+        keys_file = self.spec.state / "keys.json"
+        keys_file.write_text(json.dumps({"keys": {key: tenant for tenant, key in KEYS.items()}}))
         ingress = {
+            "keys_file": str(keys_file),
             "routers": ",".join(routers),
             "tenant_secret": self.tenant_secret,
         }
@@ -183,7 +191,7 @@ class ChaosCluster(Cluster):
 @asynccontextmanager
 async def run_chaos_cluster(spec: ClusterSpec, sink: Sink) -> AsyncIterator[ChaosCluster]:
     """Yield a ready cluster, and kill it when the context ends."""
-    limits = httpx.Limits(max_keepalive_connections=0)
+    limits = httpx.Limits(max_connections=None, max_keepalive_connections=0)
     async with AsyncExitStack() as stack, httpx.AsyncClient(limits=limits) as http, Supervisor(sink) as supervisor:
         cluster = ChaosCluster(spec, supervisor, stack, http)
         try:

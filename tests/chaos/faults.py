@@ -20,18 +20,19 @@ from segue_cli.embedded.children import State
 from tests.chaos.cluster import ChaosCluster, Replica
 from tests.chaos.disks import Disk
 from tests.chaos.load import Load, Outcome, Stream
-from tests.chaos.schedule import Fault
+from tests.chaos.schedule import GREEDY, Fault
 from tests.support import busy, hang
 
 _AIM_TIMEOUT_S = 8.0
 _HANG_TIMEOUT_S = 300.0
 _BUSY_GAUGES = {"router": "pool_routes"}
-# Clients should not notice a storage fault, so the evidence for one comes from these counters of the workers.
+# Clients should not notice these faults, so the evidence for one comes from counters of the workers.
 _SYMPTOMS = {
     "catalog": ('checkpoint_errors_total{target="catalog"}',),
     "etcd": ('checkpoint_errors_total{target="catalog"}',),
     "minio": ('tier_errors_total{tier="object"}',),
     "disk": ('tier_errors_total{tier="ssd"}', 'tier_evicted_objects_total{tier="ssd"}'),
+    "tenant": ('results_total{status="paused"}',),
 }
 
 
@@ -43,8 +44,9 @@ class Injection:
         started: Monotonic time of the injection.
         streams: The requests that were open at that moment, on any replica.
         healed: Monotonic time at which a replica's fault ended.
-        recovery_s: Time from the end of the fault until the replica was in service. Disks have None.
-        symptoms: Storage operations that failed meanwhile, and files evicted from a full disk.
+        recovery_s: Time from the end of the fault until the replica was in service. Disks and tenants have None.
+        symptoms: Storage operations that failed meanwhile, files evicted from a full disk, or attempts that a worker
+            paused beside a greedy tenant.
     """
 
     fault: Fault
@@ -115,6 +117,8 @@ class Injector:
             self._announce(f"{fault.target}: {fault.kind.action}{duration}")
             if fault.kind.component == "disk":
                 await _break_disk(self._cluster.disks[fault.target], fault)
+            elif fault.kind == GREEDY:
+                await self._load.flood(fault.duration_s)
             else:
                 injection.recovery_s = await self._break_replica(self._cluster.replicas[fault.target], fault)
                 injection.healed = time.monotonic() - injection.recovery_s
@@ -184,7 +188,7 @@ class Injector:
             for worker in self._cluster.healthy("worker"):
                 with suppress(httpx.TransportError):  # Another fault may hit the worker just now.
                     metrics = await self._cluster.metrics(worker)
-                    counts[worker.child.pid] = sum(metrics[name] for name in names)
+                    counts[worker.child.pid] = sum(metrics.get(name, 0) for name in names)
         return counts
 
 

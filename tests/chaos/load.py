@@ -17,9 +17,10 @@ from typing import Any
 
 import httpx
 
+from segue.continuation.tenancy import DEFAULT_TENANT
 from segue_cli.embedded.children import Child, ChildFailedError
 from segue_cli.exactness import Generation
-from tests.chaos.cluster import ChaosCluster
+from tests.chaos.cluster import GREEDY_TENANT, KEYS, ChaosCluster
 from tests.e2e.support import SAMPLED, random_prompt
 
 HUNG_AFTER_S = 120.0
@@ -27,6 +28,9 @@ _CONVERSATIONS_PER_USER = 3
 _MAX_HISTORY_TOKENS = 1_300
 _THINK_S = (3.0, 12.0)
 _ABANDON_SHARE = 0.04
+_GREEDY_CHOICES = (32, 32, *[1] * 96)  # The `n` of each client. The workers have 16 lanes and accept 128 requests.
+_GREEDY_TOKENS = 1_000
+_GREEDY_RETRY_S = 2.0
 _QUARANTINE = re.compile("prompt quarantined|workers were lost while running")
 
 
@@ -36,6 +40,7 @@ class Outcome(enum.StrEnum):
     ABANDONED = "abandoned"  # The user hung up on purpose.
     RETRIED = "retried"  # The ingress was killed, and another stream repeats the request.
     QUARANTINED = "quarantined"
+    REFUSED = "refused"  # HTTP 429.
     FAILED = "failed"
     HUNG = "hung"
 
@@ -45,6 +50,7 @@ class Stream:
     """One HTTP request.
 
     Attributes:
+        output: The tokens of the first choice.
         times: Monotonic times of the start, of each chunk and of the end.
         served: The response's `segue` object, if the stream completed.
     """
@@ -53,6 +59,8 @@ class Stream:
     max_tokens: int
     sampling: Mapping[str, object] | None = None
     ingress: str = ""
+    tenant: str = DEFAULT_TENANT
+    choices: int = 1
     request_id: str = ""
     output: list[int] = field(default_factory=list)
     times: list[float] = field(default_factory=lambda: [time.monotonic()])
@@ -81,6 +89,7 @@ class Load:
 
     def __init__(self, cluster: ChaosCluster, seed: int, users: int) -> None:
         self.streams: list[Stream] = []
+        self.greedy_streams: list[Stream] = []
         self.conversations: list[list[int]] = [[] for _ in range(users * _CONVERSATIONS_PER_USER)]
         self._cluster = cluster
         self._seed = seed
@@ -111,24 +120,46 @@ class Load:
     ) -> Stream:
         """Send a request to a healthy ingress. It is repeated only if that ingress is killed."""
         while True:
-            ingresses = self._cluster.healthy("ingress")
-            ingress = ingresses[len(self.streams) % len(ingresses)]
-            stream, process = Stream(prompt, max_tokens, sampling, ingress.name), ingress.child
-            self.streams.append(stream)
-            try:
-                async with asyncio.timeout(HUNG_AFTER_S):
-                    stream.outcome = await self._receive(stream, ingress.address.target, abandon)
-            except TimeoutError:
-                stream.outcome = Outcome.HUNG
-            except _ApiError as error:
-                stream.error = str(error)
-                stream.outcome = Outcome.QUARANTINED if _QUARANTINE.search(stream.error) else Outcome.FAILED
-            except httpx.TransportError as error:
-                stream.error = repr(error)
-                stream.outcome = Outcome.RETRIED if await _was_killed(process) else Outcome.FAILED
-            stream.times.append(time.monotonic())
+            stream = Stream(prompt, max_tokens, sampling)
+            await self._send(stream, self.streams, abandon)
             if stream.outcome is not Outcome.RETRIED:
                 return stream
+
+    async def flood(self, duration_s: float) -> None:
+        """Let another tenant ask for more long answers than the cluster can hold, and then hang up on all of them."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(duration_s), asyncio.TaskGroup() as tasks:
+                for choices in _GREEDY_CHOICES:
+                    tasks.create_task(self._run_greedy_client(choices))
+                while True:  # The users must send while the lanes are full.
+                    await asyncio.sleep(_GREEDY_RETRY_S)
+                    self.wake()
+
+    async def _run_greedy_client(self, choices: int) -> None:
+        while True:
+            prompt = random_prompt(20, len(self.greedy_streams))
+            stream = Stream(prompt, _GREEDY_TOKENS, tenant=GREEDY_TENANT, choices=choices)
+            await self._send(stream, self.greedy_streams, abandon=False)
+            await asyncio.sleep(_GREEDY_RETRY_S)
+
+    async def _send(self, stream: Stream, record: list[Stream], abandon: bool) -> None:
+        """Append a stream to `record` and run it. The healthy ingresses take turns."""
+        ingresses = self._cluster.healthy("ingress")
+        ingress = ingresses[len(record) % len(ingresses)]
+        stream.ingress, process = ingress.name, ingress.child
+        record.append(stream)
+        try:
+            async with asyncio.timeout(HUNG_AFTER_S):
+                stream.outcome = await self._receive(stream, ingress.address.target, abandon)
+        except TimeoutError:
+            stream.outcome = Outcome.HUNG
+        except _ApiError as error:
+            stream.error = str(error)
+            stream.outcome = Outcome.QUARANTINED if _QUARANTINE.search(stream.error) else Outcome.FAILED
+        except httpx.TransportError as error:
+            stream.error = repr(error)
+            stream.outcome = Outcome.RETRIED if await _was_killed(process) else Outcome.FAILED
+        stream.times.append(time.monotonic())
 
     async def _run_user(self, user: int) -> None:
         rng = random.Random(f"{self._seed}/{user}")
@@ -151,17 +182,21 @@ class Load:
             "model": self._cluster.model,
             "prompt": stream.prompt,
             "max_tokens": stream.max_tokens,
+            "n": stream.choices,
             "ignore_eos": True,
             "return_token_ids": True,
             "stream": True,
             "stream_options": {"include_usage": True},
             **(stream.sampling or {"temperature": 0}),
         }
-        url = f"http://{ingress}/v1/completions"
-        async with self._cluster.http.stream("POST", url, json=body, timeout=None) as response:
+        url, headers = f"http://{ingress}/v1/completions", {"authorization": f"Bearer {KEYS[stream.tenant]}"}
+        async with self._cluster.http.stream("POST", url, json=body, headers=headers, timeout=None) as response:
             stream.request_id = response.headers["x-request-id"]
             if response.status_code != 200:
-                raise _ApiError(f"HTTP {response.status_code}: {(await response.aread()).decode()}")
+                stream.error = f"HTTP {response.status_code}: {(await response.aread()).decode()}"
+                if response.status_code == 429 and not _QUARANTINE.search(stream.error):
+                    return Outcome.REFUSED
+                raise _ApiError(stream.error)
             async for line in response.aiter_lines():
                 if line == "data: [DONE]":
                     return Outcome.COMPLETED
@@ -178,7 +213,8 @@ def _record_chunk(stream: Stream, chunk: Mapping[str, Any]) -> None:
     stream.times.append(time.monotonic())
     stream.served = chunk.get("segue") or stream.served
     for choice in chunk["choices"]:
-        stream.output += choice["token_ids"]
+        if choice["index"] == 0:
+            stream.output += choice["token_ids"]
 
 
 async def _was_killed(process: Child) -> bool:

@@ -9,7 +9,7 @@ from statistics import median
 
 from tests.chaos.faults import Injection
 from tests.chaos.load import HUNG_AFTER_S, Outcome, Stream
-from tests.chaos.schedule import KINDS, Kind
+from tests.chaos.schedule import GREEDY, KINDS, Kind
 
 MIN_COMPLETION = 0.995
 _MUST_SHOW = (
@@ -17,6 +17,7 @@ _MUST_SHOW = (
     *(Kind(component, "reset") for component in ("worker", "router")),
     Kind("worker", "hang"),
     *(Kind("disk", action) for action in ("full", "vanished")),
+    GREEDY,
 )
 # One fault can be masked by another. For example, nothing is uploaded to MinIO while etcd is down.
 _MIN_TRIES = 4
@@ -27,10 +28,11 @@ class Report:
     """The results of one run, or of several together.
 
     Attributes:
-        streams: The requests that were sent while the schedule ran.
+        streams: The requests that the users sent while the schedule ran.
         problems: The findings of the injector, the final checks and the reference model.
         checked_tokens: Output tokens that were compared with the reference.
         differing_tokens: Those that the reference would not have chosen, including floating-point ties.
+        greedy_streams: The requests of the greedy tenant. They may be refused, but their tokens must be right.
     """
 
     streams: list[Stream] = field(default_factory=list)
@@ -38,6 +40,7 @@ class Report:
     problems: list[str] = field(default_factory=list)
     checked_tokens: int = 0
     differing_tokens: int = 0
+    greedy_streams: list[Stream] = field(default_factory=list)
 
     def __add__(self, other: Report) -> Report:
         return Report(**{name: value + getattr(other, name) for name, value in vars(self).items()})
@@ -53,6 +56,10 @@ class Report:
         return completed / max(1, completed + failed + hung)
 
     @property
+    def greedy_refusals(self) -> int:
+        return sum(stream.outcome is Outcome.REFUSED for stream in self.greedy_streams)
+
+    @property
     def restored_tokens(self) -> Counter[str]:
         tokens = Counter()
         for stream in self.streams:
@@ -66,6 +73,8 @@ class Report:
         for stream in self.streams:
             if stream.outcome is Outcome.HUNG:
                 yield f"request {stream.request_id} hung for {HUNG_AFTER_S:g} s"
+            if stream.outcome is Outcome.REFUSED:
+                yield f"request {stream.request_id} of an ordinary user was refused: {stream.error}"
             if stream.outcome is Outcome.COMPLETED and len(stream.output) != stream.max_tokens:
                 yield f"request {stream.request_id} got {len(stream.output)} tokens instead of {stream.max_tokens}"
         if self.completion < MIN_COMPLETION:
@@ -78,11 +87,14 @@ class Report:
             effects = [item.moved + item.symptoms for item in self.injections if item.fault.kind == kind]
             if len(effects) >= _MIN_TRIES and not any(effects):
                 yield f"{kind} had no visible effect in {len(effects)} tries"
+        if sum(item.fault.kind == GREEDY for item in self.injections) >= _MIN_TRIES and not self.greedy_refusals:
+            yield "the greedy tenant was never refused"
 
     def markdown(self) -> str:
         outcomes = self.outcomes
         restored = ", ".join(f"{count:,} from {tier}" for tier, count in self.restored_tokens.most_common())
         unserved = [stream for stream in self.streams if stream.outcome in (Outcome.FAILED, Outcome.QUARANTINED)]
+        paused = sum(item.symptoms for item in self.injections if item.fault.kind == GREEDY)
         lines = [
             f"- Faults: {len(self.injections)}",
             f"- Requests: {outcomes[Outcome.COMPLETED]:,} completed ({self.completion:.2%}), "
@@ -90,6 +102,8 @@ class Report:
             f"{outcomes[Outcome.ABANDONED]} abandoned on purpose",
             f"- Retries after the death of an ingress: {outcomes[Outcome.RETRIED]}",
             f"- Refused by the crash quarantine, all of them innocent: {outcomes[Outcome.QUARANTINED]}",
+            f"- Greedy tenant: {len(self.greedy_streams):,} requests, {self.greedy_refusals:,} refused with 429, "
+            f"{paused:,} attempts paused",
             f"- Tokens compared with transformers: {self.checked_tokens:,}, of which {self.differing_tokens} differ",
             f"- Tokens restored: {restored or 'none'}",
             *(f"- Request {stream.request_id} {stream.outcome}: {stream.error}" for stream in unserved),
@@ -105,10 +119,11 @@ class Report:
         yield "|---|--:|--:|--:|--:|--:|"
         for kind in KINDS:
             if group := [injection for injection in self.injections if injection.fault.kind == kind]:
-                moved, symptoms = sum(item.moved for item in group), sum(item.symptoms for item in group)
+                moved = sum(item.moved for item in group)
+                errors = 0 if kind == GREEDY else sum(item.symptoms for item in group)
                 pause = _median_and_max([item.pause_s for item in group if item.pause_s is not None])
                 recovery = _median_and_max([item.recovery_s for item in group if item.recovery_s is not None])
-                yield f"| {kind} | {len(group)} | {moved or ''} | {symptoms or ''} | {pause} | {recovery} |"
+                yield f"| {kind} | {len(group)} | {moved or ''} | {errors or ''} | {pause} | {recovery} |"
 
 
 def _median_and_max(values: Sequence[float]) -> str:

@@ -16,7 +16,9 @@ _ACTIONS = {
     "etcd": ("SIGKILL", "SIGSTOP", "reset"),
     "minio": ("SIGKILL", "SIGSTOP", "reset"),
     "disk": ("full", "vanished"),
+    "tenant": ("greedy",),
 }
+_LASTING_ACTIONS = ("SIGSTOP", "busy", "full", "vanished", "greedy")
 MAX_OUTAGE_S = 25
 """Outages fall on both sides of the heartbeat expiry (5 s), the catalog's lease (15 s) and gRPC's keepalive (20 s)."""
 
@@ -32,6 +34,7 @@ class Kind(NamedTuple):
 
 
 KINDS = tuple(Kind(component, action) for component, actions in _ACTIONS.items() for action in actions)
+GREEDY = Kind("tenant", "greedy")
 
 
 @dataclass(frozen=True)
@@ -59,8 +62,8 @@ def make_schedule(
     faults = []
     for slot, kind in enumerate(order):
         is_store = kind.component in STORES
-        lasts = kind.action in ("SIGSTOP", "busy", "full", "vanished") or (is_store and kind.action == "SIGKILL")
-        target = kind.component if is_store else f"{kind.component}-{rng.randrange(2)}"
+        lasts = kind.action in _LASTING_ACTIONS or (is_store and kind.action == "SIGKILL")
+        target = kind.component if is_store or kind == GREEDY else f"{kind.component}-{rng.randrange(2)}"
         at_s = (slot + rng.random()) * round_s / len(kinds)
         faults.append(Fault(at_s, kind, target, rng.uniform(0.1, 1) * max_outage_s if lasts else 0.0))
     return faults

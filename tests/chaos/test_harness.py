@@ -10,7 +10,7 @@ import pytest
 from tests.chaos.faults import Injection
 from tests.chaos.load import Outcome, Stream
 from tests.chaos.report import Report
-from tests.chaos.schedule import KINDS, Fault, Kind, make_schedule
+from tests.chaos.schedule import GREEDY, KINDS, Fault, Kind, make_schedule
 
 ATTEMPTS = [{"worker": f"worker-{index}", "restored_by_tier": {"ssd": {"tokens": 256}}} for index in range(2)]
 PLAIN = Stream([2], 2, output=[7, 8], times=[0.0, 3.0, 5.0], outcome=Outcome.COMPLETED)
@@ -18,6 +18,8 @@ RESUMED = replace(PLAIN, served={"attempt_details": ATTEMPTS})
 KILL = Injection(
     Fault(0, Kind("worker", "SIGKILL"), "worker-0", 0), started=2.5, streams=[RESUMED], recovery_s=9, pause_s=2
 )
+FLOOD = Injection(Fault(0, GREEDY, "tenant", 5), started=0, streams=[], symptoms=3)
+REFUSED = replace(PLAIN, output=[], outcome=Outcome.REFUSED)
 GOOD = Report([RESUMED] * 199, [KILL])
 
 
@@ -33,6 +35,12 @@ def test_one_failure_in_200_passes_and_quarantined_requests_are_counted_apart() 
     assert not list(report.failures())
     assert "innocent: 1" in report.markdown()
     assert "| worker SIGKILL | 1 | 1 |  | 2.0 / 2.0 | 9.0 / 9.0 |" in report.markdown()
+
+
+def test_a_greedy_tenant_may_be_refused_and_its_paused_attempts_are_reported() -> None:
+    report = GOOD + Report([], [FLOOD] * 4, greedy_streams=[PLAIN, REFUSED])
+    assert not list(report.failures())
+    assert "Greedy tenant: 2 requests, 1 refused with 429, 12 attempts paused" in report.markdown()
 
 
 def test_a_pause_counts_from_the_fault_unless_another_fault_froze_the_stream() -> None:
@@ -52,6 +60,9 @@ def test_a_pause_counts_from_the_fault_unless_another_fault_froze_the_stream() -
         (GOOD + Report([replace(PLAIN, output=[7])]), "got 1 tokens"),
         (GOOD + Report(problems=["a leak"]), "a leak"),
         (GOOD + Report([], [Injection(Fault(0, Kind("disk", "full"), "disk-0", 5), 0, [])] * 5), "no visible effect"),
+        (GOOD + Report([REFUSED]), "of an ordinary user was refused"),
+        (GOOD + Report([], [FLOOD] * 4), "never refused"),
+        (GOOD + Report([], [replace(FLOOD, symptoms=0)] * 4, greedy_streams=[REFUSED]), "no visible effect"),
         (Report([PLAIN], [KILL]), "no KV cache was restored"),
         (Report([RESUMED], [replace(KILL, streams=[PLAIN])]), "no stream was resumed"),
     ],
