@@ -70,7 +70,7 @@ class ModellessEngine(PagedEngine):
     def _abort(self, assignment: AssignmentId) -> None:
         pass
 
-    def _estimate_queue_ms(self, upcoming: Sequence[int]) -> float:
+    def _estimate_queue_ms(self, upcoming: Sequence[int], upcoming_steps: Sequence[int] = ()) -> float:
         return 0.0
 
     async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:

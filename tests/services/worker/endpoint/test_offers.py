@@ -84,6 +84,15 @@ async def test_decline_reasons_of_an_idle_worker(reason: DeclineReason, options:
         await worker.wait_idle()
 
 
+async def test_the_queue_time_counts_the_output_of_requests_that_wait_for_a_lane() -> None:
+    async with running(paused=True, lanes=1, echo_prefill_ms=0, echo_decode_ms=10) as worker, connect(worker) as router:
+        await router.offer((1, 2), 5)
+        await worker.engine.step()
+        before_ms = worker.engine.queue_ms()
+        await router.offer((3, 4), 300)
+        assert worker.engine.queue_ms() == before_ms + 300 * 10
+
+
 async def test_decline_reasons_of_a_busy_worker() -> None:
     async with (
         running(paused=True, max_requests=2, lanes=1, echo_decode_ms=50) as worker,

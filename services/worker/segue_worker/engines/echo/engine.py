@@ -122,15 +122,15 @@ class EchoEngine(PagedEngine):
         self._aborted.add(assignment)
         self._wakeup.set()
 
-    def _estimate_queue_ms(self, upcoming: Sequence[int]) -> float:
+    def _estimate_queue_ms(self, upcoming: Sequence[int], upcoming_steps: Sequence[int] = ()) -> float:
         lanes = self._lanes.values()
         prefill_tokens = sum(lane.pending for lane in lanes if not lane.generated)
         prefill_tokens += sum(job.prefill_tokens for job in self._waiting) + sum(upcoming)
         wait_ms = prefill_tokens * self._prefill_ms_per_token
         if lanes:
             running = [lane.job.request.max_new_tokens - lane.generated for lane in lanes]
-            waiting = [job.request.max_new_tokens for job in self._waiting]
-            wait_ms += steps_until_free_lane(running, waiting, self._info.lanes, len(upcoming)) * self._decode_step_ms
+            waiting = [*(job.request.max_new_tokens for job in self._waiting), *upcoming_steps]
+            wait_ms += steps_until_free_lane(running, waiting, self._info.lanes) * self._decode_step_ms
         return wait_ms
 
     async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:

@@ -87,8 +87,8 @@ class NativeEngine(PagedEngine):
     def _abort(self, assignment: AssignmentId) -> None:
         self.loop.cancel(assignment)
 
-    def _estimate_queue_ms(self, upcoming: Sequence[int]) -> float:
-        return self.loop.queue_ms(upcoming)
+    def _estimate_queue_ms(self, upcoming: Sequence[int], upcoming_steps: Sequence[int] = ()) -> float:
+        return self.loop.queue_ms(upcoming, upcoming_steps)
 
     async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
         await self._uploader.upload(targets, objects)

@@ -12,7 +12,7 @@ and its turn would never come.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass, replace
 
 from segue.controller.protocol import AssignmentId
@@ -57,6 +57,9 @@ class PrefillCoalescer:
 
     def __len__(self) -> int:
         return len(self._followers)
+
+    def __iter__(self) -> Iterator[AssignmentId]:
+        return iter(self._followers)
 
     def prefill_tokens(self) -> list[int]:
         """Return the prompt tokens that each follower must compute after its shared prefix."""

@@ -111,8 +111,13 @@ class PagedEngine(Engine):
         """End a job before the next step, if the step loop has it."""
 
     @abstractmethod
-    def _estimate_queue_ms(self, upcoming: Sequence[int]) -> float:
-        """Predict a new job's wait. `upcoming` has the prefill lengths of admitted jobs that are not enqueued yet."""
+    def _estimate_queue_ms(self, upcoming: Sequence[int], upcoming_steps: Sequence[int] = ()) -> float:
+        """Predict a new job's wait.
+
+        Args:
+            upcoming: The prefill lengths of admitted jobs that are not enqueued yet.
+            upcoming_steps: Their maximum output tokens.
+        """
 
     @abstractmethod
     async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
@@ -271,7 +276,8 @@ class PagedEngine(Engine):
     # --- Observation ---
 
     def queue_ms(self) -> float:
-        return self._estimate_queue_ms([*self._coalescer.prefill_tokens(), *self._unsubmitted.values()])
+        steps = [self._jobs[key].request.max_new_tokens for key in (*self._coalescer, *self._unsubmitted)]
+        return self._estimate_queue_ms([*self._coalescer.prefill_tokens(), *self._unsubmitted.values()], steps)
 
     def stats(self) -> EngineStats:
         return EngineStats(

@@ -87,21 +87,18 @@ def schedule(
     return Batch(refills, decodes, tuple(prefills))
 
 
-def steps_until_free_lane(running: Sequence[int], waiting: Sequence[int], lanes: int, upcoming: int = 0) -> int:
+def steps_until_free_lane(running: Sequence[int], waiting: Sequence[int], lanes: int) -> int:
     """Predict the decode steps until a new job gets a lane, if every job generates its maximum output.
 
     Args:
         running: Remaining output tokens of each running job.
         waiting: Maximum output tokens of each queued job, oldest first.
         lanes: Number of lanes.
-        upcoming: Number of further jobs ahead of the new one. They are assumed to be of average length.
     """
-    known = [*running, *waiting]
-    queued = [*waiting, *[sum(known) // max(1, len(known))] * upcoming]
-    if len(running) + len(queued) < lanes:
+    if len(running) + len(waiting) < lanes:
         return 0
     free_at = [0] * (lanes - len(running)) + sorted(running)
     heapify(free_at)
-    for steps in queued:
+    for steps in waiting:
         heapreplace(free_at, free_at[0] + steps)
     return free_at[0]

@@ -148,8 +148,8 @@ class DeviceLoop:
         with self._lock:
             return self._costs.copy()
 
-    def queue_ms(self, upcoming: Sequence[int] = ()) -> float:
-        """Predict a new job's wait. `upcoming` has the prefill lengths of admitted jobs that are not submitted yet."""
+    def queue_ms(self, upcoming: Sequence[int] = (), upcoming_steps: Sequence[int] = ()) -> float:
+        """Predict a new job's wait, given the prefill lengths and output limits of unsubmitted jobs."""
         with self._lock:
             costs, started_s = self.costs(), self._step_started_s
             lanes, waiting = list(self._lanes.values()), [job for job, _ in self._waiting.values()]
@@ -165,8 +165,8 @@ class DeviceLoop:
         wait_ms = costs.backlog_ms(backlog)
         if lanes:
             running_steps = [lane.job.request.max_new_tokens - lane.generated for lane in lanes]
-            waiting_steps = [job.request.max_new_tokens for job in waiting]
-            steps = steps_until_free_lane(running_steps, waiting_steps, self._limits.lanes, len(upcoming))
+            waiting_steps = [*(job.request.max_new_tokens for job in waiting), *upcoming_steps]
+            steps = steps_until_free_lane(running_steps, waiting_steps, self._limits.lanes)
             wait_ms += steps * costs.decode_ms(self._limits.lanes)
         return wait_ms
 
