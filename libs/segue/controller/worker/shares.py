@@ -198,9 +198,12 @@ class TenantShares:
 
 
 def _queue_order(state: AssignmentState) -> tuple[bool, int, int]:
-    """Order one tenant's assignments: interrupted streams first, then by priority, then by arrival."""
+    """Order one tenant's assignments: interrupted streams first, then by priority, then by arrival.
+
+    A crash suspect counts as interrupted. The other suspects of that crash are declined until it has a token.
+    """
     request = state.offer.request
-    return not request.interrupted, -request.priority, state.arrival
+    return not (request.interrupted or state.offer.suspect), -request.priority, state.arrival
 
 
 def _pause_order(state: AssignmentState) -> tuple[bool, int, int]:

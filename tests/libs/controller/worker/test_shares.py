@@ -35,11 +35,11 @@ class Device:
         self.feed = Inbox(self._handle).feed
 
     def offer(
-        self, tenant: str, prompt: int = 10, budget: int = 990, weight: float = 1.0, **fields: Any
+        self, tenant: str, prompt: int = 10, budget: int = 990, weight: float = 1.0, suspect: int = 0, **fields: Any
     ) -> AssignmentId:
         name = f"{tenant}{len(self.offers)}"
         generation = replace(request(name, prompt, budget, tenant=tenant, deadline_ms=1_000), **fields)
-        offer = make_offer(name, request=generation, tenant_weight=weight)
+        offer = make_offer(name, request=generation, tenant_weight=weight, suspect=suspect)
         self.offers[offer.assignment] = offer
         self.feed(events.OfferReceived(offer, 1, 0.0, self._pages()))
         return offer.assignment
@@ -128,6 +128,14 @@ def test_a_slice_does_not_overtake_a_waiting_request() -> None:
     device.offer("a", output_start=5)
     device.finish(running)
     assert device.running() == [waiting]
+
+
+def test_a_crash_suspect_is_tried_before_its_tenants_queue() -> None:
+    device = Device(lanes=1)
+    running, *_ = device.fill("a", 5)
+    suspect = device.offer("a", suspect=1)
+    device.finish(running)
+    assert device.running() == [suspect]
 
 
 def test_tenants_alternate_on_a_single_lane() -> None:
