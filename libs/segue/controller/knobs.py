@@ -17,7 +17,7 @@ class RouterKnobs:
         offer_timeout_ms: Time after which an unanswered offer is cancelled and the next candidate is tried.
         default_deadline_ms: Deadline of a request that does not set one.
         max_inflight_offers: Unanswered offers allowed per worker process. Further requests for it are held.
-        max_attempts: Failed attempts after which a request fails. Capacity declines and offer timeouts do not count.
+        max_attempts: Failed attempts after which a request fails. Declines for load and offer timeouts do not count.
         max_worker_losses: Lost workers after which a request fails and its prompt is quarantined, despite progress.
         drop_window_ms: An attempt that broke off this shortly before its worker crashed is attributed to that crash.
         prompt_quarantine_ms: How long a crash counts against the prompts that were on the worker.

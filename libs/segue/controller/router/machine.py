@@ -376,7 +376,10 @@ class RouterMachine:
             self._on_declined(state, reply)
 
     def _on_declined(self, state: RequestState, reply: OfferReply) -> None:
-        out_of_capacity = reply.reason in CAPACITY_DECLINES
+        is_avoided = _active_attempt(state).candidate.worker in state.avoid
+        # The reply corrects the router's estimate of the queue. If a plan underestimates it again, it is growing fast.
+        queue_longer = reply.reason is DeclineReason.QUEUE_LONGER
+        out_of_capacity = reply.reason in CAPACITY_DECLINES or (queue_longer and is_avoided)
         # The worker evicted the prefix, but its candidates for other tiers are still valid.
         stale_prefix = reply.reason is DeclineReason.PREFIX_GONE
         # Several candidates of one plan can build on the same evicted prefix, which counts as one failure.
@@ -385,14 +388,14 @@ class RouterMachine:
         duplicate = reply.reason is DeclineReason.DUPLICATE
         # In a rollout, any number of workers may be too old. Each then ranks last, and only its second decline counts.
         too_old = reply.reason is DeclineReason.UNKNOWN_FIELD
-        first_too_old = too_old and _active_attempt(state).candidate.worker not in state.avoid
+        first_too_old = too_old and not is_avoided
         choice = _active_attempt(state).choice
         self._end_attempt(
             state,
             Outcome.DECLINED,
             f"declined {reply.reason.name}{': ' + reply.detail if reply.detail else ''}",
             decline=reply.reason,
-            count_failure=not (out_of_capacity or stale_again or first_too_old),
+            count_failure=not (out_of_capacity or queue_longer or stale_again or first_too_old),
             out_of_capacity=out_of_capacity,
             drop_worker=not (stale_prefix or duplicate),
             avoid=not (stale_prefix or duplicate),

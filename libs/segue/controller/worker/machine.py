@@ -360,7 +360,7 @@ class WorkerMachine:
             return DeclineReason.QUEUE_FULL, "another prompt that may have crashed a worker is being tried"
         predicted = offer.candidate.queue_ms
         margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms)
-        # This decline counts towards the router's limit of attempts, which must not end a stream that has begun.
+        # A stream that has begun is not sent on, because it would wait for another plan and lose its cached prefix.
         if event.queue_ms > predicted + margin and not request.resumed:
             return DeclineReason.QUEUE_LONGER, f"the queue is {event.queue_ms:.0f} ms, predicted {predicted:.0f}"
         return None

@@ -81,6 +81,18 @@ def test_decline_skips_the_worker_unless_only_its_prefix_is_gone() -> None:
     ]
 
 
+@pytest.mark.parametrize("workers", ["a", "abcdefgh"])
+def test_queues_that_keep_growing_make_a_request_wait_and_never_fail_it(workers: str) -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    for plans in range(2 * driver.machine.knobs.max_attempts):
+        driver.plan(*map(candidate_on, workers))
+        for _ in workers:
+            driver.reply(False, DeclineReason.QUEUE_LONGER)
+        assert driver.machine.phase("r") is (Phase.WAITING if plans else Phase.PLANNING)
+        driver.feed(events.CapacityFreed(1))
+
+
 def test_candidates_that_share_an_evicted_prefix_do_not_use_up_the_attempts() -> None:
     driver = Driver()
     driver.submit(request("r"))
