@@ -37,6 +37,7 @@ from segue_cli.embedded.children import Child, Supervisor
 from segue_cli.embedded.cluster import ClusterSpec, run_cluster
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.support.otlp import otlp_receiver
+from tests.support.processes import descendants
 
 PROMPT_BYTES = 1_000
 WORDS = [word for word in demo_text().split() if word.isascii()]
@@ -76,9 +77,15 @@ class Target:
 
 
 def _cpu_ms(child: Child) -> float:
-    clock = ctypes.c_int()  # The times in /proc advance in steps of 10 ms, which is too coarse for a short round.
-    if child.pid is None or ctypes.CDLL(None).clock_getcpuclockid(child.pid, ctypes.byref(clock)):
+    if child.pid is None:
         raise RuntimeError(f"{child.spec.name} has exited; its last output was {list(child.tail)}")
+    return sum(map(_process_cpu_ms, (child.pid, *descendants(child.pid))))  # An ingress tokenizes in child processes.
+
+
+def _process_cpu_ms(pid: int) -> float:
+    clock = ctypes.c_int()  # The times in /proc advance in steps of 10 ms, which is too coarse for a short round.
+    if ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise RuntimeError(f"process {pid} has exited")
     return 1_000 * time.clock_gettime(clock.value)
 
 

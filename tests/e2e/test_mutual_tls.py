@@ -238,7 +238,8 @@ async def test_viewer_sees_no_chunk_hash_or_salt(secured: Secured) -> None:
     await deployment.admin.wait_until_resident(first.processed)
     second = await next_turn(deployment, first, seed=5)
     await recorded_attempts(deployment, second.served.request_id)
-    public = set((await secured.endpoint("worker-0")).models)
+    endpoint = await secured.endpoint("worker-0")
+    public = {*endpoint.models, endpoint.bundle, endpoint.tokenizer}
 
     async def digests_seen_by(role: Role) -> set[str]:
         async with (
