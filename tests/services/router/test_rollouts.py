@@ -105,6 +105,14 @@ async def test_a_request_is_held_without_a_worker_only_if_no_other_router_is_lef
         await held.completed(4)
 
 
+async def test_a_name_that_was_unknown_before_a_catalog_outage_is_refused() -> None:
+    async with running(Job.run) as harness:
+        assert (await (await harness.ingress.submit(request(model="new"))).end()).code is StatusCode.NOT_FOUND
+        await harness.catalog.stop()
+        await eventually(lambda: harness.router.models._entries["new"].models is None, "a refresh has failed")
+        await assert_unavailable(await harness.ingress.submit(request(model="new")), "not cached", refused=True)
+
+
 async def test_a_stream_is_handed_back_when_the_router_loses_its_last_worker() -> None:
     async with running(None, pool=NEVER) as harness:
         stream = await submit_with_alternative(harness)

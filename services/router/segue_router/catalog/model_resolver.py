@@ -36,7 +36,7 @@ class ModelUnresolvedError(Exception):
 
 @dataclass(slots=True)
 class _Entry:
-    models: tuple[Model, ...] | None  # None if no fetch has succeeded; empty if the name is unknown.
+    models: tuple[Model, ...] | None  # None if the catalog has not answered; empty if the name is unknown.
     fetched_at: float
     used_at: float
 
@@ -120,7 +120,7 @@ class ModelResolver:
                 models = ()
             else:
                 log.debug("catalog unavailable", code=error.code().name, detail=error.details())
-                if previous is not None and previous.models is not None:
+                if previous is not None and previous.models:  # An unknown name may have been registered since.
                     return
                 models = None
         now = loop.time()
@@ -129,7 +129,7 @@ class ModelResolver:
             del self._entries[min(self._entries, key=lambda key: self._entries[key].used_at)]
         for model in models or ():
             self._by_fingerprint[model.fingerprint] = model
-        if previous is None and models is None:
+        if models is None and (previous is None or previous.models is not None):
             self.request_refresh()  # Switch `run` to its retry interval.
         if previous is not None and previous.models != models and models is not None:
             self._on_change()

@@ -3,8 +3,9 @@
 A stuck device raises no error, and heartbeats come from the event loop, so routers would go on using the worker. The
 watchdog therefore times everything that the worker waits for:
 
-- a step, while a job is submitted. Each step counts, so a long prompt or queue does not matter. A job that only waits
-  for another one's restore needs no step, and a job that is cancelled or rejected proves nothing about the device;
+- a step, while a job is submitted. Each step counts, and each layer if the engine reports them, so a long prompt or
+  queue does not matter. A job that only waits for another one's restore needs no step, and a job that is cancelled or
+  rejected proves nothing about the device;
 - each of the engine's `pending_calls`, such as a copy of KV cache. Waiting for storage is not among them.
 
 It measures listening time (see `segue.silence`), so a pause of the worker itself is not held against the engine.
@@ -38,6 +39,7 @@ class EngineWatchdog:
         self._timeout_s = timeout_s
         self._jobs: set[AssignmentId] = set()
         self._stepped = False
+        self._layers_started = 0
         self._waiting_since_s: dict[AssignmentId | PendingCall, float] = {}
 
     def job_submitted(self, assignment: AssignmentId) -> None:
@@ -62,8 +64,7 @@ class EngineWatchdog:
 
     def check(self, now_s: float) -> str | None:
         """Describe the wait that has lasted too long at listening time `now_s`, if there is one."""
-        awaited = [*self._jobs_without_a_step(), *self._engine.pending_calls()]
-        self._stepped = False
+        awaited = [*self._take_stalled_jobs(), *self._engine.pending_calls()]
         since_s = self._waiting_since_s = {item: self._waiting_since_s.get(item, now_s) for item in awaited}
         oldest = min(since_s, key=since_s.__getitem__, default=None)
         if oldest is None or now_s - since_s[oldest] < self._timeout_s:
@@ -74,10 +75,12 @@ class EngineWatchdog:
         task = oldest.task if isinstance(oldest, PendingCall) else f"finish a step for its {len(self._jobs)} jobs"
         return f"the engine did not {task} within {limit_s:.3g} s; check the device, or raise engine_timeout_s"
 
-    def _jobs_without_a_step(self) -> Collection[AssignmentId]:
-        if self._stepped or len(self._jobs) <= self._engine.stats().coalesced_jobs:
-            return ()
-        return self._jobs
+    def _take_stalled_jobs(self) -> Collection[AssignmentId]:
+        """Return the jobs that need a step, unless the engine has moved since the previous call."""
+        stats = self._engine.stats()
+        moved = self._stepped or stats.layers_started != self._layers_started
+        self._stepped, self._layers_started = False, stats.layers_started
+        return () if moved or len(self._jobs) <= stats.coalesced_jobs else self._jobs
 
     def _full_step_s(self) -> float:
         engine = self._engine

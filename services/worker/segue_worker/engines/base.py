@@ -106,6 +106,7 @@ class EngineStats:
         coalesced_jobs: Jobs now waiting for another job to compute a shared prefix.
         preemptions: Running jobs that lost their KV cache and had to recompute it. Admission should prevent this.
         prefilled_tokens: Prompt tokens computed since startup.
+        layers_started: Model layers begun since startup, which shows that a slow step is moving. 0 if unknown.
     """
 
     pages: Mapping[str, Pages]
@@ -113,6 +114,7 @@ class EngineStats:
     coalesced_jobs: int = 0
     preemptions: int = 0
     prefilled_tokens: int = 0
+    layers_started: int = 0
 
     @property
     def largest_group(self) -> Pages:

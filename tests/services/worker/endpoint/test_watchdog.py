@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -51,6 +52,17 @@ async def test_steps_that_are_known_to_be_slow_get_more_time() -> None:
         await router.offer(PROMPT[:10])
         assert is_healthy(worker.watchdog)
         assert "within 300 s" in worker.watchdog.check(301)
+
+
+async def test_a_step_is_healthy_while_its_layers_advance() -> None:
+    async with running(paused=True) as worker, connect(worker) as router:
+        await router.offer(PROMPT[:10])
+        stats = worker.engine.stats()
+        for layer in range(1, 5):
+            worker.engine.stats = Mock(return_value=replace(stats, layers_started=layer))
+            assert worker.watchdog.check(layer * TIMEOUT_S) is worker.watchdog.check((layer + 0.5) * TIMEOUT_S) is None
+        assert worker.watchdog.check(6 * TIMEOUT_S)
+        del worker.engine.stats
 
 
 async def test_cancellations_and_rejected_jobs_neither_hide_nor_fake_a_hang() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Sequence
+from dataclasses import replace
 
 from llguidance import LLTokenizer
 
@@ -12,7 +13,7 @@ from segue.chunks.cost import CostMeter
 from segue.continuation.objects import ObjectView
 from segue.controller.protocol import AssignmentId, DecodeCost, GenerationRequest, PrefillCost
 from segue.paging.tables import GroupPages
-from segue_worker.engines.base import EngineEvent, EngineInfo, GroupKV, JobEnded, RangeCompleted
+from segue_worker.engines.base import EngineEvent, EngineInfo, EngineStats, GroupKV, JobEnded, RangeCompleted
 from segue_worker.engines.costs import WARMUP_NEW_TOKENS, measure_steps
 from segue_worker.engines.native.attention.kv_cache import KVCache
 from segue_worker.engines.native.device import explain_cuda_errors
@@ -65,6 +66,9 @@ class NativeEngine(PagedEngine):
     @property
     def load_meter(self) -> CostMeter:
         return self._uploader.meter
+
+    def stats(self) -> EngineStats:
+        return replace(super().stats(), layers_started=self.loop.layers_started)
 
     def prefill_costs(self) -> Sequence[PrefillCost]:
         return self.loop.costs().prefill_table()

@@ -6,6 +6,7 @@ argument `segue_step`. transformers builds neither a mask nor a cache for a cust
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
@@ -22,10 +23,11 @@ RECIPE = "paged-sdpa"
 
 @dataclass(frozen=True, slots=True)
 class StepState:
-    """The batch layout and the KV cache, which every layer of a forward pass receives."""
+    """The batch layout and the KV cache, which every layer of a forward pass receives. Each calls `on_layer`."""
 
     step: Step
     kv: KVCache
+    on_layer: Callable[[], None] | None = None
 
 
 def paged_attention(
@@ -62,6 +64,8 @@ def paged_attention(
             raise NotImplementedError(f"paged attention does not implement {name}; use a model without it")
     layer: int = module.layer_idx  # type: ignore[assignment]
     step, kv = segue_step.step, segue_step.kv
+    if segue_step.on_layer is not None:
+        segue_step.on_layer()
     group = step.groups[step.group_of_layer[layer]]
     keys, values = kv.keys[layer], kv.values[layer]
     kv_heads, dim = keys.shape[2:]

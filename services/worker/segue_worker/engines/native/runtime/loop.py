@@ -91,6 +91,7 @@ class DeviceLoop:
         # With a thread per lane, one slow grammar does not delay the masks of other jobs.
         self._grammar_threads = ThreadPoolExecutor(limits.lanes, thread_name_prefix="grammar")
         self._thread = threading.Thread(target=self._run, name="device-loop", daemon=True)
+        self.layers_started = 0  # Over all forward passes. Any thread may read it.
         # Used only by the loop's thread.
         self._tables = PageTables(
             kv.layout, model.descriptor.windows, limits.lanes, max_context, kv.page_size, model.device
@@ -373,7 +374,7 @@ class DeviceLoop:
         This waits for the device, because the step's events promise that its KV cache is complete.
         """
         step = build_step(self._tables, decodes, prefills, self._model.dtype)
-        hidden = self._model.hidden(StepState(step, self._kv))
+        hidden = self._model.hidden(StepState(step, self._kv, self._count_layer))
         self._score_prompts([*decodes, *prefills], hidden)
         if not len(step.logit_rows):
             if self._model.device.type == "cuda":
@@ -382,6 +383,9 @@ class DeviceLoop:
         logits = self._model.logits(hidden.index_select(0, step.logit_rows))
         max_logits, argmax = logits.max(dim=1)
         return list(zip(logits, max_logits.tolist(), argmax.tolist(), strict=True))
+
+    def _count_layer(self) -> None:
+        self.layers_started += 1
 
     def _score_prompts(self, spans: Sequence[TokenSpan], hidden: Tensor) -> None:
         row = 0

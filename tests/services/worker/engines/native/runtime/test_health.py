@@ -67,3 +67,9 @@ async def test_a_sink_that_loses_events_stops_the_worker(tiny: ModelPair) -> Non
     with recorded_crashes() as crashes, harness:
         harness.loop.submit(harness.job("a", tiny.prompt(20, seed=1), 5))
         assert (await crashes.next())[1] is injected
+
+
+def test_each_layer_of_a_step_counts_as_progress(tiny: ModelPair) -> None:
+    with Harness(tiny, lanes=1) as harness:
+        harness.run(harness.job("one step", tiny.prompt(5, seed=1), 1))
+        assert harness.loop.layers_started == len(tiny.model.descriptor.windows) > 1
