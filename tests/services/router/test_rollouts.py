@@ -123,11 +123,11 @@ async def test_a_stream_is_handed_back_when_the_router_loses_its_last_worker() -
 
 @pytest.mark.parametrize("cause", ["drained", "withheld", "lost"])
 async def test_queued_requests_time_out_once_their_only_worker_is_unusable(cause: str) -> None:
-    async with running(Job.run, pool={"no_coverage_wait_s": 0.1}) as harness:
+    async with running(None, pool={"no_coverage_wait_s": 0.1}) as harness:
         worker, router = harness.worker, harness.router
-        worker.script = None
-        busy = await harness.ingress.submit()
-        job = await begin(harness, busy)  # Its route keeps a withheld worker connected.
+        if cause == "withheld":
+            busy = await harness.ingress.submit()
+            job = await begin(harness, busy)  # Its route keeps the worker connected.
         worker.load = Load(active=4, pages=Pages(total=1_000))
         worker.send_heartbeat()
         await eventually(lambda: not router.monitor.fleet.view("w0").load.pages.free, "full")
@@ -141,9 +141,9 @@ async def test_queued_requests_time_out_once_their_only_worker_is_unusable(cause
             harness.expire_heartbeat(worker)
         for stream in queued:
             await assert_unavailable(stream, "no worker can be reached", refused=False)
-        busy.cancel()
-        await busy.end()
-        job.result(ResultStatus.CANCELLED)
+        if cause == "withheld":
+            job.finish()
+            await busy.completed(4)
 
 
 # --- Replaced weights ---
