@@ -64,7 +64,7 @@ class EngineWatchdog:
 
     def check(self, now_s: float) -> str | None:
         """Describe the wait that has lasted too long at listening time `now_s`, if there is one."""
-        awaited = [*self._take_stalled_jobs(), *self._engine.pending_calls()]
+        awaited: list[AssignmentId | PendingCall] = [*self._take_stalled_jobs(), *self._engine.pending_calls()]
         since_s = self._waiting_since_s = {item: self._waiting_since_s.get(item, now_s) for item in awaited}
         oldest = min(since_s, key=since_s.__getitem__, default=None)
         if oldest is None or now_s - since_s[oldest] < self._timeout_s:
