@@ -31,11 +31,14 @@ class Observer:
         address: The HOST:PORT advertised to routers and peers. Empty until the gRPC server is bound.
     """
 
-    def __init__(self, worker_id: str, zone: str, machine: WorkerMachine, engine: Engine, storage: KVStorage) -> None:
+    def __init__(
+        self, worker_id: str, zone: str, machine: WorkerMachine, engine: Engine, storage: KVStorage, bundle_digest: str
+    ) -> None:
         self.worker_id = worker_id
         self.address = ""
         self.info = engine.describe()
         self._zone = zone
+        self._bundle_digest = bundle_digest
         self._machine = machine
         self._engine = engine
         self._storage = storage
@@ -51,6 +54,8 @@ class Observer:
             (self.info.model.fingerprint,),
             self._engine.stats().largest_group.total,
             self._storage.volume_id,
+            bundle=self._bundle_digest,
+            tokenizer=self._machine.tokenizer,
         )
 
     def load(self) -> Load:

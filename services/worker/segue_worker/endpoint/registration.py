@@ -116,8 +116,6 @@ class Registration:
             models=[cast(registration_pb2.Model, to_proto(model)) for model in models],
             names=names,
         )
-        if self.bundle is not None:
-            self._request.endpoint.bundle, self._request.endpoint.tokenizer = self.bundle.digest, self.bundle.tokenizer
         deadline = time.monotonic() + timeout_s
         failures = 0
         while True:
