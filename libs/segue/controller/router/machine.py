@@ -675,9 +675,14 @@ class RouterMachine:
 
     def _offer_next(self, state: RequestState) -> None:
         """Offer the request to the best remaining candidate. If there is none, queue it or plan again."""
+        processes = {i: (state.ranked[i].candidate.worker, state.ranked[i].candidate.epoch) for i in state.remaining}
         if (allowed := self._quarantine.allowed_processes(state.crashes, self._now)) is not None:
-            candidates = {i: state.ranked[i].candidate for i in state.remaining}
-            state.remaining = [i for i, option in candidates.items() if (option.worker, option.epoch) in allowed]
+            state.remaining = [i for i in state.remaining if processes[i] in allowed]
+        if state.out_of_capacity and any(record.outcome is Outcome.DECLINED for record in state.records):
+            # A held request gets a new plan. If all workers are full, it would go from one hold to the next and never
+            # reach the queue, and such requests would keep each other's offer windows full.
+            request_id = state.request.request_id
+            state.remaining = [i for i in state.remaining if self._windows.can_offer(request_id, processes[i])]
         exhausted = not state.remaining
         convicted = self._quarantine.verdict(state.crashes, self._now) is not None
         must_fail = convicted or state.failed_attempts >= self.knobs.max_attempts
@@ -692,7 +697,7 @@ class RouterMachine:
             return
         option = state.ranked[state.remaining[0]]
         candidate = option.candidate
-        process = (candidate.worker, candidate.epoch)
+        process = processes[state.remaining[0]]
         if not self._windows.can_offer(state.request.request_id, process):
             self._hold_for_offer_slot(state, process)
             return

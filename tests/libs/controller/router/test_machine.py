@@ -119,6 +119,22 @@ def test_a_wake_round_tries_a_tenants_other_requests_only_if_a_smaller_one_may_f
         assert decline_planned_requests() == tried
 
 
+def test_requests_that_full_workers_decline_reach_the_queue_although_the_offer_windows_are_full() -> None:
+    driver, requests = Driver(RouterKnobs(max_inflight_offers=1)), 30
+    for number in range(requests):
+        driver.submit(request(f"r{number}"))
+    for position, effect in enumerate(driver.log):  # The log grows meanwhile, so effects are answered in order.
+        assert position < 200 * requests, "the requests are offered without end"
+        if isinstance(effect, effects.PlanRequested):
+            rotated = ("abc" * 2)[int(effect.request_id[1:]) % 3 :][:3]
+            workers = sorted(rotated, key=effect.avoid.__contains__)
+            driver.plan(*map(candidate_on, workers), request_id=effect.request_id)
+        elif isinstance(effect, effects.SendOffer):
+            reply = OfferReply(effect.offer.assignment, effect.offer.epoch, False, DeclineReason.QUEUE_FULL)
+            driver.feed(events.ReplyReceived(effect.worker, reply))
+    assert driver.machine.waiting == requests and len(driver.all(effects.SendOffer)) <= 3 * requests
+
+
 def test_candidates_that_share_an_evicted_prefix_do_not_use_up_the_attempts() -> None:
     driver = Driver()
     driver.submit(request("r"))
