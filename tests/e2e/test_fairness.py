@@ -7,6 +7,7 @@ import json
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -84,7 +85,8 @@ async def test_a_short_request_pauses_a_long_answer_which_stays_the_same(
     cluster: Deployment, requests: int, choices: int, prompt_tokens: int
 ) -> None:
     async def long_answers() -> list[list[int]]:
-        fields = {"n": choices, "max_tokens": SLICE_TOKENS + 8, "temperature": 1.0, "seed": 5}
+        # A pause changes the rounding. Among all tokens, one of these thousands of draws would be a floating-point tie.
+        fields = {"n": choices, "max_tokens": SLICE_TOKENS + 8, "temperature": 1.0, "top_k": 4, "seed": 5}
         prompts = [random_prompt(prompt_tokens, seed) for seed in range(requests)]
         responses = await asyncio.gather(*(complete(cluster, "heavy", prompt, **fields) for prompt in prompts))
         return [
@@ -114,7 +116,7 @@ async def test_overload_is_shed_from_the_heavy_tenant_only(tmp_path: Path) -> No
         heavy = [
             asyncio.create_task(complete(deployment, "heavy", [7, number], max_tokens=1_000)) for number in range(80)
         ]
-        refused = [await response for response, _ in zip(asyncio.as_completed(heavy), range(30), strict=False)]
+        refused = [await response for response in islice(asyncio.as_completed(heavy), 30)]
         assert Counter(response.status_code for response in refused) == {429: 30}
         assert all(int(response.headers["retry-after"]) >= 15 and "would wait" in response.text for response in refused)
         for _ in range(3):
