@@ -12,8 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
-
-from blake3 import blake3
+from hashlib import blake2b
 
 from segue.controller.catalog_facts import ChunkEntry
 
@@ -153,7 +152,7 @@ class GenerationRequest:
     @property
     def tenant_tag(self) -> str:
         """Identifies the tenant in a worker's reports, which must not reveal its name."""
-        return blake3(f"{self.tenant_salt} {self.tenant}".encode()).hexdigest(8)
+        return blake2b(f"{self.tenant_salt} {self.tenant}".encode(), digest_size=8).hexdigest()
 
     @property
     def scores_prompt(self) -> bool:
@@ -324,7 +323,8 @@ class Load:
     decoding: int = 0
     waiting: int = 0
     pages: Pages = Pages()
-    dominant_tenant: str = ""  # The `tenant_tag` of the tenant with the most reserved KV cache for its weight.
+    dominant_tenant: str = ""  # The `tenant_tag` of the tenant that holds the most for its weight.
+    queue_full: bool = False
 
 
 @dataclass(frozen=True, slots=True)

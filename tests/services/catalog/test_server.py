@@ -14,8 +14,10 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
+from segue.service.channel import open_channel
 from segue.service.lifecycle import Service
 from segue.service.settings import SettingsError, load
+from segue.service.transport import Transport
 from segue_catalog.etcd.errors import EtcdUnavailableError
 from segue_catalog.gc.ownership import BucketOwnership
 from segue_catalog.server import build
@@ -45,7 +47,7 @@ async def test_process_creates_its_bucket_serves_and_stops_cleanly(base_settings
             assert "segue.v1.Catalog" in await asyncio.to_thread(reflected.get_services)
             described = await asyncio.to_thread(reflected.FindFileContainingSymbol, "segue.v1.Catalog")
             assert described.name == "segue/v1/catalog.proto"
-        async with grpc.aio.insecure_channel(address.target) as channel:
+        async with open_channel(address.target, Transport()) as channel:
             health = await health_pb2_grpc.HealthStub(channel).Check(
                 health_pb2.HealthCheckRequest(service="segue.v1.Catalog")
             )

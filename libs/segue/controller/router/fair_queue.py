@@ -74,10 +74,6 @@ class FairQueue:
         """Return whether any request for the model is queued."""
         return any(key[0] == model and flow.waiters for key, flow in self._flows.items())
 
-    def keys_in_flow(self, waiter: Waiter) -> list[str]:
-        """Return the ids of the queued requests in the flow of a checked-out request."""
-        return [other.key for other in self._flows[waiter.flow].waiters]
-
     def add(self, waiter: Waiter) -> bool:
         """Queue a request, or return False if `max_size` requests would be ahead of it."""
         own = len(self._flows[waiter.flow].waiters) if waiter.flow in self._flows else 0

@@ -687,7 +687,6 @@ class RouterMachine:
         convicted = self._quarantine.verdict(state.crashes, self._now) is not None
         must_fail = convicted or state.failed_attempts >= self.knobs.max_attempts
         if exhausted or must_fail:
-            self._skip_flow_if_workers_are_full(state)
             self._record_decision(state)
             was_fast_path = state.plan.is_fast_path
             if exhausted and state.out_of_capacity and not must_fail and not was_fast_path:
@@ -721,16 +720,6 @@ class RouterMachine:
             SetTimer(timer, self.knobs.offer_timeout_ms * state.offer_timeout_factor),
             SendOffer(candidate.worker, offer),
         ]
-
-    def _skip_flow_if_workers_are_full(self, state: RequestState) -> None:
-        """End the wake round for a woken request's tenant if no worker had a place for it, however small it was.
-
-        The tenant's other requests would be declined too, and each offer carries a whole prompt.
-        """
-        are_full = {record.decline for record in state.records} == {DeclineReason.QUEUE_FULL}
-        # A suspect gets the same decline from a worker that is trying another suspect.
-        if are_full and state.waiter is not None and not self._quarantine.suspect(state.crashes, self._now):
-            self._woken_this_round.update(self._queue.keys_in_flow(state.waiter))
 
     def _hold_for_offer_slot(self, state: RequestState, process: Process) -> None:
         """Hold the request until the process answers an earlier offer, or fail it if too many are held."""

@@ -48,6 +48,11 @@ def fits_kv_cache(view: WorkerView, match: PrefixMatch) -> bool:
     return not capacity or match.total_tokens <= capacity
 
 
+def has_queue_room(view: WorkerView, match: PrefixMatch) -> bool:
+    """Accept a worker that has fewer than its maximum number of assignments."""
+    return not view.load.queue_full or view.worker in match.claimable
+
+
 def has_capacity(view: WorkerView, match: PrefixMatch) -> bool:
     """Accept a worker that has enough pages now, counting those that it can share with a cached prefix."""
     if match.total_tokens <= (view.free_pages + view.load.pages.evictable) * view.heartbeat.page_tokens:
@@ -59,6 +64,7 @@ FILTERS = (
     Filter("draining", is_not_draining),
     Filter("context", fits_context, is_length_limit=True),
     Filter("too-large", fits_kv_cache, is_length_limit=True),
+    Filter("queue-full", has_queue_room),
     Filter("capacity", has_capacity),
 )
 

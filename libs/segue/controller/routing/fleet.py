@@ -131,7 +131,7 @@ class Fleet:
         return self._volume_owners.get(volume_id)
 
     def claimable_workers(self, tenant: str, now_ms: float) -> set[str]:
-        """Return the workers on which another tenant holds the most KV cache, unless they just declined this tenant."""
+        """Return the workers on which another tenant holds the most, unless they just declined this tenant."""
         return {
             worker
             for worker, view in self._views.items()

@@ -204,7 +204,9 @@ class WorkerMachine:
         """Combine the engine's queue time and page counts with the machine's assignment counts."""
         phases = [state.phase for state in self._assignments.values()]
         waiting = sum(phase in _NOT_STARTED for phase in phases)
-        return Load(queue_ms, len(phases), phases.count(Phase.DECODING), waiting, pages, self._shares.dominant_tenant())
+        queue_full = len(phases) >= self.knobs.max_requests
+        dominant = self._shares.dominant_tenant(Resource.ASSIGNMENTS if queue_full else Resource.KV_TOKENS)
+        return Load(queue_ms, len(phases), phases.count(Phase.DECODING), waiting, pages, dominant, queue_full)
 
     # --- Events ---
 

@@ -131,9 +131,9 @@ class TenantShares:
             if not tenant.assignments:
                 del self._tenants[name]
 
-    def dominant_tenant(self) -> str:
-        """Return the tag of the tenant with the highest usage of KV cache, or an empty string if there is none."""
-        tenant = max(self._tenants.values(), key=lambda tenant: tenant.usage(Resource.KV_TOKENS), default=None)
+    def dominant_tenant(self, resource: Resource) -> str:
+        """Return the tag of the tenant with the highest usage of a resource, or an empty string if there is none."""
+        tenant = max(self._tenants.values(), key=lambda tenant: tenant.usage(resource), default=None)
         return tenant.assignments[0].offer.request.tenant_tag if tenant else ""
 
     def needed_tokens(self, state: AssignmentState) -> int:

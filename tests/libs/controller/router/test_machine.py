@@ -93,32 +93,6 @@ def test_queues_that_keep_growing_make_a_request_wait_and_never_fail_it(workers:
         driver.feed(events.CapacityFreed(1))
 
 
-@pytest.mark.parametrize(
-    ("reason", "tried"),
-    [(DeclineReason.QUEUE_FULL, ["a0", "b0"]), (DeclineReason.INSUFFICIENT_PAGES, ["a0", "b0", "a1", "b1"])],
-)
-def test_a_wake_round_tries_a_tenants_other_requests_only_if_a_smaller_one_may_fit(
-    reason: DeclineReason, tried: list[str]
-) -> None:
-    driver = Driver()
-
-    def decline_planned_requests() -> list[str]:
-        declined = []
-        while driver.machine.phases()[Phase.PLANNING]:
-            driver.plan(candidate_on("w"))
-            if driver.machine.phases()[Phase.OFFERED]:
-                declined.append(driver.offer.request.request_id)
-                driver.reply(False, reason)
-        return declined
-
-    for name in ("a0", "a1", "b0", "b1"):
-        driver.submit(request(name, tenant=name[0]))
-        decline_planned_requests()
-    for _ in range(2):
-        driver.feed(events.CapacityFreed(1))
-        assert decline_planned_requests() == tried
-
-
 def test_requests_that_full_workers_decline_reach_the_queue_although_the_offer_windows_are_full() -> None:
     driver, requests = Driver(RouterKnobs(max_inflight_offers=1)), 30
     for number in range(requests):
@@ -132,7 +106,7 @@ def test_requests_that_full_workers_decline_reach_the_queue_although_the_offer_w
         elif isinstance(effect, effects.SendOffer):
             reply = OfferReply(effect.offer.assignment, effect.offer.epoch, False, DeclineReason.QUEUE_FULL)
             driver.feed(events.ReplyReceived(effect.worker, reply))
-    assert driver.machine.waiting == requests and len(driver.all(effects.SendOffer)) <= 3 * requests
+    assert driver.machine.waiting == requests
 
 
 def test_candidates_that_share_an_evicted_prefix_do_not_use_up_the_attempts() -> None:

@@ -36,8 +36,9 @@ def test_a_router_counts_only_its_part_of_the_workers() -> None:
     assert demand is not None and (demand.workers, demand.free_lanes) == (pytest.approx(0.1), 0)
 
 
-def test_a_full_worker_is_offered_only_another_tenants_request_and_only_if_no_worker_has_room() -> None:
-    fleet = observe(Fleet(), heartbeat("full", load=FULL))
+@pytest.mark.parametrize("load", [FULL, replace(FULL, pages=Pages(1_000, 1_000), queue_full=True)])
+def test_a_full_worker_is_offered_only_another_tenants_request_and_only_if_no_worker_has_room(load: Load) -> None:
+    fleet = observe(Fleet(), heartbeat("full", load=load))
     assert plan_for(fleet, HEAVY).obstacle.kind is ObstacleKind.NO_CAPACITY  # type: ignore[union-attr]
     assert best_of(plan_for(fleet, LIGHT)).worker == "full"
     observe(fleet, heartbeat("free"))

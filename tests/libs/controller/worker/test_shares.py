@@ -212,8 +212,11 @@ def test_a_full_queue_makes_room_for_another_tenant() -> None:
     device = Device(lanes=2, max_requests=6)
     heavy = device.fill("a", 7)
     assert device.declined == {heavy[6]: DeclineReason.QUEUE_FULL}
-    light = device.offer("b")
+    light = device.offer("b", prompt=50_000)
     assert device.paused == [heavy[5], heavy[1]] and light in device.running()
+    device.offer("a")
+    load = device.machine.load(0.0, Pages())
+    assert load.queue_full and load.dominant_tenant == device.offers[heavy[0]].request.tenant_tag
 
 
 @pytest.mark.parametrize("lost_tunnel", [False, True])
