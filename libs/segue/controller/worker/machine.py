@@ -319,7 +319,7 @@ class WorkerMachine:
         self._arrivals += 1
         state = AssignmentState(offer, event.tunnel, self._arrivals)
         is_full = refusal is not None and refusal[0] is DeclineReason.QUEUE_FULL and not self._has_other_suspect(offer)
-        victims = self._shares.victims(state, Resource.ASSIGNMENTS, shortfall=1) if is_full else []
+        victims = self._victims(state, Resource.ASSIGNMENTS, shortfall=1) if is_full else []
         if refusal is not None and not victims:
             reason, detail = refusal
             self._decline(offer, event.tunnel, reason, detail, event.queue_ms, event.pages)
@@ -380,12 +380,19 @@ class WorkerMachine:
                 available = (event.pages.free + event.pages.evictable) * self.knobs.page_tokens
                 # Token counts only approximate pages. If the estimate is too low, the claim is repeated.
                 shortfall = max(1, self._shares.needed_tokens(state) - available)
-                if victims := self._shares.victims(state, Resource.KV_TOKENS, shortfall):
+                if victims := self._victims(state, Resource.KV_TOKENS, shortfall):
                     self._transition(state, Trigger.REFUSED, Phase.CLAIMING)
                     self._claim(state, victims)
                     return
             self._decline(state.offer, state.tunnel, event.reason, event.detail, event.queue_ms, event.pages)
         self._remove(state, release=False, trigger=Trigger.REFUSED)
+
+    def _victims(self, state: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
+        """Return the assignments to pause for an offer, or none if it may not claim the resource."""
+        # The shares count only accepted offers, so a tenant with several claims at once could take the whole worker.
+        if any(claim.offer.request.tenant == state.offer.request.tenant for claim in self._claims):
+            return []
+        return self._shares.victims(state, resource, shortfall)
 
     def _claim(self, state: AssignmentState, victims: list[AssignmentState]) -> None:
         state.paused_for_it = tuple(victim.offer for victim in victims)

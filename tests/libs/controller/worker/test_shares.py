@@ -178,6 +178,16 @@ def test_a_full_kv_cache_is_claimed_and_kept_from_the_paused_tenant() -> None:
     assert device.offer("a", interrupted=True) in device.declined and len(device.paused) == 2
 
 
+def test_parallel_offers_claim_no_more_than_their_tenants_share() -> None:
+    device = Device(tokens=6_000)
+    for answer in device.fill("a", 6):
+        device.decode(answer, MIN_RUN_TOKENS)
+    for _ in range(6):
+        device.fill("b", 6)
+        device.step()
+    assert device.lanes() == {"a": 3, "b": 3} and len(device.paused) == 3
+
+
 def test_waiting_reservations_are_paused_before_running_answers() -> None:
     device = Device(lanes=2, tokens=6_000)
     heavy = device.fill("a", 6)
