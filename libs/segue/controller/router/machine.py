@@ -376,7 +376,8 @@ class RouterMachine:
             self._on_declined(state, reply)
 
     def _on_declined(self, state: RequestState, reply: OfferReply) -> None:
-        is_avoided = _active_attempt(state).candidate.worker in state.avoid
+        candidate = _active_attempt(state).candidate
+        is_avoided = candidate.worker in state.avoid
         # The reply corrects the router's estimate of the queue. If a plan underestimates it again, it is growing fast.
         queue_longer = reply.reason is DeclineReason.QUEUE_LONGER
         out_of_capacity = reply.reason in CAPACITY_DECLINES or (queue_longer and is_avoided)
@@ -390,6 +391,8 @@ class RouterMachine:
         too_old = reply.reason is DeclineReason.UNKNOWN_FIELD
         first_too_old = too_old and not is_avoided
         choice = _active_attempt(state).choice
+        if reply.reason is DeclineReason.QUEUE_FULL:
+            self._quarantine.declined(state.crashes, (candidate.worker, candidate.epoch), self._now)
         self._end_attempt(
             state,
             Outcome.DECLINED,
@@ -678,6 +681,8 @@ class RouterMachine:
         processes = {i: (state.ranked[i].candidate.worker, state.ranked[i].candidate.epoch) for i in state.remaining}
         if (allowed := self._quarantine.allowed_processes(state.crashes, self._now)) is not None:
             state.remaining = [i for i in state.remaining if processes[i] in allowed]
+        if busy := self._quarantine.busy_processes(state.crashes, self._now):
+            state.remaining = [i for i in state.remaining if processes[i] not in busy]
         if state.out_of_capacity and any(record.outcome is Outcome.DECLINED for record in state.records):
             # A held request gets a new plan. If all workers are full, it would go from one hold to the next and never
             # reach the queue, and such requests would keep each other's offer windows full.

@@ -33,6 +33,9 @@ MAX_STRIKES = 2
 SETTLE_MS = 1_000.0
 """Time to learn whether the worker really died, whether others died with it, and for other routers to be told."""
 
+SUSPECT_BACKOFF_MS = 250.0
+"""How long a worker that declined a suspect is offered no other. One crash can leave hundreds, with long prompts."""
+
 _TIMER_SLACK_MS = 10.0  # A timer may fire slightly early.
 _THIS_ROUTER = ""
 
@@ -97,6 +100,7 @@ class Quarantine:
         self._interruptions: dict[Process, dict[int, dict[CrashHistory, tuple[float, bool]]]] = {}
         self._interrupted_ms: dict[Process, float] = {}  # The time of the latest one.
         self._retries: dict[int, dict[CrashHistory, Process]] = {}  # Active attempts of interrupted requests.
+        self._declined_until_ms: dict[Process, float] = {}  # See `SUSPECT_BACKOFF_MS`.
 
     # --- Queries ---
 
@@ -136,7 +140,18 @@ class Quarantine:
         spare = 1 if self.suspect(history, now_ms) else max(1, self._knobs.max_worker_losses - len(crashed))
         return running | crashed if crashed and len(running) >= spare else None
 
+    def busy_processes(self, history: CrashHistory, now_ms: float) -> set[Process]:
+        """Return the processes that would decline the request, because they seem to be trying another suspect."""
+        busy = {process for process, until_ms in self._declined_until_ms.items() if now_ms < until_ms}
+        return busy if busy and self.suspect(history, now_ms) else set()
+
     # --- Events of one request ---
+
+    def declined(self, history: CrashHistory, process: Process, now_ms: float) -> None:
+        """Record a QUEUE_FULL decline, which a suspect gets from a worker that is trying another one."""
+        if self.suspect(history, now_ms):
+            self._declined_until_ms = {key: until for key, until in self._declined_until_ms.items() if now_ms < until}
+            self._declined_until_ms[process] = now_ms + SUSPECT_BACKOFF_MS
 
     def attempt_started(self, history: CrashHistory, process: Process) -> None:
         if history.interrupted_on is not None:

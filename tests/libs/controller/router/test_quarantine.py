@@ -20,7 +20,7 @@ from segue.controller.protocol import (
     TokensDelivery,
 )
 from segue.controller.router import effects, events
-from segue.controller.router.quarantine import SETTLE_MS, prompt_key
+from segue.controller.router.quarantine import SETTLE_MS, SUSPECT_BACKOFF_MS, prompt_key
 from segue.controller.router.state import Phase
 from tests.libs.controller.builders import request
 from tests.libs.controller.router.driver import Driver, candidate_on
@@ -257,6 +257,24 @@ def test_choices_spread_over_no_more_workers_than_their_prompt_may_still_crash(t
     assert len(used) == spread
     driver.reply(False, DeclineReason.QUEUE_FULL)
     assert driver.machine.phase(names[-1]) is Phase.WAITING
+
+
+def test_a_worker_that_declined_a_suspect_is_not_offered_all_the_others() -> None:
+    driver, names = Driver(), [f"queued{number}" for number in range(20)]
+    for origin, name in enumerate(names):
+        driver.submit(request(name, 10 + origin), origin)
+        run(driver, "first", request_id=name)
+    driver.lose()
+    driver.log = list(driver.all(effects.PlanRequested))
+    for name in names:
+        driver.plan(candidate_on("a"), candidate_on("b"), request_id=name)
+        while driver.machine.phase(name) is Phase.OFFERED:
+            driver.reply(False, DeclineReason.QUEUE_FULL)
+    assert len(driver.all(effects.SendOffer)) == 2 and driver.machine.waiting == len(names)
+
+    driver.now += SUSPECT_BACKOFF_MS
+    driver.feed(events.CapacityFreed())
+    run(driver, "a", request_id=names[0])
 
 
 def test_the_oldest_reports_are_forgotten() -> None:
