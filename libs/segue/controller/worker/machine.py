@@ -155,6 +155,7 @@ class WorkerMachine:
     Args:
         epoch: The epoch of this process. Offers for another epoch are declined.
         contexts: The maximum sequence length in tokens, by fingerprint of each loaded model.
+        tokenizer: The digest of the worker's tokenizer. Offers that name another one are declined.
     """
 
     def __init__(
@@ -537,7 +538,7 @@ class WorkerMachine:
         self._effects.append(EmitDelta(state.tunnel, delta))
         self._transition(state, Trigger.TOKENS, Phase.DECODING)
         if state.generated_tokens - len(event.tokens) < MIN_RUN_TOKENS <= state.generated_tokens:
-            self._fill_lanes()
+            self._fill_lanes()  # The assignment may be paused from now on.
 
     def _emit_result(
         self,

@@ -8,7 +8,9 @@ out, a tenant may claim it from another under either of two rules:
    claim makes usage more even, so two tenants never take the same lane back and forth.
 2. The claimant holds nothing, its request has no output yet, and the other holds more than half of what is in use. This
    lets a request start on a worker that a few large answers fill, whatever the weights. A tenant's last assignment
-   first generates `MIN_RUN_TOKENS`, so every answer keeps advancing.
+   first generates `MIN_RUN_TOKENS`, so every attempt advances.
+
+No room is saved up for a paused answer. One that needs more than its share waits until that much is free at once.
 
 Only the worker can decide this, because a tenant's requests reach it through several routers.
 """
@@ -27,6 +29,7 @@ from segue.controller.knobs import WorkerKnobs
 from segue.controller.worker.state import AssignmentState, Phase
 
 MIN_RUN_TOKENS = 32
+"""Tokens that a tenant's only assignment generates before it may be paused."""
 _PREFILL_STEPS_AHEAD = 4  # Enough that the engine never waits for the next prompt.
 
 

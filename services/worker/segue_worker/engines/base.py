@@ -389,7 +389,7 @@ class Engine(KVConnector, Protocol):
         min_cached_tokens: int = 0,
         chain: Sequence[ChunkEntry] = (),
     ) -> Reservation:
-        """Reserve KV cache for the prompt and all `max_new_tokens`, so that the request is never preempted.
+        """Reserve KV cache for the prompt and all `max_new_tokens`, so that the request never runs out of it.
 
         Args:
             assignment: Identifies the request in all later calls and events.
