@@ -6,11 +6,9 @@ out, a tenant may claim it from another under either of two rules:
 
 1. The claimant's usage afterwards is lower than the other's usage before, and the other keeps an assignment. Each such
    claim makes usage more even, so two tenants never take the same lane back and forth.
-2. The claimant holds nothing, its request has no output yet, and the other holds more than half of what is in use. This
-   lets a request start on a worker that a few large answers fill, whatever the weights. A tenant's last assignment
-   first generates `MIN_RUN_TOKENS`, so every attempt advances.
-
-No room is saved up for a paused answer. One that needs more than its share waits until that much is free at once.
+2. The claimant holds nothing, and the other holds more than half of what is in use. Every tenant can thus run one
+   answer, whatever its size and the weights. Only a request without output may take the other's last assignment,
+   and only after that has generated `MIN_RUN_TOKENS`, so two answers do not keep displacing each other.
 
 Only the worker can decide this, because a tenant's requests reach it through several routers.
 """
@@ -171,8 +169,7 @@ class TenantShares:
         in_use, own = sum(held.values()), held.pop(request.tenant, 0)
         needed = self.needed_tokens(state) if resource is Resource.KV_TOKENS else 1
         usage_after = (own + needed) / _weight(state)
-        is_newcomer = not own and not request.resumed
-        majority = next((name for name in held if is_newcomer and 2 * held[name] > in_use), None)
+        majority = next((name for name in held if not own and 2 * held[name] > in_use), None)
         # Nothing may be paused unless the whole claim succeeds, so it is tried on copies.
         donors = {
             name: self._tenants[name].copy()
@@ -189,7 +186,8 @@ class TenantShares:
             if len(holders) > 1:
                 may_pause = name == majority or donor.usage(resource) > usage_after
             else:
-                may_pause = name == majority and any(last.generated_tokens >= MIN_RUN_TOKENS for last in holders)
+                has_run = any(last.generated_tokens >= MIN_RUN_TOKENS for last in holders)
+                may_pause = name == majority and has_run and not request.resumed
             if not may_pause:
                 del donors[name]
                 continue

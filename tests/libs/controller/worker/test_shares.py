@@ -195,10 +195,11 @@ def test_waiting_reservations_are_paused_before_running_answers() -> None:
     assert device.paused == [heavy[5], heavy[1]]  # One for its pages, and one for its lane.
 
 
-def test_a_large_prompt_of_a_new_tenant_gets_room_and_keeps_it() -> None:
+@pytest.mark.parametrize("output_start", [7_000, 6_000], ids=["new", "resumed"])
+def test_a_tenants_only_answer_gets_more_than_its_share_and_keeps_it(output_start: int) -> None:
     device = Device(lanes=16, tokens=10_000)
     device.fill("a", 10)
-    large = device.offer("b", prompt=7_000)
+    large = device.offer("b", prompt=7_000, output_start=output_start)
     device.step()
     device.decode(large, 100)
     assert device.offer("a", interrupted=True) in device.declined and device.lanes() == {"a": 2, "b": 1}
