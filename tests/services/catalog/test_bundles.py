@@ -89,6 +89,18 @@ async def test_a_name_follows_most_of_its_workers_and_keeps_the_last_ones_bundle
     assert await listed(catalog) == [OLD.digest]
 
 
+async def test_a_crash_after_a_rollout_does_not_bring_back_the_replaced_bundle(catalog: RunningCatalog) -> None:
+    model, leases = make_model(), {}
+    for worker, bundle in (("old", OLD), ("new", NEW)):
+        catalog.clock.advance(1)
+        request = registration(worker, model, bundle=bundle.digest, tokenizer=bundle.tokenizer)
+        leases[worker] = await catalog.stub.Register(request)
+    await catalog.stub.Deregister(registration_pb2.DeregisterRequest(worker="old", epoch=leases["old"].epoch))
+    assert await listed(catalog, "new") == [NEW.digest]
+    await catalog.etcd.revoke_lease(leases["new"].lease_id)
+    assert await listed(catalog) == [NEW.digest]
+
+
 async def test_a_name_that_is_set_to_other_variants_gets_their_bundle(catalog: RunningCatalog) -> None:
     old, new = make_model(), make_model()
     await catalog.stub.Register(registration("a", old, bundle=OLD.digest, tokenizer=OLD.tokenizer))

@@ -10,7 +10,7 @@ An expired lease removes only the endpoint. The process can register again under
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -22,7 +22,7 @@ from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.etcd.transaction import Delete, Get, Put, Unchanged
 from segue_catalog.facts.access import retry_on_conflict
 from segue_catalog.facts.models import bundle_value, check_model, model_value, name_value
-from segue_catalog.facts.schema import Keys, day_of, encode_json, encode_proto
+from segue_catalog.facts.schema import Keys, day_of, encode_json, encode_proto, last_part
 from segue_catalog.facts.validation import check_at_most, check_hex, check_served_name, check_volume_id, check_worker_id
 
 MAX_MODELS_PER_WORKER = 32  # Registration writes each model and its name in one transaction.
@@ -90,7 +90,7 @@ class WorkerRegistrar:
         endpoint.models[:] = fingerprints
         endpoint.names[:] = fingerprints_by_name
         writes.append(Put(keys.endpoint(worker), encode_proto(endpoint), lease))
-        writes += self._keep_bundle(endpoint)
+        writes += self._keep_bundles(endpoint)
         if endpoint.volume_id:
             # This claim stops garbage collection from dropping the records of the volume's replicas.
             writes.append(Put(keys.volume(endpoint.volume_id), encode_json(day_of(self._now_ms()))))
@@ -129,20 +129,34 @@ class WorkerRegistrar:
 
         async def try_deregister() -> registration_pb2.DeregisterResponse | None:
             stored = await self._etcd.get(key)
-            if (
-                stored is None
-                or (endpoint := registration_pb2.Endpoint.FromString(stored.value)).epoch != request.epoch
-            ):
+            endpoint = None if stored is None else registration_pb2.Endpoint.FromString(stored.value)
+            if endpoint is None or endpoint.epoch != request.epoch:
                 return registration_pb2.DeregisterResponse()
-            writes: list[Put | Delete] = [Delete(key), *self._keep_bundle(endpoint)]
+            # The workers that stay may crash, and their names must not then fall back to a bundle that was replaced.
+            staying = [other for other in await self._read_endpoints() if other.worker != request.worker]
+            writes: list[Put | Delete] = [Delete(key), *self._keep_bundles(endpoint, staying)]
             result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=writes)
             return registration_pb2.DeregisterResponse() if result.succeeded else None
 
         return await retry_on_conflict(f"deregistration of {request.worker}", try_deregister)
 
-    def _keep_bundle(self, endpoint: registration_pb2.Endpoint) -> list[Put]:
-        """Return the writes after which the worker's names keep its bundle if no other worker follows."""
-        return [Put(self._keys.bundle(name), bundle_value(endpoint)) for name in endpoint.names if endpoint.bundle]
+    async def _read_endpoints(self) -> list[registration_pb2.Endpoint]:
+        stored = [kv async for page in self._etcd.scan(self._keys.workers) for kv in page]
+        return [registration_pb2.Endpoint.FromString(kv.value) for kv in stored if last_part(kv.key) == "endpoint"]
+
+    def _keep_bundles(
+        self, endpoint: registration_pb2.Endpoint, preferred: Sequence[registration_pb2.Endpoint] = ()
+    ) -> list[Put]:
+        """Return the writes that give each of a worker's names a bundle for the time when it has no worker.
+
+        It is the bundle of the name's newest worker among `preferred`, or else this worker's.
+        """
+        writes = []
+        for name in endpoint.names:
+            serving = (other for other in preferred if other.bundle and name in other.names)
+            if (source := max(serving, key=lambda other: other.epoch, default=endpoint)).bundle:
+                writes.append(Put(self._keys.bundle(name), bundle_value(source)))
+        return writes
 
 
 def _check_process(worker: str, epoch: int) -> None:
