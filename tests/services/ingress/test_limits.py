@@ -126,6 +126,14 @@ async def test_tokenizing_stops_at_the_context(folder: Path) -> None:
     assert meter.tokens < 20_000
 
 
+async def test_a_long_prompt_is_tokenized_in_few_steps(folder: Path) -> None:
+    tokenizer, text, steps = load_model(folder), "the hall, " * 60_000, []
+    run_step = tokenizer.runner
+    tokenizer.runner = lambda step, *rest: steps.append(step) or run_step(step, *rest)
+    is_exact = await tokenizer.encode(text) == tokenizer.backend.encode(text, add_special_tokens=False).ids
+    assert is_exact and len(steps) == 5
+
+
 async def test_a_refused_body_is_freed_without_the_garbage_collector(folder: Path) -> None:
     async with running(folder, generates([50])) as harness:
         gc.disable()

@@ -28,6 +28,7 @@ T = TypeVar("T")
 _TURN_END_TOKENS = ("<end_of_turn>", "<|im_end|>", "<|eot_id|>", "<|eom_id|>")
 _SMALL_CHARACTERS = 8_192  # about 2 ms of encoding
 _PIECE_CHARACTERS = 16_384
+_STEP_CHARACTERS = 131_072  # A large step also costs about ten turns of the event loop, so it encodes several pieces.
 _MAX_PIECE_BYTES = 256 << 10
 _OVERLAP_CHARACTERS = 256
 _MAX_BOS_IDS = 16
@@ -92,15 +93,16 @@ class ModelTokenizer:
         ids: list[int] = []
         start = 0
         while start < len(text):
-            # The step gets only the text that a piece can reach.
+            # The step gets only the text that its pieces can reach.
             first = max(0, start - _OVERLAP_CHARACTERS)
-            window = text[first : start + _MAX_PIECE_BYTES + _OVERLAP_CHARACTERS]
+            window = text[first : start + _STEP_CHARACTERS + _MAX_PIECE_BYTES + _OVERLAP_CHARACTERS]
             small = len(text) <= _SMALL_CHARACTERS
-            piece, end = await self.run(LocalTokenizer.encode_piece, window, start - first, small=small)
+            room = None if meter is None else meter.max_context - meter.tokens
+            more, end = await self.run(LocalTokenizer.encode_pieces, window, start - first, room, small=small)
             start = first + end
             if meter is not None:
-                meter.add(len(piece))
-            ids += piece
+                meter.add(len(more))
+            ids += more
         return ids
 
     async def encode_prompt(self, text: str, meter: PromptMeter | None = None) -> list[int]:
@@ -166,7 +168,16 @@ class LocalTokenizer(ModelTokenizer):
     async def _run_here(self, step: Callable[..., T], arguments: tuple[object, ...], _small: bool) -> T:
         return step(self, *arguments)
 
-    def encode_piece(self, text: str, start: int) -> tuple[list[int], int]:
+    def encode_pieces(self, text: str, start: int, max_tokens: int | None) -> tuple[list[int], int]:
+        """Return the ids of one step's pieces from `start` on, and their end. Stop once they exceed `max_tokens`."""
+        ids: list[int] = []
+        stop = min(len(text), start + _STEP_CHARACTERS)
+        while start < stop and (max_tokens is None or len(ids) <= max_tokens):
+            piece, start = self._encode_piece(text, start)
+            ids += piece
+        return ids, start
+
+    def _encode_piece(self, text: str, start: int) -> tuple[list[int], int]:
         """Return the ids of the piece that begins at `start`, and the position of its end."""
         end = self._piece_end(text, start)
         if end - start > _MAX_PIECE_BYTES or len(text[start:end].encode(errors="surrogatepass")) > _MAX_PIECE_BYTES:
