@@ -5,7 +5,7 @@ which uses only those below it:
 
 - `api`: the gRPC servicer.
 - `gc`: garbage collection, purge, repair and rebuild.
-- `responses`: the stored responses of `/v1/responses`, which are only in the bucket.
+- `responses` and `bundles`: the responses of `/v1/responses` and the models' tokenizers, which are in the bucket.
 - `facts`: the records in etcd and the rules for changing them.
 - `etcd`: the etcd client.
 """

@@ -1,7 +1,7 @@
 """Bounds on the memory and CPU time that requests may use (README.md, "Limits").
 
-Memory that a request keeps is reserved from one `Budget`. Scratch memory, which for the tokenizer is over a
-hundred times its input, is bounded by running large parsing, rendering and tokenizing steps one at a time (`offload`).
+Memory that a request keeps is reserved from one `Budget`. Scratch memory is bounded by running large steps, such as
+parsing, one at a time (`offload`). Rendering and tokenizing have their own processes (`text.isolated_tokenizer`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from segue_ingress.errors import ApiError, bad_request, overloaded
-from segue_ingress.sharing import Budget, FairQueue
+from segue_ingress.sharing import Budget, FairSemaphore
 
 T = TypeVar("T")
 
@@ -27,10 +27,10 @@ _M_MMAP_THRESHOLD = -3  # malloc.h
 # The prompt thread. The default executor has many threads, and its DNS lookups must not queue behind prompts.
 # A request queues one step at a time, so `max_requests` bounds the steps that wait.
 _EXECUTOR = ThreadPoolExecutor(max_workers=1, thread_name_prefix="prompt")
-_TURNS = FairQueue()
+_TURNS = FairSemaphore()
 
 CURRENT_TENANT = ContextVar("tenant", default="")
-"""The id of the tenant that is charged for this task's steps on the prompt thread. Authentication sets it."""
+"""The id of the tenant that is charged for this task's steps on the prompt thread and in tokenizer processes."""
 
 
 def pin_mmap_threshold() -> None:

@@ -1,6 +1,6 @@
 """Divide the ingress's resources among tenants, so that one tenant cannot lock out the others.
 
-A `Budget` divides something that requests hold, such as memory. A `FairQueue` divides the time of something that
+A `Budget` divides something that requests hold, such as memory. A `FairSemaphore` divides the time of something that
 requests wait for, such as a thread. The `Pacer` divides the event loop's own time. All are used from the loop only.
 """
 
@@ -60,7 +60,7 @@ class Budget:
 class Pacer:
     """Start only a few requests of each tenant in one iteration of the event loop.
 
-    A small request is parsed and tokenized on the loop, in a few milliseconds. Hundreds of them in every iteration
+    A small request is parsed and prepared on the loop, in up to a few milliseconds. Hundreds of them in every iteration
     would add seconds to each step of every other request. Connections bound the number of requests that wait.
     """
 
@@ -74,10 +74,11 @@ class Pacer:
         asyncio.get_running_loop().call_soon(starts.release)
 
 
-class FairQueue:
+class FairSemaphore:
     """A semaphore that serves the tenant that has held it for the least time (start-time fair queueing).
 
     Plain turns would not do: a prompt that is tokenized in fifty short steps would wait for fifty long ones.
+    A handover takes several turns of the event loop, in which the resource is idle.
     The callers bound the queue, because each of them holds a request slot or a connection.
     """
 

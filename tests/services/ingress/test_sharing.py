@@ -15,7 +15,7 @@ import pytest
 from segue.tunnel import ChannelFullError, Tunnel
 from segue_ingress.errors import ApiError
 from segue_ingress.limits import Reservation, offload
-from segue_ingress.sharing import Budget, FairQueue
+from segue_ingress.sharing import Budget, FairSemaphore
 from segue_ingress.tools.compiler import GrammarCompiler
 from tests.services.ingress.support.fakes import generates, stalls_after
 from tests.services.ingress.support.harness import eventually, running
@@ -155,7 +155,7 @@ async def test_a_flood_of_small_requests_does_not_delay_another_tenant(folder: P
 
 async def test_short_steps_get_as_much_time_as_long_ones() -> None:
     now, order = 0.0, []
-    queue = FairQueue(clock=lambda: now)
+    queue = FairSemaphore(clock=lambda: now)
 
     async def work(tenant: str, steps: int, step_s: float) -> None:
         nonlocal now
@@ -171,7 +171,7 @@ async def test_short_steps_get_as_much_time_as_long_ones() -> None:
 
 @pytest.mark.parametrize("loop_turns", range(5))
 async def test_a_cancelled_waiter_loses_no_turn(loop_turns: int) -> None:
-    queue = FairQueue()
+    queue = FairSemaphore()
 
     async def work() -> None:
         async with queue.turn("a"):

@@ -3,7 +3,7 @@
     Key under the prefix                       Value                                      Lifetime
     models/<fingerprint>                       protobuf Model                             permanent
     names/<served name>                        JSON list of fingerprints                  permanent
-    bundles/<served name>                      part of the latest worker's Endpoint       as the name
+    bundles/<served name>                      part of the newest worker's Endpoint       as the name
     workers/<id>/epoch                         decimal number                             permanent
     workers/<id>/endpoint                      protobuf Endpoint                          lease
     chunks/<fingerprint>/<hash>                protobuf Chunk                             until collected

@@ -65,7 +65,7 @@ async def tokenize_input(
     prompts: list[Prompt] = []
     for prompt in request.input:
         if prompts:
-            await asyncio.sleep(0)  # Short prompts are tokenized on the event loop, so yield to other streams.
+            await asyncio.sleep(0)  # Token ids are checked on the event loop, so yield to other streams.
         if isinstance(prompt, str):
             ids = await encode(prompt, PromptMeter(limit, param, memory))
         else:

@@ -83,7 +83,7 @@ class _Bucket:
 
 
 class Quota:
-    """One tenant's usage on this ingress, shared by all of its keys and all APIs.
+    """One tenant's usage of its rate and concurrency limits on this ingress, shared by all of its keys and all APIs.
 
     Attributes:
         running: The tenant's slots in use: one for each request, and one for each further choice that is running.

@@ -26,8 +26,8 @@ from segue_ingress.text.token_cache import CacheEntry, CacheHit, CacheScope, Tok
 from segue_ingress.text.tokenizer import LocalTokenizer, ModelTokenizer
 
 # Larger conversations are rendered as a large step, one at a time.
-_INLINE_MESSAGES = 128
-_INLINE_CHARACTERS = 1 << 14
+_SMALL_MESSAGES = 128
+_SMALL_CHARACTERS = 1 << 14
 _TEMPLATE_CHARACTERS = 1 << 16
 _MAX_KEY_CHARACTERS = 1 << 21  # A longer text is its own key, since rendering it twice would take too much memory.
 _NEXT_MESSAGE = "SEGUE_NEXT_MESSAGE"
@@ -122,10 +122,10 @@ def _has_json(conversation: Conversation) -> bool:
 
 
 def _is_small(conversation: Conversation) -> bool:
-    if len(conversation.messages) + len(conversation.template_kwargs) > _INLINE_MESSAGES or _has_json(conversation):
+    if len(conversation.messages) + len(conversation.template_kwargs) > _SMALL_MESSAGES or _has_json(conversation):
         return False
     texts = (text for m in conversation.messages for text in (m.content, m.reasoning, m.name, m.tool_call_id))
-    return sum(len(text) for text in texts if text) <= _INLINE_CHARACTERS
+    return sum(len(text) for text in texts if text) <= _SMALL_CHARACTERS
 
 
 def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> tuple[str, str]:

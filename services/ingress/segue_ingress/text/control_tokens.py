@@ -105,8 +105,7 @@ class ControlTokens:
 
     def encode(self, text: str) -> list[int]:
         """Return the ids of `text`, in which marked control tokens count as ordinary characters."""
-        # Only the batch methods release the GIL.
-        if MARK not in text:
+        if MARK not in text:  # The fast method leaves out the offsets.
             return list(self._tokenizer.encode_batch_fast([text], add_special_tokens=False)[0].ids)
         text = text.replace(MARK, _TOKENIZER_MARK)
         encoding = self._tokenizer.encode_batch([text], add_special_tokens=False)[0]

@@ -17,9 +17,9 @@ from typing import Any
 
 from segue.supervision import spawn
 from segue_ingress.limits import CURRENT_TENANT, offload
-from segue_ingress.sharing import FairQueue
+from segue_ingress.sharing import FairSemaphore
 from segue_ingress.text import tokenizer_process
-from segue_ingress.text.model_files import ModelFilesError
+from segue_ingress.text.model_files import BundleError
 from segue_ingress.text.tokenizer_process import LENGTH, LOAD_MEMORY_BYTES, STEP_MEMORY_BYTES
 
 LOAD_CPU_S = 30.0
@@ -58,7 +58,7 @@ class IsolatedTokenizer:
         """Load a bundle in a new process. The caller sets the deadline.
 
         Raises:
-            ModelFilesError: If the files are unusable or exceed a limit.
+            BundleError: If the files are unusable or exceed a limit.
             OSError: If no process can be started.
         """
         environment = {name: value for name, value in os.environ.items() if not name.startswith(("SEGUE_", "AWS_"))}
@@ -89,7 +89,7 @@ class IsolatedTokenizer:
         """Return `step(tokenizer, *arguments)`, or raise its error. The caller sets the deadline.
 
         Raises:
-            ModelFilesError: If the step exceeded a limit, or the tokenizer failed.
+            BundleError: If the step exceeded a limit, or the tokenizer failed.
             ProcessLostError: If the step has not run.
         """
         return await (self._small if small else self._large).run(step, arguments, small)
@@ -115,7 +115,7 @@ class IsolatedTokenizer:
             writer.writelines((LENGTH.pack(len(bundle)), bundle))
             reply = await _receive(reader)
         except (EOFError, OSError):
-            raise ModelFilesError(
+            raise BundleError(
                 f"loading them crashed, or needs over {LOAD_CPU_S:g} s or {LOAD_MEMORY_BYTES >> 20} MiB"
             ) from None
         finally:
@@ -148,7 +148,7 @@ class _Runner:
         self._writer: asyncio.StreamWriter | None = None
         self._connecting = asyncio.Lock()
         self._pending: deque[asyncio.Future[bytes]] = deque()
-        self._turns = FairQueue(max_pending)
+        self._turns = FairSemaphore(max_pending)
 
     async def run(self, step: Callable[..., Any], arguments: tuple[object, ...], small: bool) -> Any:
         async with self._turns.turn(CURRENT_TENANT.get()):
@@ -188,7 +188,7 @@ class _Runner:
         self._writer = None
         if self._pending:
             limits = f"{self._cpu_s:g} s or {STEP_MEMORY_BYTES >> 20} MiB"
-            self._pending.popleft().set_result(pickle.dumps(ModelFilesError(f"it crashed, or needs over {limits}")))
+            self._pending.popleft().set_result(pickle.dumps(BundleError(f"it crashed, or needs over {limits}")))
         while self._pending:
             self._pending.popleft().set_result(pickle.dumps(ProcessLostError()))
 

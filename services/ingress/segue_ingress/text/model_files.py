@@ -31,8 +31,8 @@ _SAMPLING_RANGES: dict[str, tuple[type[float], float, float]] = {
 }
 
 
-class ModelFilesError(ValueError):
-    """A model's files are unusable. The message names the file and the problem."""
+class BundleError(ValueError):
+    """A bundle's files are unusable, or fail on one input. The message names the problem."""
 
 
 @dataclass(frozen=True)
@@ -59,12 +59,12 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
     """Parse the files of a bundle.
 
     Raises:
-        ModelFilesError: If a file is invalid.
+        BundleError: If a file is invalid.
     """
     try:
         tokenizer = Tokenizer.from_buffer(files[TOKENIZER])
     except Exception as error:  # the library raises bare Exception
-        raise ModelFilesError(f"{TOKENIZER} is not a valid tokenizer: {error}") from error
+        raise BundleError(f"{TOKENIZER} is not a valid tokenizer: {error}") from error
     tokenizer.no_truncation()
     tokenizer.no_padding()
     tokenizer_config = _parse_json(files, "tokenizer_config.json")
@@ -80,10 +80,10 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
         eos += configured if isinstance(configured, list) else [configured]
     eos_ids = frozenset(token for token in eos if type(token) is int and 0 <= token < 1 << 31)
     if len(eos_ids) > _MAX_EOS_IDS:
-        raise ModelFilesError(f"eos_token_id lists {len(eos_ids)} tokens, and the limit is {_MAX_EOS_IDS}")
+        raise BundleError(f"eos_token_id lists {len(eos_ids)} tokens, and the limit is {_MAX_EOS_IDS}")
     templates = _find_chat_templates(files, tokenizer_config, config)
     if not all(isinstance(source, str) and len(source) <= MAX_TEMPLATE_BYTES for source in templates.values()):
-        raise ModelFilesError(f"a chat template is not a text of at most {MAX_TEMPLATE_BYTES} characters")
+        raise BundleError(f"a chat template is not a text of at most {MAX_TEMPLATE_BYTES} characters")
     return ModelFiles(
         tokenizer=tokenizer,
         special_tokens=special_tokens,
@@ -101,15 +101,15 @@ def _parse_json(files: Mapping[str, bytes], name: str) -> dict[str, Any]:
     try:
         content = json.loads(files.get(name, b"{}"))
     except ValueError as error:
-        raise ModelFilesError(f"{name} is not valid JSON: {error}") from error
+        raise BundleError(f"{name} is not valid JSON: {error}") from error
     if not isinstance(content, dict):
-        raise ModelFilesError(f"{name} is not a JSON object")
+        raise BundleError(f"{name} is not a JSON object")
     return content
 
 
 def _template_date(overrides: Mapping[str, Any]) -> date | None:
     if unknown := overrides.keys() - {"chat_template_date"}:
-        raise ModelFilesError(f"the workers set {min(unknown)!r}, which this ingress does not know: upgrade it")
+        raise BundleError(f"the workers set {min(unknown)!r}, which this ingress does not know: upgrade it")
     return date.fromisoformat(overrides["chat_template_date"]) if overrides else None
 
 
@@ -128,9 +128,7 @@ def _sampling_defaults(generation_config: Mapping[str, Any]) -> dict[str, float]
         if value is None:
             continue
         if not isinstance(value, int | float) or not low <= value <= high:
-            raise ModelFilesError(
-                f"generation_config.json sets {name} to {value!r}; give a number from {low} to {high}"
-            )
+            raise BundleError(f"generation_config.json sets {name} to {value!r}; give a number from {low} to {high}")
         defaults[name] = kind(value)
     return defaults
 
@@ -156,4 +154,4 @@ def _decode_template(content: bytes, name: str) -> str:
     try:
         return content.decode()
     except UnicodeDecodeError as error:
-        raise ModelFilesError(f"{name} is not UTF-8 text: {error}") from error
+        raise BundleError(f"{name} is not UTF-8 text: {error}") from error

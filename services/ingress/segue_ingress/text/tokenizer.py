@@ -20,7 +20,7 @@ from segue_ingress.text.chat_template import CallFormatName, ChatTemplate
 from segue_ingress.text.control_tokens import ControlTokens, trie_pattern
 from segue_ingress.text.detokenizer import TokenBytes, UnsupportedDecoderError
 from segue_ingress.text.jinja import InvalidTemplateError
-from segue_ingress.text.model_files import ModelFiles, ModelFilesError
+from segue_ingress.text.model_files import BundleError, ModelFiles
 
 T = TypeVar("T")
 
@@ -130,7 +130,7 @@ class LocalTokenizer(ModelTokenizer):
         template: The chat template, if the model has one.
 
     Raises:
-        ModelFilesError: If the decoder, the vocabulary or the chat template is unusable.
+        BundleError: If the decoder, the vocabulary or the chat template is unusable.
     """
 
     def __init__(self, files: ModelFiles) -> None:
@@ -141,9 +141,9 @@ class LocalTokenizer(ModelTokenizer):
             token_bytes = TokenBytes(self.backend)
             self.template = None if files.chat_template is None else ChatTemplate(files, self.control_tokens)
         except UnsupportedDecoderError as error:
-            raise ModelFilesError(str(error)) from error
+            raise BundleError(str(error)) from error
         except InvalidTemplateError as error:
-            raise ModelFilesError(f"the chat template is invalid: {error}") from error
+            raise BundleError(f"the chat template is invalid: {error}") from error
         turn_end_ids = {i for i, token in added.items() if token.content in _TURN_END_TOKENS and token.special}
         vocabulary = self.backend.get_vocab()
         super().__init__(
@@ -209,7 +209,7 @@ class LocalTokenizer(ModelTokenizer):
         prefix = next((processed[:i] for i in range(len(processed)) if processed[i : i + len(bare)] == bare), [])
         bos = self.backend.token_to_id(files.special_tokens.get("bos_token", ""))
         if len(prefix) > _MAX_BOS_IDS:
-            raise ModelFilesError(f"the tokenizer prepends {len(prefix)} tokens, and the limit is {_MAX_BOS_IDS}")
+            raise BundleError(f"the tokenizer prepends {len(prefix)} tokens, and the limit is {_MAX_BOS_IDS}")
         return [bos] if not prefix and files.add_bos and bos is not None else list(prefix)
 
 

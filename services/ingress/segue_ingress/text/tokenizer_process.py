@@ -31,7 +31,7 @@ from segue_ingress.errors import ApiError, abbreviate
 from segue_ingress.limits import pin_mmap_threshold
 from segue_ingress.text.chat_prompt import NoChatTemplateError
 from segue_ingress.text.jinja import TemplateRenderError
-from segue_ingress.text.model_files import ModelFilesError, parse_model_files
+from segue_ingress.text.model_files import BundleError, parse_model_files
 from segue_ingress.text.tokenizer import LocalTokenizer
 
 LENGTH = struct.Struct("!Q")
@@ -52,8 +52,8 @@ def _load(control: socket.socket, cpu_s: float) -> LocalTokenizer | None:
             ctypes.CDLL(None).malloc_trim(0)  # Most of the memory held the parsed JSON.
         reply = _dump((tokenizer.facts(), _memory_bytes()[0]), _MAX_FACTS_BYTES)
     except BaseException as error:  # A panic in Rust is not an `Exception`.
-        expected = isinstance(error, ModelError | ModelFilesError)
-        _send(control, pickle.dumps(ModelFilesError(abbreviate(str(error) if expected else repr(error), 600))))
+        expected = isinstance(error, ModelError | BundleError)
+        _send(control, pickle.dumps(BundleError(abbreviate(str(error) if expected else repr(error), 600))))
         return None
     signal.setitimer(signal.ITIMER_PROF, 0)
     _send(control, reply)
@@ -76,7 +76,7 @@ def _run_step(tokenizer: LocalTokenizer, request: bytearray) -> bytes:
     except (ApiError, NoChatTemplateError, TemplateRenderError) as error:
         return pickle.dumps(error)
     except BaseException as error:
-        return pickle.dumps(ModelFilesError(abbreviate(repr(error))))
+        return pickle.dumps(BundleError(abbreviate(repr(error))))
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
 
@@ -84,7 +84,7 @@ def _run_step(tokenizer: LocalTokenizer, request: bytearray) -> bytes:
 def _dump(value: object, max_bytes: int) -> bytes:
     data = pickle.dumps(value)
     if len(data) > max_bytes:
-        raise ModelFilesError(f"the result has {len(data)} bytes and the limit is {max_bytes}")
+        raise BundleError(f"the result has {len(data)} bytes and the limit is {max_bytes}")
     return data
 
 

@@ -13,7 +13,7 @@ from asyncio.subprocess import DEVNULL, PIPE, Process
 from contextlib import suppress
 
 from segue_ingress.errors import bad_request, overloaded, unavailable
-from segue_ingress.sharing import FairQueue
+from segue_ingress.sharing import FairSemaphore
 from segue_ingress.tools import compiler_process
 from segue_ingress.tools.compiler_process import MAX_CPU_S, MAX_GRAMMAR_BYTES, MAX_MEMORY_BYTES
 from segue_ingress.tools.plan import OutputPlan
@@ -27,7 +27,7 @@ class GrammarCompiler:
 
     def __init__(self) -> None:
         self._process: Process | None = None
-        self._turns = FairQueue()
+        self._turns = FairSemaphore()
 
     async def compile(self, plan: OutputPlan, tenant_id: str, constraint_param: str = "response_format") -> str:
         """Return the plan's serialized grammar, or an empty string if it needs none.

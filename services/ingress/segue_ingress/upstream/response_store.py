@@ -14,7 +14,7 @@ from segue.counters import counter
 from segue.service.errors import read_error
 from segue.service.logs import get_logger
 from segue_ingress.errors import ApiError, unavailable
-from segue_ingress.sharing import FairQueue
+from segue_ingress.sharing import FairSemaphore
 
 # This exceeds the catalog's S3 timeout, so that the log names the cause of a failure.
 _TIMEOUT_S = 5.0
@@ -40,7 +40,7 @@ class ResponseStoreClient:
     def __init__(self, catalog: grpc.aio.Channel) -> None:
         self.counters = ResponseStoreCounters()
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
-        self._reads = FairQueue(_CONCURRENT_READS)
+        self._reads = FairSemaphore(_CONCURRENT_READS)
 
     async def check_quota(self, salt: str, quota_bytes: int) -> None:
         """Raise `ApiError` (429) if the tenant's responses already take `quota_bytes`. An outage is not an error."""

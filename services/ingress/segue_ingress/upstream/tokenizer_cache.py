@@ -18,7 +18,7 @@ from segue.service.logs import get_logger
 from segue.supervision import spawn
 from segue_ingress.errors import bad_request, unavailable
 from segue_ingress.text.isolated_tokenizer import IsolatedTokenizer, ProcessLostError
-from segue_ingress.text.model_files import ModelFilesError
+from segue_ingress.text.model_files import BundleError
 from segue_ingress.text.tokenizer import ModelTokenizer
 
 _FETCH_TIMEOUT_S = 30.0
@@ -139,7 +139,7 @@ class TokenizerCache:
                         continue
                     finally:
                         loaded.steps -= 1
-        except ModelFilesError as error:
+        except BundleError as error:
             message = f"The model's tokenizer or chat template failed on this input: {error}. Shorten or change it."
             raise bad_request(message, code="invalid_value") from None
         except LoadError as error:
@@ -151,7 +151,7 @@ class TokenizerCache:
         try:
             async with self._load_slots, asyncio.timeout(_LOAD_TIMEOUT_S):
                 processes = await IsolatedTokenizer.start(await self._fetch(digest))
-        except ModelFilesError as error:
+        except BundleError as error:
             self._record_failure(digest, str(error), _RETRY_BROKEN_S)
         except grpc.aio.AioRpcError as error:
             self.has_reached_bucket |= error.code() is grpc.StatusCode.NOT_FOUND
@@ -176,12 +176,12 @@ class TokenizerCache:
             async for piece in call:
                 self.has_reached_bucket = True
                 if len(data) + len(piece.data) > MAX_BUNDLE_BYTES:
-                    raise ModelFilesError(f"they exceed the limit of {MAX_BUNDLE_BYTES} bytes")
+                    raise BundleError(f"they exceed the limit of {MAX_BUNDLE_BYTES} bytes")
                 data += piece.data
         finally:
             call.cancel()
         if await asyncio.to_thread(digest_of, data) != digest:
-            raise ModelFilesError(f"the catalog's copy does not have the digest {digest}")
+            raise BundleError(f"the catalog's copy does not have the digest {digest}")
         return data
 
     def _record_failure(self, digest: str, reason: str, retry_s: float) -> None:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from segue.models.errors import ModelError
 from segue_ingress.text.jinja import InvalidTemplateError, JinjaTemplate, TemplateRenderError
 from segue_ingress.text.messages import Conversation, Message
-from segue_ingress.text.model_files import GEMMA_TEMPLATE, ModelFilesError
+from segue_ingress.text.model_files import GEMMA_TEMPLATE, BundleError
 from tests.services.ingress.support.models import (
     BOS,
     END,
@@ -144,10 +144,10 @@ async def test_long_and_short_texts_encode_alike(tmp_path: Path) -> None:
 def test_damaged_files_are_named(tmp_path: Path, name: str) -> None:
     folder = write_folder(tmp_path, byte_level())
     (folder / name).write_text("{")
-    with pytest.raises(ModelFilesError, match=name):
+    with pytest.raises(BundleError, match=name):
         load_model(folder)
     (folder / name).write_text("[]")
-    with pytest.raises(ModelFilesError, match=name):
+    with pytest.raises(BundleError, match=name):
         load_model(folder)
 
 

@@ -14,7 +14,7 @@ import pytest
 from segue_ingress.errors import ApiError
 from segue_ingress.text.jinja import TemplateRenderError
 from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
-from segue_ingress.text.model_files import ModelFilesError
+from segue_ingress.text.model_files import BundleError
 from segue_ingress.text.tokenizer import LocalTokenizer
 from tests.services.ingress.support.models import byte_level, load_model, write_folder
 from tests.services.ingress.support.tool_templates import (
@@ -127,5 +127,5 @@ def test_sampling_defaults_are_read_and_checked(tmp_path: Path) -> None:
     path.write_text('{"temperature": 0.6, "top_k": 20, "top_p": null, "num_beams": 4}')
     assert load_model(tmp_path).sampling_defaults == {"temperature": 0.6, "top_k": 20}
     path.write_text('{"top_p": 7}')
-    with pytest.raises(ModelFilesError, match="top_p to 7"):
+    with pytest.raises(BundleError, match="top_p to 7"):
         load_model(tmp_path)
