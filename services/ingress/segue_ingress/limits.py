@@ -21,13 +21,16 @@ from segue_ingress.sharing import Budget, FairSemaphore
 T = TypeVar("T")
 
 BYTES_PER_TOKEN = 64  # a Python int, its list slot and the protobuf copies
+PIPELINED_STEPS = 4
+"""Large steps that are handed to the prompt thread, or to a tokenizer, at once. One at a time would leave it idle for
+several turns of a busy event loop after each step. Another tenant's step waits for at most this many."""
 _SMALL_REQUEST_BYTES = 1 << 20
 _M_MMAP_THRESHOLD = -3  # malloc.h
 
 # The prompt thread. The default executor has many threads, and its DNS lookups must not queue behind prompts.
 # A request queues one step at a time, so `max_requests` bounds the steps that wait.
 _EXECUTOR = ThreadPoolExecutor(max_workers=1, thread_name_prefix="prompt")
-_TURNS = FairSemaphore()
+_TURNS = FairSemaphore(PIPELINED_STEPS)
 
 CURRENT_TENANT = ContextVar("tenant", default="")
 """The id of the tenant that is charged for this task's steps on the prompt thread and in tokenizer processes."""

@@ -78,7 +78,7 @@ class FairSemaphore:
     """A semaphore that serves the tenant that has held it for the least time (start-time fair queueing).
 
     Plain turns would not do: a prompt that is tokenized in fifty short steps would wait for fifty long ones.
-    A handover takes several turns of the event loop, in which the resource is idle.
+    A handover takes several turns of the event loop, so a capacity above one keeps a serial resource busy.
     The callers bound the queue, because each of them holds a request slot or a connection.
     """
 

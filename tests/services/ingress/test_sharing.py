@@ -14,7 +14,7 @@ import pytest
 
 from segue.tunnel import ChannelFullError, Tunnel
 from segue_ingress.errors import ApiError
-from segue_ingress.limits import Reservation, offload
+from segue_ingress.limits import PIPELINED_STEPS, Reservation, offload
 from segue_ingress.sharing import Budget, FairSemaphore
 from segue_ingress.tools.compiler import GrammarCompiler
 from tests.services.ingress.support.fakes import generates, stalls_after
@@ -137,7 +137,15 @@ async def test_a_backlog_on_the_prompt_thread_does_not_delay_another_tenant(fold
             busy.set()
             await blocker
             await eventually(lambda: tenants.responses(400) == 21, "all steps done")
-        assert order.index(b"b") <= 1
+        assert order.index(b"b") <= PIPELINED_STEPS
+
+
+async def test_the_prompt_thread_runs_several_steps_while_the_event_loop_is_busy() -> None:
+    ran = threading.Semaphore(0)
+    steps = asyncio.gather(*(offload(ran.release) for _ in range(3)))
+    await asyncio.sleep(0)
+    assert all(ran.acquire(timeout=30) for _ in range(3))  # This blocks the loop.
+    await steps
 
 
 async def test_a_flood_of_small_requests_does_not_delay_another_tenant(folder: Path) -> None:

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from segue.supervision import spawn
-from segue_ingress.limits import CURRENT_TENANT, offload
+from segue_ingress.limits import CURRENT_TENANT, PIPELINED_STEPS, offload
 from segue_ingress.sharing import FairSemaphore
 from segue_ingress.text import tokenizer_process
 from segue_ingress.text.model_files import BundleError
@@ -28,7 +28,7 @@ LARGE_STEP_CPU_S = 10.0
 _PIPELINED_SMALL_STEPS = 16  # One at a time would cost several turns of a busy event loop for each step.
 _RUNNER_BYTES = 16 << 20  # An estimate of the pages that a runner does not share with the loader.
 _INLINE_REPLY_BYTES = 1 << 16
-_STEP_END_TIMEOUT_S = 2 * LARGE_STEP_CPU_S
+_STEP_END_TIMEOUT_S = (PIPELINED_STEPS + 1) * LARGE_STEP_CPU_S
 
 
 class ProcessLostError(Exception):
@@ -51,7 +51,7 @@ class IsolatedTokenizer:
         self._process = process
         self._control = control
         self._small = _Runner(self._fork_runner, _PIPELINED_SMALL_STEPS, SMALL_STEP_CPU_S)
-        self._large = _Runner(self._fork_runner, 1, LARGE_STEP_CPU_S)
+        self._large = _Runner(self._fork_runner, PIPELINED_STEPS, LARGE_STEP_CPU_S)
 
     @classmethod
     async def start(cls, bundle: bytes | bytearray) -> IsolatedTokenizer:
