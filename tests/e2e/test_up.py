@@ -138,6 +138,12 @@ async def test_second_cluster_is_refused_and_second_ctrl_c_skips_the_drain() -> 
     assert "after SIGTERM" not in up.output
 
 
+async def test_chat_template_without_a_model_name_is_refused() -> None:
+    result = await run_command([*UP, "--chat-template", "chat.jinja"], TIMEOUT_S)
+    assert result.code == 1
+    assert "--chat-template chat.jinja: expected NAME=FILE, where NAME is echo" in result.stderr
+
+
 @pytest.mark.slow
 async def test_ctrl_c_during_the_start_leaves_no_process() -> None:
     async with segue_up() as up:

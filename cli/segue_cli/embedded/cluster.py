@@ -221,10 +221,11 @@ class Cluster:
         self.s3_server = MinioServer.in_dir(spec.state / "s3")
         # Echo workers publish the tiny model's tokenizer.
         models = {"echo": "tiny"} if spec.engine == "echo" else {served_name(model): model for model in spec.models}
-        for name, file in self._chat_templates.items():
+        for argument in spec.chat_templates:
+            name, _, file = argument.partition("=")
             if name not in models or not file:
                 raise ModelUnavailableError(
-                    f"--chat-template {name}={file} names no served model: give NAME=FILE for {' or '.join(models)}"
+                    f"--chat-template {argument}: expected NAME=FILE, where NAME is {' or '.join(models)}"
                 )
         try:
             async with asyncio.TaskGroup() as tasks:
