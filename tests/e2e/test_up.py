@@ -144,6 +144,12 @@ async def test_chat_template_without_a_model_name_is_refused() -> None:
     assert "--chat-template chat.jinja: expected NAME=FILE, where NAME is echo" in result.stderr
 
 
+async def test_an_invalid_chat_template_stops_the_start(tmp_path: Path) -> None:
+    (tmp_path / "chat.jinja").write_text("{% if %}")
+    result = await run_command([*UP, "--chat-template", f"echo={tmp_path / 'chat.jinja'}"], TIMEOUT_S)
+    assert result.code == 1 and "chat.jinja is unusable: line 1" in "".join(result.stderr.splitlines())
+
+
 @pytest.mark.slow
 async def test_ctrl_c_during_the_start_leaves_no_process() -> None:
     async with segue_up() as up:

@@ -38,6 +38,7 @@ from segue_cli.embedded.polling import WaitTimeoutError, poll
 from segue_cli.embedded.ports import NoFreePortError, PortTakenError, port_is_free
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from segue_cli.embedded.state import StateFolderError, load_tenant_secret, lock_state
+from segue_ingress.text.jinja import JinjaTemplate
 
 EngineName = Literal["native", "vllm", "echo"]
 
@@ -227,6 +228,7 @@ class Cluster:
                 raise ModelUnavailableError(
                     f"--chat-template {argument}: expected NAME=FILE, where NAME is {' or '.join(models)}"
                 )
+            _check_chat_template(Path(file))
         try:
             async with asyncio.TaskGroup() as tasks:
                 etcd = tasks.create_task(self._supervisor.start(self.etcd_server.spec(restart=spec.restart)))
@@ -336,6 +338,14 @@ async def _connected_workers(cluster: Cluster, router_target: str) -> set[str]:
         router = router_pb2_grpc.RouterStub(channel)
         response = await router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=_CALL_TIMEOUT_S)
     return {status.endpoint.worker for status in response.workers if status.listed and status.heartbeat.sequence}
+
+
+def _check_chat_template(file: Path) -> None:
+    """Fail the start for a template that the ingress would refuse, since the cluster would still become ready."""
+    try:
+        JinjaTemplate(file.read_text(encoding="utf-8"), special_tokens={})
+    except (OSError, ValueError) as error:
+        raise ModelUnavailableError(f"the chat template {file} is unusable: {error}") from None
 
 
 def _count_served_models(ingress_metrics_url: str) -> int:
