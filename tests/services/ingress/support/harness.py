@@ -146,6 +146,7 @@ async def running(folder: Path, *scripts: Script, isolated: bool = False, **over
             client = httpx.AsyncClient(base_url=f"http://127.0.0.1:{ingress.server.port}", timeout=TIMEOUT_S)
             try:
                 await eventually(lambda: ingress.tunnels.counters.up == len(routers), "routers connected")
+                await eventually(lambda: not ingress.tokenizers._loads, "the first loads of tokenizers ended")
                 yield Harness(ingress, service, routers, catalog, client)
             finally:
                 await client.aclose()

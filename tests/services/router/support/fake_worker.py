@@ -164,6 +164,7 @@ class ScriptedWorker:
         self._sequence = 0
         self._server: grpc.aio.Server | None = None
         self._port = 0
+        self._is_shut_down = False
         self._watchers: set[asyncio.Task[None]] = set()
 
     @property
@@ -183,7 +184,7 @@ class ScriptedWorker:
 
     async def start(self) -> None:
         """Start serving. After `kill`, this reuses the same port."""
-        self._sequence, self._elected = 0, None
+        self._sequence, self._elected, self._is_shut_down = 0, None, False
         self._server = attach_server(self._attach, self.interceptors)
         self._port = bind(self._server, f"127.0.0.1:{self._port}", self.transport)
         await self._server.start()
@@ -194,6 +195,12 @@ class ScriptedWorker:
             task.cancel()
         if self._server is not None:
             await self._server.stop(None)
+
+    def shut_down(self) -> None:
+        """Close all tunnels in an orderly way, and each new one until the next `start`, as a real worker does."""
+        self._is_shut_down = True
+        for tunnel in self.tunnels:
+            tunnel.close(CloseReason.SHUTDOWN)
 
     async def restart(self) -> None:
         await self.kill()
@@ -229,6 +236,8 @@ class ScriptedWorker:
             carrier, self._registry, Side.ACCEPTING, Handlers(accept=self._accept, on_control=self._control)
         )
         self.tunnels.append(tunnel)
+        if self._is_shut_down:
+            self.shut_down()
         await serve_tunnel(tunnel, context)
 
     def _control(self, tunnel: Tunnel, payload: bytes) -> None:

@@ -256,8 +256,7 @@ async def test_graceful_shutdown_does_not_count_as_a_crash() -> None:
         job.delta(3)
         await stream.until(3)
         await eventually(lambda: len(harness.workers[0].tunnels) == 2, "both tunnels")
-        for tunnel in harness.workers[0].tunnels:
-            tunnel.close(CloseReason.SHUTDOWN)
+        harness.workers[0].shut_down()
         (await harness.workers[1].next()).run()
         end = await stream.completed(4)
         assert end.served.workers == ("w0", "w1")
