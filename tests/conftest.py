@@ -15,6 +15,7 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 import pytest
@@ -35,6 +36,7 @@ pytest.register_assert_rewrite("tests.support", "tests.e2e.support", "tests.e2e.
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--soak", action="store_true", help="Run randomized and repeated tests at their full size.")
+    parser.addoption("--stall", action="store_true", help="Stall event loops and threads at random, to expose races.")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -53,6 +55,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def soak(pytestconfig: pytest.Config) -> bool:
     """Whether `--soak` was given, as in `seeds = 20_000 if soak else 200`."""
     return pytestconfig.getoption("--soak")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def stalls(pytestconfig: pytest.Config) -> Iterator[None]:
+    from tests.support.stalls import random_stalls
+
+    with random_stalls() if pytestconfig.getoption("--stall") else nullcontext():
+        yield
 
 
 @pytest.fixture(scope="session")
