@@ -68,10 +68,12 @@ class AdminClient:
         return size
 
     async def wait_until_resident(self, tokens: Sequence[int]) -> None:
-        """Wait until the router's best candidate has a prefix of `tokens` in device memory."""
+        """Wait until the router knows a worker that has a prefix of `tokens` in device memory.
+
+        That worker need not rank first, because the ranking depends on the speeds that the workers have measured.
+        """
         async for _ in poll(f"the router knows that a prefix of {len(tokens)} tokens is in device memory"):
-            ranked = (await self.explain(tokens)).ranked
-            if ranked and ranked[0].tier == common_pb2.TIER_GPU:
+            if any(candidate.tier == common_pb2.TIER_GPU for candidate in (await self.explain(tokens)).ranked):
                 return
 
     async def wait_until_durable(self, tokens: Sequence[int], volume_id: str | None = None) -> None:
