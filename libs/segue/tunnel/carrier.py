@@ -1,14 +1,10 @@
 """The transport interface of a tunnel: an ordered, bidirectional stream of byte strings."""
 
-from typing import ClassVar, Protocol
+from typing import Protocol
 
 
 class Carrier(Protocol):
     """One open stream. Only one task reads from it at a time, and only one task writes to it."""
-
-    # True if `cancel` can discard data that was already written. The tunnel then waits for the peer to end the stream
-    # before it cancels.
-    cancel_discards_writes: ClassVar[bool]
 
     @property
     def peer(self) -> str:
@@ -28,7 +24,7 @@ class Carrier(Protocol):
         ...
 
     def cancel(self) -> None:
-        """Abort the stream without blocking. Idempotent."""
+        """Abort the stream without blocking. The peer may lose data that it has not read yet. Idempotent."""
         ...
 
     def lost(self) -> bool:

@@ -3,14 +3,14 @@
 The streams carry raw bytes and bypass gRPC's serializers, so that a malformed frame closes the tunnel with a specific
 reason instead of failing inside gRPC. The wire format is the same as that of the generated stubs.
 
-Two properties of grpc.aio matter here. Cancelling a pending read cancels the whole call, and a server sees a broken
-connection as a normal end of stream.
+Three properties of grpc.aio matter here. Cancelling a pending read cancels the whole call. A server sees a broken
+connection as a normal end of stream. A client that writes after the handler has returned loses its unread messages.
 """
 
 import asyncio
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import grpc
 import grpc.aio
@@ -78,8 +78,6 @@ class _EagerCall(Generic[T]):
 
 class ClientCarrier:
     """The client end of an Attach stream. Cancelling resets the stream, so the server may lose unread data."""
-
-    cancel_discards_writes: ClassVar[bool] = True
 
     def __init__(self, call: Call, peer: str, check_server: CheckServer | None = None) -> None:
         self._call = call
@@ -150,8 +148,6 @@ class ClientCarrier:
 
 class ServerCarrier:
     """The server end of an Attach stream. gRPC flushes and closes it when the handler returns."""
-
-    cancel_discards_writes: ClassVar[bool] = False
 
     def __init__(self, context: Context) -> None:
         self._context = context

@@ -335,17 +335,14 @@ class Tunnel:
             self.end_route(route, Closed(CloseReason.RESOURCE_EXHAUSTED, f"{side} channel: congested for too long"))
 
     async def _close_gracefully(self, reader: asyncio.Task[None], writer: asyncio.Task[None]) -> None:
-        """Wait until the close frame is written and, if cancelling could discard it, until the peer ends the stream."""
+        """Wait until the peer ends the stream. Leaving earlier could discard the last payloads and the close frame."""
         closed = self._closed
         assert closed is not None
         if closed.reason is CloseReason.PEER_LOST and not closed.by_peer:
             return
         try:
             async with silence_timeout(self.config.close_timeout_s):
-                await asyncio.wait({writer})
-                if not self._carrier.cancel_discards_writes:
-                    return
-                await asyncio.wait({reader})
+                await asyncio.wait({writer, reader})
                 while await self._carrier.read() is not None:
                     pass
         except (TimeoutError, CarrierLostError):

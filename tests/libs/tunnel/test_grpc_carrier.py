@@ -148,6 +148,24 @@ async def test_graceful_close_delivers_queued_payloads(closer: str) -> None:
         assert caught.value.closed == Closed(CloseReason.RETIRED, "", by_peer=True)
 
 
+async def test_a_client_that_writes_before_it_reads_the_close_still_gets_it() -> None:
+    async with grpc_server() as server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+        carrier = dial(channel, "server", SERVICE)
+        tunnel = (await server.arrived.get()).tunnel
+        tunnel.try_control(b"the last result")
+        tunnel.close(CloseReason.SHUTDOWN)
+        for sequence in range(1, 51):
+            await carrier.write(encode(FrameKind.PING, sequence, [(0, encode_u64(sequence))]))
+            await asyncio.sleep(0.002)
+        await carrier.finish()
+        frames = []
+        async with asyncio.timeout(TIMEOUT_S):
+            while (data := await carrier.read()) is not None:
+                frames.append(tunnel_pb2.Frame.FromString(data))
+        assert b"the last result" in [item.payload for frame in frames for item in frame.items]
+        assert frames[-1].kind == tunnel_pb2.FRAME_KIND_CLOSE
+
+
 async def test_a_handler_killed_by_server_stop_leaks_nothing() -> None:
     async with proxied_tunnel() as (end, server, _):
         server_end = await server.arrived.get()
@@ -263,6 +281,7 @@ class TestInterop:
         async with grpc_server() as server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
             call = worker_pb2_grpc.WorkerStub(channel).Attach()
             await call.write(tunnel_pb2.Frame(kind=1, seq=1, crc32=1, items=[tunnel_pb2.Item(conn_id=1, payload=b"x")]))
+            await call.done_writing()
             async with asyncio.timeout(TIMEOUT_S):
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     while await call.read() is not grpc.aio.EOF:

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import ClassVar
 
 from segue.tunnel import CarrierLostError
 
@@ -12,8 +11,6 @@ Edit = Callable[[bytes], list[bytes]]
 
 class MemoryCarrier:
     """One end of an in-memory stream."""
-
-    cancel_discards_writes: ClassVar[bool] = True
 
     def __init__(self, inbox: asyncio.Queue[bytes | None], outbox: asyncio.Queue[bytes | None]) -> None:
         self._inbox = inbox
