@@ -175,9 +175,9 @@ async def test_an_idle_host_is_healthy_while_it_answers_pings(monkeypatch: pytes
     async with scripted() as (driver, host):
         watchdog = EngineWatchdog(driver.engine, timeout_s=1)
         for now_s in range(5):
-            host.commands.clear()
-            await until(lambda: len(host.commands) > 1)
             assert watchdog.check(now_s * 100) is None
+            host.commands.clear()
+            await until(lambda: len(host.commands) > 1)  # The ping that the check may have seen is answered by then.
         host.answers_pings = False
         host.commands.clear()
         await host.take(protocol.Ping)
