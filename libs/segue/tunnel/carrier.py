@@ -26,7 +26,3 @@ class Carrier(Protocol):
     def cancel(self) -> None:
         """Abort the stream without blocking. The peer may lose data that it has not read yet. Idempotent."""
         ...
-
-    def lost(self) -> bool:
-        """Return whether the peer disconnected. The tunnel uses this to tell why its task was cancelled."""
-        ...

@@ -141,10 +141,6 @@ class ClientCarrier:
             self._next_read.drop()
             self._next_read = None
 
-    def lost(self) -> bool:
-        """Return False, because a client's task is only ever cancelled locally."""
-        return False
-
 
 class ServerCarrier:
     """The server end of an Attach stream. gRPC flushes and closes it when the handler returns."""
@@ -177,10 +173,6 @@ class ServerCarrier:
 
     def cancel(self) -> None:
         """Do nothing, because the stream ends when the handler returns."""
-
-    def lost(self) -> bool:
-        """Return whether gRPC cancelled the handler because the client disconnected."""
-        return bool(self._context.cancelled())
 
 
 def dial(

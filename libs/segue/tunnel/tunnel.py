@@ -350,7 +350,8 @@ class Tunnel:
 
     def _finish(self) -> Closed:
         if self._closed is None:
-            reason = CloseReason.PEER_LOST if self._carrier.lost() else CloseReason.SHUTDOWN
+            # A server cancels a handler when its stream breaks, possibly before a read has shown that.
+            reason = CloseReason.PEER_LOST if self.side is Side.ACCEPTING else CloseReason.SHUTDOWN
             self._end(Closed(reason, "the tunnel's task was cancelled"))
         closed = self._closed
         assert closed is not None

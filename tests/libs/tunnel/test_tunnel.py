@@ -447,6 +447,14 @@ class TestClosing:
             assert_one_close_each(pair.accepting, [near.conn_id for near, _ in routes], CloseReason.PEER_LOST)
 
     @virtual_time
+    async def test_a_cancelled_handler_reports_a_lost_peer(self) -> None:
+        async with memory_tunnels(NO_PINGS) as pair:
+            _, far = await pair.open()
+            pair.accepting.run.cancel()
+            await pair.accepting.registry.wait_idle(TIMEOUT_S)
+            assert_one_close_each(pair.accepting, [far.conn_id], CloseReason.PEER_LOST)
+
+    @virtual_time
     async def test_opening_on_an_ended_tunnel_binds_nothing(self) -> None:
         async with memory_tunnels(NO_PINGS) as pair:
             pair.dialing.tunnel.close()

@@ -54,9 +54,6 @@ class MemoryCarrier:
                     queue.get_nowait()
                 queue.put_nowait(None)
 
-    def lost(self) -> bool:
-        return False
-
 
 def pair(depth: int = 64) -> tuple[MemoryCarrier, MemoryCarrier]:
     """Return two connected carriers. Each direction buffers `depth` frames before `write` blocks."""
