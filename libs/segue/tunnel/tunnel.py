@@ -342,7 +342,10 @@ class Tunnel:
             return
         try:
             async with silence_timeout(self.config.close_timeout_s):
-                await asyncio.wait({writer, reader})
+                await asyncio.wait({writer})
+                if self.side is Side.ACCEPTING and closed.reason not in EXPECTED_ENDS:
+                    return  # A peer that sent invalid frames must not hold on to a handler.
+                await asyncio.wait({reader})
                 while await self._carrier.read() is not None:
                     pass
         except (TimeoutError, CarrierLostError):

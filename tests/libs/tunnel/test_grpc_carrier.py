@@ -281,7 +281,6 @@ class TestInterop:
         async with grpc_server() as server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
             call = worker_pb2_grpc.WorkerStub(channel).Attach()
             await call.write(tunnel_pb2.Frame(kind=1, seq=1, crc32=1, items=[tunnel_pb2.Item(conn_id=1, payload=b"x")]))
-            await call.done_writing()
             async with asyncio.timeout(TIMEOUT_S):
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     while await call.read() is not grpc.aio.EOF:
