@@ -81,9 +81,12 @@ class AttachServer:
             self._close_if_idle(tunnel)
 
     def close(self) -> None:
-        """Close all tunnels. Ingresses resume the unfinished requests on another router."""
+        """Close all tunnels and cancel their requests, which the ingresses resume on another router."""
         for tunnel in tuple(self._tunnels.values()):
             tunnel.close(CloseReason.SHUTDOWN, "the router is shutting down")
+        # A closing tunnel sends nothing more, but ends its routes only when the ingress has answered. Until then the
+        # requests would be retried as the workers' tunnels close.
+        self._requests.cancel_attached()
 
     def _close_if_idle(self, tunnel: Tunnel) -> None:
         if self._draining and not tunnel.routes:

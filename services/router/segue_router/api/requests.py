@@ -111,6 +111,12 @@ class ActiveRequests:
         if requester is not None:
             self._feed(RequestCancelled(requester.request_id, origin))
 
+    def cancel_attached(self) -> None:
+        """Cancel every submission that arrived on a tunnel."""
+        for origin, requester in tuple(self._requesters.items()):
+            if requester.tunnel_id:
+                self.cancel(origin)
+
     def is_resume(self, offered: GenerationRequest) -> bool:
         """Return whether the input offered to a worker includes tokens generated since the submission."""
         requester = self._requesters.get(self._origin_by_request_id.get(offered.request_id, 0))

@@ -194,13 +194,16 @@ async def test_drain_finishes_running_requests_and_refuses_new_ones() -> None:
         assert ends == {(CloseReason.SHUTDOWN, True)}
 
 
-async def test_drain_closes_tunnels_after_the_grace_period() -> None:
+@pytest.mark.parametrize("grace_s", [0.0, 1.1], ids=["no time to close the tunnels", "time to close the tunnels"])
+async def test_drain_closes_tunnels_after_the_grace_period(grace_s: float) -> None:
     async with running(None) as harness:
         stream = await harness.ingress.submit()
         job = await harness.worker.next()
         job.accept()
         job.delta(1)
         await stream.until(1)
-        await asyncio.wait_for(harness.router.drain(1.1), TIMEOUT_S)
+        await asyncio.wait_for(harness.router.drain(grace_s), TIMEOUT_S)
+        assert harness.metric("requests_total", outcome="cancelled") == 1
+        # A cancelled delivery would end the client's stream, which the ingress must resume instead.
         assert (await closed(stream)).reason is CloseReason.SHUTDOWN
         await asyncio.wait_for(job.ended.wait(), TIMEOUT_S)
