@@ -111,10 +111,10 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
             warm.heartbeat, tiers=(TierCost(Tier.OBJECT, 5.0, 1_000.0), TierCost(Tier.GPU, 0.5, 1_000_000.0))
         )
         warm.send_heartbeat()
-        cold.load = replace(cold.load, queue_ms=40.0)
+        cold.load = replace(cold.load, queue_ms=600_000.0)  # It drains with the clock, and must outlast the test.
         cold.send_heartbeat()
         await eventually(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
-        await eventually(lambda: harness.router.monitor.fleet.views()["w1"].load.queue_ms == 40.0, "load")
+        await eventually(lambda: harness.router.monitor.fleet.views()["w1"].load == cold.load, "load")
         response = await explain(harness, tokens)
         assert response.revision == harness.catalog.revision and response.infeasible == ""
         by_key = {
@@ -128,7 +128,7 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
         assert (restored.cached_tokens, restored.cached_bytes, restored.compute_tokens) == (592, 2_000, 8)
         assert restored.load_ms == pytest.approx(5.0 + 2_000 / 1_000)
         assert restored.restore_ms == pytest.approx(0.5 + 2_000 / 1_000_000)
-        assert (computed.cached_tokens, computed.compute_tokens) == (0, 600) and 0.0 <= computed.queue_ms <= 40.0
+        assert (computed.cached_tokens, computed.compute_tokens) == (0, 600) and 0.0 < computed.queue_ms <= 600_000.0
         for candidate in response.ranked:
             terms = (
                 max(candidate.queue_ms, candidate.load_ms)
@@ -152,13 +152,11 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
         # A real request is routed as explained.
         query = request(600, 16, tokens=tuple(tokens))
         stream = await harness.ingress.submit(query)
-        jobs = {"w0": warm, "w1": cold}
-        best = response.ranked[0]
-        job = await jobs[best.worker].next()
-        assert int(job.offer.candidate.tier) == best.tier == common_pb2.Tier.TIER_OBJECT
+        assert response.ranked[0] == restored
+        job = await warm.next()
+        assert job.offer.candidate.tier is Tier.OBJECT
         # The offer carries the nodes to restore: from the first not resident to the boundary.
-        to_restore = chain.nodes[1:] if best.worker == "w0" else chain.nodes
-        assert [node.chunk.hash for node in job.offer.chain] == [node.hash for node in to_restore]
+        assert [node.chunk.hash for node in job.offer.chain] == [node.hash for node in chain.nodes[1:]]
         job.run()
         await stream.completed(16)
 
