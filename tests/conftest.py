@@ -12,6 +12,7 @@ import os
 # This must be set before gRPC is imported.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
+import gc
 import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -49,6 +50,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(pytest.mark.skip("unsupported here: vLLM is not installed; run `make test-vllm`"))
         if config.getoption("--soak"):
             item.add_marker(pytest.mark.timeout(2 * 3_600), append=False)
+
+
+def pytest_runtest_setup() -> None:
+    """Exclude the objects that outlive a test from garbage collection, as a service does with those of its startup.
+
+    A full collection of this process takes over a second, which would expire the timeouts of a random test.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")
