@@ -21,13 +21,15 @@ from tests.services.worker.harness import assert_no_pages_in_use, stored_chain, 
 
 
 @asynccontextmanager
-async def scripted():
-    host = ScriptedHost(make_ready(blocks=100))
-    driver = Driver(VllmEngine(make_info(host.ready), host))
-    try:
-        yield driver, host
-    finally:
-        await driver.engine.aclose()
+async def scripted(ping_interval_s: float = 3_600):
+    """Run an engine on a scripted host. By default, no ping or pong comes between a test's own messages."""
+    with patch("segue_worker.engines.vllm.connection._PING_INTERVAL_S", ping_interval_s):
+        host = ScriptedHost(make_ready(blocks=100))
+        driver = Driver(VllmEngine(make_info(host.ready), host))
+        try:
+            yield driver, host
+        finally:
+            await driver.engine.aclose()
 
 
 async def prefill(driver: Driver, host: ScriptedHost, tokens, step_ms: float = 10) -> tuple[Run, int]:
@@ -170,9 +172,8 @@ async def test_a_dead_host_fails_its_jobs_and_stops_the_worker() -> None:
             assert_no_pages_in_use(driver.engine)
 
 
-async def test_an_idle_host_is_healthy_while_it_answers_pings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("segue_worker.engines.vllm.connection._PING_INTERVAL_S", 0.001)
-    async with scripted() as (driver, host):
+async def test_an_idle_host_is_healthy_while_it_answers_pings() -> None:
+    async with scripted(ping_interval_s=0.001) as (driver, host):
         watchdog = EngineWatchdog(driver.engine, timeout_s=1)
         for now_s in range(5):
             assert watchdog.check(now_s * 100) is None
