@@ -88,8 +88,8 @@ async def test_blackhole_is_silent_in_one_direction(direction: Direction) -> Non
         proxy.blackhole(directions=frozenset({direction}))
         with pytest.raises(TimeoutError):
             await exchange(reader, writer, b"lost", SILENCE_S)
-        async for _ in poll("the server has received the bytes that were not discarded"):
-            if direction is Direction.UP or b"lost" in echo.received:
+        async for _ in poll("the proxy has discarded the bytes"):
+            if proxy.discarded == len(b"lost"):
                 break
         assert (b"lost" in echo.received) is (direction is Direction.DOWN)
         assert proxy.connections == 1 and echo.ends.empty()
