@@ -104,7 +104,7 @@ class CatalogClient:
         request = chunks_pb2.ConfirmRemovalsRequest(volume_id=volume_id, chunks=_chunk_ids(chunks))
         await self._call(self._stub.ConfirmRemovals, request)
 
-    async def watch_endpoints(self, on_map: Callable[[registration_pb2.EndpointMap], Awaitable[None]]) -> None:
+    async def watch_endpoints(self, on_map: Callable[[registration_pb2.EndpointMap], None]) -> None:
         """Deliver the list of registered workers whenever it changes, until cancelled."""
         open_stream = partial(self._stub.WatchEndpoints, registration_pb2.WatchEndpointsRequest())
         await watch_forever(open_stream, on_map, on_disconnect=partial(_log_disconnect, "endpoints"), backoff=BACKOFF)

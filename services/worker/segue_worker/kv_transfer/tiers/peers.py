@@ -7,6 +7,9 @@ outage the last list stays in use. That is safe, since a restarted worker refuse
 
 from __future__ import annotations
 
+import asyncio
+import random
+
 from segue.chunks.errors import TierError
 from segue.chunks.tiers.peer import Peer, PeerClient
 from segue.contracts.v1 import registration_pb2
@@ -15,7 +18,8 @@ from segue_worker.kv_transfer.catalog.client import CatalogClient
 
 log = get_logger(__name__)
 
-_MAX_PROBES_PER_UPDATE = 4
+_PROBES_PER_ROUND = 4
+_PROBE_RETRY_S = 1.0
 
 
 class PeerDirectory:
@@ -25,37 +29,41 @@ class PeerDirectory:
         self.client = client
         self._own_volume_id = own_volume_id
         self._peers: dict[str, Peer] = {}
+        self._peer_found = asyncio.Event()
 
     def find(self, volume_id: str) -> Peer | None:
         """Return the worker that serves a volume, or None if there is none or it is this worker."""
         return self._peers.get(volume_id)
 
     async def run(self, catalog: CatalogClient) -> None:
-        """Follow the catalog's list of workers until cancelled."""
-        await catalog.watch_endpoints(self._on_endpoint_map)
+        """Follow the catalog's list of workers, and measure the latency to one of them, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._measure())
+            await catalog.watch_endpoints(self._on_endpoint_map)
 
-    def update(self, endpoint_map: registration_pb2.EndpointMap) -> list[Peer]:
-        """Replace all peers, and return those that are new or have restarted."""
+    def _on_endpoint_map(self, endpoint_map: registration_pb2.EndpointMap) -> None:
         peers: dict[str, Peer] = {}
-        added: list[Peer] = []
         for endpoint in endpoint_map.endpoints:
             if endpoint.volume_id in ("", self._own_volume_id):
                 continue
             peer = self._peers.get(endpoint.volume_id)
             if peer is None or (peer.address, peer.epoch) != (endpoint.address, endpoint.epoch):
                 peer = self.client.peer(endpoint.address, endpoint.epoch)
-                added.append(peer)
             peers[endpoint.volume_id] = peer
         self._peers = peers
-        return added
+        if peers:
+            self._peer_found.set()
 
-    async def _on_endpoint_map(self, endpoint_map: registration_pb2.EndpointMap) -> None:
-        added = self.update(endpoint_map)
-        # Heartbeats advertise only measured tiers, so probe new peers until there is a first sample.
-        for peer in added[:_MAX_PROBES_PER_UPDATE]:
-            if self.client.meter.estimate().samples:
-                return
-            try:
-                await self.client.probe(peer)
-            except TierError as error:
-                log.debug("peer latency probe failed", peer=peer.address, error=error.message)
+    async def _measure(self) -> None:
+        """Probe peers until one answers, because heartbeats advertise only measured tiers."""
+        await self._peer_found.wait()
+        while not self.client.meter.estimate().samples:
+            peers = list(self._peers.values())
+            for peer in random.sample(peers, min(len(peers), _PROBES_PER_ROUND)):
+                try:
+                    await self.client.probe(peer)
+                except TierError as error:
+                    log.debug("peer latency probe failed", peer=peer.address, error=error.message)
+                else:
+                    return
+            await asyncio.sleep(_PROBE_RETRY_S)

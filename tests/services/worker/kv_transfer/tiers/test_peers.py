@@ -78,8 +78,14 @@ async def test_chunks_are_restored_from_a_peer_and_cached(origin, start_reader, 
     )
 
 
-async def test_peers_are_measured_on_discovery_and_replaced_on_restart(origin, link, start_reader):
+@pytest.mark.parametrize("first_probe_fails", [False, True])
+async def test_peers_are_measured_on_discovery_and_replaced_on_restart(origin, link, start_reader, first_probe_fails):
+    link.refuse = first_probe_fails
     worker = await start_reader(ram_bytes=RAM_BYTES, measure_costs=True)
+    if first_probe_fails:
+        await until(lambda: link.accepted)
+        assert Tier.PEER not in {cost.tier for cost in worker.storage.tier_costs()}
+        link.heal()
     await until(lambda: {cost.tier for cost in worker.storage.tier_costs()} >= {Tier.RAM, Tier.SSD, Tier.PEER})
     await worker.register()
     new_epoch = await origin.register(link.address)
