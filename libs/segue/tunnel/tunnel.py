@@ -335,7 +335,10 @@ class Tunnel:
             self.end_route(route, Closed(CloseReason.RESOURCE_EXHAUSTED, f"{side} channel: congested for too long"))
 
     async def _close_gracefully(self, reader: asyncio.Task[None], writer: asyncio.Task[None]) -> None:
-        """Wait until the peer ends the stream. Leaving earlier could discard the last payloads and the close frame."""
+        """Wait until the peer ends the stream. Leaving earlier could discard the last payloads and the close frame.
+
+        There is no wait for a lost peer. After a failure, the accepting end waits only for its own close frame.
+        """
         closed = self._closed
         assert closed is not None
         if closed.reason is CloseReason.PEER_LOST and not closed.by_peer:
