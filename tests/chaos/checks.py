@@ -17,6 +17,7 @@ from tests.e2e.support import SEGUE, random_prompt
 from tests.support.processes import run_command
 
 _TIMEOUT_S = 90.0
+_DISK_TIMEOUT_S = 10.0
 _ZERO_AT_REST = {
     "ingress": ("requests_in_flight", "request_memory_bytes"),
     "router": ("active", "num_requests_waiting", "uncovered", "pool_routes"),
@@ -35,10 +36,14 @@ async def checkpoints(cluster: ChaosCluster, load: Load) -> list[str]:
         try:
             for worker in cluster.healthy("worker"):
                 subject = f"a new prompt on {worker.name}"
-                stream = await _new_prompt_on(worker.name, load)
-                await admin.wait_until_durable(
-                    stream.prompt, (await describe(worker.address.target)).endpoint.volume_id
-                )
+                volume_id = (await describe(worker.address.target)).endpoint.volume_id
+                # A disk that was just full refuses writes for a while, and skipped chunks are not written later.
+                async for _ in poll(f"{worker.name} saves a prompt to its disk", _TIMEOUT_S):
+                    stream = await _new_prompt_on(worker.name, load)
+                    await admin.wait_until_durable(stream.prompt)
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(admin.wait_until_durable(stream.prompt, volume_id), _DISK_TIMEOUT_S)
+                        break
             for history in filter(None, load.conversations):
                 stream = await load.request(history + random_prompt(64, len(history))[1:], 1)
                 subject = f"the conversation of {stream.request_id}"
