@@ -17,7 +17,7 @@ from segue.pool.inventory import Contour, Transition
 from segue.pool.model import WorkerTarget
 from segue.pool.refill import Dial
 from segue.tunnel import Registry
-from tests.libs.pool.support.harness import Harness, published, running_pool
+from tests.libs.pool.support.harness import TEST_POLICY, Harness, published, running_pool
 from tests.libs.tunnel.support.harness import TIMEOUT_S, until
 
 MAX_AWAITS = 200
@@ -81,7 +81,9 @@ def remove_last_worker(harness: Harness) -> None:
 @pytest.mark.parametrize("close_covered", [False, True])
 @pytest.mark.parametrize("trigger", [swap, remove_last_worker])
 async def test_cancelled_commit_changes_nothing(trigger: Callable[[Harness], None], close_covered: bool) -> None:
-    async with running_pool(2, registry=yielding_registry(), close_covered=close_covered) as harness:
+    # The end of the removed worker's grace period would drain its writers, which looks like a partial commit.
+    policy = TEST_POLICY.updated(close_covered=close_covered, endpoint_grace_s=3_600)
+    async with running_pool(2, policy, registry=yielding_registry()) as harness:
         use_yielding_guard(harness)
         await harness.wait_connected()
         pool, core = harness.pool, harness.pool._core
