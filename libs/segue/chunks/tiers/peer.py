@@ -10,6 +10,7 @@ it. The response must consist of contiguous pieces of at most 1 MiB that add up 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError
 from contextlib import asynccontextmanager, contextmanager
@@ -86,9 +87,9 @@ class PeerClient:
 
     async def probe(self, peer: Peer, timeout_s: float = 2.0) -> None:
         """Measure the round-trip time by requesting a nonexistent object. May raise `TierError`."""
-        started = self._loop.time()
+        started = time.monotonic()  # uvloop's clock counts whole milliseconds, and the meter ignores a time of 0.
         if await self.stat(peer, _PROBE_KEY, timeout_s) is None:
-            self.meter.observe(1, (self._loop.time() - started) * 1e3)
+            self.meter.observe(1, (time.monotonic() - started) * 1e3)
 
     async def fetch(
         self, peer: Peer, key: ObjectKey, size: int, timeout_s: float, transfer: Transfer | None
