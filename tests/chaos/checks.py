@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from pathlib import Path
 
+from segue.chunks.tiers.ssd import FULL_COOLDOWN_S
 from segue_cli.demo.admin_client import AdminClient, describe
 from segue_cli.embedded.polling import WaitTimeoutError, poll
 from tests.chaos.cluster import ChaosCluster
@@ -17,7 +18,6 @@ from tests.e2e.support import SEGUE, random_prompt
 from tests.support.processes import run_command
 
 _TIMEOUT_S = 90.0
-_DISK_TIMEOUT_S = 10.0
 _ZERO_AT_REST = {
     "ingress": ("requests_in_flight", "request_memory_bytes"),
     "router": ("active", "num_requests_waiting", "uncovered", "pool_routes"),
@@ -32,18 +32,15 @@ _ZERO_AT_REST = {
 
 async def checkpoints(cluster: ChaosCluster, load: Load) -> list[str]:
     """Check that each worker saves a new prompt to S3 and its disk, and that old conversations become durable."""
+    await asyncio.sleep(FULL_COOLDOWN_S)  # A disk that was just full still refuses writes.
     async with aclosing(AdminClient(cluster, cluster.model)) as admin:
         try:
             for worker in cluster.healthy("worker"):
                 subject = f"a new prompt on {worker.name}"
-                volume_id = (await describe(worker.address.target)).endpoint.volume_id
-                # A disk that was just full refuses writes for a while, and skipped chunks are not written later.
-                async for _ in poll(f"{worker.name} saves a prompt to its disk", _TIMEOUT_S):
-                    stream = await _new_prompt_on(worker.name, load)
-                    await admin.wait_until_durable(stream.prompt)
-                    with suppress(TimeoutError):
-                        await asyncio.wait_for(admin.wait_until_durable(stream.prompt, volume_id), _DISK_TIMEOUT_S)
-                        break
+                stream = await _new_prompt_on(worker.name, load)
+                await admin.wait_until_durable(
+                    stream.prompt, (await describe(worker.address.target)).endpoint.volume_id
+                )
             for history in filter(None, load.conversations):
                 stream = await load.request(history + random_prompt(64, len(history))[1:], 1)
                 subject = f"the conversation of {stream.request_id}"

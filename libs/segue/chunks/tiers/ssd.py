@@ -43,6 +43,7 @@ _SHARE_HALF_LIFE_S = 7_200.0
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _INITIAL_COST = ReadCost(latency_ms=0.5, bytes_per_ms=800_000)
 _DEFAULT_RELOAD_COST = ReadCost(latency_ms=5.0, bytes_per_ms=200_000)
+FULL_COOLDOWN_S = 10.0
 
 
 class SsdTier:
@@ -71,7 +72,7 @@ class SsdTier:
         keep_free: int = 0,
         reload_ms: Callable[[int], float] = _DEFAULT_RELOAD_COST.predict_ms,
         on_removed: Callable[[ObjectKey], None] = lambda key: None,
-        full_cooldown_s: float = 10.0,
+        full_cooldown_s: float = FULL_COOLDOWN_S,
     ) -> None:
         self._files = DirectoryFiles(root)
         self._index = CacheIndex(cap, EvictionOrder(reload_ms, _SHARE_HALF_LIFE_S))
