@@ -20,7 +20,7 @@ from segue_ingress.text.template_input import TemplateData, TemplateInput
 
 __all__ = ["CallFormatName", "ChatTemplate", "TemplateRenderError"]
 
-CallFormatName = Literal["hermes", "llama3", "mistral", "mistral_args"]
+CallFormatName = Literal["hermes", "llama3_json", "mistral_nemo", "mistral_args"]
 
 _TOOL = Tool("probe", "probe-tool", {"type": "object", "properties": {"x": {"type": "integer", "description": "x"}}})
 _CALL = ToolCall("123456789", "probe", '{"x": 1}')
@@ -29,8 +29,8 @@ _RESULT = Message("tool", "probe-result", tool_call_id=_CALL.id)
 # How each format writes `_CALL`, without whitespace.
 _CALL_PATTERNS: dict[CallFormatName, str] = {
     "hermes": r'<tool_call>\{"name":"probe","arguments":\{"x":1\}\}</tool_call>',
-    "llama3": r'\|>\{"name":"probe","parameters":\{"x":1\}\}',
-    "mistral": r'\[TOOL_CALLS\]\[\{"name":"probe","arguments":\{"x":1\}',
+    "llama3_json": r'\|>\{"name":"probe","parameters":\{"x":1\}\}',
+    "mistral_nemo": r'\[TOOL_CALLS\]\[\{"name":"probe","arguments":\{"x":1\}',
     "mistral_args": r'\[TOOL_CALLS\]probe(\[CALL_ID\]\d+)?\[ARGS\]\{"x":1\}',
 }
 _CONTINUE_TAG = "SEGUE_CONTINUES_HERE"

@@ -151,7 +151,7 @@ class LocalTokenizer(ModelTokenizer):
             vocab_size=len(vocabulary),
             sampling_defaults=files.sampling_defaults,
             token_bytes=token_bytes,
-            tag_ids={text: i for text, i in vocabulary.items() if text[:1] + text[-1:] in ("<>", "[]")},
+            tag_ids={text: i for text, i in vocabulary.items() if text[:1] + text[-1:] in ("<>", "[]", "｜｜")},
             template_source=self.template.source if self.template else None,
             call_format=self.template.call_format if self.template else "hermes",
             bos_ids=self._find_bos_ids(files),

@@ -1,10 +1,51 @@
-"""How model families spell tool calls and reasoning."""
+"""How model families spell tool calls and reasoning. The parser and the grammar are both built from these descriptions.
+
+An answer's calls are written as follows, where `head` contains the tool's name:
+
+    opening  head arguments tail  {separator  head arguments tail}  closing
+"""
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, replace
 
-ARGS, CALL_ID = "[ARGS]", "[CALL_ID]"
+_TOKEN = re.compile(r"｜DSML｜|<[^<>\s]+>|\[/?[A-Z_]+\]")
+
+
+@dataclass(frozen=True)
+class ReasoningFormat:
+    """The markers around reasoning. `start` is empty if the prompt has already opened it."""
+
+    start: str
+    end: str
+
+
+@dataclass(frozen=True)
+class JsonArguments:
+    """Arguments as a JSON object.
+
+    Attributes:
+        raw_quote: If set, this delimits strings, which have no escapes. Keys then have no quotes, and nothing is
+            followed by a space.
+    """
+
+    raw_quote: str = ""
+
+
+@dataclass(frozen=True)
+class TaggedArguments:
+    """Arguments as a run of `head value tail`. A string is written as it is, and any other value as JSON.
+
+    Attributes:
+        head: The text before a value, with `%s` for the parameter's name.
+        tail: The text after a value.
+        string_head: Replaces `head` before a string. Without it, only the tool's schema tells "1" from 1.
+    """
+
+    head: str
+    tail: str
+    string_head: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -17,9 +58,17 @@ class CallFormat:
         bare: Whether an answer may begin with a call's JSON, without the marker.
         opening: The text before the first call.
         head: The text before a call's arguments, with `%s` for the tool's name.
+        name_prefix: Precedes the tool's name, as a namespace.
+        numbered: Whether a colon and the call's number follow the tool's name.
+        id_marker: May follow the tool's name, together with an id that is ignored. Grammars leave it out.
+        arguments: The spelling of the arguments.
         tail: The text after a call's arguments.
-        separator: The text between calls.
+        separator: The text between calls, or None if an answer has only one.
         closing: The text after the last call.
+        turn_ends: The tokens that end the model's turn, whether or not its configuration lists them.
+        reasoning: The family's spelling of reasoning. Without one, the chat template is searched for it.
+        channels: Whether an answer is a series of Harmony messages, whose headers say what each one is.
+        content_opening: The text before content.
     """
 
     start_marker: str
@@ -27,40 +76,160 @@ class CallFormat:
     bare: bool = False
     opening: str = ""
     head: str = '{"name": "%s", "arguments": '
-    tail: str = "}"
-    separator: str
+    name_prefix: str = ""
+    numbered: bool = False
+    id_marker: str = ""
+    arguments: JsonArguments | TaggedArguments = JsonArguments()
+    tail: str = ""
+    separator: str | None
     closing: str = ""
+    turn_ends: tuple[str, ...] = ()
+    reasoning: ReasoningFormat | None = None
+    channels: bool = False
+    content_opening: str = ""
+
+    @property
+    def json_calls(self) -> bool:
+        """Whether a whole call, including the tool's name, is a JSON object."""
+        return self.head.startswith("{")
 
     @property
     def markers(self) -> list[str]:
         """The parts that a tokenizer may have as single, possibly special, tokens."""
-        inner = (ARGS, CALL_ID) if ARGS in self.head else ()
-        return [marker for marker in (self.start_marker, self.end_marker, *inner) if marker]
+        return find_markers(
+            *(self.start_marker, self.end_marker, self.head, self.id_marker, self.tail, self.content_opening),
+            *vars(self.arguments).values(),
+        )
 
 
-HERMES = CallFormat(
-    start_marker="<tool_call>",
-    end_marker="</tool_call>",
-    opening="<tool_call>\n",
-    separator="\n</tool_call>\n<tool_call>\n",
-    closing="\n</tool_call>",
+def find_markers(*texts: str) -> list[str]:
+    """Return the parts of `texts` that look like control tokens."""
+    markers = [marker for text in texts for marker in _TOKEN.findall(text)]
+    return list(dict.fromkeys("｜DSML｜" if "｜DSML｜" in marker else marker for marker in markers))
+
+
+def _one_call_per_block(start: str, end: str, *, inside: str = "", between: str = "", **fields: object) -> CallFormat:
+    """Describe a format that writes `start inside call inside end` for each call, with `between` between them."""
+    opening, closing = start + inside, inside + end
+    blocks = CallFormat(
+        start_marker=start, end_marker=end, opening=opening, separator=closing + between + opening, closing=closing
+    )
+    return replace(blocks, **fields)  # type: ignore[arg-type]
+
+
+def _all_calls_in_one_block(start: str, end: str, *, inside: str = "", **fields: object) -> CallFormat:
+    """Describe a format that writes `start inside call inside call inside end`."""
+    return _one_call_per_block(start, end, inside=inside, **{"separator": inside, "reasoning": THINK, **fields})
+
+
+def _dsml(block: str, space: str = "") -> CallFormat:
+    """Describe a version of DeepSeek's markup language, which differ in their block's name and in one space."""
+    tag = f"｜DSML｜{space}"
+    parameter = f'<{tag}parameter name="%s" string='
+    return _all_calls_in_one_block(
+        f"<{tag}{block}>",
+        f"</{tag}{block}>",
+        inside="\n",
+        head=f'<{tag}invoke name="%s">\n',
+        arguments=TaggedArguments(f'{parameter}"false">', f"</{tag}parameter>\n", f'{parameter}"true">'),
+        tail=f"</{tag}invoke>",
+    )
+
+
+THINK = ReasoningFormat("<think>", "</think>")
+REASONING_FORMATS = (THINK, ReasoningFormat("[THINK]", "[/THINK]"))
+"""The spellings of reasoning for which a chat template is searched."""
+
+HERMES = _one_call_per_block("<tool_call>", "</tool_call>", inside="\n", between="\n", tail="}")
+LLAMA3 = CallFormat(
+    start_marker="<|python_tag|>", bare=True, head='{"name": "%s", "parameters": ', tail="}", separator="; "
 )
-LLAMA3 = CallFormat(start_marker="<|python_tag|>", bare=True, head='{"name": "%s", "parameters": ', separator="; ")
-MISTRAL_NEMO = CallFormat(start_marker="[TOOL_CALLS]", opening="[TOOL_CALLS][", separator=", ", closing="]")
+MISTRAL_NEMO = CallFormat(start_marker="[TOOL_CALLS]", opening="[TOOL_CALLS][", tail="}", separator=", ", closing="]")
 MISTRAL_7B = replace(MISTRAL_NEMO, opening="[TOOL_CALLS] [")
-MISTRAL_SMALL = CallFormat(
-    start_marker="[TOOL_CALLS]", opening="[TOOL_CALLS]", head=f"%s{ARGS}", tail="", separator="[TOOL_CALLS]"
+MISTRAL_ARGS = _one_call_per_block("[TOOL_CALLS]", "", head="%s[ARGS]", id_marker="[CALL_ID]")
+QWEN3_CODER = replace(
+    HERMES,
+    head="<function=%s>\n",
+    arguments=TaggedArguments("<parameter=%s>\n", "\n</parameter>\n"),
+    tail="</function>",
 )
-CALL_FORMATS = {"hermes": HERMES, "llama3": LLAMA3, "mistral": MISTRAL_NEMO, "mistral_args": MISTRAL_SMALL}
-"""The formats by the names in `ChatTemplate.call_format`."""
-
-
-@dataclass(frozen=True)
-class ReasoningFormat:
-    """The markers around reasoning. `start` is empty if the prompt has already opened it."""
-
-    start: str
-    end: str
-
-
-REASONING_FORMATS = (ReasoningFormat("<think>", "</think>"), ReasoningFormat("[THINK]", "[/THINK]"))
+HARMONY = CallFormat(  # https://cookbook.openai.com/articles/openai-harmony
+    start_marker="<|channel|>",
+    head="<|channel|>commentary to=%s <|constrain|>json<|message|>",
+    name_prefix="functions.",
+    separator=None,
+    turn_ends=("<|call|>", "<|return|>"),
+    reasoning=ReasoningFormat("<|channel|>analysis<|message|>", "<|end|><|start|>assistant"),
+    channels=True,
+    content_opening="<|channel|>final<|message|>",
+)
+GEMMA4 = _one_call_per_block(
+    "<|tool_call>",
+    "<tool_call|>",
+    head="call:%s",
+    arguments=JsonArguments(raw_quote='<|"|>'),
+    turn_ends=("<|tool_response>", "<turn|>"),
+    reasoning=ReasoningFormat("<|channel>thought\n", "<channel|>"),
+)
+GLM47 = _one_call_per_block(
+    "<tool_call>",
+    "</tool_call>",
+    head="%s",
+    arguments=TaggedArguments("<arg_key>%s</arg_key><arg_value>", "</arg_value>"),
+    turn_ends=("<|observation|>", "<|user|>"),
+    reasoning=THINK,
+)
+GLM45 = replace(
+    GLM47,
+    head="%s\n",
+    arguments=TaggedArguments("<arg_key>%s</arg_key>\n<arg_value>", "</arg_value>\n"),
+    separator="</tool_call>\n<tool_call>",
+)
+DEEPSEEK_V31 = _all_calls_in_one_block(
+    "<｜tool▁calls▁begin｜>",
+    "<｜tool▁calls▁end｜>",
+    head="<｜tool▁call▁begin｜>%s<｜tool▁sep｜>",
+    tail="<｜tool▁call▁end｜>",
+)
+DEEPSEEK_V3 = replace(
+    DEEPSEEK_V31,
+    head="<｜tool▁call▁begin｜>function<｜tool▁sep｜>%s\n```json\n",
+    tail="\n```<｜tool▁call▁end｜>",
+    separator="\n",
+)
+KIMI_K2 = _all_calls_in_one_block(
+    "<|tool_calls_section_begin|>",
+    "<|tool_calls_section_end|>",
+    head="<|tool_call_begin|>%s<|tool_call_argument_begin|>",
+    name_prefix="functions.",
+    numbered=True,
+    tail="<|tool_call_end|>",
+)
+MINIMAX_M2 = _all_calls_in_one_block(
+    "<minimax:tool_call>",
+    "</minimax:tool_call>",
+    inside="\n",
+    head='<invoke name="%s">\n',
+    arguments=TaggedArguments('<parameter name="%s">', "</parameter>\n"),
+    tail="</invoke>",
+)
+CALL_FORMATS = {
+    "hermes": HERMES,
+    "llama3_json": LLAMA3,
+    "mistral_nemo": MISTRAL_NEMO,
+    "mistral_7b": MISTRAL_7B,
+    "mistral_args": MISTRAL_ARGS,
+    "qwen3_coder": QWEN3_CODER,
+    "harmony": HARMONY,
+    "gemma4": GEMMA4,
+    "glm45": GLM45,
+    "glm47": GLM47,
+    "deepseek_v3": DEEPSEEK_V3,
+    "deepseek_v31": DEEPSEEK_V31,
+    "deepseek_v32": _dsml("function_calls"),
+    "deepseek_v4": _dsml("tool_calls"),
+    "deepseek_v41": _dsml("calls", " "),
+    "kimi_k2": KIMI_K2,
+    "minimax_m2": MINIMAX_M2,
+}
+"""The formats by the names that logs and the workers' `tool_call_parser` setting use."""

@@ -59,7 +59,7 @@ def _call_rules(plan: OutputPlan) -> list[str]:
         f"{_spell(plan, spelling.head % _quote(name)[1:-1])} @arguments_{index} {_spell(plan, spelling.tail)}"
         for index, name in enumerate(plan.tools)
     ]
-    more = f"({_spell(plan, spelling.separator)} call){{0,{MAX_CALLS - 1}}}" if plan.parallel else ""
+    more = f"({_spell(plan, spelling.separator or '')} call){{0,{MAX_CALLS - 1}}}" if plan.parallel else ""
     return [
         f"calls: {_spell(plan, spelling.opening)} call {more} {_spell(plan, spelling.closing)}",
         f"call: {' | '.join(calls)}",

@@ -21,10 +21,10 @@ from typing import Any
 from pydantic_core import from_json
 
 from segue_ingress.tools.deltas import Delta, ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
-from segue_ingress.tools.formats import ARGS, CALL_ID
 from segue_ingress.tools.plan import OutputPlan
 from segue_ingress.tools.scanner import MalformedError, Reading, Scanner
 
+ARGS, CALL_ID = "[ARGS]", "[CALL_ID]"
 _NEWLINES = re.compile(r"\n*")
 _NAME = re.compile(r"[^\[{\n]*")
 

@@ -35,7 +35,7 @@ NO_SYSTEM = (
     "{% for m in messages if m.role not in ('user', 'assistant') %}{{ raise_exception('bad role') }}{% endfor %}"
     + GEMMA_TEMPLATE.read_text()
 )
-NATIVE = {"hermes": HERMES, "llama3": LLAMA, "mistral": MISTRAL}
+NATIVE = {"hermes": HERMES, "llama3_json": LLAMA, "mistral_nemo": MISTRAL}
 TEMPLATES = NATIVE | {"generic": NO_SYSTEM}
 
 

@@ -23,8 +23,8 @@ HERMES_CALL = '<tool_call> {"name":"f","arguments":' + ARGUMENTS + "}</tool_call
 OUTPUTS = {
     "hermes": HERMES_CALL,
     "generic": HERMES_CALL,
-    "llama3": '{"name":"f","parameters":' + ARGUMENTS + "}",
-    "mistral": '[TOOL_CALLS][{"name":"f","arguments":' + ARGUMENTS + "}]",
+    "llama3_json": '{"name":"f","parameters":' + ARGUMENTS + "}",
+    "mistral_nemo": '[TOOL_CALLS][{"name":"f","arguments":' + ARGUMENTS + "}]",
 }
 
 

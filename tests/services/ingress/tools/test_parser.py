@@ -18,8 +18,8 @@ from segue_ingress.tools.formats import (
     CALL_FORMATS,
     HERMES,
     LLAMA3,
+    MISTRAL_ARGS,
     MISTRAL_NEMO,
-    MISTRAL_SMALL,
     CallFormat,
     ReasoningFormat,
 )
@@ -67,7 +67,7 @@ def parse(plan: OutputPlan, pieces: Iterable[str], streaming: bool = False) -> t
         (LLAMA3, G, "", [CALL_G]),
         (LLAMA3, f"Sure.<|python_tag|>{F}; {G}", "Sure.", [CALL_F, CALL_G]),
         (MISTRAL_NEMO, f'[TOOL_CALLS] [{F[:-1]}, "id": "abcdefghi"}}, {G}]', "", [CALL_F, CALL_G]),
-        (MISTRAL_SMALL, '[TOOL_CALLS]f[ARGS]{"a": 1.50}[TOOL_CALLS]g[CALL_ID]abc[ARGS]{}', "", [CALL_F, CALL_G]),
+        (MISTRAL_ARGS, '[TOOL_CALLS]f[ARGS]{"a": 1.50}[TOOL_CALLS]g[CALL_ID]abc[ARGS]{}', "", [CALL_F, CALL_G]),
     ],
 )
 def test_calls_are_recognised(spelling: CallFormat, text: str, content: str, calls: Calls) -> None:
