@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import date
 from pathlib import Path
+from typing import Literal
 
 from google.protobuf.message import DecodeError
 
@@ -23,6 +24,28 @@ CHAT_TEMPLATE = "chat_template.jinja"
 TOOL_TEMPLATE = "additional_chat_templates/tool_use.jinja"
 OVERRIDES = "segue.json"
 """The worker's settings that concern text, as a JSON object. It is never read from a model's folder."""
+
+ToolCallParser = Literal[
+    "generic",
+    "hermes",
+    "llama3_json",
+    "mistral_nemo",
+    "mistral_7b",
+    "mistral_args",
+    "qwen3_coder",
+    "harmony",
+    "gemma4",
+    "glm45",
+    "glm47",
+    "deepseek_v3",
+    "deepseek_v31",
+    "deepseek_v32",
+    "deepseek_v4",
+    "deepseek_v41",
+    "kimi_k2",
+    "minimax_m2",
+]
+"""The names of the ingress's call formats, and `generic` for its own tool prompt."""
 
 MAX_BUNDLE_BYTES = 64 << 20  # Gemma 3's tokenizer.json has 33 MB.
 MAX_TEMPLATE_BYTES = 256 << 10
@@ -64,7 +87,12 @@ def pieces_of(data: bytes) -> Iterator[bytes]:
     return (data[start : start + _PIECE_BYTES] for start in range(0, len(data), _PIECE_BYTES))
 
 
-def read_bundle(folder: Path, chat_template: Path | None = None, chat_template_date: date | None = None) -> Bundle:
+def read_bundle(
+    folder: Path,
+    chat_template: Path | None = None,
+    chat_template_date: date | None = None,
+    tool_call_parser: str | None = None,
+) -> Bundle:
     """Pack the files of a Hugging Face model folder. `chat_template` replaces all of the model's own templates.
 
     Raises:
@@ -77,8 +105,9 @@ def read_bundle(folder: Path, chat_template: Path | None = None, chat_template_d
         paths.pop(TOOL_TEMPLATE, None)
         paths[CHAT_TEMPLATE] = chat_template
     files = {name: _read(path, _MAX_FILE_BYTES[name]) for name, path in paths.items()}
-    if chat_template_date is not None:
-        files[OVERRIDES] = json.dumps({"chat_template_date": chat_template_date.isoformat()}).encode()
+    settings = {"chat_template_date": chat_template_date, "tool_call_parser": tool_call_parser}
+    if overrides := {name: value for name, value in settings.items() if value}:
+        files[OVERRIDES] = json.dumps(overrides, default=date.isoformat).encode()
     bundle = pack(files)
     _check_size(f"the tokenizer and configuration in {folder}", len(bundle.data), MAX_BUNDLE_BYTES)
     return bundle

@@ -9,6 +9,7 @@ from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import ByteSize, Field, SecretStr, field_validator, model_validator
 
+from segue.models.bundle import ToolCallParser
 from segue.s3.settings import Encryption, check_s3_settings
 from segue.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings
 
@@ -47,6 +48,9 @@ class WorkerSettings(ServiceSettings):
     )
     chat_template_date: Annotated[date | None, MODEL] = Field(
         None, description="Date that the chat template sees, as YYYY-MM-DD; if unset, dated prompts change at midnight"
+    )
+    tool_call_parser: Annotated[ToolCallParser | None, MODEL] = Field(
+        None, description="Format of the model's tool calls; unset: detected from the chat template"
     )
     cache_dir: Annotated[Path, MODEL] = Field(
         Path("~/.cache/segue"), description="Folder for converted models and links to Hugging Face downloads"

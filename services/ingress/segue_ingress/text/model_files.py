@@ -12,11 +12,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import date
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 from tokenizers import Tokenizer
 
-from segue.models.bundle import CHAT_TEMPLATE, MAX_TEMPLATE_BYTES, OVERRIDES, TOKENIZER, TOOL_TEMPLATE
+from segue.models.bundle import CHAT_TEMPLATE, MAX_TEMPLATE_BYTES, OVERRIDES, TOKENIZER, TOOL_TEMPLATE, ToolCallParser
 
 GEMMA_TEMPLATE = Path(__file__).parent / "templates" / "gemma3.jinja"
 _SPECIAL_TOKEN_NAMES = ("bos_token", "eos_token", "unk_token", "pad_token", "sep_token", "cls_token", "mask_token")
@@ -53,6 +53,8 @@ class ModelFiles:
     tokenizer_digest: bytes = b""
     template_date: date | None = None
     """The date that templates see, or None for the current one."""
+    tool_call_parser: str | None = None
+    """The operator's choice among the keys of `CALL_FORMATS` and `generic`, or None to detect the format."""
 
 
 def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
@@ -84,6 +86,7 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
     templates = _find_chat_templates(files, tokenizer_config, config)
     if not all(isinstance(source, str) and len(source) <= MAX_TEMPLATE_BYTES for source in templates.values()):
         raise BundleError(f"a chat template is not a text of at most {MAX_TEMPLATE_BYTES} characters")
+    overrides = _parse_overrides(files)
     return ModelFiles(
         tokenizer=tokenizer,
         special_tokens=special_tokens,
@@ -93,7 +96,8 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
         tool_template=templates.get("tool_use"),
         sampling_defaults=_sampling_defaults(generation_config),
         tokenizer_digest=hashlib.sha256(files[TOKENIZER]).digest(),
-        template_date=_template_date(_parse_json(files, OVERRIDES)),
+        template_date=date.fromisoformat(day) if (day := overrides.get("chat_template_date")) else None,
+        tool_call_parser=overrides.get("tool_call_parser"),
     )
 
 
@@ -107,10 +111,14 @@ def _parse_json(files: Mapping[str, bytes], name: str) -> dict[str, Any]:
     return content
 
 
-def _template_date(overrides: Mapping[str, Any]) -> date | None:
-    if unknown := overrides.keys() - {"chat_template_date"}:
+def _parse_overrides(files: Mapping[str, bytes]) -> dict[str, Any]:
+    """Return the workers' settings. One from a later release could change the prompt, so it must not be ignored."""
+    overrides = _parse_json(files, OVERRIDES)
+    if unknown := overrides.keys() - {"chat_template_date", "tool_call_parser"}:
         raise BundleError(f"the workers set {min(unknown)!r}, which this ingress does not know: upgrade it")
-    return date.fromisoformat(overrides["chat_template_date"]) if overrides else None
+    if (parser := overrides.get("tool_call_parser")) not in (None, *get_args(ToolCallParser)):
+        raise BundleError(f"the workers set tool_call_parser to {parser!r}, unknown to this ingress: upgrade it")
+    return overrides
 
 
 def _token_text(value: object) -> str | None:

@@ -1,0 +1,33 @@
+"""The operator's settings travel from a worker to the ingress inside the bundle."""
+
+from __future__ import annotations
+
+from datetime import date
+from pathlib import Path
+from typing import get_args
+
+import pytest
+
+from segue.models.bundle import OVERRIDES, ToolCallParser, pack, read_bundle, unpack
+from segue_ingress.text.model_files import BundleError
+from segue_ingress.tools.formats import CALL_FORMATS
+from tests.services.ingress.support.models import byte_level, read_model_files, write_folder
+
+
+def test_workers_accept_exactly_the_formats_of_the_ingress() -> None:
+    assert set(get_args(ToolCallParser)) == {"generic", *CALL_FORMATS}
+
+
+def test_the_tool_call_parser_reaches_the_ingress(tmp_path: Path) -> None:
+    folder = write_folder(tmp_path, byte_level())
+    assert read_model_files(folder).tool_call_parser is None
+    assert read_model_files(folder, tool_call_parser="harmony").tool_call_parser == "harmony"
+    with pytest.raises(BundleError, match="'later', unknown to this ingress: upgrade it"):
+        read_model_files(folder, tool_call_parser="later")
+
+
+def test_unset_settings_do_not_change_the_digest(tmp_path: Path) -> None:
+    folder = write_folder(tmp_path, byte_level())
+    assert read_bundle(folder) == pack({path.name: path.read_bytes() for path in folder.iterdir()})
+    dated = read_bundle(folder, chat_template_date=date(2026, 1, 2))
+    assert unpack(dated.data)[OVERRIDES] == b'{"chat_template_date": "2026-01-02"}'
