@@ -6,6 +6,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 SERVICES := router worker catalog ingress
 PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile
+# The ingress's tests read chat templates and reference renderers from these. Their dependencies are large and unused.
+REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12
 
 include services/worker/vllm.mk benchmarks/benchmarks.mk k8s/images.mk
 
@@ -29,6 +31,7 @@ $(VENV)/.runtime: pyproject.toml requirements.lock
 $(VENV)/.installed: $(VENV)/.runtime
 	@echo "adding the linters and test tools to $(VENV)"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint requirements.lock --editable '.[dev]'
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check $(REFERENCES)
 	@touch $@
 
 setup: $(VENV)/.installed  ## Install everything into .venv, including the linters and test tools.
@@ -63,6 +66,7 @@ test-clients: $(VENV)/.runtime .venv-clients/.installed  ## Run third-party SDKs
 $(addprefix .venv-,$(SERVICES)): .venv-%: pyproject.toml requirements.lock
 	@$(PYTHON) -m venv $@
 	@$@/bin/python -m pip install --quiet --disable-pip-version-check --constraint requirements.lock --editable '.[$*,test$(MORE_EXTRAS)]'
+	@$(if $(filter ingress,$*),$@/bin/python -m pip install --quiet --disable-pip-version-check $(REFERENCES))
 	@touch $@
 
 # The worker's KV transfer tests publish to a real catalog.

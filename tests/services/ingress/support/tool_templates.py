@@ -31,6 +31,57 @@ MISTRAL = """{{ bos_token }}{{ tools | tojson }}
     {{- (call.function | tojson)[:-1] }}, "id": "{{ call.id }}"}{% endfor %}]<eos>
 {%- elif m.role == 'assistant' %}{{ m.content }}<eos>
 {%- else %}[INST]{{ m.tool_call_id }} {{ m.content }}[/INST]{% endif %}{% endfor %}"""
+KIMI = r"""
+{%- if tools %}<|im_system|>tool_declare<|im_middle|>{{ tools | tojson(separators=(',', ':')) }}<|im_end|>{% endif %}
+{%- for m in messages %}
+{{- {'user': '<|im_user|>', 'assistant': '<|im_assistant|>'}.get(m.role, '<|im_system|>') }}
+{{- m.name or m.role }}<|im_middle|>
+{%- if m.role == 'tool' %}## Return of {{ m.tool_call_id + '\n' }}{% endif %}{{ m.content }}
+{%- if m.tool_calls %}<|tool_calls_section_begin|>
+    {%- for call in m.tool_calls %}<|tool_call_begin|>{{ call.id }}<|tool_call_argument_begin|>
+    {{- call.function.arguments if call.function.arguments is string else call.function.arguments | tojson -}}
+    <|tool_call_end|>{% endfor %}<|tool_calls_section_end|>
+{%- endif %}<|im_end|>{% endfor %}
+{%- if add_generation_prompt %}<|im_assistant|>assistant<|im_middle|>{% endif %}"""
+MINIMAX = r"""
+{{- ']~!b[]~b]system\n' + (messages[0].content if messages[0].role == 'system' else '') }}
+{%- for tool in tools or [] %}{{ '\n<tool>' + tool.function | tojson }}</tool>{% endfor %}{{ '[e~[\n' }}
+{%- for m in messages %}
+{%- if m.role == 'user' %}{{ ']~b]user\n' + m.content + '[e~[\n' }}
+{%- elif m.role == 'assistant' %}{{ ']~b]ai\n' }}
+    {%- if m.reasoning_content and 'user' not in messages[loop.index:] | map(attribute='role') %}
+    {{- '<think>\n' + m.reasoning_content + '\n</think>\n\n' }}{% endif %}{{ m.content }}
+    {%- if m.tool_calls %}{{ '\n<minimax:tool_call>\n' }}
+        {%- for call in m.tool_calls %}{{ '<invoke name="' + call.function.name + '">\n' }}
+        {%- for name, value in call.function.arguments.items() %}<parameter name="{{ name }}">
+        {{- (value if value is string else value | tojson) + '</parameter>\n' }}
+        {%- endfor %}{{ '</invoke>\n' }}{% endfor %}</minimax:tool_call>
+    {%- endif %}{{ '[e~[\n' }}
+{%- elif m.role == 'tool' %}
+    {%- if loop.first or not (loop.previtem.tool_calls or loop.previtem.role == 'tool') %}
+    {{- raise_exception('a result needs a call') }}{% endif %}
+    {{- (']~b]tool' if loop.previtem.role != 'tool' else '') + '\n<response>' + m.content }}</response>
+    {%- if loop.last or loop.nextitem.role != 'tool' %}{{ '[e~[\n' }}{% endif %}
+{%- endif %}{% endfor %}
+{%- if add_generation_prompt %}{{ ']~b]ai\n<think>\n' }}{% endif %}"""
+DSML = r"""<｜begin▁of▁sentence｜>
+{{- messages[0].content if messages[0].role == 'system' }}
+{%- for tool in tools or [] %}{{ '\n' + tool.function | tojson }}{% endfor %}
+{%- for m in messages if m.role != 'system' %}
+{%- if m.role == 'assistant' %}<｜Assistant｜>
+    {{- '<think>' + (m.reasoning_content or '') if thinking }}</think>{{ m.content }}
+    {%- if m.tool_calls %}{{ '\n\n<｜DSML｜BLOCK>\n' }}
+        {%- for call in m.tool_calls %}{{ '<｜DSML｜invoke name="' + call.function.name + '">\n' }}
+        {%- for name, value in call.function.arguments.items() %}{{ '\n' if not loop.first -}}
+        <｜DSML｜parameter name="{{ name }}" string="{{ (value is string) | tojson }}">
+        {{- value if value is string else value | tojson }}</｜DSML｜parameter>
+        {%- endfor %}{{ '\n</｜DSML｜invoke>\n' }}{% endfor %}</｜DSML｜BLOCK>
+    {%- endif %}<｜end▁of▁sentence｜>
+{%- else %}{{ '<｜User｜>' if loop.first or loop.previtem.role == 'assistant' else '\n\n' }}
+    {{- '<tool_result>' + m.content + '</tool_result>' if m.role == 'tool' else m.content }}
+{%- endif %}{% endfor %}
+{%- if add_generation_prompt %}<｜Assistant｜>{{ '<think>' if thinking else '</think>' }}{% endif %}"""
+"""DeepSeek V3.2 and V4, once `BLOCK` is replaced with the name of the block of calls."""
 NO_SYSTEM = (
     "{% for m in messages if m.role not in ('user', 'assistant') %}{{ raise_exception('bad role') }}{% endfor %}"
     + GEMMA_TEMPLATE.read_text()
