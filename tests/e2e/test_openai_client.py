@@ -64,7 +64,7 @@ async def test_errors_become_the_clients_exception_types(client: openai.AsyncOpe
         await client.chat.completions.create(model="no-such-model", messages=MESSAGES)
     assert (unknown.value.code, unknown.value.param) == ("model_not_found", "model")
     with pytest.raises(openai.BadRequestError) as too_long:
-        await client.chat.completions.create(model="tiny", messages=MESSAGES, max_tokens=10_000_000)
+        await client.completions.create(model="tiny", prompt="a", max_tokens=10_000_000)
     assert (too_long.value.code, too_long.value.param) == ("context_length_exceeded", "max_tokens")
 
 

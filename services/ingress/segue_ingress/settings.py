@@ -67,7 +67,7 @@ class IngressSettings(ServiceSettings):
         1_024, ge=1, description="Maximum concurrent requests, not counting unfinished uploads; further ones get 429"
     )
     max_body_bytes: Annotated[ByteSize, LIMITS] = Field(
-        ByteSize(8 << 20), ge=1_024, description="Maximum size of a request body"
+        ByteSize(32 << 20), ge=1_024, description="Maximum size of a request body, including the images in tool results"
     )
     request_memory_bytes: Annotated[ByteSize, LIMITS] = Field(
         ByteSize(192 << 20),

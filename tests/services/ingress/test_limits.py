@@ -18,7 +18,7 @@ from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers,
 
 from segue_ingress.errors import ApiError
 from segue_ingress.http import server as http_server
-from segue_ingress.http.json_limits import MAX_NODES, estimate_memory
+from segue_ingress.http.json_limits import MAX_NODES, measure_json
 from segue_ingress.limits import PromptMeter, Reservation
 from segue_ingress.openai.chat_fields import ChatBody
 from segue_ingress.openai.completions import CompletionBody
@@ -95,9 +95,9 @@ def test_validation_errors_do_not_grow_with_the_body(fields: dict[str, Any]) -> 
 
 
 def test_only_json_outside_strings_counts() -> None:
-    assert estimate_memory(json.dumps({"prompt": '\\"[{,' * MAX_NODES + "9" * 999}).encode())
+    assert measure_json(json.dumps({"prompt": '\\"[{,' * MAX_NODES + "9" * 999}).encode())
     with pytest.raises(ApiError, match="arrays"):
-        estimate_memory(json.dumps({"a": "\\", "b": [[]] * MAX_NODES}).encode())
+        measure_json(json.dumps({"a": "\\", "b": [[]] * MAX_NODES}).encode())
 
 
 @pytest.mark.parametrize("family", ["byte level", "metaspace", "tokens span words"])

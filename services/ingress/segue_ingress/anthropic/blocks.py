@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal, Protocol
 from pydantic import Field
 
 from segue_ingress.http.fields import Body, Items, Metadata, only_types, unsupported
+from segue_ingress.http.omissions import OrOmitted, omit_if
 
 _SIGNATURE_PREFIX = "segue:"
 _BY_TYPE = Field(discriminator="type")
@@ -101,10 +102,25 @@ class ToolReferenceBlock(Cacheable):
         return f"The tool {self.tool_name} is available."
 
 
+def _is_media(block: dict[str, Any]) -> bool:
+    """Whether a block is an image, or a document that is not plain text."""
+    match block:
+        case {"type": "document", "source": {"type": "content", "content": list(parts)}}:
+            return any(isinstance(part, dict) and part.get("type") == "image" for part in parts)
+        case {"type": "document", "source": {"type": str(source)}}:
+            return source not in ("text", "content")
+    return block["type"] in ("image", "audio", "video")
+
+
+def _is_hosted_tool_block(block: dict[str, Any]) -> bool:
+    """Whether a block records the use of a tool that Anthropic ran, such as `web_search_tool_result`."""
+    return bool(block["type"].endswith(("_tool_use", "_tool_result", "_tool_listing")))
+
+
+_RESULT_TYPES = ("text", "document", "search_result", "tool_reference")
 _ResultBlock = Annotated[
-    TextBlock | DocumentBlock | SearchResultBlock | ToolReferenceBlock,
-    _BY_TYPE,
-    only_types("text", "document", "search_result", "tool_reference"),
+    OrOmitted | Annotated[TextBlock | DocumentBlock | SearchResultBlock | ToolReferenceBlock, _BY_TYPE],
+    omit_if(lambda block: block["type"] not in _RESULT_TYPES or _is_media(block)),
 ]
 
 
@@ -155,12 +171,12 @@ class RedactedThinkingBlock(Cacheable):
 
 
 UserBlock = Annotated[
-    TextBlock | DocumentBlock | SearchResultBlock | ToolResultBlock,
-    _BY_TYPE,
+    OrOmitted | Annotated[TextBlock | DocumentBlock | SearchResultBlock | ToolResultBlock, _BY_TYPE],
     only_types("text", "document", "search_result", "tool_result"),
+    omit_if(_is_media),
 ]
 AssistantBlock = Annotated[
-    TextBlock | ToolUseBlock | ThinkingBlock | RedactedThinkingBlock,
-    _BY_TYPE,
+    OrOmitted | Annotated[TextBlock | ToolUseBlock | ThinkingBlock | RedactedThinkingBlock, _BY_TYPE],
     only_types("text", "tool_use", "thinking", "redacted_thinking"),
+    omit_if(_is_hosted_tool_block),
 ]

@@ -20,6 +20,7 @@ from segue_ingress.anthropic.blocks import (
 )
 from segue_ingress.anthropic.request_fields import CustomTool, PromptBody
 from segue_ingress.errors import bad_request
+from segue_ingress.http.omissions import kept
 from segue_ingress.inference.request import reasoning_variables
 from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
 
@@ -44,7 +45,7 @@ def to_conversation(body: PromptBody) -> Conversation:
         raise bad_request("Invalid 'messages': they end with a tool_use block; add its tool_result.", "messages")
     return Conversation(
         messages,
-        tools=[_tool(tool) for tool in body.tools],
+        tools=[_tool(tool) for tool in kept(body.tools)],
         template_kwargs=_template_kwargs(body),
         continue_final_message=messages[-1].role == "assistant",
     )

@@ -1,7 +1,8 @@
 """The bodies of POST /v1/messages and POST /v1/messages/count_tokens, including their beta fields.
 
 Hints that Segue does not follow, such as `thinking.budget_tokens` and a tool's `defer_loading`, are left undeclared so
-that the response names them as ignored. Refusing them would lock out Claude Code.
+that the response names them as ignored. Refusing them would lock out Claude Code. `mcp_servers` is undeclared too,
+because it lists hosted tools.
 """
 
 from __future__ import annotations
@@ -10,8 +11,9 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from segue_ingress.anthropic.blocks import AssistantBlock, Cacheable, TextContent, UserBlock
+from segue_ingress.anthropic.blocks import AssistantBlock, Cacheable, TextContent, ToolResultBlock, UserBlock
 from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
+from segue_ingress.http.omissions import OrOmitted, check_forced_call, check_media, omit_other_types
 from segue_ingress.inference.request import MAX_STOP_CHARACTERS, MAX_STOP_STRINGS
 from segue_ingress.tools.constraints import NamedTool, ToolChoice
 
@@ -36,6 +38,14 @@ class SystemMessage(Cacheable):
 
 
 _Message = Annotated[UserMessage | AssistantMessage | SystemMessage, Field(discriminator="role")]
+
+
+def _role_and_media(message: _Message) -> tuple[str, object]:
+    """Describe a message for `check_media`. The blocks omitted from an assistant's message are not media."""
+    if message.role != "user":
+        return message.role, None
+    has_result = isinstance(message.content, list) and ToolResultBlock in map(type, message.content)
+    return "tool" if has_result else "user", message.content
 
 
 class CustomTool(Cacheable):
@@ -100,7 +110,7 @@ class PromptBody(Cacheable):
     model: _Name
     messages: Annotated[Items[_Message], Field(min_length=1)]
     system: TextContent = ""
-    tools: Items[Annotated[CustomTool, only_types("custom")]] = Field(default_factory=list)
+    tools: Items[Annotated[OrOmitted | CustomTool, omit_other_types("custom")]] = Field(default_factory=list)
     tool_choice: ToolChoiceConfig = ToolChoiceConfig(type="auto")
     thinking: ThinkingConfig | None = None
     output_config: OutputConfig = OutputConfig()
@@ -110,7 +120,15 @@ class PromptBody(Cacheable):
     chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
 
     speed: Metadata = None
-    mcp_servers: Annotated[Any, unsupported("the client must run its own tools", [])] = None
+
+    @model_validator(mode="after")
+    def _check_omissions(self) -> Self:
+        check_media("messages", map(_role_and_media, self.messages))
+        if self.tool_choice.type == "any":
+            check_forced_call(self.tools)
+        elif self.tool_choice.type == "tool":
+            check_forced_call([tool for tool in self.tools if tool.name == self.tool_choice.name])
+        return self
 
 
 class MessagesBody(PromptBody):

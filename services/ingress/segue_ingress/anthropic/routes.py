@@ -71,9 +71,7 @@ def _to_request(body: MessagesBody) -> InferenceRequest:
         temperature=body.temperature,
         top_p=body.top_p,
         top_k=body.top_k,
-        # In this API, a limit beyond the context is not an error. Only a default limit shrinks to fit.
-        max_tokens=None if body.max_tokens else 0,
-        default_max_tokens=body.max_tokens,
+        max_tokens=body.max_tokens,
         stop=body.stop_sequences,
         constraint=JsonSchema(output_format.json_schema, strict=True) if output_format else None,
         constraint_param="output_config.format" if body.output_config.format else "output_format",

@@ -4,6 +4,7 @@
 - A field that cannot change the output is declared as `Metadata` and accepted.
 - A known feature that Segue lacks is declared with `unsupported`. Its neutral values pass and any other gets a 400.
 - A field that is not declared is ignored, and `ignored_fields` names it for a response header.
+- Hosted tools and the media in tool results are left out and named in the same way (see `omissions`).
 
 Declare lists as `Items[T]`, and raise `invalid` or `refusal` in validators.
 """
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import codecs
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import islice
 from typing import Annotated, Any, TypeVar
 from urllib.parse import quote
@@ -27,6 +29,7 @@ BodyT = TypeVar("BodyT", bound="Body")
 IGNORED_FIELDS_HEADER = "x-segue-ignored-fields"
 _MAX_IGNORED_FIELDS = 20  # Proxies limit a response's headers to a few KiB.
 _MAX_IGNORED_FIELD_CHARACTERS = 80
+MEDIA_NOTE = "[An image or file was left out here, because this model reads only text.]"
 
 Items = Annotated[list[T], Field(fail_fast=True)]
 """A list whose validation stops at the first bad item. Otherwise pydantic builds an error for each of them."""
@@ -54,6 +57,26 @@ class Body(BaseModel):
             return data
         whole = {key: int(value) for key, value in data.items() if isinstance(value, float) and value.is_integer()}
         return data | whole if whole else data
+
+
+@dataclass(frozen=True)
+class Omitted:
+    """What is kept of an object that the model does not see.
+
+    Attributes:
+        type: The object's `type`, such as `web_search` or `input_image`.
+        name: The name of a tool, if it has one.
+        characters: The length of the strings that were dropped, such as an image in base64.
+    """
+
+    type: str
+    name: str | None
+    characters: int
+
+    @property
+    def text(self) -> str:
+        """The replacement of a content part."""
+        return MEDIA_NOTE
 
 
 def invalid(reason: str, field: str = "") -> PydanticCustomError:
@@ -110,27 +133,37 @@ def parse_body(schema: type[BodyT], raw: bytes) -> BodyT:
 
 
 def ignored_fields(body: Body) -> str:
-    """Return the paths of the body's unknown fields as a header value, such as `colour, messages[].mood`."""
-    paths = dict.fromkeys(_unknown_paths(body, ""))
+    """Return the paths of the body's unknown fields and omitted objects, such as `colour, tools[].web_search`."""
+    paths = dict.fromkeys(path for path, _ in _ignored(body, ""))
     names = [quote(path, safe="[]")[:_MAX_IGNORED_FIELD_CHARACTERS] for path in islice(paths, _MAX_IGNORED_FIELDS)]
     return ", ".join([name or '""' for name in names] + ["..."] * (len(paths) > len(names)))
 
 
-def _unknown_paths(body: Body, prefix: str) -> Iterator[str]:
+def omitted_characters(body: Body) -> int:
+    """Return the length of the strings that were dropped when the body was parsed."""
+    return sum(characters for _, characters in _ignored(body, ""))
+
+
+def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, int]]:
+    """Yield the path of everything that is ignored, and the number of its characters that the body does not hold."""
     for key in body.model_extra or ():
-        yield prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS]
+        yield prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS], 0
     for name, value in vars(body).items():
         if isinstance(value, Body):
-            yield from _unknown_paths(value, f"{prefix}{name}.")
+            yield from _ignored(value, f"{prefix}{name}.")
         elif isinstance(value, list) and value and not isinstance(value[0], int):  # Token ids can be many.
             for item in value:
                 if isinstance(item, Body):
-                    yield from _unknown_paths(item, f"{prefix}{name}[].")
+                    yield from _ignored(item, f"{prefix}{name}[].")
+                elif isinstance(item, Omitted):
+                    yield f"{prefix}{name}[].{item.type}", item.characters
 
 
 def _to_api_error(error: ValidationError, content: dict[str, Any]) -> ApiError:
     """Describe the first refusal or, if there is none, the first other problem."""
-    problems = [(_json_path(item, content), item) for item in error.errors(include_url=False, include_input=False)]
+    details = error.errors(include_url=False, include_input=False)
+    # `Omitted` is no alternative that a client could have meant.
+    problems = [(_json_path(item, content), item) for item in details if item["type"] != "is_instance_of"]
     for path, problem in problems:
         if problem["type"] == "unsupported":
             return bad_request(f"Unsupported parameter '{path}': {problem['msg']}.", path, "unsupported_parameter")

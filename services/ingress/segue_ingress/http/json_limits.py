@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+from dataclasses import dataclass
 
 from segue_ingress.errors import ApiError, bad_request
 from segue_ingress.limits import BYTES_PER_TOKEN
@@ -18,8 +19,33 @@ _BYTES_PER_NODE = 256
 _TEXT_COPIES = 3  # parsed, joined from content parts, rendered by the chat template
 
 
-def estimate_memory(raw: bytes) -> int:
-    """Return the bytes that a request keeps once this body is parsed, apart from the token ids of its text.
+@dataclass(frozen=True)
+class JsonSize:
+    """The memory that a JSON body needs, in bytes.
+
+    Attributes:
+        text: The size of its strings as they were sent.
+        width: The bytes per character of a string that joins them all.
+        parsed_text: The size of its strings once they are parsed.
+        structure: The size of its arrays, objects and numbers once they are parsed.
+    """
+
+    text: int
+    width: int
+    parsed_text: int
+    structure: int
+
+    @property
+    def parsed(self) -> int:
+        return self.parsed_text + self.structure
+
+    def kept(self, omitted_characters: int = 0) -> int:
+        """Return what a request keeps, apart from the token ids of its text, if the parser dropped some strings."""
+        return (self.text - omitted_characters) * self.width * _TEXT_COPIES + self.structure
+
+
+def measure_json(raw: bytes) -> JsonSize:
+    """Measure a body without parsing it.
 
     The body need not be valid: the counts hold up to the first syntax error, where the parser stops.
 
@@ -32,16 +58,25 @@ def estimate_memory(raw: bytes) -> int:
     unescaped = raw.replace(b"\\\\", b"__").replace(b'\\"', b"__")
     strings = unescaped.count(b'"') // 2
     _check_count(strings, MAX_NODES, "keys and strings")
-    structure = b"".join(unescaped.split(b'"')[::2])
+    pieces = unescaped.split(b'"')
+    structure = b"".join(pieces[::2])
     nodes = strings + structure.count(b"[") + structure.count(b"{")
     _check_count(nodes, MAX_NODES, "strings, arrays and objects")
     values = structure.count(b",") + 1
     _check_count(values, MAX_VALUES, "values")
     if b"0" * (_MAX_DIGITS + 1) in structure.translate(_DIGITS_TO_ZERO):
         raise bad_request(f"The body has a number of more than {_MAX_DIGITS} digits: shorten it.", code="invalid_json")
-    # One emoji makes Python store a whole string with four bytes per character.
-    width = 1 if raw.isascii() and b"\\u" not in unescaped else 4
-    return (len(raw) - len(structure)) * width * _TEXT_COPIES + nodes * _BYTES_PER_NODE + values * BYTES_PER_TOKEN
+    return JsonSize(
+        text=len(raw) - len(structure),
+        width=_width(unescaped),
+        parsed_text=sum(len(string) * _width(string) for string in pieces[1::2]),
+        structure=nodes * _BYTES_PER_NODE + values * BYTES_PER_TOKEN,
+    )
+
+
+def _width(text: bytes) -> int:
+    """One emoji makes Python store a whole string with four bytes per character."""
+    return 1 if text.isascii() and b"\\u" not in text else 4
 
 
 def _check_count(count: int, limit: int, kind: str) -> None:

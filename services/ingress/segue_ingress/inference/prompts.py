@@ -86,7 +86,8 @@ def check_token_ids(ids: Iterable[int], model: ServedModel, param: str) -> None:
 def _truncate(ids: list[int], request: InferenceRequest, max_context: int) -> list[int]:
     keep = request.truncate_prompt_tokens
     if keep == -1:
-        keep = max(1, max_context - (request.max_tokens or request.default_max_tokens or 1))
+        budget = request.max_tokens or 1
+        keep = max_context - (budget if budget < max_context else 1)  # No cut would make room for a larger budget.
     if keep is None or len(ids) <= keep:
         return ids
     return ids[len(ids) - keep :] if request.truncation_side == "left" else ids[:keep]

@@ -48,8 +48,8 @@ class InferenceRequest:
 
     max_tokens: int | None = None
     """0 only reads the prompt."""
-    default_max_tokens: int | None = None
-    """The API's own limit if `max_tokens` is None. Unlike that, it shrinks to fit the context."""
+    clip_max_tokens: bool = True
+    """Whether `max_tokens` shrinks to fit the context. Agents ask for a fixed budget, however long their prompt is."""
     min_tokens: int = 0
     stop: Sequence[str] = ()
     stop_token_ids: Sequence[int] = ()
@@ -70,7 +70,6 @@ class InferenceRequest:
 
     # The API's names for these fields, for errors.
     input_param: str = "messages"
-    max_tokens_param: str = "max_tokens"
     constraint_param: str = "response_format"
 
 

@@ -84,12 +84,13 @@ def _stop_token_ids(request: InferenceRequest, grammar: str, model: ServedModel)
 
 
 def _max_new_tokens(request: InferenceRequest, prompt_tokens: int, model: ServedModel) -> int:
-    """Return the client's output limit, or else the default clipped to the remaining context."""
+    """Return the client's output limit, or else the model's default, within the remaining context."""
     remaining = model.max_context - prompt_tokens
-    limit, param = request.max_tokens, request.max_tokens_param
+    limit, param = request.max_tokens, "max_tokens"
     if limit is None:
-        default = request.default_max_tokens or model.tokenizer.sampling_defaults.get("max_new_tokens") or remaining
-        limit, param = min(int(default), remaining), request.input_param
+        limit = int(model.tokenizer.sampling_defaults.get("max_new_tokens") or remaining)
+    if request.clip_max_tokens:
+        limit, param = min(limit, remaining), request.input_param
     limit = max(limit, 1)  # Reading a prompt always yields a token. With `max_tokens` 0 it is dropped.
     if limit > remaining:
         raise context_exceeded(model.max_context, prompt_tokens, limit, param)

@@ -17,7 +17,7 @@ from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.text.messages import Conversation
 from segue_ingress.tools.constraints import JsonSchema
 
-_PARAMETERS = ("temperature", "top_p", "top_k", "presence_penalty", "frequency_penalty", "seed")
+_PARAMETERS = ("max_tokens", "temperature", "top_p", "top_k", "presence_penalty", "frequency_penalty", "seed")
 
 
 @contextmanager
@@ -35,7 +35,6 @@ def inference_span(request: InferenceRequest, model: str, response_id: str, *, s
         "gen_ai.response.id": response_id,
     }
     parameters = {name: getattr(request, name) for name in _PARAMETERS}
-    parameters["max_tokens"] = request.default_max_tokens if request.max_tokens is None else request.max_tokens
     for name, value in parameters.items():
         # A seed can exceed OTLP's signed 64-bit integers, and the exporter would log an error.
         if value is not None and -(2**63) <= value < 2**63:

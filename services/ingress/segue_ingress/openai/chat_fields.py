@@ -9,7 +9,8 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
+from segue_ingress.http.fields import Body, Items, Metadata, Omitted, invalid, only_types, unsupported
+from segue_ingress.http.omissions import OrOmitted, check_forced_call, check_media, kept, omit_other_types
 from segue_ingress.inference.request import InferenceRequest, reasoning_variables
 from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
 from segue_ingress.text.messages import Conversation, Message, Role, Tool, ToolCall
@@ -48,7 +49,15 @@ def _standard_part(part: object) -> object:
     return part
 
 
-_Part = Annotated[ContentPart, only_types("text", "refusal", "thinking"), BeforeValidator(_standard_part)]
+_Part = Annotated[
+    OrOmitted | ContentPart, omit_other_types("text", "refusal", "thinking"), BeforeValidator(_standard_part)
+]
+
+
+def _kind_and_text(part: str | ContentPart | Omitted) -> tuple[str, str]:
+    if isinstance(part, ContentPart):
+        return part.type, getattr(part, part.type)
+    return "text", part if isinstance(part, str) else part.text
 
 
 class FunctionCall(Body):
@@ -95,9 +104,7 @@ class ChatMessage(Body):
     def to_message(self) -> Message:
         content, thinking = self.content, ""
         if isinstance(content, list):
-            parts = [
-                ("text", part) if isinstance(part, str) else (part.type, getattr(part, part.type)) for part in content
-            ]
+            parts = [_kind_and_text(part) for part in content]
             thinking = "\n".join(text for kind, text in parts if kind == "thinking")
             content = "\n".join(text for kind, text in parts if kind != "thinking")
         calls = [(call.id, call.function) for call in self.tool_calls or ()]
@@ -113,6 +120,11 @@ class ChatMessage(Body):
         )
 
 
+def check_chat_media(messages: Sequence[ChatMessage]) -> None:
+    """Raise a `refusal` for media that did not come from a tool."""
+    check_media("messages", ((_ROLES[message.role], message.content) for message in messages))
+
+
 class Function(Body):
     name: str = Field(min_length=1)
     description: str | None = None
@@ -125,12 +137,13 @@ class ChatTool(Body):
     function: Function
 
 
-_FunctionTool = Annotated[ChatTool, only_types("function")]
+# A custom tool is the client's own, so it is refused instead of left out.
+_AnyTool = Annotated[OrOmitted | Annotated[ChatTool, only_types("function")], omit_other_types("function", "custom")]
 
 
 class AllowedTools(Body):
     mode: Literal["auto", "required"]
-    tools: Items[_FunctionTool]
+    tools: Items[_AnyTool]
 
 
 class ChatToolChoice(Body):
@@ -148,7 +161,7 @@ class ChatToolChoice(Body):
 class TemplateFields(Body):
     """The fields, apart from the messages, that determine a chat's prompt."""
 
-    tools: Items[_FunctionTool] | None = None
+    tools: Items[_AnyTool] | None = None
     functions: Items[Function] | None = None
     reasoning_effort: Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"] | None = None
 
@@ -170,7 +183,7 @@ class TemplateFields(Body):
         return self
 
     def conversation(self, messages: Sequence[ChatMessage]) -> Conversation:
-        functions = self.functions or [tool.function for tool in self.tools or ()]
+        functions = self.functions or [tool.function for tool in kept(self.tools or ())]
         documents = {"documents": self.documents} if self.documents else {}
         return Conversation(
             messages=[message.to_message() for message in messages],
@@ -182,7 +195,7 @@ class TemplateFields(Body):
 
 
 class ChatBody(GenerationBody, TemplateFields):
-    """The body of POST /v1/chat/completions."""
+    """The body of POST /v1/chat/completions. `web_search_options`, a hosted tool, is undeclared and so ignored."""
 
     messages: Items[ChatMessage] = Field(min_length=1)
     max_tokens: int | None = Field(None, ge=1)
@@ -207,7 +220,6 @@ class ChatBody(GenerationBody, TemplateFields):
     audio: Annotated[Any, unsupported(_TEXT_ONLY)] = None
     modalities: Annotated[Any, unsupported(_TEXT_ONLY, [], ["text"])] = None
     moderation: Annotated[Any, unsupported("there is no moderation model")] = None
-    web_search_options: Annotated[Any, unsupported("there are no hosted tools")] = None
     verbosity: Annotated[Any, unsupported("only the prompt can ask for a shorter or longer answer", "medium")] = None
 
     # vLLM's extensions
@@ -222,12 +234,21 @@ class ChatBody(GenerationBody, TemplateFields):
             raise invalid("only allowed when logprobs is true", "top_logprobs")
         return self
 
+    @model_validator(mode="after")
+    def _check_omissions(self) -> Self:
+        check_chat_media(self.messages)
+        match self.tool_choice:
+            case "required":
+                check_forced_call(self.tools or ())
+            case ChatToolChoice(type="allowed_tools", allowed_tools=AllowedTools(mode="required", tools=tools)):
+                check_forced_call(tools)
+        return self
+
     def to_request(self) -> InferenceRequest:
         tool_choice, allowed_tools = self._tool_choice()
         return replace(
             self.shared_request(self.conversation(self.messages)),
             max_tokens=self.max_completion_tokens or self.max_tokens,
-            max_tokens_param="max_completion_tokens" if self.max_completion_tokens else "max_tokens",
             logprobs=self.top_logprobs if self.logprobs else None,
             tool_choice=tool_choice,
             allowed_tools=allowed_tools,
@@ -238,7 +259,7 @@ class ChatBody(GenerationBody, TemplateFields):
         choice = self.function_call if self.function_call and self.tool_choice == "auto" else self.tool_choice
         match choice:
             case ChatToolChoice(type="allowed_tools", allowed_tools=AllowedTools(mode=mode, tools=tools)):
-                return mode, [tool.function.name for tool in tools]
+                return mode, [tool.function.name for tool in kept(tools)]
             case Function(name=name) | ChatToolChoice(function=Function(name=name)):
                 return NamedTool(name), None
         assert isinstance(choice, str)

@@ -81,8 +81,8 @@ class CompletionBody(GenerationBody):
             self.shared_request(self.prompts),
             input_param="prompt",
             n=self.candidates,
-            max_tokens=self.max_tokens,
-            default_max_tokens=_DEFAULT_MAX_TOKENS,
+            max_tokens=_DEFAULT_MAX_TOKENS if self.max_tokens is None else self.max_tokens,
+            clip_max_tokens=self.max_tokens is None,
             logprobs=(self.logprobs or 0) if self.candidates > self.n else self.logprobs,
             prompt_logprobs=self.logprobs if self.echo and self.prompt_logprobs is None else self.prompt_logprobs,
         )

@@ -6,6 +6,7 @@ by `input_items` and read by `to_messages`.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import Annotated, Any, Literal
@@ -13,8 +14,9 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field
 
 from segue_ingress.http.fields import Body, Items, Metadata, only_types
+from segue_ingress.http.omissions import OrOmitted, omit_if, omit_other_types
 from segue_ingress.inference.events import Json
-from segue_ingress.responses.tools import AnyTool, Name, custom_arguments, function_name
+from segue_ingress.responses.tools import AnyTool, Name, custom_arguments, describe_tools, function_name
 from segue_ingress.text.messages import Message, Role, ToolCall
 
 MAX_IDENTIFIER_CHARACTERS = 2_048
@@ -38,7 +40,8 @@ class ItemRefusal(Body):
 
 
 _Part = Annotated[
-    ItemText | ItemRefusal, Field(discriminator="type"), only_types("input_text", "output_text", "text", "refusal")
+    OrOmitted | Annotated[ItemText | ItemRefusal, Field(discriminator="type")],
+    omit_other_types("input_text", "output_text", "text", "refusal"),
 ]
 
 
@@ -120,7 +123,7 @@ class AdditionalToolsItem(_Item):
     tools: Items[AnyTool]
 
     def to_json(self) -> Json:
-        return self._fields("role", "tools")
+        return self._fields("role") | {"tools": describe_tools(self.tools)}
 
 
 class ItemReference(Body):
@@ -157,6 +160,25 @@ InputItem = Annotated[
     only_types(*ID_PREFIXES, "item_reference"),
     BeforeValidator(_default_type),
 ]
+
+_HOSTED_TOOL_ITEM = re.compile(r"_call(_output)?$|^(mcp_|tool_search_|program)")
+
+
+def _is_hosted_tool_item(item: dict[str, Any]) -> bool:
+    """Whether an item records the use of a tool that is left out, as in a conversation that another provider began."""
+    return item["type"] not in ID_PREFIXES and _HOSTED_TOOL_ITEM.search(item["type"]) is not None
+
+
+AnyItem = Annotated[OrOmitted | InputItem, omit_if(_is_hosted_tool_item)]
+
+
+def role_and_content(item: AnyItem) -> tuple[str, object]:
+    """Describe an item for `check_media`."""
+    if isinstance(item, MessageItem):
+        return item.role, item.content
+    if isinstance(item, AdditionalToolsItem):
+        return item.role, None
+    return "tool" if item.type.endswith("_output") else "assistant", None
 
 
 def output_text(text: str, logprobs: Sequence[Json] = ()) -> Json:

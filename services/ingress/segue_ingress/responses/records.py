@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pydantic_core import to_json
 
 from segue_ingress.errors import ApiError, abbreviate
-from segue_ingress.http.json_limits import estimate_memory
+from segue_ingress.http.json_limits import measure_json
 from segue_ingress.inference.events import Json
 from segue_ingress.limits import BYTES_PER_TOKEN, Reservation, offload
 from segue_ingress.responses.items import ID_PREFIXES, output_text
@@ -110,7 +110,7 @@ class TenantRecords:
             raise _not_found(response_id, param)
         header, _, ids = data.partition(b"\n")
         self.memory.add(2 * len(data) + len(ids) // _TOKEN_ID_BYTES * BYTES_PER_TOKEN)
-        self.memory.add(await offload(lambda: estimate_memory(header), inline=self.memory.is_small))
+        self.memory.add(await offload(lambda: measure_json(header).kept(), inline=self.memory.is_small))
         return await offload(lambda: _decode(header, ids), inline=self.memory.is_small)
 
     async def delete(self, response_id: str) -> None:
@@ -143,7 +143,7 @@ def _encode(record: Record) -> bytes | None:
         return None
     data = header + b"\n" + struct.pack(f"<{len(ids)}I", *ids)
     try:
-        estimate_memory(header)
+        measure_json(header)
     except ApiError:
         return None
     return data if len(data) <= _MAX_RECORD_BYTES else None

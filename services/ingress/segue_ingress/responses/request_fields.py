@@ -10,6 +10,7 @@ from pydantic_core import to_json
 
 from segue_ingress.errors import bad_request
 from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, refusal, unsupported
+from segue_ingress.http.omissions import check_forced_call, check_media, kept
 from segue_ingress.inference.events import Json
 from segue_ingress.inference.request import InferenceRequest, reasoning_variables
 from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
@@ -17,11 +18,21 @@ from segue_ingress.responses.history import History
 from segue_ingress.responses.items import (
     MAX_IDENTIFIER_CHARACTERS,
     AdditionalToolsItem,
+    AnyItem,
     InputItem,
     MessageItem,
+    role_and_content,
     to_messages,
 )
-from segue_ingress.responses.tools import AnyTool, AnyToolChoice, ToolSet, translate_choice
+from segue_ingress.responses.tools import (
+    AllowedToolsChoice,
+    AnyTool,
+    AnyToolChoice,
+    ToolSet,
+    describe_choice,
+    describe_tools,
+    translate_choice,
+)
 from segue_ingress.text.messages import Conversation
 from segue_ingress.tools.constraints import Constraint, JsonSchema
 from segue_ingress.upstream.model_directory import ServedModel
@@ -31,8 +42,8 @@ INCLUDE_LOGPROBS = "message.output_text.logprobs"
 _CHAT_ONLY_FIELDS = ("n", "prompt_logprobs", "return_token_ids", "return_tokens_as_token_ids")
 _ECHOED_FIELDS = (
     "background", "instructions", "max_output_tokens", "max_tool_calls", "metadata", "parallel_tool_calls",
-    "previous_response_id", "prompt_cache_key", "reasoning", "safety_identifier", "store", "text", "tool_choice",
-    "tools", "top_logprobs", "truncation", "user",
+    "previous_response_id", "prompt_cache_key", "reasoning", "safety_identifier", "store", "text", "top_logprobs",
+    "truncation", "user",
 )  # fmt: skip
 _NO_HARMONY = "the Harmony format is not served"
 # OpenAI's documented limits
@@ -93,7 +104,7 @@ class PromptCacheOptions(Body):
 class ResponsesBody(GenerationBody):
     """The body of POST /v1/responses and /v1/responses/input_tokens."""
 
-    input: str | Items[InputItem] = Field(default_factory=list)
+    input: str | Items[AnyItem] = Field(default_factory=list)
     instructions: str | None = None
     previous_response_id: str | None = None
     store: bool = True
@@ -116,7 +127,7 @@ class ResponsesBody(GenerationBody):
     access_programs: Metadata = None
     prompt_cache_key: Annotated[Metadata, _max_length(MAX_IDENTIFIER_CHARACTERS)] = None
     prompt_cache_retention: Metadata = None
-    # These only tune features that are refused: hosted tools, background mode and images.
+    # These only tune features that Segue lacks: hosted tools, background mode and images.
     max_tool_calls: Metadata = None
     background_options: Metadata = None
     image: Metadata = None
@@ -143,9 +154,17 @@ class ResponsesBody(GenerationBody):
                 raise refusal("only chats and completions have this field", name)
         return self
 
+    @model_validator(mode="after")
+    def _check_omissions(self) -> Self:
+        if isinstance(self.input, list):
+            check_media("input", map(role_and_content, self.input))
+        if isinstance(self.tool_choice, AllowedToolsChoice) and self.tool_choice.mode == "required":
+            check_forced_call(self.tool_choice.tools)
+        return self
+
     @property
     def input_items(self) -> list[InputItem]:
-        return [MessageItem(role="user", content=self.input)] if isinstance(self.input, str) else self.input
+        return [MessageItem(role="user", content=self.input)] if isinstance(self.input, str) else kept(self.input)
 
     def constraint(self) -> tuple[str, Constraint | None]:
         other_param, other = super().constraint()
@@ -160,11 +179,18 @@ class ResponsesBody(GenerationBody):
         return "text.format", JsonSchema(schema, bool(text_format.strict))
 
     def tool_set(self, history: History) -> ToolSet:
-        """Return the request's tools and those that items of the conversation add."""
+        """Return the request's tools and those that items of the conversation add.
+
+        Raises:
+            ApiError: 400 if a call is required and all tools are hosted.
+        """
         added = [
             AdditionalToolsItem.model_validate(item) for item in history.items if item["type"] == "additional_tools"
         ]
-        return ToolSet(self.tools + [tool for item in added for tool in item.tools])
+        tools = self.tools + [tool for item in added for tool in item.tools]
+        if self.tool_choice == "required":
+            check_forced_call(tools)
+        return ToolSet(tools)
 
     def to_request(self, history: History, tools: ToolSet) -> InferenceRequest:
         """Translate the request.
@@ -187,7 +213,6 @@ class ResponsesBody(GenerationBody):
             self.shared_request(conversation),
             input_param="input",
             max_tokens=0 if self.prompt_cache_options.prewarm else self.max_output_tokens,
-            max_tokens_param="max_output_tokens",
             logprobs=self.top_logprobs if self.top_logprobs or INCLUDE_LOGPROBS in self.include else None,
             tool_choice=tool_choice,
             allowed_tools=allowed_tools,
@@ -202,6 +227,8 @@ class ResponsesBody(GenerationBody):
             "temperature": defaults.get("temperature", 1.0) if self.temperature is None else self.temperature,
             "top_p": defaults.get("top_p", 1.0) if self.top_p is None else self.top_p,
             "service_tier": "default",
+            "tools": describe_tools(self.tools),
+            "tool_choice": describe_choice(self.tool_choice),
             **dict.fromkeys(_ECHOED_FIELDS),
             **self.model_dump(mode="json", include=set(_ECHOED_FIELDS), exclude_none=True, by_alias=True),
         }

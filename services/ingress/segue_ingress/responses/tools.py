@@ -15,6 +15,8 @@ from pydantic import Field, model_validator
 from pydantic_core import from_json
 
 from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
+from segue_ingress.http.omissions import OrOmitted, kept, omit_other_types
+from segue_ingress.inference.events import Json
 from segue_ingress.text.messages import Tool
 from segue_ingress.tools.constraints import NamedTool, ToolChoice
 
@@ -29,10 +31,11 @@ _CUSTOM_PARAMETERS = {
 
 
 class _CallableTool(Body):
+    """`defer_loading` is undeclared and so ignored: there is no tool search, and the model sees every tool."""
+
     name: Name
     description: str | None = None
     allowed_callers: Annotated[Any, unsupported("only the model can call tools", ["direct"], [])] = None
-    defer_loading: Annotated[Any, unsupported("there is no tool search", False)] = None
     is_async: Annotated[Any, unsupported("tool calls end the response", False)] = Field(None, alias="async")
 
 
@@ -78,9 +81,8 @@ class NamespaceTool(Body):
 
 
 AnyTool = Annotated[
-    ResponsesFunctionTool | CustomTool | NamespaceTool,
-    Field(discriminator="type"),
-    only_types("function", "custom", "namespace"),
+    OrOmitted | Annotated[ResponsesFunctionTool | CustomTool | NamespaceTool, Field(discriminator="type")],
+    omit_other_types("function", "custom", "namespace"),
 ]
 
 
@@ -93,7 +95,7 @@ class ToolReference(Body):
 class AllowedToolsChoice(Body):
     type: Literal["allowed_tools"]
     mode: Literal["auto", "required"] = "auto"
-    tools: Items[Annotated[ToolReference, only_types("function", "custom")]]
+    tools: Items[Annotated[OrOmitted | ToolReference, omit_other_types("function", "custom")]]
 
 
 AnyToolChoice = Annotated[
@@ -117,7 +119,7 @@ class ToolSet:
     def __init__(self, tools: Iterable[AnyTool]) -> None:
         functions: dict[str, Tool] = {}
         self._targets: dict[str, CallTarget] = {}
-        for entry in tools:
+        for entry in kept(tools):
             namespace, members = (entry.name, entry.tools) if isinstance(entry, NamespaceTool) else (None, [entry])
             for tool in members:
                 name = function_name(tool.name, namespace)
@@ -133,10 +135,22 @@ class ToolSet:
 def translate_choice(choice: AnyToolChoice) -> tuple[ToolChoice, list[str] | None]:
     """Return the `tool_choice` and `allowed_tools` of an `InferenceRequest`."""
     if isinstance(choice, AllowedToolsChoice):
-        return choice.mode, [function_name(tool.name, tool.namespace) for tool in choice.tools]
+        return choice.mode, [function_name(tool.name, tool.namespace) for tool in kept(choice.tools)]
     if isinstance(choice, ToolReference):
         return NamedTool(function_name(choice.name, choice.namespace)), None
     return choice, None
+
+
+def describe_tools(tools: Iterable[AnyTool]) -> list[Json]:
+    """Return the tools that the model sees, in the form in which a response repeats them."""
+    return [tool.model_dump(mode="json", exclude_none=True, by_alias=True) for tool in kept(tools)]
+
+
+def describe_choice(choice: AnyToolChoice) -> str | Json:
+    """Return `tool_choice` in the form in which a response repeats it."""
+    if isinstance(choice, AllowedToolsChoice):
+        return {"type": choice.type, "mode": choice.mode, "tools": list(map(describe_choice, kept(choice.tools)))}
+    return choice if isinstance(choice, str) else choice.model_dump(mode="json", exclude_none=True)
 
 
 def function_name(name: str, namespace: str | None) -> str:

@@ -202,12 +202,11 @@ async def test_errors_have_anthropics_format(folder: Path) -> None:
         for fields, expected, phrase in [
             ({"model": "claude"}, (404, "not_found_error"), "claude"),
             ({"max_tokens": None}, invalid, "max_tokens"),
-            ({"tools": [{"type": "web_search_20250305", "name": "web_search"}]}, invalid, "web_search_20250305"),
             ({"tools": [TOOL], "tool_choice": {"type": "tool"}}, invalid, "tool_choice.name"),
             ({"tools": [TOOL], "tool_choice": {"type": "tool", "name": "other"}}, invalid, "other"),
             ({"output_config": {"format": {"type": "json_schema", "schema": {"type": 1}}}}, invalid, "output_config"),
             ({"context_management": {"edits": [{"type": "compact_20260112"}]}}, invalid, "compact_20260112"),
-            ({"mcp_servers": [{}]}, invalid, "mcp_servers"),
+            ({"container": "c"}, invalid, "container"),
         ]:
             response = await post(harness, stream=True, **fields)
             body = response.json()

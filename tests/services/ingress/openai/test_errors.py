@@ -154,15 +154,10 @@ async def test_a_wrong_base_url_is_explained(harness: Harness, path: str) -> Non
     assert "base URL" in error_of(await harness.http.post(path, json=CHAT), 404)["message"]
 
 
-async def test_prompt_plus_max_tokens_must_fit_the_context(harness: Harness) -> None:
-    for path, body, name in (
-        ("/v1/chat/completions", CHAT, "max_completion_tokens"),
-        ("/v1/chat/completions", CHAT, "max_tokens"),
-        ("/v1/completions", COMPLETION, "max_tokens"),
-    ):
-        error = error_of(await harness.http.post(path, json=body | {name: CONTEXT}))
-        assert (error["code"], error["param"]) == ("context_length_exceeded", name)
-        assert str(CONTEXT) in error["message"]
+async def test_a_prompt_and_the_budget_of_a_completion_must_fit_the_context(harness: Harness) -> None:
+    error = error_of(await harness.http.post("/v1/completions", json=COMPLETION | {"max_tokens": CONTEXT}))
+    assert (error["code"], error["param"]) == ("context_length_exceeded", "max_tokens")
+    assert str(CONTEXT) in error["message"]
     long = CHAT | {"messages": [{"role": "user", "content": "x" * CONTEXT}]}
     assert error_of(await harness.http.post("/v1/chat/completions", json=long))["code"] == "context_length_exceeded"
 

@@ -132,7 +132,7 @@ CHAT = {
         "messages.tool_call_id": {"messages": [USER, CALLED, {"role": "tool", "content": "1", "tool_call_id": "c1"}]},
     },
     "refused": {
-        **alone(audio={"voice": "v"}, modalities=["audio"], moderation={"model": "m"}, web_search_options={}),
+        **alone(audio={"voice": "v"}, modalities=["audio"], moderation={"model": "m"}),
         **alone(verbosity="low", chat_template="x", best_of=2),
         **{f"messages.content.{kind}": {"messages": part(kind, {})} for kind in ("image_url", "input_audio", "file")},
         "messages.audio": {"messages": assistant(audio={"id": "a"})},
@@ -286,6 +286,7 @@ async def test_every_field_has_a_sample_and_may_be_null(harness: Harness, api: s
     paths = set(field_paths(package.CompletionCreateParams))
     assert "stream_options.include_usage" in paths
     tested = [f"{path}." for verdict in SHARED for path in samples(api, verdict)]
+    tested.append("web_search_options.")  # It is left out and named in a header (http/test_omissions.py).
     honoured = [f"{path}." for path in samples(api, "honoured")]
     whole_objects = tuple(path for path in tested if not any(other.startswith(path) for other in honoured))
     assert not [

@@ -1,0 +1,213 @@
+"""What agents send and Segue cannot serve does not end their runs: hosted tools, images and oversized budgets."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+
+import httpx
+import pytest
+
+from segue_ingress.http.fields import IGNORED_FIELDS_HEADER, MEDIA_NOTE
+from tests.services.ingress.support.fakes import RouterCall, generates
+from tests.services.ingress.support.harness import Harness, running
+from tests.services.ingress.support.models import CONTEXT, END, byte_level, write_folder
+
+Json = dict[str, Any]
+
+CHAT, RESPONSES, MESSAGES = APIS = "/v1/chat/completions", "/v1/responses", "/v1/messages"
+COUNTERS = {CHAT: "/tokenize", RESPONSES: "/v1/responses/input_tokens", MESSAGES: "/v1/messages/count_tokens"}
+TEMPLATE = "{% for m in messages %}<start_of_turn>{{ m.role }}:{{ m.content }}<end_of_turn>{% endfor %}"
+USER, ANSWER = {"role": "user", "content": "Look — now."}, {"role": "assistant", "content": "Done."}
+FUNCTION = {
+    CHAT: {"type": "function", "function": {"name": "look"}},
+    RESPONSES: {"type": "function", "name": "look"},
+    MESSAGES: {"name": "look", "input_schema": {}},
+}
+SEARCH = {"type": "web_search_20250305", "name": "web_search", "max_uses": 8}
+CALL = {
+    CHAT: {"role": "assistant", "tool_calls": [{"id": "c", "function": {"name": "look"}}]},
+    RESPONSES: {"type": "function_call", "call_id": "c", "name": "look", "arguments": "{}"},
+    MESSAGES: {"role": "assistant", "content": [{"type": "tool_use", "id": "c", "name": "look", "input": {}}]},
+}
+
+
+def result(api: str, *parts: Json) -> Json:
+    return {
+        CHAT: {"role": "tool", "tool_call_id": "c", "content": parts},
+        RESPONSES: {"type": "function_call_output", "call_id": "c", "output": parts},
+        MESSAGES: {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c", "content": parts}]},
+    }[api]
+
+
+def image(api: str, data: str = "AAAA") -> Json:
+    return {
+        CHAT: {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{data}"}},
+        RESPONSES: {"type": "input_image", "image_url": f"data:image/png;base64,{data}"},
+        MESSAGES: {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": data}},
+    }[api]
+
+
+def text(value: str) -> Json:
+    return {"type": "text", "text": value}
+
+
+@pytest.fixture(scope="module")
+async def harness(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Harness]:
+    folder = write_folder(tmp_path_factory.mktemp("model"), byte_level(), chat_template=TEMPLATE)
+    async with running(folder, generates([50, END]), token_cache_bytes=0, output_slice_tokens=CONTEXT) as shared:
+        yield shared
+
+
+async def post(harness: Harness, path: str, *history: Json, **fields: Any) -> httpx.Response:
+    body = {"model": "m", "input" if path.startswith(RESPONSES) else "messages": history or [USER]}
+    return await harness.http.post(path, json=body | ({"max_tokens": 9} if path == MESSAGES else {}) | fields)
+
+
+async def served(harness: Harness, api: str, *history: Json, **fields: Any) -> tuple[list[int], str | None]:
+    """Return the prompt that reached the router, and the header that names what was ignored."""
+    response = await post(harness, api, *history, **fields)
+    assert response.status_code == 200, response.text
+    return list(harness.router.calls[-1].submit.request.tokens), response.headers.get(IGNORED_FIELDS_HEADER)
+
+
+@pytest.mark.parametrize("api", APIS)
+async def test_hosted_tools_are_left_out_and_named(harness: Harness, api: str) -> None:
+    hosted, names = [SEARCH, {"type": "new"}], "tools[].web_search_20250305, tools[].new"
+    for functions in ([], [FUNCTION[api]]):
+        prompt, _ = await served(harness, api, tools=functions)
+        assert await served(harness, api, tools=hosted + functions) == (prompt, names)
+
+
+@pytest.mark.parametrize(
+    ("api", "fields", "name"),
+    [
+        (CHAT, {"web_search_options": {}}, "web_search_options"),
+        (MESSAGES, {"mcp_servers": [{"type": "url", "name": "a", "url": "https://example.com"}]}, "mcp_servers"),
+        (RESPONSES, {"tools": [FUNCTION[RESPONSES] | {"defer_loading": True}]}, "tools[].defer_loading"),
+    ],
+)
+async def test_the_options_of_hosted_tools_are_named(harness: Harness, api: str, fields: Json, name: str) -> None:
+    assert (await served(harness, api, **fields))[1] == name
+
+
+@pytest.mark.parametrize(
+    ("api", "choice"),
+    [
+        (CHAT, "required"),
+        (CHAT, {"type": "allowed_tools", "allowed_tools": {"mode": "required", "tools": [SEARCH]}}),
+        (RESPONSES, "required"),
+        (RESPONSES, {"type": SEARCH["type"]}),
+        (RESPONSES, {"type": "allowed_tools", "mode": "required", "tools": [SEARCH]}),
+        (MESSAGES, {"type": "any"}),
+        (MESSAGES, {"type": "tool", "name": "web_search"}),
+    ],
+)
+async def test_a_demand_for_a_hosted_tool_is_refused(harness: Harness, api: str, choice: object) -> None:
+    takes_any = choice in ("required", {"type": "any"})
+    response = await post(harness, api, tools=[SEARCH] if takes_any else [SEARCH, FUNCTION[api]], tool_choice=choice)
+    message = response.json()["error"]["message"]
+    assert response.status_code == 400 and all(word in message for word in ("tool_choice", SEARCH["type"], "; use"))
+    if takes_any:
+        await served(harness, api, tools=[SEARCH, FUNCTION[api]], tool_choice=choice)
+        assert "look" in harness.router.calls[-1].submit.request.sampling.grammar
+
+
+async def test_a_response_repeats_and_stores_only_what_the_model_saw(harness: Harness) -> None:
+    tools = [SEARCH, FUNCTION[RESPONSES]]
+    history = [{"type": "additional_tools", "tools": tools}, USER, CALL[RESPONSES]]
+    output = result(RESPONSES, image(RESPONSES)) | {"type": "custom_tool_call_output"}
+    choice = {"type": "allowed_tools", "mode": "auto", "tools": tools}
+    response = (await post(harness, RESPONSES, *history, output, tools=tools, tool_choice=choice)).json()
+    items = (await harness.http.get(f"{RESPONSES}/{response['id']}/input_items")).json()["data"]
+    assert items[0]["output"] == [{"type": "input_text", "text": MEDIA_NOTE}]
+    for holder in (response, response["tool_choice"], items[-1]):
+        assert [tool["name"] for tool in holder["tools"]] == ["look"]
+    prompt, _ = await served(harness, RESPONSES, previous_response_id=response["id"])
+    assert MEDIA_NOTE in byte_level().decode(prompt)
+
+
+async def test_earlier_uses_of_hosted_tools_are_left_out(harness: Harness) -> None:
+    prompt, _ = await served(harness, RESPONSES, USER, ANSWER, USER)
+    kinds = ["web_search_call", "mcp_list_tools", "tool_search_output", "computer_call_output"]
+    items = [{"type": kind, "id": "a"} for kind in kinds]
+    names = ", ".join(f"input[].{kind}" for kind in kinds)
+    assert await served(harness, RESPONSES, USER, *items, ANSWER, USER) == (prompt, names)
+    kinds = ["server_tool_use", "web_search_tool_result"]
+    answer = {"role": "assistant", "content": [*({"type": kind} for kind in kinds), text("Done.")]}
+    names = ", ".join(f"messages[].content[].{kind}" for kind in kinds)
+    assert await served(harness, MESSAGES, USER, answer, USER) == (prompt, names)
+
+
+@pytest.mark.parametrize(
+    ("api", "part"),
+    [
+        *((api, image(api)) for api in APIS),
+        (CHAT, {"type": "input_audio", "input_audio": {"data": "AAAA", "format": "wav"}}),
+        (RESPONSES, {"type": "input_file", "file_id": "f"}),
+        (MESSAGES, {"type": "document", "source": {"type": "base64", "data": "AAAA"}}),
+        (MESSAGES, {"type": "document", "source": {"type": "content", "content": [image(MESSAGES)]}}),
+    ],
+)
+@pytest.mark.parametrize("place", ["in the result", "after the result"])
+async def test_a_tools_media_becomes_a_note(harness: Harness, api: str, part: Json, place: str) -> None:
+    def history(media: Json) -> list[Json]:
+        if place == "in the result":
+            return [USER, CALL[api], result(api, text("a"), media), ANSWER, USER]
+        return [USER, CALL[api], result(api, text("a")), *[{"role": "user", "content": [media]}] * 2, ANSWER, USER]
+
+    prompt, header = await served(harness, api, *history(part))
+    assert (prompt, None) == await served(harness, api, *history(text(MEDIA_NOTE)))
+    assert header and header.endswith(f"[].{part['type']}")
+    counted = (await post(harness, COUNTERS[api], *history(part))).json()
+    assert counted.get("input_tokens", counted.get("count")) == len(prompt)
+
+
+@pytest.mark.parametrize("api", APIS)
+async def test_a_users_own_image_is_refused(harness: Harness, api: str) -> None:
+    history = [USER, CALL[api], result(api, text("a")), ANSWER, {"role": "user", "content": [text("b"), image(api)]}]
+    for path in (api, COUNTERS[api]):
+        response = await post(harness, path, *history)
+        assert response.status_code == 400 and "[4].content[1].type" in response.text and "only text" in response.text
+
+
+@pytest.mark.parametrize("api", APIS)
+async def test_screenshots_fit_the_default_limits_and_hold_no_memory(harness: Harness, api: str) -> None:
+    script, reserved = harness.router.script, []
+
+    async def measure(call: RouterCall) -> None:
+        reserved.append(harness.ingress.api.memory.reserved)
+        await script(call)
+
+    await harness.wait_idle()
+    harness.router.script = measure
+    try:
+        await served(harness, api, USER, *[CALL[api], result(api, image(api, "A" * (2 << 20)))] * 10)
+    finally:
+        harness.router.script = script
+    assert reserved[0] < 1 << 20
+
+
+async def test_text_cannot_pass_as_a_screenshot(harness: Harness) -> None:
+    body = {"messages": [USER, CALL[CHAT], result(CHAT, text("A" * (20 << 20)))]}
+    assert (await harness.http.post(CHAT, content=json.dumps(body))).status_code == 413
+
+
+@pytest.mark.parametrize(
+    ("api", "field"),
+    [(CHAT, "max_tokens"), (CHAT, "max_completion_tokens"), (RESPONSES, "max_output_tokens"), (MESSAGES, "max_tokens")],
+)
+async def test_an_output_budget_is_clipped_but_a_prompt_must_fit(harness: Harness, api: str, field: str) -> None:
+    budget: Json = {field: 10**12}
+    prompt, _ = await served(harness, api, **budget)
+    assert harness.router.calls[-1].submit.request.max_new_tokens == CONTEXT - len(prompt)
+    for excess in (0, 1):
+        full = USER | {"content": USER["content"] + "x" * (CONTEXT - len(prompt) + excess)}
+        response = await post(harness, api, full, **budget)
+        assert response.status_code == 400 and f"maximum context length is {CONTEXT}" in response.text
+        assert ("prompt is too long" if api == MESSAGES else "context_length_exceeded") in response.text
+
+
+async def test_a_clipped_budget_does_not_truncate_the_prompt(harness: Harness) -> None:
+    assert await served(harness, CHAT, max_tokens=CONTEXT, truncate_prompt_tokens=-1) == await served(harness, CHAT)
