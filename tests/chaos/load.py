@@ -201,7 +201,11 @@ class Load:
                 if line == "data: [DONE]":
                     return Outcome.COMPLETED
                 if line.startswith("data: "):
-                    _record_chunk(stream, json.loads(line.removeprefix("data: ")))
+                    chunk = json.loads(line.removeprefix("data: "))
+                    if chunk.get("error", {}).get("code") == "overloaded" and len(stream.times) == 1:
+                        stream.error = chunk["error"]["message"]
+                        return Outcome.REFUSED  # Only keep-alives preceded it.
+                    _record_chunk(stream, chunk)
                 if abandon and stream.output:
                     return Outcome.ABANDONED
         raise _ApiError("the stream ended without [DONE]")
@@ -210,7 +214,8 @@ class Load:
 def _record_chunk(stream: Stream, chunk: Mapping[str, Any]) -> None:
     if "error" in chunk:
         raise _ApiError(chunk["error"]["message"])
-    stream.times.append(time.monotonic())
+    if chunk["choices"]:  # A keep-alive must not hide a pause.
+        stream.times.append(time.monotonic())
     stream.served = chunk.get("segue") or stream.served
     for choice in chunk["choices"]:
         if choice["index"] == 0:

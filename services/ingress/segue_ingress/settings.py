@@ -86,6 +86,9 @@ class IngressSettings(ServiceSettings):
     router_wait_s: Annotated[float, LIMITS] = Field(
         5.0, gt=0, le=600, description="Seconds that a request waits for a router connection before it gets 503"
     )
+    stream_keep_alive_s: Annotated[float, LIMITS] = Field(
+        15.0, gt=0, le=86_400, description="Seconds of silence after which a stream gets a keep-alive event"
+    )
 
     @property
     def tenant_secret_bytes(self) -> bytes:

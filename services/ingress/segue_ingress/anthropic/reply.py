@@ -13,6 +13,7 @@ from segue_ingress.inference.events import (
     Event,
     Finished,
     Json,
+    KeepAlive,
     ReasoningDelta,
     Started,
     TextDelta,
@@ -22,6 +23,11 @@ from segue_ingress.inference.events import (
 
 _EMPTY_TEXT = {"type": "text", "text": ""}
 _EMPTY_THINKING = {"type": "thinking", "thinking": "", "signature": ""}
+_DELTA_TYPES = {
+    "text": ("text_delta", "text"),
+    "thinking": ("thinking_delta", "thinking"),
+    "tool_use": ("input_json_delta", "partial_json"),
+}
 
 
 class Reply:
@@ -52,6 +58,12 @@ class Reply:
         match event:
             case Started():
                 yield {"type": "message_start", "message": self.message | {"usage": _usage(event)}}
+            case KeepAlive():
+                # `message_start` waits for the first token, so that its usage is right.
+                yield {"type": "ping"}
+                if self._open_block is not None:  # The SDKs drop pings, so an application's own timer misses them.
+                    kind, field = _DELTA_TYPES[self._open_block["type"]]
+                    yield self._delta(kind, **{field: ""})
             case Finished():
                 yield from self._finish(event)
             case TextDelta(text):
@@ -61,8 +73,8 @@ class Reply:
             case ReasoningDelta(text):
                 yield from self._open(_EMPTY_THINKING)
                 self._open_text.write(text)
-                # Pings keep clients from timing out while the reasoning is omitted.
-                yield {"type": "ping"} if self._omit_thinking else self._delta("thinking_delta", thinking=text)
+                if not self._omit_thinking:
+                    yield self._delta("thinking_delta", thinking=text)
             case ToolCallStart():
                 yield from self._open({"type": "tool_use", "id": event.id, "name": event.name, "input": {}})
             case ToolCallArguments(text=text):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -147,8 +148,14 @@ class Exchange:
         """Run a step whose cost grows with the request body, off the event loop unless the body is small."""
         return await offload(step, inline=self._small_body)
 
-    async def run_while_connected(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run_while_connected(
+        self, work: Coroutine[Any, Any, T], keep_alive: Callable[[], Awaitable[None]] | None = None
+    ) -> T:
         """Run `work`, cancelling it on a disconnect or shutdown. The body must have been read already.
+
+        Args:
+            work: The operation, whose result is returned.
+            keep_alive: Awaited whenever `work` has run for `stream_keep_alive_s` without an event being sent.
 
         Raises:
             ClientDisconnectedError: If the client disconnects first.
@@ -158,8 +165,15 @@ class Exchange:
         disconnect = asyncio.create_task(self._wait_for_disconnect())
         abort = asyncio.create_task(self._context.abort_requests.wait())
         tasks: set[asyncio.Task[Any]] = {result, disconnect, abort}
+        interval_s = self._context.settings.stream_keep_alive_s
+        timeout_s = interval_s if keep_alive else None
         try:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            # Events only record their time, so a stream costs one timer per interval rather than one per token.
+            while not (await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED))[0]:
+                timeout_s = self.response.last_event_at + interval_s - time.monotonic()
+                if keep_alive and timeout_s <= 0:
+                    await keep_alive()
+                    timeout_s = interval_s
             if result.done():
                 return result.result()
             if disconnect.done():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Mapping
 
 from pydantic_core import to_json
@@ -29,6 +31,7 @@ class ResponseWriter:
         headers: Sent with the response, whether it is a success or an error.
         streaming: Whether an event was sent. Status 200 goes out with the first event, so an error before that can
             still have its own status.
+        last_event_at: When the latest event was sent, by `time.monotonic`.
     """
 
     def __init__(self, request: Request, send: Send, request_id: str) -> None:
@@ -37,6 +40,7 @@ class ResponseWriter:
         self._connection = connection_of(request.scope)
         self.headers = {"x-request-id": request_id}
         self.streaming = False
+        self.last_event_at = -math.inf
 
     async def send_json(self, content: object, status: int = 200, headers: Mapping[str, str] | None = None) -> None:
         """Send a complete JSON response. Bytes are taken to be encoded already."""
@@ -58,6 +62,7 @@ class ResponseWriter:
         encoded = data.encode() if isinstance(data, str) else _encode_json(data)
         head = f"event: {name}\n".encode() if name else b""
         await self._send_body(head + b"data: " + encoded + b"\n\n", more_body=True)
+        self.last_event_at = time.monotonic()
 
     async def end_stream(self) -> None:
         """Finish the response after its last event."""

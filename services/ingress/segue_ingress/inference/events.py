@@ -1,7 +1,8 @@
 """The output of a generation, independent of the API that reports it.
 
-Each choice produces `Started`, then any of the other events, then `Finished`. The events of different choices
-interleave. `Finished` holds the sum of the events before it, and is all that a non-streamed response needs.
+Each choice produces `Started`, then any of the other events, then `Finished`. Only `KeepAlive` may precede `Started`.
+The events of different choices interleave. `Finished` holds the sum of the events before it, and is all that a
+non-streamed response needs.
 """
 
 from __future__ import annotations
@@ -38,12 +39,20 @@ class Logprob:
 
 @dataclass(frozen=True)
 class Started:
-    """A worker has produced the first token. A stream opens here, so that earlier errors keep their HTTP status."""
+    """A worker has produced the first token. A stream opens here, unless a `KeepAlive` has opened it."""
 
     prompt_tokens: int
     cached_tokens: int
     prompt_logprobs: Sequence[Logprob] = ()
     """If requested, one entry for each prompt token but the first."""
+
+
+@dataclass(frozen=True)
+class KeepAlive:
+    """The client of a stream has received nothing for `stream_keep_alive_s`, and the choice is not finished.
+
+    The API must send an event that changes nothing. An SSE comment would not do: many clients time only parsed events.
+    """
 
 
 @dataclass(frozen=True)
@@ -89,6 +98,6 @@ class Finished:
         return len(self.token_ids)
 
 
-Event = Started | Tokens | Delta | Finished
+Event = Started | KeepAlive | Tokens | Delta | Finished
 EventCallback = Callable[[int, Event], Awaitable[None]]
 """Receives a choice's index and its next event. Calls never overlap, and an exception cancels the generation."""

@@ -15,7 +15,7 @@ from segue_ingress.http.endpoint import Exchange
 from segue_ingress.inference.choice_output import ChoiceOutput, decode_logprobs
 from segue_ingress.inference.choice_slots import ChoiceSlots
 from segue_ingress.inference.context import ApiContext
-from segue_ingress.inference.events import Event, EventCallback, Finished, Logprob, Started
+from segue_ingress.inference.events import Event, EventCallback, Finished, KeepAlive, Logprob, Started
 from segue_ingress.inference.prompts import Prompt, tokenize_input
 from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.inference.router_request import build_router_request
@@ -82,6 +82,7 @@ class _Choice:
     output: ChoiceOutput
     prefill: SharedPrompt
     started: Started | None = None
+    finished: bool = False
     submitted_at: float = 0.0
     first_token_at: float = 0.0
     last_token_at: float = 0.0
@@ -127,7 +128,7 @@ class Generation:
         Args:
             response_id: The id that the client receives, for the trace.
             on_event: Receives the output as it is generated.
-            stream: Whether the client receives a stream, for the trace.
+            stream: Whether the client receives a stream. If so, `on_event` also receives `KeepAlive`.
 
         Raises:
             ApiError: 429 if the tenant is over a limit, or any status if the cluster rejects or fails a choice.
@@ -140,7 +141,8 @@ class Generation:
                 self._quota.admit(prompt_tokens, self._exchange.response.headers) as self._allowance,
                 inference_span(self.request, self.model.name, response_id, stream=stream) as span,
             ):
-                finished = await self._exchange.run_while_connected(self._run_choices())
+                keep_alive = self._keep_alive if stream else None
+                finished = await self._exchange.run_while_connected(self._run_choices(), keep_alive)
                 record_response(span, finished, self.request.n, stream=stream)
                 return finished
         finally:
@@ -180,6 +182,7 @@ class Generation:
         counters.generation_tokens += finished.completion_tokens
         restored = {tier: part["tokens"] for tier, part in finished.details["restored_by_tier"].items()}
         self._api.metrics.count_cache_hits(finished.cached_tokens, restored)
+        choice.finished = True
         await self._emit(choice, [finished])
         return finished
 
@@ -262,6 +265,11 @@ class Generation:
             async with self._event_lock:
                 for event in events:
                     await self._on_event(choice.index, event)
+
+    async def _keep_alive(self) -> None:
+        # A held lock means that an event is on its way, to a client that may be slow to read.
+        if not self._event_lock.locked() and (choice := next((c for c in self._choices if not c.finished), None)):
+            await self._emit(choice, [KeepAlive()])
 
 
 def _plan_output(request: InferenceRequest, model: ServedModel, chat: ChatPrompt | None) -> OutputPlan:

@@ -99,6 +99,9 @@ class _ChatFormat:
                 fields = self._calls([{"index": delta.index, "function": {"arguments": delta.text}}])
         return {"delta": fields} if fields else None
 
+    def empty(self) -> Json:
+        return {"delta": {}}
+
     def closing(self, finished: Finished) -> Json:
         return {"delta": {}, **self._finish_fields(finished)}
 

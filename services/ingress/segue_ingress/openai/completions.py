@@ -148,6 +148,9 @@ class _CompletionFormat:
         assert isinstance(delta, TextDelta)  # Only a chat's output is parsed.
         return {"text": delta.text}
 
+    def empty(self) -> Json:
+        return {"text": ""}
+
     def closing(self, finished: Finished) -> Json:
         return {"text": "", **finish_fields(finished)}
 

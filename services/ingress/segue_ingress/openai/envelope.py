@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from segue_ingress.http.endpoint import Exchange
-from segue_ingress.inference.events import Delta, Event, Finished, Json, Logprob, Started, Tokens
+from segue_ingress.inference.events import Delta, Event, Finished, Json, KeepAlive, Logprob, Started, Tokens
 from segue_ingress.inference.generation import Generation
 from segue_ingress.openai.request_fields import GenerationBody
 
@@ -21,6 +21,8 @@ class ChunkFormat(Protocol):
     async def opening(self, index: int, started: Started) -> Json | None: ...
 
     def delta(self, delta: Delta) -> Json | None: ...
+
+    def empty(self) -> Json: ...
 
     def closing(self, finished: Finished) -> Json: ...
 
@@ -95,6 +97,11 @@ class ChunkStream:
         match event:
             case Started():
                 await self._send(index, await self._chunks.opening(index, event))
+            case KeepAlive() if self._body.stream_options.include_usage:
+                # Benchmark tools ask for usage, and take any choice for a token. Other clients may read `choices[0]`.
+                await self._send_chunk([], usage=None)
+            case KeepAlive():
+                await self._send(index, self._chunks.empty())
             case Tokens():
                 state = self._choices[index]
                 state.completion_tokens += len(event.ids)
@@ -114,10 +121,13 @@ class ChunkStream:
             choice["logprobs"] = self._chunks.logprobs(index, state.unsent_logprobs)
         if self._body.return_token_ids:
             choice["token_ids"] = state.unsent_ids
-        chunk = {**self._header, "choices": [choice], **self._first_chunk_fields}
-        state.unsent_ids, state.unsent_logprobs, self._first_chunk_fields = [], [], {}
-        if options.include_usage:
-            # OpenAI sends the field in every chunk and fills it only in the last.
-            so_far = _usage(state.prompt_tokens, state.completion_tokens)
-            chunk["usage"] = so_far if options.continuous_usage_stats else None
+        state.unsent_ids, state.unsent_logprobs = [], []
+        so_far = _usage(state.prompt_tokens, state.completion_tokens) if options.continuous_usage_stats else None
+        await self._send_chunk([choice], so_far)
+
+    async def _send_chunk(self, choices: list[Json], usage: Json | None) -> None:
+        chunk = {**self._header, "choices": choices, **self._first_chunk_fields}
+        self._first_chunk_fields = {}
+        if self._body.stream_options.include_usage:
+            chunk["usage"] = usage  # OpenAI sends the field in every chunk and fills it only in the last.
         await self._response.send_event(chunk)

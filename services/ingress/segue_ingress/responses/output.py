@@ -15,13 +15,19 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from segue_ingress.errors import ApiError
-from segue_ingress.inference.events import Event, Finished, Json, Logprob, Started, Tokens
+from segue_ingress.inference.events import Event, Finished, Json, KeepAlive, Logprob, Started, Tokens
 from segue_ingress.responses.items import output_text
 from segue_ingress.responses.records import new_item_id
 from segue_ingress.responses.request_fields import ResponsesBody
 from segue_ingress.responses.tools import ToolSet, custom_input
 from segue_ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
 
+_DELTA_EVENTS = {
+    "message": "output_text.delta",
+    "reasoning": "reasoning_text.delta",
+    "function_call": "function_call_arguments.delta",
+    "custom_tool_call": "custom_tool_call_input.delta",
+}
 _ERROR_CODES = {400: "invalid_prompt", 429: "rate_limit_exceeded"}
 
 
@@ -72,6 +78,7 @@ class ResponseBuilder:
         self._body = body
         self._tools = tools
         self._sequence = count()
+        self._created = False
         self._output: list[Json] = []
         self._item: _OpenItem | None = None
         self._pending_logprobs: list[Logprob] = []
@@ -98,9 +105,12 @@ class ResponseBuilder:
 
     def _translate(self, event: Event) -> Iterator[Json]:
         match event:
-            case Started():
+            case Started() | KeepAlive() if not self._created:
+                self._created = True
                 yield self._event("created", response=self.response)
                 yield self._event("in_progress", response=self.response)
+            case KeepAlive():
+                yield self._keep_alive()
             case Tokens():
                 self._pending_logprobs += event.logprobs
             case TextDelta():
@@ -117,6 +127,14 @@ class ResponseBuilder:
                 yield from self._append(event.text)
             case Finished():
                 yield from self._finish(event)
+
+    def _keep_alive(self) -> Json:
+        if self._item is None:
+            # An agent's tools and instructions can be a megabyte, which the client has received already.
+            return self._event("in_progress", response=self.response | {"tools": [], "instructions": None})
+        # A client may replace its copy of the response with that of `response.in_progress`, and lose the open item.
+        logprobs: Json = {"logprobs": []} if self._item.type == "message" else {}
+        return self._item_event(_DELTA_EVENTS[self._item.type], delta="", **logprobs)
 
     def _ensure_open(self, item_type: str, **fields: object) -> Iterator[Json]:
         if self._item is None or self._item.type != item_type:

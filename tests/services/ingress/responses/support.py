@@ -8,6 +8,7 @@ from typing import Any, get_args
 
 import httpx
 import openai
+from openai.lib.streaming.responses import ResponseStreamState
 from openai.types.responses import Response, ResponseStreamEvent
 
 from tests.services.ingress.support.fakes import generates
@@ -41,6 +42,15 @@ def spelt_out(text: str) -> list[int]:
 def _event_models() -> dict[str, Any]:
     models = get_args(get_args(ResponseStreamEvent)[0])
     return {get_args(model.model_fields["type"].annotation)[0]: model for model in models}
+
+
+def accumulate_response(events: list[Any]) -> Any:
+    """Pass a stream through the SDK's accumulator, and return the response of its last event."""
+    state = ResponseStreamState[None](input_tools=openai.omit, text_format=openai.omit)
+    for number, event in enumerate(events):
+        assert event["sequence_number"] == number
+        handled = state.handle_event(_event_models()[event["type"]].model_validate(event))
+    return handled[-1].response
 
 
 class Api:
