@@ -147,6 +147,18 @@ def up(
         ),
     ] = None,
     echo: Annotated[bool, typer.Option("--echo", help="Run echo workers, which need no model.")] = False,
+    alias: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=ALIAS", help="A further name for a model, such as 'claude-*'; may be repeated."),
+    ] = None,
+    tokenizer: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=FILE", help="A tokenizer.json instead of the model's own; may be repeated."),
+    ] = None,
+    tool_call_parser: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=FORMAT", help="A tool call format instead of the detected one; may be repeated."),
+    ] = None,
     chat_template: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME=FILE", help="A chat template instead of the model's own; may be repeated."),
@@ -184,7 +196,12 @@ def up(
         port=up_command.default_port() if port is None else port,
         engine=engine_name,
         worker_settings=settings,
-        chat_templates=tuple(chat_template or ()),
+        model_options={
+            "--alias": alias or (),
+            "--chat-template": chat_template or (),
+            "--tokenizer": tokenizer or (),
+            "--tool-call-parser": tool_call_parser or (),
+        },
         otlp_endpoint=otlp,
         ingress_settings=ingress_settings,
     )

@@ -21,6 +21,7 @@ from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.e2e.support import print_log
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
+from tests.support.random_models import take_out_tokenizer
 
 pytestmark = pytest.mark.slow
 
@@ -88,30 +89,41 @@ async def test_models_join_a_running_cluster_and_outlive_their_workers(rollout: 
     deployment, folder = rollout.deployment, rollout.deployment.model_folder
     ingress, dated = deployment.cluster.ingress, rollout.template("{{ strftime_now('%Y') }}:{{ messages[0].content }}")
     await asyncio.gather(
-        rollout.add_worker("added", "added", folder, chat_template=dated, chat_template_date="1999-01-01"),
+        rollout.add_worker(
+            "added", "added", folder, chat_template=dated, chat_template_date="1999-01-01", aliases="claude-*,x"
+        ),
         rollout.add_worker("broken", "broken", folder, chat_template=rollout.template("{% if %}")),
     )
     await rollout.wait_for_prompt("added", "1999:hi")
     answer = await ApiClient(deployment.cluster.base_url, "added", deployment.http).complete([50, 51], 4)
     assert answer.served.token_ids == [50, 51, 50, 51] and ingress.restarts == 0
+    aliased = (await rollout.post("/v1/completions", "claude-opus", prompt="hi", max_tokens=1)).json()
+    assert (aliased["model"], aliased["segue"]["worker"]) == ("added", "added")
 
     await rollout.supervisor.stop_all()
     ingress.kill()
     await ingress.wait_restarted(1)
     listed = (await deployment.http.get(f"{deployment.cluster.base_url}/models")).json()["data"]
     assert {"added", "broken", "echo"} <= {model["id"] for model in listed}
+    assert (await deployment.http.get(f"{deployment.cluster.base_url}/models/claude-opus")).json()["id"] == "added"
     await rollout.wait_for_prompt("added", "1999:hi")
     refused = await rollout.post("/v1/completions", "broken", prompt="hi")
     assert refused.status_code == 503 and "the chat template is invalid" in refused.text
     await deployment.api.complete([50, 51], 4)
 
+    await rollout.add_worker(
+        "successor", "successor", folder, chat_template=rollout.template("new"), aliases="claude-*"
+    )
+    await rollout.wait_for_prompt("claude-opus", "new")
+
 
 async def test_ids_never_run_on_a_worker_with_the_same_weights_and_another_tokenizer(rollout: Rollout) -> None:
     native = {"engine": "native", "device": "cpu", "threads": "1", "kv_cache_bytes": "16MiB"}
     folders = {"original": rollout.deployment.model_folder, "swapped": rollout.swapped_folder()}
+    settings = {"original": native, "swapped": native | {"tokenizer": str(take_out_tokenizer(folders["swapped"]))}}
     workers = await asyncio.gather(
         *(
-            rollout.add_worker(name, "tiny", folder, chat_template=rollout.template(name), **native)
+            rollout.add_worker(name, "tiny", folder, chat_template=rollout.template(name), **settings[name])
             for name, folder in folders.items()
         )
     )

@@ -74,11 +74,13 @@ async def test_first_session_from_start_to_ctrl_c(tmp_path: Path, monkeypatch: p
     # A user's proxy cannot reach this machine's loopback ports. This one refuses every connection.
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
     monkeypatch.setenv("no_proxy", "example.com")
-    async with segue_up() as up, httpx.AsyncClient(trust_env=False, timeout=TIMEOUT_S) as http:
+    options = ("--alias", "echo=claude-*", "--alias", "echo=gpt-6", "--tool-call-parser", "echo=generic")
+    async with segue_up(*options) as up, httpx.AsyncClient(trust_env=False, timeout=TIMEOUT_S) as http:
         example = await up.wait_for_output(CURL_EXAMPLE)
         curl = await run_command(["env", "-u", "http_proxy", "bash", "-c", example[0]], TIMEOUT_S)
         assert json.loads(curl.stdout)["choices"][0]["message"]["content"]
         assert [model["id"] for model in (await http.get(example["url"] + "/models")).json()["data"]] == ["echo"]
+        assert (await http.get(example["url"] + "/models/claude-x")).json()["segue"]["aliases"] == ["claude-*", "gpt-6"]
         assert [len(up.pids(service)) for service in ("catalog", "router", "ingress", "worker")] == [1, 1, 1, 2]
 
         assert " info " not in up.output and ".segue/logs" in up.output

@@ -19,7 +19,7 @@ from tests.support.api_cases import CASES, MODEL, check_case
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.engines import VLLM_BLOCK_SIZE, vllm_python_with_runner
 from tests.support.processes import alive, descendants
-from tests.support.random_models import write_random_model
+from tests.support.random_models import take_out_tokenizer, write_random_model
 from tests.support.streams import RecordedStream, record_stream
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
@@ -97,10 +97,12 @@ class TestV2Runner:
     @pytest.fixture(scope="class")
     @staticmethod
     async def tiny_v2(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Deployment]:
+        """A cluster whose model also depends on the operator's tokenizer, for vLLM's start and for grammars."""
         folder = write_random_model(tmp_path_factory.mktemp("model"))
+        tokenizer = str(take_out_tokenizer(folder))
         python = vllm_python_with_runner("v2", tmp_path_factory.mktemp("runner"))
         limits = {"lanes": "2", "max_context": "512", "max_num_batched_tokens": "256", "kv_cache_bytes": "64MiB"}
-        async with deploy_vllm(str(folder), vllm_python=python, **limits) as deployment:
+        async with deploy_vllm(str(folder), vllm_python=python, tokenizer=tokenizer, **limits) as deployment:
             name = registration_pb2.ResolveNameRequest(name=deployment.model)
             (model,) = (await deployment.admin.catalog.ResolveName(name, timeout=TIMEOUT_S)).models
             assert "-v2-" in model.variant

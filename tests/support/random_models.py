@@ -44,6 +44,15 @@ def write_random_model(folder: Path, model_type: str = "llama", **config: Any) -
     return folder
 
 
+def take_out_tokenizer(folder: Path) -> Path:
+    """Leave a model with a tokenizer that exists only as code, as Kimi's does. Return its tokenizer.json's new path."""
+    config = json.loads((folder / "tokenizer_config.json").read_text())
+    config |= {"tokenizer_class": "Own", "auto_map": {"AutoTokenizer": ["tokenization_own.Own", None]}}
+    (folder / "tokenizer_config.json").write_text(json.dumps(config))
+    (folder / "tokenization_own.py").write_text("raise SystemExit('the code of the model was run')")
+    return (folder / "tokenizer.json").rename(folder.with_name(f"{folder.name}-tokenizer.json"))
+
+
 def quantize_to_int8(folder: Path) -> None:
     """Rewrite a Llama model in the W8A8 format of compressed-tensors, which vLLM runs on CPUs and GPUs."""
     tensors = {name: tensor.clone() for name, tensor in load_file(folder / "model.safetensors").items()}

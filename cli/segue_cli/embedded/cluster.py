@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import urllib.request
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,6 +26,7 @@ from segue_cli.embedded.binaries import BinaryNotFoundError, ensure
 from segue_cli.embedded.children import Child, ChildFailedError, Sink, Supervisor
 from segue_cli.embedded.etcd import ETCD, EtcdServer
 from segue_cli.embedded.minio import MINIO, MinioServer
+from segue_cli.embedded.model_options import settings_by_model
 from segue_cli.embedded.models import (
     DEFAULT_MODEL,
     ModelUnavailableError,
@@ -38,7 +39,6 @@ from segue_cli.embedded.polling import WaitTimeoutError, poll
 from segue_cli.embedded.ports import NoFreePortError, PortTakenError, port_is_free
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from segue_cli.embedded.state import StateFolderError, load_tenant_secret, lock_state
-from segue_ingress.text.jinja import JinjaTemplate
 
 EngineName = Literal["native", "vllm", "echo"]
 
@@ -75,7 +75,7 @@ class ClusterSpec:
         engine: The workers' engine. The echo engine needs no weights and ignores `models`.
         model_cache: Folder for converted models.
         otlp_endpoint: URL of a trace collector.
-        chat_templates: NAME=FILE overrides, for the workers of the model that is served as NAME.
+        model_options: The NAME=VALUE arguments of each option that concerns only the model that is served as NAME.
         worker_settings: Further worker settings by name, such as `{"lanes": "4"}`.
         router_settings: Further router settings by name.
         ingress_settings: Further ingress settings by name.
@@ -93,7 +93,7 @@ class ClusterSpec:
     engine: EngineName = "native"
     model_cache: Path = field(default_factory=default_cache)
     otlp_endpoint: str | None = None
-    chat_templates: tuple[str, ...] = ()
+    model_options: Mapping[str, Sequence[str]] = field(default_factory=dict)
     worker_settings: Mapping[str, str] = field(default_factory=dict)
     router_settings: Mapping[str, str] = field(default_factory=dict)
     ingress_settings: Mapping[str, str] = field(default_factory=dict)
@@ -134,7 +134,9 @@ class Cluster:
         self.workers: dict[str, WorkerHandle] = {}
         self.model_folders: dict[str, Path] = {}
         self.tenant_secret = load_tenant_secret(spec.state)
-        self._chat_templates = {name: file for name, _, file in (pair.partition("=") for pair in spec.chat_templates)}
+        # Echo workers publish the tiny model's tokenizer.
+        self._models = {"echo": "tiny"} if spec.engine == "echo" else {served_name(m): m for m in spec.models}
+        self._model_settings = settings_by_model(spec.model_options, self._models)
         self._supervisor = supervisor
         self._progress = progress
         self._catalog_address = ServiceAddress.allocate()
@@ -220,27 +222,20 @@ class Cluster:
         self._progress("starting etcd and the object store", 0.0)
         self.etcd_server = EtcdServer.in_dir(spec.state / "etcd")
         self.s3_server = MinioServer.in_dir(spec.state / "s3")
-        # Echo workers publish the tiny model's tokenizer.
-        models = {"echo": "tiny"} if spec.engine == "echo" else {served_name(model): model for model in spec.models}
-        for argument in spec.chat_templates:
-            name, _, file = argument.partition("=")
-            if name not in models or not file:
-                raise ModelUnavailableError(
-                    f"--chat-template {argument}: expected NAME=FILE, where NAME is {' or '.join(models)}"
-                )
-            _check_chat_template(Path(file))
         try:
             async with asyncio.TaskGroup() as tasks:
                 etcd = tasks.create_task(self._supervisor.start(self.etcd_server.spec(restart=spec.restart)))
                 s3 = tasks.create_task(self._supervisor.start(self.s3_server.spec(restart=spec.restart)))
-                folders = {
-                    name: tasks.create_task(prepare(model, spec.model_cache, self._progress, spec.engine))
-                    for name, model in models.items()
-                }
+                folders = {name: tasks.create_task(self._prepare(name)) for name in self._models}
         except ExceptionGroup as group:  # Before Python 3.11.4, `except*` would wrap the error again.
             raise group.exceptions[0] from None
         self.etcd, self.s3 = etcd.result(), s3.result()
         self.model_folders = {name: task.result() for name, task in folders.items()}
+
+    async def _prepare(self, name: str) -> Path:
+        settings = {**self._model_settings[name], **self.spec.worker_settings}
+        tokenizer = settings.get("tokenizer") or os.environ.get("SEGUE_WORKER_TOKENIZER")
+        return await prepare(self._models[name], self.spec.model_cache, self._progress, self.spec.engine, tokenizer)
 
     async def _remove_earlier_names(self) -> None:
         """Keep the API from listing an earlier run's models, or using its chat templates. Their KV cache stays."""
@@ -261,9 +256,8 @@ class Cluster:
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
             **self.s3_server.service_settings,
+            **self._model_settings[model],
         }
-        if template := self._chat_templates.get(model):
-            settings["chat_template"] = template
         if spec.engine != "echo":
             num_workers = spec.workers * len(self.model_folders)
             gpu_share = os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or str(_GPU_SHARE / num_workers)
@@ -338,14 +332,6 @@ async def _connected_workers(cluster: Cluster, router_target: str) -> set[str]:
         router = router_pb2_grpc.RouterStub(channel)
         response = await router.ListWorkers(router_pb2.ListWorkersRequest(), timeout=_CALL_TIMEOUT_S)
     return {status.endpoint.worker for status in response.workers if status.listed and status.heartbeat.sequence}
-
-
-def _check_chat_template(file: Path) -> None:
-    """Fail the start for a template that the ingress would refuse, since the cluster would still become ready."""
-    try:
-        JinjaTemplate(file.read_text(encoding="utf-8"), special_tokens={})
-    except (OSError, ValueError) as error:
-        raise ModelUnavailableError(f"the chat template {file} is unusable: {error}") from None
 
 
 def _count_served_models(ingress_metrics_url: str) -> int:

@@ -41,11 +41,14 @@ def served_name(model: str) -> str:
     return model.partition("@")[0]
 
 
-async def prepare(model: str, cache: Path, progress: Progress, engine: str = "native") -> Path:
+async def prepare(
+    model: str, cache: Path, progress: Progress, engine: str = "native", tokenizer: str | None = None
+) -> Path:
     """Return a Hugging Face model folder for `model`, downloading or converting it if necessary.
 
     The work runs in a child process, which reports progress as JSON lines. That makes it cancellable and keeps torch
     out of this process. The native `engine` refuses an unknown model family before its weights are downloaded.
+    Without the path of a `tokenizer`, so is a model that has no tokenizer.json.
 
     Raises:
         ModelUnavailableError: If the child process fails or times out.
@@ -53,6 +56,7 @@ async def prepare(model: str, cache: Path, progress: Progress, engine: str = "na
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         *("-m", "segue_worker.prepare", "--model", model, "--cache-dir", str(cache), "--engine", engine),
+        *(("--tokenizer", tokenizer) if tokenizer else ()),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,

@@ -62,6 +62,7 @@ class Endpoint:
     bundle: str = ""
     tokenizer: str = ""
     names: tuple[str, ...] = ()
+    aliases: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from datetime import date
 from pathlib import Path
 from typing import Literal
@@ -17,7 +17,7 @@ from typing import Literal
 from google.protobuf.message import DecodeError
 
 from segue.contracts.v1 import registration_pb2
-from segue.models.errors import ModelFilesError
+from segue.models.errors import ModelFilesError, NoTokenizerError
 
 TOKENIZER = "tokenizer.json"
 CHAT_TEMPLATE = "chat_template.jinja"
@@ -47,6 +47,7 @@ ToolCallParser = Literal[
 ]
 """The names of the ingress's call formats, and `generic` for its own tool prompt."""
 
+MAX_ALIASES = 32
 MAX_BUNDLE_BYTES = 64 << 20  # Gemma 3's tokenizer.json has 33 MB.
 MAX_TEMPLATE_BYTES = 256 << 10
 _MAX_CONFIG_BYTES = 8 << 20
@@ -70,11 +71,13 @@ class Bundle:
         data: A serialized `segue.v1.Bundle`.
         digest: The digest of `data`.
         tokenizer: The digest of tokenizer.json. Token ids are valid only where this is equal.
+        aliases: The aliases in `data`. The catalog lists them, so that an ingress resolves them without loading it.
     """
 
     data: bytes = field(repr=False)
     digest: str
     tokenizer: str
+    aliases: tuple[str, ...] = ()
 
 
 def digest_of(data: bytes | bytearray) -> str:
@@ -92,23 +95,30 @@ def read_bundle(
     chat_template: Path | None = None,
     chat_template_date: date | None = None,
     tool_call_parser: str | None = None,
+    tokenizer: Path | None = None,
+    aliases: Iterable[str] = (),
 ) -> Bundle:
-    """Pack the files of a Hugging Face model folder. `chat_template` replaces all of the model's own templates.
+    """Pack the files of a Hugging Face model folder, and the worker's settings of the same names.
+
+    `chat_template` replaces all of the model's own templates, and `tokenizer` its tokenizer.json.
 
     Raises:
         ModelFilesError: If there is no tokenizer.json, or a file is unreadable or too large.
     """
     paths = {name: folder / name for name in _MAX_FILE_BYTES if name != OVERRIDES and (folder / name).is_file()}
+    if tokenizer is not None:
+        paths[TOKENIZER] = tokenizer
     if TOKENIZER not in paths:
-        raise ModelFilesError(f"{folder / TOKENIZER} does not exist", "Give a model that has a tokenizer.json")
+        raise NoTokenizerError(str(folder))
     if chat_template is not None:
         paths.pop(TOOL_TEMPLATE, None)
         paths[CHAT_TEMPLATE] = chat_template
     files = {name: _read(path, _MAX_FILE_BYTES[name]) for name, path in paths.items()}
-    settings = {"chat_template_date": chat_template_date, "tool_call_parser": tool_call_parser}
+    aliases = tuple(sorted(set(aliases)))
+    settings = {"chat_template_date": chat_template_date, "tool_call_parser": tool_call_parser, "aliases": aliases}
     if overrides := {name: value for name, value in settings.items() if value}:
         files[OVERRIDES] = json.dumps(overrides, default=date.isoformat).encode()
-    bundle = pack(files)
+    bundle = replace(pack(files), aliases=aliases)
     _check_size(f"the tokenizer and configuration in {folder}", len(bundle.data), MAX_BUNDLE_BYTES)
     return bundle
 

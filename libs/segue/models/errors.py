@@ -30,3 +30,13 @@ class ModelFilesError(ModelError):
 
 class UnsupportedDeviceError(ModelError):
     """The requested device or dtype is not available."""
+
+
+class NoTokenizerError(ModelFilesError):
+    """A model has its tokenizer only in another format or as code, and the operator has given none."""
+
+    def __init__(self, model: str) -> None:
+        super().__init__(
+            f"model '{model}' has no tokenizer.json",
+            "Convert its tokenizer to that format (docs/models.md), and give the file with --tokenizer",
+        )

@@ -27,16 +27,17 @@ from huggingface_hub.errors import (
 )
 from tqdm import tqdm
 
-from segue.models.errors import HubUnreachableError, ModelFilesError, ModelMissingError
+from segue.models.bundle import TOKENIZER
+from segue.models.errors import HubUnreachableError, ModelFilesError, ModelMissingError, NoTokenizerError
 from segue.models.reference import HubModel
 
 Progress = Callable[[str, float], None]
 
 _WEIGHTS = "model.safetensors"
 _WEIGHTS_INDEX = "model.safetensors.index.json"
-_REQUIRED = ("config.json", "tokenizer.json")
 _METADATA_FILES = (
-    *_REQUIRED,
+    "config.json",
+    TOKENIZER,
     "generation_config.json",
     "tokenizer_config.json",
     "special_tokens_map.json",
@@ -56,7 +57,13 @@ _METADATA_FILES = (
 _LOOKUP_TIMEOUT_S = 30.0
 
 
-def fetch(model: HubModel, cache_dir: Path, progress: Progress, check_model_type: Callable[[str], object]) -> Path:
+def fetch(
+    model: HubModel,
+    cache_dir: Path,
+    progress: Progress,
+    check_model_type: Callable[[str], object],
+    needs_tokenizer: bool,
+) -> Path:
     """Return the local folder of a hub model, downloading it unless it is cached.
 
     Args:
@@ -64,6 +71,7 @@ def fetch(model: HubModel, cache_dir: Path, progress: Progress, check_model_type
         cache_dir: Folder that holds the link to the downloaded files.
         progress: Called with the fraction of the weights downloaded so far.
         check_model_type: Called with the config's `model_type` before any weights are downloaded.
+        needs_tokenizer: Whether the repository must have a tokenizer.json.
 
     Raises:
         ModelMissingError: If the model does not exist, or is private or gated.
@@ -71,9 +79,10 @@ def fetch(model: HubModel, cache_dir: Path, progress: Progress, check_model_type
         ModelFilesError: If the repository lacks a needed file, or a file cannot be stored.
     """
     link = cache_dir / _link_name(model)
+    required = ("config.json", TOKENIZER) if needs_tokenizer else ("config.json",)
     with _explained_errors(model):
-        if not _is_complete(link):
-            _publish(link, _cached_snapshot(model) or _download(model, progress, check_model_type))
+        if not _is_complete(link, required):
+            _publish(link, _cached_snapshot(model, required) or _download(model, required, progress, check_model_type))
     return link
 
 
@@ -102,24 +111,29 @@ def _weight_files(folder: Path) -> list[str]:
     return sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
 
 
-def _is_complete(folder: Path) -> bool:
+def _is_complete(folder: Path, required: tuple[str, ...]) -> bool:
     # Weights are downloaded last, so the optional files need no check.
-    return all((folder / name).is_file() for name in (*_REQUIRED, *_weight_files(folder)))
+    return all((folder / name).is_file() for name in (*required, *_weight_files(folder)))
 
 
-def _cached_snapshot(model: HubModel) -> Path | None:
+def _cached_snapshot(model: HubModel, required: tuple[str, ...]) -> Path | None:
     """Find a complete copy that another program, such as `hf download`, left in the hub cache."""
     config = try_to_load_from_cache(model.repository, "config.json", revision=model.revision)
-    if isinstance(config, str) and _is_complete(Path(config).parent):
+    if isinstance(config, str) and _is_complete(Path(config).parent, required):
         return Path(config).parent
     return None
 
 
-def _download(model: HubModel, progress: Progress, check_model_type: Callable[[str], object]) -> Path:
+def _download(
+    model: HubModel, required: tuple[str, ...], progress: Progress, check_model_type: Callable[[str], object]
+) -> Path:
     progress(f"looking up {model} on the Hugging Face Hub", 0.0)
     commit, available = _look_up(model)
-    needed = (*_REQUIRED, _WEIGHTS_INDEX if _WEIGHTS_INDEX in available else _WEIGHTS)
-    if missing := [name for name in needed if name not in available]:
+    needed = (*required, _WEIGHTS_INDEX if _WEIGHTS_INDEX in available else _WEIGHTS)
+    missing = [name for name in needed if name not in available]
+    if missing == [TOKENIZER]:
+        raise NoTokenizerError(str(model))
+    if missing:
         raise ModelFilesError(
             f"model '{model}' has no {', '.join(missing)}",
             "Choose a transformers model with safetensors weights, or download a .gguf file and pass its path",

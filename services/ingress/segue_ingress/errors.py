@@ -59,7 +59,8 @@ def bad_request(message: str, param: str | None = None, code: str | None = None)
 def model_not_found(name: str, reason: str = "does not exist") -> ApiError:
     return ApiError(
         404,
-        f"The model `{abbreviate(name)}` {reason}: GET /v1/models lists what is served.",
+        f"The model `{abbreviate(name)}` {reason}: GET /v1/models lists what is served. "
+        "To serve another model under this name, add it to the setting `aliases` of that model's workers.",
         param="model",
         code="model_not_found",
     )

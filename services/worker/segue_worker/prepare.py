@@ -26,6 +26,7 @@ def main() -> int:
     parser.add_argument("--model", required=True, help="a built-in name, a folder, a .gguf file or a hub id")
     parser.add_argument("--cache-dir", required=True, type=Path, help="where converted models are kept")
     parser.add_argument("--engine", default="native", help="the engine that will load the model")
+    parser.add_argument("--tokenizer", type=Path, help="a tokenizer.json that replaces the model's own")
     args = parser.parse_args()
     try:
         folder = resolve(
@@ -33,6 +34,7 @@ def main() -> int:
             args.cache_dir,
             lambda stage, fraction: _print_event(stage=stage, fraction=fraction),
             require_family if args.engine == "native" else lambda _: None,
+            args.tokenizer,
         )
     except ModelError as error:
         _print_event(error=str(error))

@@ -117,7 +117,14 @@ def _read_bundle(settings: WorkerSettings, folder: Path | None) -> Bundle:
             write_tiny_without_weights(Path(scratch))
             return _read_bundle(settings, Path(scratch))
     try:
-        return read_bundle(folder, settings.chat_template, settings.chat_template_date, settings.tool_call_parser)
+        return read_bundle(
+            folder,
+            settings.chat_template,
+            settings.chat_template_date,
+            settings.tool_call_parser,
+            settings.tokenizer,
+            settings.aliases,
+        )
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from datetime import date
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal, Self
 
-from pydantic import ByteSize, Field, SecretStr, field_validator, model_validator
+from pydantic import ByteSize, Field, FilePath, SecretStr, field_validator, model_validator
 
-from segue.models.bundle import ToolCallParser
+from segue.models.bundle import MAX_ALIASES, ToolCallParser
 from segue.s3.settings import Encryption, check_s3_settings
 from segue.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings
 
@@ -20,6 +21,8 @@ KV_CACHE = Group("KV cache on the device")
 LOCAL_TIERS = Group("RAM and SSD tiers")
 OBJECT_STORE = Group("Object store")
 TRANSFER = Group("Restore and checkpoint")
+
+_ALIAS = re.compile(r"[!-)+-~]{1,255}\*?|\*")  # Printable ASCII, with an asterisk only at the end.
 
 
 class WorkerSettings(ServiceSettings):
@@ -43,8 +46,16 @@ class WorkerSettings(ServiceSettings):
     served_model_name: Annotated[str, MODEL] = Field(
         "", description="Model name in the API; unset: the last path component of model"
     )
-    chat_template: Annotated[Path | None, MODEL] = Field(
-        None, description="Jinja file that replaces the model's own chat templates"
+    aliases: Annotated[tuple[str, ...], MODEL] = Field(
+        (),
+        max_length=MAX_ALIASES,
+        description="Further names of the model in the API; a final * matches any ending, as in claude-*",
+    )
+    tokenizer: Annotated[FilePath | None, MODEL] = Field(
+        None, description="File that replaces the model's tokenizer.json, or supplies a missing one"
+    )
+    chat_template: Annotated[FilePath | None, MODEL] = Field(
+        None, description="Jinja file that replaces the model's own chat templates, or supplies a missing one"
     )
     chat_template_date: Annotated[date | None, MODEL] = Field(
         None, description="Date that the chat template sees, as YYYY-MM-DD; if unset, dated prompts change at midnight"
@@ -208,6 +219,14 @@ class WorkerSettings(ServiceSettings):
     def _parse_page_size(cls, value: object) -> object:
         """Flags and variables arrive as text, which pydantic does not convert for a Literal of integers."""
         return int(value) if isinstance(value, str) and value.isdecimal() else value
+
+    @field_validator("aliases")
+    @classmethod
+    def _check_aliases(cls, aliases: tuple[str, ...]) -> tuple[str, ...]:
+        for alias in aliases:
+            if not _ALIAS.fullmatch(alias):
+                raise ValueError(f"{alias!r}: expected 1 to 255 ASCII characters without spaces, and * only at the end")
+        return aliases
 
     @field_validator("vllm_args")
     @classmethod

@@ -53,9 +53,7 @@ class Worker:
         self.machine = WorkerMachine(
             0, {model.fingerprint: model.max_context}, knobs, Fence(), bundle.tokenizer if bundle else ""
         )
-        self.observer = Observer(
-            registration.worker_id, settings.zone, self.machine, engine, storage, bundle.digest if bundle else ""
-        )
+        self.observer = Observer(registration.worker_id, settings.zone, self.machine, engine, storage, bundle)
         self.heartbeats = HeartbeatSender(self.observer)
         self.restores = RestoreManager(engine, storage.restorer)
         self.watchdog = EngineWatchdog(engine, settings.effective_engine_timeout_s)

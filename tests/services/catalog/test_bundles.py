@@ -107,3 +107,20 @@ async def test_a_name_that_is_set_to_other_variants_gets_their_bundle(catalog: R
     await catalog.stub.Register(registration("b", new, name="next", bundle=NEW.digest, tokenizer=NEW.tokenizer))
     await catalog.stub.SetName(registration_pb2.SetNameRequest(name="gemma", fingerprints=[new.fingerprint]))
     assert await listed(catalog, "a", "b") == [NEW.digest]
+
+
+async def test_aliases_outlive_their_workers_and_stay_with_their_name(catalog: RunningCatalog) -> None:
+    async def names(*workers: str) -> dict[str, tuple[list[str], bool]]:
+        await catalog.wait_for_workers(*workers)
+        listing = await catalog.stub.ListModels(registration_pb2.ListModelsRequest())
+        return {n.name: ([a for bundle in n.bundles for a in bundle.aliases], n.has_workers) for n in listing.names}
+
+    model, bundle = make_model(), {"bundle": OLD.digest, "tokenizer": OLD.tokenizer}
+    for invalid in (["a b"], [str(number) for number in range(33)]):
+        refused = catalog.stub.Register(registration("a", model, aliases=invalid, **bundle))
+        await expect_error(refused, "INVALID_ARGUMENT")
+    lease = await catalog.stub.Register(registration("a", model, aliases=["gpt-*"], **bundle))
+    await catalog.stub.SetName(registration_pb2.SetNameRequest(name="copy", fingerprints=[model.fingerprint]))
+    assert await names("a") == {"gemma": (["gpt-*"], True), "copy": ([], True)}
+    await catalog.etcd.revoke_lease(lease.lease_id)
+    assert (await names())["gemma"] == (["gpt-*"], False)

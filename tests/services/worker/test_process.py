@@ -103,6 +103,10 @@ assert not {"torch", "transformers", "safetensors", "minio"} & sys.modules.keys(
         ({"lanes": "8", "max_num_batched_tokens": "8"}, ["max_num_batched_tokens", "8 lanes"]),
         ({"kv_cache_byte": "1GiB"}, ["SEGUE_WORKER_KV_CACHE_BYTES"]),
         ({"s3_endpoint": "nonsense", "advertise": "no-port"}, ["http://HOST:PORT", "SEGUE_WORKER_ADVERTISE"]),
+        (
+            {"tool_call_parser": "qwen", "aliases": "gpt-*,claude-*-6", "tokenizer": "missing.json"},
+            ["'qwen3_coder'", "'claude-*-6': expected", "SEGUE_WORKER_TOKENIZER"],
+        ),
     ],
 )
 async def test_invalid_settings_fail_startup_with_a_remedy(settings: dict[str, str], expected: list[str]) -> None:

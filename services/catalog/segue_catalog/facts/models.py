@@ -66,15 +66,20 @@ def name_value(name: str, fingerprints: Sequence[str], stored: KeyValue | None) 
 
 def bundle_value(endpoint: registration_pb2.Endpoint) -> bytes:
     """Return the etcd value that keeps a worker's bundle for the time when its name has no worker."""
-    kept = registration_pb2.Endpoint(models=endpoint.models, bundle=endpoint.bundle, tokenizer=endpoint.tokenizer)
+    kept = registration_pb2.Endpoint(
+        models=endpoint.models, bundle=endpoint.bundle, tokenizer=endpoint.tokenizer, aliases=endpoint.aliases
+    )
     return encode_proto(kept)
 
 
 def _rank_bundles(endpoints: Iterable[registration_pb2.Endpoint]) -> list[registration_pb2.BundleRef]:
     """Order bundles by their number of workers, so that a rollout's first worker does not get all requests."""
     newest_first = sorted(endpoints, key=lambda endpoint: -endpoint.epoch)  # Ties keep this order.
-    ranked = Counter((e.bundle, e.tokenizer) for e in newest_first).most_common(_MAX_BUNDLES_PER_NAME)
-    return [registration_pb2.BundleRef(digest=digest, tokenizer=tokenizer) for (digest, tokenizer), _ in ranked]
+    ranked = Counter((e.bundle, e.tokenizer, tuple(e.aliases)) for e in newest_first).most_common(_MAX_BUNDLES_PER_NAME)
+    return [
+        registration_pb2.BundleRef(digest=digest, tokenizer=tokenizer, aliases=aliases)
+        for (digest, tokenizer, aliases), _ in ranked
+    ]
 
 
 class ModelRegistry:
@@ -160,6 +165,9 @@ class ModelRegistry:
             if not own and (last := kept.get(keys.bundle(name))) and set(last.models) & set(fingerprints):
                 own = [last]
             # A name that SetName has given to another name's variants has no workers of its own.
-            response.names.add(name=name, fingerprints=fingerprints, bundles=_rank_bundles(own or able))
+            served = response.names.add(name=name, fingerprints=fingerprints, bundles=_rank_bundles(own or able))
+            served.has_workers = bool(able)
+            for borrowed in () if own else served.bundles:
+                borrowed.ClearField("aliases")  # They belong to the other name.
         response.models.extend(registration_pb2.Model.FromString(kv.value) for kv in models)
         return response

@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 
 from segue.contracts.v1 import registration_pb2
+from segue.models.bundle import MAX_ALIASES
 from segue.service.errors import ServiceError
 from segue_catalog.errors import DuplicateWorkerError, InvalidRequestError, NotRegisteredError
 from segue_catalog.etcd.client import EtcdClient
@@ -177,6 +178,9 @@ def _check_registration(request: registration_pb2.RegisterRequest) -> None:
     if endpoint.bundle or endpoint.tokenizer:
         check_hex("bundle", endpoint.bundle)
         check_hex("tokenizer", endpoint.tokenizer)
+    check_at_most("aliases", len(endpoint.aliases), MAX_ALIASES)
+    for alias in endpoint.aliases:
+        check_served_name(alias)
     check_at_most("models", len(models), MAX_MODELS_PER_WORKER)
     if len(names) != len(models):
         raise InvalidRequestError("names", list(names), f"expected one name for each of the {len(models)} models")

@@ -47,7 +47,7 @@ class Reply:
             "id": message_id,
             "type": "message",
             "role": "assistant",
-            "model": body.model,
+            "model": body.model,  # Even an alias: Claude Code drops another name's thinking when it resumes a session.
             "content": [],
             "stop_reason": None,
             "stop_sequence": None,

@@ -14,7 +14,7 @@ async def list_models(api: ApiContext, exchange: Exchange) -> JsonResponse:
 
 
 async def get_model(api: ApiContext, exchange: Exchange) -> JsonResponse:
-    """Describe one served model."""
+    """Describe the served model that has this name or alias."""
     api.authenticate(exchange)
     model = await api.directory.find_listed(exchange.request.path_params["name"])
     return JsonResponse(_model_object(model))
@@ -28,5 +28,9 @@ def _model_object(model: ListedModel) -> dict[str, object]:
         "owned_by": "segue",
         "root": model.name,
         "max_model_len": model.max_context,
-        "segue": {"max_context": model.max_context, "fingerprints": list(model.fingerprints)},
+        "segue": {
+            "max_context": model.max_context,
+            "fingerprints": list(model.fingerprints),
+            "aliases": list(model.aliases),
+        },
     }

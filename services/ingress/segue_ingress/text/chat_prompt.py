@@ -131,7 +131,10 @@ def _is_small(conversation: Conversation) -> bool:
 def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> tuple[str, str]:
     """Return the prompt's text and its key text."""
     if tokenizer.template is None:
-        raise NoChatTemplateError("the model has no chat template: use /v1/completions, or give its workers one")
+        raise NoChatTemplateError(
+            "the model has no chat template: use /v1/completions, "
+            "or give its workers a Jinja file with the setting `chat_template` (--chat-template)"
+        )
     text = tokenizer.template.render(conversation)  # This comes first because it limits the size of the arguments.
     if len(text) > _MAX_KEY_CHARACTERS:
         return text, text

@@ -114,7 +114,7 @@ def _parse_json(files: Mapping[str, bytes], name: str) -> dict[str, Any]:
 def _parse_overrides(files: Mapping[str, bytes]) -> dict[str, Any]:
     """Return the workers' settings. One from a later release could change the prompt, so it must not be ignored."""
     overrides = _parse_json(files, OVERRIDES)
-    if unknown := overrides.keys() - {"chat_template_date", "tool_call_parser"}:
+    if unknown := overrides.keys() - {"chat_template_date", "tool_call_parser", "aliases"}:
         raise BundleError(f"the workers set {min(unknown)!r}, which this ingress does not know: upgrade it")
     if (parser := overrides.get("tool_call_parser")) not in (None, *get_args(ToolCallParser)):
         raise BundleError(f"the workers set tool_call_parser to {parser!r}, unknown to this ingress: upgrade it")

@@ -18,6 +18,7 @@ from segue.service.version import checked_response
 from segue_ingress.errors import model_not_found, model_unusable
 from segue_ingress.text.token_cache import CacheScope
 from segue_ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.upstream.model_names import ModelNames
 from segue_ingress.upstream.tokenizer_cache import LoadError, TokenizerCache
 
 _RPC_TIMEOUT_S = 2.0
@@ -38,6 +39,8 @@ class ListedModel:
     fingerprints: tuple[str, ...]
     bundles: tuple[BundleRef, ...]
     """In order of preference. There are several while a rollout changes the tokenizer or the chat template."""
+    aliases: tuple[str, ...]
+    """Those of all its bundles, so that an alias works from the first worker that has it to the last."""
     first_seen_s: int
     """The Unix time at which this ingress first saw the model."""
 
@@ -69,6 +72,7 @@ class ModelDirectory:
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
         self._tokenizers = tokenizers
         self._models: dict[str, ListedModel] = {}
+        self._names = ModelNames({})
         self._on_demand_lock = asyncio.Lock()
         self._last_refresh_at = 0.0
 
@@ -98,7 +102,7 @@ class ModelDirectory:
         return [self._models[name] for name in sorted(self._models)]
 
     async def find(self, name: str) -> ServedModel:
-        """Return a model with the first of its bundles that can be used.
+        """Return the model that has this name or alias, with the first of its bundles that can be used.
 
         Raises:
             ApiError: 404 if the model is not served, 503 if none of its bundles can be loaded.
@@ -117,7 +121,7 @@ class ModelDirectory:
                 fields = vars(model) | {"vocab_size": model.vocab_size or tokenizer.vocab_size}
                 return ServedModel(**fields, tokenizer=tokenizer)
             failures.append("its workers use another tokenizer than they published")
-        raise model_unusable(name, failures[0])
+        raise model_unusable(model.name, failures[0])
 
     async def find_listed(self, name: str) -> ListedModel:
         """Return a model without loading its tokenizer. If it is not listed yet, refresh the list first.
@@ -125,15 +129,14 @@ class ModelDirectory:
         Raises:
             ApiError: 404 if the model is not served.
         """
-        if name not in self._models:
+        if self._names.resolve(name) is None:
             async with self._on_demand_lock:
                 now = asyncio.get_running_loop().time()
-                if name not in self._models and now - self._last_refresh_at > _MIN_ON_DEMAND_INTERVAL_S:
+                if self._names.resolve(name) is None and now - self._last_refresh_at > _MIN_ON_DEMAND_INTERVAL_S:
                     await self._refresh()
-        model = self._models.get(name)
-        if model is None:
+        if (served_name := self._names.resolve(name)) is None:
             raise model_not_found(name)
-        return model
+        return self._models[served_name]
 
     async def _refresh(self) -> bool:
         """Fetch the model list and return whether the call succeeded."""
@@ -165,9 +168,14 @@ class ModelDirectory:
                 vocab_size=max(model.vocab_size for model in variants),
                 fingerprints=tuple(model.fingerprint for model in variants),
                 bundles=tuple(name.bundles),
+                aliases=tuple(sorted({alias for bundle in name.bundles for alias in bundle.aliases})),
                 first_seen_s=previous.first_seen_s if previous is not None else int(time.time()),
             )
-        self._models = served
+        without_workers = {name.name for name in response.names if not name.has_workers}
+        names = ModelNames({model.name: model.aliases for model in served.values()}, without_workers)
+        for conflict in sorted(names.conflicts - self._names.conflicts):
+            log.warning("a model's alias is ignored, because another model has that name", **conflict._asdict())
+        self._models, self._names = served, names
         digests = [[bundle.digest for bundle in model.bundles] for model in served.values()]
         self._tokenizers.follow([digest for of_model in digests for digest in of_model])
         self.counters.served = len(served)

@@ -11,6 +11,7 @@ from segue.controller.catalog_facts import Endpoint
 from segue.controller.protocol import Gone, Heartbeat, Load, Resident, Tier
 from segue.controller.wire.convert import to_proto
 from segue.controller.worker.machine import WorkerMachine
+from segue.models.bundle import Bundle
 from segue_worker.engines.base import Engine
 from segue_worker.kv_transfer.base import KVStorage
 
@@ -32,13 +33,19 @@ class Observer:
     """
 
     def __init__(
-        self, worker_id: str, zone: str, machine: WorkerMachine, engine: Engine, storage: KVStorage, bundle_digest: str
+        self,
+        worker_id: str,
+        zone: str,
+        machine: WorkerMachine,
+        engine: Engine,
+        storage: KVStorage,
+        bundle: Bundle | None,
     ) -> None:
         self.worker_id = worker_id
         self.address = ""
         self.info = engine.describe()
         self._zone = zone
-        self._bundle_digest = bundle_digest
+        self._bundle = bundle
         self._machine = machine
         self._engine = engine
         self._storage = storage
@@ -54,8 +61,9 @@ class Observer:
             (self.info.model.fingerprint,),
             self._engine.stats().largest_group.total,
             self._storage.volume_id,
-            bundle=self._bundle_digest,
+            bundle=self._bundle.digest if self._bundle else "",
             tokenizer=self._machine.tokenizer,
+            aliases=self._bundle.aliases if self._bundle else (),
         )
 
     def load(self) -> Load:

@@ -27,14 +27,14 @@ Mask = npt.NDArray[np.bool_]
 log = get_logger(__name__)
 
 
-def load_grammar_tokenizer(folder: Path, eos: Sequence[int]) -> LLTokenizer | None:
-    """Index a model's tokens for llguidance, or return None if it has no usable tokenizer.json.
+def load_grammar_tokenizer(folder: Path, eos: Sequence[int], override: Path | None = None) -> LLTokenizer | None:
+    """Index the tokens of `override` or the folder's tokenizer.json for llguidance. Return None if it is unusable.
 
     Call this at startup: with a large vocabulary it holds the GIL for seconds, which would stop heartbeats.
     """
     try:
-        tokenizer = json.loads((folder / "tokenizer.json").read_bytes()) | {"padding": None, "truncation": None}
-        return LLTokenizer(json.dumps(tokenizer), eos_token=list(eos) or None)
+        tokenizer = json.loads((override or folder / "tokenizer.json").read_bytes())
+        return LLTokenizer(json.dumps(tokenizer | {"padding": None, "truncation": None}), eos_token=list(eos) or None)
     except (OSError, ValueError) as error:
         log.warning("structured output is unavailable: tokenizer.json cannot be used", reason=str(error))
         return None

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import re
 import shutil
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from segue.models.errors import ModelFilesError, ModelMissingError
+from segue.models.bundle import TOKENIZER
+from segue.models.errors import ModelFilesError, ModelMissingError, NoTokenizerError
 from segue.models.reference import HubModel
 from segue.service.logs import get_logger
 from segue_worker.models.gguf_convert import Progress, convert_gguf
@@ -26,7 +28,11 @@ _LOCK_POLL_S = 0.2
 
 
 def resolve(
-    model: str, cache_dir: Path, progress: Progress, check_model_type: Callable[[str], object] = lambda _: None
+    model: str,
+    cache_dir: Path,
+    progress: Progress,
+    check_model_type: Callable[[str], object] = lambda _: None,
+    tokenizer: Path | None = None,
 ) -> Path:
     """Return a model's folder, downloading, converting or generating it on first use.
 
@@ -36,22 +42,25 @@ def resolve(
         progress: Receives progress reports.
         check_model_type: Receives a hub model's `model_type`. An engine raises a `ModelError` from it to avoid
             downloading weights that it cannot run.
+        tokenizer: The operator's tokenizer.json. It is checked first, and the model then needs none of its own.
 
     Raises:
         ModelError: If the model cannot be found, downloaded or converted.
     """
+    if tokenizer is not None:
+        _check_tokenizer(tokenizer)
     if model == "tiny":
         return _build_once(cache_dir, f"tiny-{_FORMAT_VERSION}", write_tiny, progress)
     path = Path(model).expanduser()
     if path.is_dir():
-        return _check_folder(path.resolve())
+        return _check_folder(path.resolve(), check_model_type, needs_tokenizer=tokenizer is None)
     if path.is_file():
         return _from_gguf(path.resolve(), cache_dir, progress)
     looks_local = model.startswith((".", "/", "~")) or model.endswith(".gguf")
     if not looks_local and (hub_model := HubModel.parse(model)):
         from segue.models import hub
 
-        return hub.fetch(hub_model, cache_dir, progress, check_model_type)
+        return hub.fetch(hub_model, cache_dir, progress, check_model_type, needs_tokenizer=tokenizer is None)
     problem = "no such file or folder" if looks_local else "not a built-in model, a path or a hub id (owner/name)"
     raise ModelMissingError(
         f"model {model!r}: {problem}",
@@ -73,13 +82,30 @@ def progress_logger() -> Progress:
     return log_progress
 
 
-def _check_folder(folder: Path) -> Path:
+def _check_tokenizer(file: Path) -> None:
+    from tokenizers import Tokenizer
+
+    try:
+        Tokenizer.from_file(str(file))
+    except Exception as error:  # The library raises bare Exception.
+        raise ModelFilesError(
+            f"the tokenizer {file} is unusable ({error})",
+            "Give --tokenizer a file in the format of tokenizer.json (docs/models.md)",
+        ) from error
+
+
+def _check_folder(folder: Path, check_model_type: Callable[[str], object], needs_tokenizer: bool) -> Path:
     if not (folder / "config.json").is_file():
         raise ModelFilesError(f"{folder} has no config.json", "Point --model at a Hugging Face model folder")
     if not any(folder.glob("*.safetensors")):
         raise ModelFilesError(
             f"{folder} has no .safetensors file", "Save the model with safetensors, or pass a .gguf file"
         )
+    if needs_tokenizer and not (folder / TOKENIZER).is_file():
+        # A model that the engine refuses anyway should not send the operator off to convert its tokenizer.
+        with suppress(ValueError, LookupError, TypeError):
+            check_model_type(str(json.loads((folder / "config.json").read_bytes())["model_type"]))
+        raise NoTokenizerError(str(folder))
     return folder
 
 

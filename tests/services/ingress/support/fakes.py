@@ -244,7 +244,9 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         model = registration_pb2.Model(fingerprint="ab" * 32, max_context=self._max_context, vocab_size=600)
         response = registration_pb2.ListModelsResponse(models=[model])
         for name, bundles in self.bundles.items():
-            references = [registration_pb2.BundleRef(digest=b.digest, tokenizer=b.tokenizer) for b in bundles]
+            references = [
+                registration_pb2.BundleRef(digest=b.digest, tokenizer=b.tokenizer, aliases=b.aliases) for b in bundles
+            ]
             response.names.add(name=name, fingerprints=[model.fingerprint], bundles=references)
         return response
 

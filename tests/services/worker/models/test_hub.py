@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tokenizers import Tokenizer
+from tokenizers.models import BPE
 
 from segue_cli.embedded.models import ModelUnavailableError, prepare
 from tests.support.hub import COMMIT, MODEL, OLD_COMMIT, Hub, local_hub
@@ -114,3 +116,22 @@ async def test_unusable_models_fail_before_weights_are_downloaded(hub: Hub) -> N
     with pytest.raises(ModelUnavailableError, match=r"has no tokenizer\.json"):
         await download(hub)
     assert set(hub.requested) == {"info", "config.json"}
+
+
+async def test_a_model_without_tokenizer_json_needs_the_operators(hub: Hub, tmp_path: Path) -> None:
+    del hub.files["tokenizer.json"]
+    hub.files |= {"tiktoken.model": b"IQ== 0", "tokenization.py": b"raise SystemExit"}
+    tokenizer = tmp_path / "converted.json"
+    tokenizer.write_bytes(hub.files["tiktoken.model"])
+    with pytest.raises(ModelUnavailableError, match=r"has no tokenizer\.json.*--tokenizer"):
+        await download(hub)
+    with pytest.raises(ModelUnavailableError, match=r"converted\.json is unusable"):
+        await prepare(MODEL, hub.root / "segue", lambda *_: None, tokenizer=str(tokenizer))
+    assert hub.requested == ["info"]
+
+    Tokenizer(BPE()).save(str(tokenizer))
+    folder = await prepare(MODEL, hub.root / "segue", lambda *_: None, tokenizer=str(tokenizer))
+    assert {file.name for file in folder.iterdir()} == NEEDED.keys() - {"tokenizer.json"}
+    hub.requested.clear()
+    await prepare(MODEL, hub.root / "segue", lambda *_: None, tokenizer=str(tokenizer))
+    assert hub.requested == []

@@ -70,6 +70,9 @@ def test_an_incomplete_folder_names_the_missing_file(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text("{}")
     with pytest.raises(ModelFilesError, match="safetensors"):
         resolve(str(tmp_path), tmp_path, check_progress)
+    (tmp_path / "model.safetensors").touch()
+    with pytest.raises(ModelFilesError, match=r"has no tokenizer\.json.*--tokenizer"):
+        resolve(str(tmp_path), tmp_path, check_progress)
 
 
 def test_an_unsupported_architecture_is_explained(tmp_path: Path) -> None:

@@ -61,13 +61,15 @@ def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedMod
             folder,
         )
         max_jobs = settings.max_requests + settings.lanes
-        tokenizer = load_grammar_tokenizer(folder, model.descriptor.eos)
+        tokenizer = load_grammar_tokenizer(folder, model.descriptor.eos, settings.tokenizer)
         return NativeEngine(info, model, kv, threads=settings.threads, max_jobs=max_jobs, tokenizer=tokenizer)
 
 
 def _load_model(settings: WorkerSettings) -> tuple[Path, LoadedModel]:
     device = resolve_device(settings.device)
-    folder = resolve(settings.model, settings.cache_dir.expanduser(), progress_logger(), require_family)
+    folder = resolve(
+        settings.model, settings.cache_dir.expanduser(), progress_logger(), require_family, settings.tokenizer
+    )
     with explain_cuda_errors(device):
         return folder, load(folder, settings.device, settings.dtype, settings.quantization)
 

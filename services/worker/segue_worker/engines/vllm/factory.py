@@ -100,9 +100,11 @@ async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess
     # The process comes first, so that a wrong interpreter is reported before a long download.
     process = HostProcess(python, host_environment(settings, os.environ))
     try:
-        folder = await asyncio.to_thread(resolve, settings.model, settings.cache_dir.expanduser(), progress_logger())
+        folder = await asyncio.to_thread(
+            resolve, settings.model, settings.cache_dir.expanduser(), progress_logger(), tokenizer=settings.tokenizer
+        )
         log.info("starting vLLM", python=python, pid=process.pid)
-        await process.start(protocol.Start(str(folder), vllm_arguments(settings), SLOTS))
+        await process.start(protocol.Start(str(folder), vllm_arguments(settings), SLOTS, str(settings.tokenizer or "")))
         return await asyncio.to_thread(_describe, settings, folder, process.ready), process
     except BaseException:
         await process.stop()

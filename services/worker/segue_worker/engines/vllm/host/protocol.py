@@ -77,11 +77,13 @@ class Start:
         model: The model's local directory.
         arguments: Engine arguments as `vllm serve` takes them. A later one overrides an earlier one.
         staging_slots: Number of chunks that the staging memory holds.
+        tokenizer: The path of a file that replaces the model's tokenizer.json, or an empty string.
     """
 
     model: str
     arguments: tuple[str, ...]
     staging_slots: int
+    tokenizer: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,11 +44,11 @@ _MAX_BIAS = 1e6  # An infinite bias would turn masked logits into NaN.
 class Translator:
     """Converts between the protocol and one started engine core."""
 
-    def __init__(self, config: Any, core: Any) -> None:
+    def __init__(self, config: Any, core: Any, tokenizer: Path | None) -> None:
         model = config.model_config
         self._vocab: int = model.get_vocab_size()
         self._max_context: int = model.max_model_len
-        self._tokenizer = load_grammar_tokenizer(Path(model.model), internals.eos_token_ids(config))
+        self._tokenizer = load_grammar_tokenizer(Path(model.model), internals.eos_token_ids(config), tokenizer)
         # With a thread per lane, one slow grammar does not delay the masks of other jobs.
         self._grammar_threads = ThreadPoolExecutor(config.scheduler_config.max_num_seqs, thread_name_prefix="grammar")
         internals.prepare_sampling(config, core)

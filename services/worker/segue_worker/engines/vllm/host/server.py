@@ -53,6 +53,9 @@ class _Step:
 
 def _start_core(start: protocol.Start, ranks: Ranks) -> internals.Core:
     required = {**REQUIRED, **ENGINE_ARGUMENTS, "model": start.model, "kv_transfer_config": ranks.transfer_config}
+    if start.tokenizer:
+        # vLLM only sees token ids, but would load the model's own tokenizer, which may be missing or be code.
+        required["skip_tokenizer_init"] = True
     given = internals.parse_arguments(start.arguments)
     check_arguments(given, required)
     config = internals.create_config(given | required)
@@ -76,7 +79,7 @@ class Server:
         self._ranks = Ranks(directory)
         self._core = core = _start_core(start, self._ranks)
         model = self._ranks.attach(core.rank_count, staging_fd, start.staging_slots)
-        self._translator = Translator(core.config, core.engine)
+        self._translator = Translator(core.config, core.engine, Path(start.tokenizer) if start.tokenizer else None)
         self._pages = PageCache(core.pool, model.cache_groups)
         self._lock = threading.Lock()
         # The worker's admission bounds this queue.

@@ -1,0 +1,31 @@
+"""The options of `segue up` that concern one model."""
+
+from __future__ import annotations
+
+import pytest
+
+from segue_cli.embedded.model_options import settings_by_model
+from segue_cli.embedded.models import ModelUnavailableError
+
+
+def test_each_model_gets_its_own_settings() -> None:
+    options = {"--alias": ["a=x*", "a=y", "o/b=z"], "--tokenizer": [f"a={__file__}"], "--tool-call-parser": ["a=glm47"]}
+    assert settings_by_model(options, ["a", "o/b", "c"]) == {
+        "a": {"aliases": "x*,y", "tokenizer": __file__, "tool_call_parser": "glm47"},
+        "o/b": {"aliases": "z"},
+        "c": {},
+    }
+
+
+@pytest.mark.parametrize(
+    ("option", "argument", "message"),
+    [
+        ("--alias", "b=x", "expected NAME=ALIAS, where NAME is a"),
+        ("--alias", "a=*-mini", "only at the end"),
+        ("--tokenizer", "a=missing.json", "does not point to a file"),
+        ("--tool-call-parser", "a=qwen", "'qwen3_coder'"),
+    ],
+)
+def test_a_wrong_argument_is_explained(option: str, argument: str, message: str) -> None:
+    with pytest.raises(ModelUnavailableError, match=f"^{option} .*{message}"):
+        settings_by_model({option: [argument]}, ["a"])
