@@ -16,9 +16,9 @@ from segue_ingress.inference.events import (
     ToolCallStart,
 )
 from segue_ingress.inference.request import InferenceRequest
-from segue_ingress.text.detokenizer import TokenBytes
+from segue_ingress.text.detokenizer import Detokenizer, TokenBytes
 from segue_ingress.text.messages import Message, ToolCall
-from segue_ingress.text.output import OutputText
+from segue_ingress.text.stop_strings import StopMatcher
 from segue_ingress.tools.parser import OutputParser
 from segue_ingress.tools.plan import OutputPlan
 
@@ -26,52 +26,68 @@ _MIN_LOGPROB = -9_999.0  # OpenAI's stand-in for minus infinity, which JSON lack
 
 
 class ChoiceOutput:
-    """The output of one choice so far."""
+    """The output of one choice so far: tokens become text, the parser splits it, and stop strings end the content.
+
+    Tokens are processed one at a time, so neither the events nor the token count depend on how they were batched.
+
+    Attributes:
+        ids: The generated ids, up to and including the one that triggered a stop.
+        logprobs: One entry for each of them, if requested.
+        reasoning_tokens: The number of tokens up to the end of the reasoning.
+    """
 
     def __init__(
         self, request: InferenceRequest, plan: OutputPlan, token_bytes: TokenBytes, stop_ids: Collection[int]
     ) -> None:
-        self.text = OutputText(
-            token_bytes,
-            () if plan.forced else request.stop,  # They could match a call's markup, which the client never sees.
-            stop_ids,
-            min_tokens=request.min_tokens,
-            include_stop=request.include_stop_str_in_output,
-            visible_special_ids=plan.marker_ids.values() if request.skip_special_tokens else token_bytes.special_ids,
-        )
-        self.parser = OutputParser(plan)
+        self.ids: list[int] = []
         self.logprobs: list[Logprob] = []
         self.reasoning_tokens = 0
         self._request = request
         self._token_bytes = token_bytes
+        self._stop_ids = frozenset(stop_ids)
+        self._marker_ids = frozenset(plan.marker_ids.values())
+        self._detokenizer = Detokenizer(token_bytes)
+        self._parser = OutputParser(plan)
+        self._stop_strings = StopMatcher(request.stop, include_stop=request.include_stop_str_in_output)
+        self._ended_by_token = False
         self._content: list[str] = []
         self._reasoning: list[str] = []
         self._calls: list[tuple[ToolCallStart, list[str]]] = []
         self._tokens_by_call_count: dict[int, int] = {}
 
+    @property
+    def ended_by_text(self) -> bool:
+        """Whether a stop string or a surplus call has ended the output. Workers see no text, so they cannot know."""
+        return self._stop_strings.matched is not None or self._parser.stopped
+
     def feed(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> list[Tokens | Delta]:
-        """Return the events of new tokens, one token at a time so that they do not depend on batching."""
+        """Return the events of new tokens. Tokens after a stop are ignored."""
         events: list[Tokens | Delta] = []
         for position, token in enumerate(tokens):
-            if self.text.stopped or self.parser.stopped or self._request.max_tokens == 0:
+            if self._ended_by_token or self.ended_by_text or self._request.max_tokens == 0:
                 break
             decoded = decode_logprobs(self._token_bytes, [token], logprobs[position : position + 1]) if logprobs else []
+            self.ids.append(token)
             self.logprobs += decoded
-            events += [Tokens([token], decoded), *self._record(self.parser.feed(self.text.feed([token])))]
-            if self.parser.after_block and not self._request.stop:  # Stop strings make the text lag behind the ids.
-                self._tokens_by_call_count.setdefault(len(self._calls), len(self.text.ids))
+            self._ended_by_token = token in self._stop_ids
+            events += [Tokens([token], decoded), *self._apply_stop_strings(self._parser.feed(self._text_of(token)))]
+            if self._parser.after_block:
+                self._tokens_by_call_count.setdefault(len(self._calls), len(self.ids))
         return events
+
+    def finish(self) -> list[Delta]:
+        """Return the events of the text that is still buffered when generation ends."""
+        if self._stop_strings.matched is not None:
+            return []
+        rest = self._parser.feed(self._detokenizer.finish()) + self._parser.finish(cut_short=not self._ended_by_token)
+        return self._apply_stop_strings(rest) + self._record(TextDelta(self._stop_strings.finish()))
 
     def turn_ids(self, stop_ids: Sequence[int]) -> list[int]:
         """Return the ids that stand for `message` in later prompts. A stop token replaces a surplus tool call."""
         end = self._tokens_by_call_count.get(len(self._calls))
-        if self.parser.stopped and end and not self._content:
-            return [*self.text.ids[:end], *stop_ids[:1]]
-        return self.text.ids
-
-    def finish(self) -> list[Delta]:
-        """Return the events of the text that is still buffered when generation ends."""
-        return self._record(self.parser.feed(self.text.finish()) + self.parser.finish())
+        if self._parser.stopped and end and not self._content:
+            return [*self.ids[:end], *stop_ids[:1]]
+        return self.ids
 
     @property
     def message(self) -> Message:
@@ -81,29 +97,56 @@ class ChoiceOutput:
 
     @property
     def finish_reason(self) -> FinishReason:
-        ended_by_model = self.parser.stopped or (self.text.stopped and self.text.stop_string is None)
-        return "tool_calls" if self._calls and ended_by_model else self.text.finish_reason
+        """OpenAI's `finish_reason`, valid after `finish`. An incomplete call gives "length", whatever ended it."""
+        if self._stop_strings.matched is not None:
+            return "stop"
+        if self._parser.call_incomplete or not (self._ended_by_token or self._parser.stopped):
+            return "length"
+        return "tool_calls" if self._calls else "stop"
 
     @property
     def stop_reason(self) -> str | int | None:
         """The client's stop string or stop token that ended the output, if any."""
-        if self.text.stopped and self.text.ids[-1] in self._request.stop_token_ids:
-            return self.text.ids[-1]
-        return self.text.stop_string
+        if self._ended_by_token and self.ids[-1] in self._request.stop_token_ids:
+            return self.ids[-1]
+        return self._stop_strings.matched
 
-    def _record(self, deltas: list[Delta]) -> list[Delta]:
+    def _text_of(self, token: int) -> str:
+        """Return the characters that a token completes. Arguments keep their special tokens, since they are data."""
+        request = self._request
+        if self._ended_by_token and (self._parser.in_arguments or not request.include_stop_str_in_output):
+            return ""
+        spelt = not request.skip_special_tokens or token in self._marker_ids or self._parser.in_arguments
+        return self._detokenizer.feed(token, spell_special=spelt)
+
+    def _apply_stop_strings(self, deltas: list[Delta]) -> list[Delta]:
+        """Record and return the deltas up to a stop string, which only content can contain."""
+        passed: list[Delta] = []
         for delta in deltas:
-            match delta:
-                case TextDelta():
-                    self._content.append(delta.text)
-                case ReasoningDelta():
-                    self._reasoning.append(delta.text)
-                    self.reasoning_tokens = len(self.text.ids)
-                case ToolCallStart():
-                    self._calls.append((delta, []))
-                case ToolCallArguments():
-                    self._calls[delta.index][1].append(delta.text)
-        return deltas
+            if self._stop_strings.matched is not None:
+                break
+            if isinstance(delta, TextDelta):
+                may_stop = len(self.ids) > self._request.min_tokens
+                passed += self._record(TextDelta(self._stop_strings.feed(delta.text, may_stop=may_stop)))
+            else:
+                passed += self._record(TextDelta(self._stop_strings.finish())) + self._record(delta)
+        return passed
+
+    def _record(self, delta: Delta) -> list[Delta]:
+        """Add a delta to the message, and return it in a list unless it is empty."""
+        match delta:
+            case TextDelta(""):
+                return []
+            case TextDelta():
+                self._content.append(delta.text)
+            case ReasoningDelta():
+                self._reasoning.append(delta.text)
+                self.reasoning_tokens = len(self.ids)
+            case ToolCallStart():
+                self._calls.append((delta, []))
+            case ToolCallArguments():
+                self._calls[delta.index][1].append(delta.text)
+        return [delta]
 
 
 def decode_logprobs(token_bytes: TokenBytes, ids: Sequence[int], reported: Sequence[TokenLogprobs]) -> list[Logprob]:

@@ -164,7 +164,6 @@ class Generation:
         return [task.result() for task in tasks]
 
     async def _run_choice(self, choice: _Choice) -> Finished:
-        choice.output.parser.streaming = self._on_event is not None
         choice.submitted_at = time.monotonic()
         on_tokens = partial(self._on_tokens, choice)
         result = await self._api.router_client.generate(
@@ -208,13 +207,12 @@ class Generation:
         choice.last_token_at = now
         if batch.logprobs:
             self._exchange.memory.add(len(batch.logprobs) * choice.request.sampling.logprobs * _BYTES_PER_LOGPROB)
-        charged_tokens = len(choice.output.text.ids)
+        charged_tokens = len(choice.output.ids)
         events = choice.output.feed(batch.tokens, batch.logprobs)
         # Tokens after a stop string are free.
-        self._allowance.charge(choice.index, len(choice.output.text.ids) - charged_tokens)
+        self._allowance.charge(choice.index, len(choice.output.ids) - charged_tokens)
         await self._emit(choice, events)
-        # Workers never see text, so the ingress must cancel the request at a stop string or a surplus tool call.
-        return choice.output.text.stop_string is None and not choice.output.parser.stopped
+        return not choice.output.ended_by_text
 
     async def _start(self, choice: _Choice, batch: TokenBatch) -> None:
         ids, token_bytes = choice.prompt.ids, self.model.tokenizer.token_bytes
@@ -236,12 +234,12 @@ class Generation:
             total_s=time.monotonic() - choice.submitted_at,
         )
         if self._exchange.request.headers.get("x-segue-token-ids") == "1":
-            details |= {"prompt_token_ids": prompt.ids, "token_ids": output.text.ids}
+            details |= {"prompt_token_ids": prompt.ids, "token_ids": output.ids}
         return Finished(
             message=output.message,
             finish_reason=output.finish_reason,
             stop_reason=output.stop_reason,
-            token_ids=output.text.ids,
+            token_ids=output.ids,
             logprobs=output.logprobs,
             prompt_logprobs=started.prompt_logprobs,
             prompt_tokens=started.prompt_tokens,

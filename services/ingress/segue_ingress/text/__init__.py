@@ -6,5 +6,5 @@ Input: `model_files` parses a model's bundle for `tokenizer`. `chat_prompt` turn
 
 The files are untrusted, so `isolated_tokenizer` runs whatever interprets them in a `tokenizer_process`.
 
-Output: `output` passes generated ids through `detokenizer` and `stop_strings`.
+Output: `detokenizer` turns generated ids into text, and `stop_strings` ends it.
 """

@@ -16,7 +16,6 @@ import codecs
 import json
 import re
 from array import array
-from collections.abc import Container
 from itertools import accumulate
 
 from tokenizers import Tokenizer
@@ -79,20 +78,16 @@ class TokenBytes:
 
 
 class Detokenizer:
-    """Decode one stream of token ids, buffering the bytes of an incomplete character.
+    """Decode one stream of token ids, buffering the bytes of an incomplete character."""
 
-    Special tokens have no text unless they are in `visible_special_ids`.
-    """
-
-    def __init__(self, token_bytes: TokenBytes, visible_special_ids: Container[int] = ()) -> None:
-        self._visible_special_ids = visible_special_ids
+    def __init__(self, token_bytes: TokenBytes) -> None:
         self._token_bytes = token_bytes
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
-    def feed(self, token_id: int) -> str:
-        """Return the characters that this token completes, which may be none."""
-        visible = token_id in self._visible_special_ids
-        return self._decoder.decode(self._token_bytes.spelling(token_id) if visible else self._token_bytes[token_id])
+    def feed(self, token_id: int, *, spell_special: bool = False) -> str:
+        """Return the characters that this token completes. A special token has none unless `spell_special` is set."""
+        table = self._token_bytes
+        return self._decoder.decode(table.spelling(token_id) if spell_special else table[token_id])
 
     @property
     def at_character_boundary(self) -> bool:

@@ -7,5 +7,8 @@ Before generation:
 - `grammar` turns the plan into the llguidance grammar that workers enforce, with JSON schemas prepared by `schemas`.
 - `compiler` has that done and checked in a child process, `compiler_process`, because the input is untrusted.
 
-During generation, `parser` reads the text through a `scanner` and splits it into `deltas`.
+During generation:
+
+- `parser` splits the text, which it reads through a `scanner`, into the `deltas` that the client gets.
+- `calls` finds the calls in it, and `arguments` converts their arguments to JSON with the types from `value_types`.
 """

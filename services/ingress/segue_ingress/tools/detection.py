@@ -18,6 +18,7 @@ from segue_ingress.tools.formats import (
     REASONING_FORMATS,
     CallFormat,
     ReasoningFormat,
+    find_markers,
 )
 from segue_ingress.tools.plan import OutputPlan
 
@@ -43,12 +44,17 @@ def plan_output(
     assert tokenizer.template_source is not None
     tools = _callable_tools(prompt.conversation.tools, tool_choice, allowed_tools)
     call_format = _call_format(tokenizer)
-    reasoning = _reasoning_format(tokenizer.template_source, prompt)
-    markers = (call_format.markers if tools else []) + ([reasoning.start, reasoning.end] if reasoning else [])
-    ids = {marker: tokenizer.tag_ids.get(marker) for marker in markers if marker}
+    conversation = prompt.conversation
+    if conversation.continue_final_message:
+        call_format = replace(call_format, content_opening="")
+    reasoning = _reasoning_format(call_format, tokenizer.template_source, prompt)
+    markers = call_format.markers if conversation.tools or call_format.channels else []
+    markers += find_markers(reasoning.start, reasoning.end) if reasoning else []
+    ids = {marker: tokenizer.tag_ids.get(marker) for marker in markers}
     return OutputPlan(
         constraint=constraint,
         tools=tools,
+        exclusive=bool(conversation.tools) and (tool_choice == "none" or allowed_tools is not None),
         forced=tool_choice not in ("auto", "none"),
         parallel=parallel and not isinstance(tool_choice, NamedTool),
         call_format=call_format,
@@ -81,15 +87,18 @@ def _call_format(tokenizer: ModelTokenizer) -> CallFormat:
     return MISTRAL_7B if call_format is MISTRAL_NEMO and MISTRAL_7B.opening in source else call_format
 
 
-def _reasoning_format(template_source: str, prompt: ChatPrompt) -> ReasoningFormat | None:
+def _reasoning_format(call_format: CallFormat, template_source: str, prompt: ChatPrompt) -> ReasoningFormat | None:
     """Return the markers that the answer may still contain. Those in earlier messages do not count."""
-    markers = next((m for m in REASONING_FORMATS if m.start in template_source or m.end in template_source), None)
+    mentioned = (m for m in REASONING_FORMATS if m.start in template_source or m.end in template_source)
+    markers = call_format.reasoning or next(mentioned, None)
     if markers is None:
         return None
     conversation = prompt.conversation
     if conversation.continue_final_message and (begun := conversation.messages[-1].content.lstrip()):
         return replace(markers, start="") if begun.startswith(markers.start) and markers.end not in begun else None
+    if call_format.channels:  # The prompt ends before a message's header, unless it continues the final message.
+        return markers if call_format.content_opening else None
     prompt_end = prompt.text[-_PROMPT_END_CHARACTERS:].rstrip()
     if prompt_end.endswith(markers.end):
         return None  # Templates switch thinking off by writing an empty block.
-    return replace(markers, start="") if prompt_end.endswith(markers.start) else markers
+    return replace(markers, start="") if prompt_end.endswith(markers.start.rstrip()) else markers

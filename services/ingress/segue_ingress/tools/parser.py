@@ -1,14 +1,9 @@
-"""Split generated text into reasoning, content and tool calls as it arrives.
+"""Split generated text into reasoning, content and tool calls as it arrives (docs/api/tools.md).
 
-One recursive-descent parser covers all formats:
+    answer = [reasoning] content | {header message}
 
-    answer = [reasoning] {text | block}
-    block  = start_marker (calls | "[" calls "]" | name ["[CALL_ID]" id] ["[ARGS]"] arguments) [end_marker]
-    calls  = call {["," | ";"] call}
-    call   = a JSON object with "name", and "arguments" or "parameters"
-
-A block is held back until it is complete, so that a malformed one can be returned as text. The exception is the first
-forced call of a streamed response: the grammar guarantees its form, so its arguments are passed on as they arrive.
+The second form is Harmony's, in which each header says whether reasoning, text or a call follows. `calls` reads the
+content. This module decides which of the calls the client gets, and when.
 """
 
 from __future__ import annotations
@@ -16,17 +11,21 @@ from __future__ import annotations
 import re
 import secrets
 from dataclasses import replace
-from typing import Any
 
-from pydantic_core import from_json
-
+from segue_ingress.tools.calls import CallReader
 from segue_ingress.tools.deltas import Delta, ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+from segue_ingress.tools.formats import ReasoningFormat
 from segue_ingress.tools.plan import OutputPlan
-from segue_ingress.tools.scanner import MalformedError, Reading, Scanner
+from segue_ingress.tools.scanner import Reading, Scanner, pattern
 
-ARGS, CALL_ID = "[ARGS]", "[CALL_ID]"
-_NEWLINES = re.compile(r"\n*")
-_NAME = re.compile(r"[^\[{\n]*")
+_NEWLINES = re.compile(r"\n+")
+_HEADER_STARTS = [pattern("<|channel|>"), pattern("<|start|>"), pattern("to=")]
+_HEADER_END = pattern("<|message|>")
+# `<|end|>` alone is not enough, since a message about this format may spell it.
+_MESSAGE_ENDS = [pattern("<|end|><|start|>"), pattern("<|end|><|channel|>"), pattern("<|start|>assistant")]
+_RECIPIENT = re.compile(r"to=(?!assistant\b)([^<\n]{1,300}?)(?: json| code)?\s{0,8}(?:<|$)")
+_HEADER_FIELD = re.compile(r"<\|\w+\|>(assistant|analysis|commentary|final)?")
+_ANALYSIS = re.compile(r"<\|channel\|>\s*analysis")
 
 
 class _SurplusCallError(Exception):
@@ -34,26 +33,20 @@ class _SurplusCallError(Exception):
 
 
 class OutputParser:
-    """The parser of one choice.
+    """The parser of one choice. Its deltas do not depend on how the text is split, apart from their own split.
 
     Attributes:
-        streaming: Set this before the first text if the client sees the deltas as they are produced.
         stopped: Whether a surplus call has ended the answer. Generation should then be cancelled.
-        after_block: Whether the text so far ends with a complete block, apart from whitespace.
     """
 
     def __init__(self, plan: OutputPlan) -> None:
-        self.streaming = False
         self.stopped = False
-        self.after_block = False
         self._plan = plan
-        self._format = plan.call_format
         self._scanner = Scanner()
-        self._deltas: list[Delta] = []
-        self._held_calls: list[tuple[str, str]] = []
-        self._call_count = 0
-        self._calls: list[tuple[str, str]] = []
-        self._steps = self._read_answer()
+        self._answer = _Answer(plan)
+        self._reader = CallReader(plan, self._scanner, self._answer)
+        self._drafts: _DraftCalls | None = None
+        self._steps = self._read_messages() if plan.call_format.channels else self._read_answer()
 
     def feed(self, text: str) -> list[Delta]:
         """Consume more text and return the deltas that are now certain."""
@@ -62,154 +55,154 @@ class OutputParser:
             next(self._steps, None)
         except _SurplusCallError:
             self.stopped = True
+        return self._answer.pop_deltas()
+
+    def finish(self, *, cut_short: bool = False) -> list[Delta]:
+        """End the text and return the deltas that were held back. `cut_short` says that the model did not end it."""
+        self._scanner.ended, self._scanner.cut_short = True, cut_short
+        return self.feed("")
+
+    @property
+    def in_arguments(self) -> bool:
+        """Whether the next text belongs to a call's arguments."""
+        return (self._drafts.reader if self._drafts else self._reader).in_arguments
+
+    @property
+    def after_block(self) -> bool:
+        """Whether the text so far ends with the complete markup of a call, apart from whitespace."""
+        return self._reader.after_block
+
+    @property
+    def call_incomplete(self) -> bool:
+        """Whether the text ended inside the last call's arguments."""
+        return self._answer.call_incomplete
+
+    def _read_answer(self) -> Reading[None]:
+        markers = self._plan.reasoning
+        if markers and (not markers.start or (yield from self._scanner.accept(pattern(markers.start)))):
+            yield from self._read_reasoning(markers)
+        yield from self._reader.read_content()
+
+    def _read_reasoning(self, markers: ReasoningFormat) -> Reading[None]:
+        scanner, end = self._scanner, pattern(markers.end)
+        if self._plan.tools and not self._plan.needs_grammar:
+            self._drafts = _DraftCalls(self._plan, self._answer)
+        yield from scanner.copy(_NEWLINES, _discard)
+        yield from scanner.copy_until([end], self._drafts.feed if self._drafts else self._answer.reasoning, trim=True)
+        closed = yield from scanner.accept(end)
+        if self._drafts:
+            self._drafts.finish(recover=not closed and not scanner.cut_short)
+            self._drafts = None
+        yield from scanner.copy(_NEWLINES, _discard)
+
+    def _read_messages(self) -> Reading[None]:
+        scanner, answer = self._scanner, self._answer
+        if not self._plan.call_format.content_opening:  # The prompt has begun the final message.
+            yield from scanner.copy_rest(answer.text)
+        while (yield from scanner.peek()):
+            header = yield from self._read_header()
+            if header is None:
+                return
+            if recipient := _RECIPIENT.search(header):
+                name = recipient[1].removeprefix(self._plan.call_format.name_prefix)
+                yield from self._reader.read_message_call(name, _MESSAGE_ENDS)
+            elif _ANALYSIS.search(header):
+                yield from scanner.copy_until(_MESSAGE_ENDS, answer.reasoning)
+            elif self._plan.needs_grammar:
+                yield from scanner.copy_rest(answer.text)
+            else:
+                yield from scanner.copy_until(_MESSAGE_ENDS, answer.text)
+            yield from scanner.accept(pattern("<|end|>"))
+
+    def _read_header(self) -> Reading[str | None]:
+        """Return a message's header, which is empty if the model left it out, or None if the text ends inside it."""
+        scanner, pieces = self._scanner, list[str]()
+        scanner.pop_consumed()
+        yield from scanner.skip_whitespace()
+        if not (yield from scanner.at(*_HEADER_STARTS)):
+            scanner.unread = scanner.pop_consumed() + scanner.unread
+            return ""
+        yield from scanner.copy_until([_HEADER_END], pieces.append)
+        header = "".join(pieces)
+        if (yield from scanner.accept(_HEADER_END)):
+            return header
+        if (recipient := _RECIPIENT.search(header)) and recipient[0].endswith("<"):
+            return header
+        if not scanner.cut_short:  # The model wrote its answer without ending the header.
+            self._answer.text(_HEADER_FIELD.sub("", header).strip())
+        return None
+
+
+class _Answer:
+    """Turns the parts of an answer into deltas, leaving out the calls that the client must not get.
+
+    Attributes:
+        call_incomplete: Whether the text ended inside the last call's arguments.
+    """
+
+    def __init__(self, plan: OutputPlan) -> None:
+        self.call_incomplete = False
+        self._plan = plan
+        self._deltas: list[Delta] = []
+        self._calls: list[tuple[str, str]] = []
+        self._name: str | None = None  # of the current call, unless it is left out
+        self._arguments: list[str] = []
+        self._length = 0
+        self._twins: list[str] = []  # the arguments of earlier calls that the current call has repeated so far
+
+    def pop_deltas(self) -> list[Delta]:
         deltas, self._deltas = self._deltas, []
         return deltas
 
-    def finish(self) -> list[Delta]:
-        """End the text and return the deltas that were held back."""
-        self._scanner.ended = True
-        return self.feed("")
+    def reasoning(self, text: str) -> None:
+        self._add(ReasoningDelta(text))
 
-    def _read_answer(self) -> Reading[None]:
-        scanner = self._scanner
-        yield from self._read_reasoning()
-        if self._plan.tools:
-            yield from self._read_blocks(bare=self._format.bare)
-            # Under a grammar, calls cannot follow content, so a marker inside a JSON string stays content.
-            while not self._plan.needs_grammar and (yield from scanner.peek()):
-                yield from scanner.copy_until(self._format.start_marker, self._emit_text)
-                yield from self._read_blocks(bare=False)
-        yield from scanner.copy_rest(self._emit_text)
+    def text(self, text: str) -> None:
+        self._add(TextDelta(text))
 
-    def _read_reasoning(self) -> Reading[None]:
-        scanner, markers = self._scanner, self._plan.reasoning
-        if markers is None or (markers.start and not (yield from scanner.accept(markers.start))):
+    def start_call(self, name: str) -> None:
+        plan = self._plan
+        if name not in plan.tools and (plan.exclusive or not plan.tools):
             return
-        yield from scanner.take(_NEWLINES)
-        yield from scanner.copy_until(markers.end, lambda text: self._emit(ReasoningDelta(text)))
-        yield from scanner.accept(markers.end)
-        yield from scanner.take(_NEWLINES)
+        if self._calls and not plan.parallel:
+            raise _SurplusCallError
+        self._name, self._arguments, self._length = name, [], 0
+        # A small model that wants to add prose, which a grammar forbids, repeats its calls instead.
+        self._twins = [arguments for other, arguments in self._calls if other == name and plan.needs_grammar]
+        if not self._twins:
+            self._release()
 
-    def _read_blocks(self, *, bare: bool) -> Reading[None]:
-        """Read the blocks that come next, if any. With `bare`, they need no start marker."""
-        scanner = self._scanner
-        while True:
-            scanner.consumed.clear()
-            self._held_calls.clear()
-            calls_before = self._call_count
-            marked = yield from scanner.accept(self._format.start_marker)
-            if not marked and not bare:
-                return
-            try:
-                yield from self._read_block(marked)
-            except MalformedError:
-                if self._call_count == calls_before:
-                    self._emit_text("".join(scanner.consumed))
-                return
-            self._release_calls()
-            self.after_block = True
-            yield from scanner.skip_whitespace()
-            self.after_block = False
-
-    def _read_block(self, marked: bool) -> Reading[None]:
-        scanner, end_marker = self._scanner, self._format.end_marker
-        yield from scanner.skip_whitespace()
-        if ARGS in self._format.head and (yield from scanner.peek()) not in ("[", "{"):
-            yield from self._read_named_call()
+    def arguments(self, text: str) -> None:
+        if self._name is None:
             return
-        listed = yield from scanner.accept("[")
-        yield from self._read_json_call(marked)
-        while (yield from self._another_call_follows()):
-            yield from self._read_json_call(marked)
-        if listed:
-            yield from scanner.expect("]")
-        if end_marker and not (yield from scanner.accept(end_marker)):
-            # The calls are complete, so the answer may end before or inside the marker.
-            yield from scanner.skip_whitespace()
-            if not end_marker.startswith(scanner.unread):
-                raise MalformedError
-            scanner.unread = ""
+        self._arguments.append(text)
+        if not self._twins:
+            self._add(ToolCallArguments(len(self._calls), text))
+            return
+        self._twins = [twin for twin in self._twins if twin.startswith(text, self._length)]
+        self._length += len(text)
+        if not self._twins:
+            self._release()
 
-    def _another_call_follows(self) -> Reading[bool]:
-        scanner = self._scanner
-        yield from scanner.skip_whitespace()
-        return (yield from scanner.accept(",")) or (yield from scanner.accept(";")) or (yield from scanner.at("{"))
-
-    def _read_named_call(self) -> Reading[None]:
-        scanner = self._scanner
-        name = self._known_tool((yield from scanner.take(_NAME)).strip())
-        if (yield from scanner.accept(CALL_ID)):
-            yield from scanner.take(_NAME)
-        yield from scanner.accept(ARGS)
-        if self._streams_next_call():
-            yield from self._stream_call(name)
-        else:
-            self._hold_call(name, (yield from scanner.take_json()))
-
-    def _read_json_call(self, marked: bool) -> Reading[None]:
-        scanner = self._scanner
-        # Without a marker, an object that has only a name is more likely an answer than a call.
-        name, arguments = "", "{}" if marked else ""
-        yield from scanner.expect("{")
-        while True:
-            key = _decode((yield from scanner.take_json()))
-            yield from scanner.expect(":")
-            if key == "name":
-                name = self._known_tool(_decode((yield from scanner.take_json())))
-            elif key in ("id", "type"):
-                yield from scanner.take_json()
-            elif key not in ("arguments", "parameters"):
-                raise MalformedError
-            elif self._streams_next_call() and name:
-                yield from self._stream_call(name)
-                yield from scanner.expect("}")
-                return
-            else:
-                arguments = "{}" if (yield from scanner.accept("null")) else (yield from scanner.take_json())
-            if not (yield from scanner.accept(",")):
-                break
-        yield from scanner.expect("}")
-        self._hold_call(self._known_tool(name), arguments)
-
-    def _stream_call(self, name: str) -> Reading[None]:
-        self._emit_start(name)
-        self._calls.append((name, (yield from self._scanner.take_json(self._emit_arguments))))
-
-    def _streams_next_call(self) -> bool:
-        return self.streaming and self._plan.forced and not self._call_count
-
-    def _hold_call(self, name: str, arguments: str) -> None:
-        self._held_calls.append((name, _object_text(arguments)))
-        if self._plan.needs_grammar:  # The rest of the block cannot be malformed.
-            self._release_calls()
-
-    def _release_calls(self) -> None:
-        for name, arguments in self._held_calls:
-            # A small model that wants to add prose, which the grammar forbids, repeats its calls instead.
-            looping = self._plan.needs_grammar and (name, arguments) in self._calls
-            if looping or (self._calls and not self._plan.parallel):
+    def end_call(self, *, complete: bool) -> None:
+        if self._name is None:
+            return
+        if self._twins:
+            if complete:
                 raise _SurplusCallError
-            self._calls.append((name, arguments))
-            self._emit_start(name)
-            self._emit_arguments(arguments)
-        self._held_calls.clear()
+            self._release()
+        self._calls.append((self._name, "".join(self._arguments)))
+        self._name, self.call_incomplete = None, not complete
 
-    def _known_tool(self, name: object) -> str:
-        if not isinstance(name, str) or name not in self._plan.tools:
-            raise MalformedError
-        return name
+    def markup(self, text: str) -> None:
+        pass
 
-    def _emit_start(self, name: str) -> None:
-        self._deltas.append(ToolCallStart(self._call_count, f"call_{secrets.token_hex(12)}", name))
-        self._call_count += 1
+    def _release(self) -> None:
+        assert self._name is not None
+        self._deltas.append(ToolCallStart(len(self._calls), f"call_{secrets.token_hex(12)}", self._name))
+        self._add(ToolCallArguments(len(self._calls), "".join(self._arguments)))
 
-    def _emit_arguments(self, text: str) -> None:
-        self._emit(ToolCallArguments(self._call_count - 1, text))
-
-    def _emit_text(self, text: str) -> None:
-        self._emit(TextDelta(text))
-
-    def _emit(self, delta: TextDelta | ReasoningDelta | ToolCallArguments) -> None:
+    def _add(self, delta: TextDelta | ReasoningDelta | ToolCallArguments) -> None:
         last = self._deltas[-1] if self._deltas else None
         if isinstance(last, type(delta)):
             self._deltas[-1] = replace(delta, text=last.text + delta.text)
@@ -217,19 +210,55 @@ class OutputParser:
             self._deltas.append(delta)
 
 
-def _decode(text: str) -> Any:
-    # Unlike `json.loads`, this refuses NaN, lone surrogates and deep nesting, which a response could not carry.
-    try:
-        return from_json(text, allow_inf_nan=False)
-    except ValueError as error:
-        raise MalformedError from error
+class _DraftCalls:
+    """Passes reasoning on, and keeps the calls in it until it is known whether the model forgot to close it.
+
+    The markup of calls is held back only until more prose follows it, so that a draft does not silence the stream.
+    """
+
+    def __init__(self, plan: OutputPlan, answer: _Answer) -> None:
+        self._answer = answer
+        self._scanner = Scanner()
+        self.reader = CallReader(plan, self._scanner, self)
+        self._steps = self.reader.read_content()
+        self._calls: list[tuple[str, list[str]]] = []  # the latest run of calls without prose between them
+        self._complete = False
+        self._markup: list[str] = []
+
+    def feed(self, text: str) -> None:
+        self._scanner.unread += text
+        next(self._steps, None)
+
+    def finish(self, *, recover: bool) -> None:
+        """End the reasoning. With `recover`, its latest calls become the answer's calls if they are complete."""
+        self._scanner.ended = True
+        self.feed("")
+        if not (recover and self._complete):
+            self.text("")
+            return
+        for name, arguments in self._calls:
+            self._answer.start_call(name)
+            self._answer.arguments("".join(arguments))
+            self._answer.end_call(complete=True)
+
+    def text(self, text: str) -> None:
+        self._answer.reasoning("".join(self._markup) + text)
+        self._markup.clear()
+
+    def start_call(self, name: str) -> None:
+        if not self._markup:
+            self._calls.clear()
+        self._calls.append((name, []))
+
+    def arguments(self, text: str) -> None:
+        self._calls[-1][1].append(text)
+
+    def end_call(self, *, complete: bool) -> None:
+        self._complete = complete
+
+    def markup(self, text: str) -> None:
+        self._markup.append(text)
 
 
-def _object_text(text: str) -> str:
-    """Return the text of a JSON object, which some models wrap in a JSON string, or raise MalformedError."""
-    value = _decode(text)
-    if isinstance(value, str):
-        text, value = value, _decode(value)
-    if not isinstance(value, dict):
-        raise MalformedError
-    return text
+def _discard(_text: str) -> None:
+    pass

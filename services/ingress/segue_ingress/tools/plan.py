@@ -16,6 +16,7 @@ class OutputPlan:
     Attributes:
         constraint: The form that content must have.
         tools: The parameters of each tool that may be called, by name.
+        exclusive: Whether a call to any other tool is dropped, instead of being forwarded as the model's mistake.
         forced: Whether the answer must consist of tool calls.
         parallel: Whether it may have more than one call.
         call_format: The spelling of calls.
@@ -25,6 +26,7 @@ class OutputPlan:
 
     constraint: Constraint | None = None
     tools: Mapping[str, JsonSchema] = field(default_factory=dict)
+    exclusive: bool = False
     forced: bool = False
     parallel: bool = True
     call_format: CallFormat = HERMES

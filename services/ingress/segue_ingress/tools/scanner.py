@@ -1,26 +1,35 @@
 """Read text that arrives in pieces as if it were complete.
 
 Each reading method is a generator that suspends until enough text has arrived to decide. A parser that calls them with
-`yield from` therefore gives the same result however the text was split, and never reads earlier text again.
+`yield from` therefore gives the same result however the text was split. Every lookahead is bounded, so the work per
+piece does not grow with the text.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
+from functools import cache
 from typing import TypeVar
 
 T = TypeVar("T")
 Reading = Generator[None, None, T]
 Sink = Callable[[str], None]
+Pattern = tuple[str, ...]
+"""Words that follow each other with optional whitespace between them. The word `"` matches either quote, or nothing."""
 
-_WHITESPACE = re.compile(r"\s*")
-_INSIDE_STRING = re.compile(r'[^"\\]*')
-_OUTSIDE_STRING = re.compile(r"[\w\s:,.+-]*")
+_MAX_GAP = 64
+_GAP = re.compile(rf"\s{{0,{_MAX_GAP}}}")
+_QUOTE = re.compile("[\"']?")
+_WORD = re.compile(r'<?[^\s<>"]+>?|\S')
+# Text that ends this many characters into a pattern is taken for the pattern, so that cut markup does not leak.
+_MIN_PARTIAL_MATCH = 6
 
 
-class MalformedError(ValueError):
-    """The text does not continue as expected, or ends too early."""
+@cache
+def pattern(*literals: str) -> Pattern:
+    """Return the pattern of a format's literals in a row. It tolerates other whitespace and quotes than theirs."""
+    return tuple(word for literal in literals for word in _WORD.findall(literal))
 
 
 class Scanner:
@@ -29,13 +38,25 @@ class Scanner:
     Attributes:
         unread: The text after the position. Its producer appends to it.
         ended: Set by the producer when no more text will come.
-        consumed: The pieces read since the list was last cleared, apart from those of `copy_until`.
+        cut_short: Set with `ended` if the text was ended by a limit, and not by the model.
     """
 
     def __init__(self) -> None:
         self.unread = ""
         self.ended = False
-        self.consumed: list[str] = []
+        self.cut_short = False
+        self._consumed: list[str] = []
+
+    def pop_consumed(self) -> str:
+        """Return the text that was consumed since the last call, apart from that of `copy_rest`."""
+        text, self._consumed = "".join(self._consumed), []
+        return text
+
+    def advance(self, length: int) -> str:
+        """Consume and return characters that have already arrived."""
+        piece, self.unread = self.unread[:length], self.unread[length:]
+        self._consumed.append(piece)
+        return piece
 
     def peek(self) -> Reading[str]:
         """Return the next character without consuming it, or an empty string at the end."""
@@ -43,91 +64,86 @@ class Scanner:
             yield
         return self.unread[:1]
 
-    def at(self, literal: str) -> Reading[bool]:
-        """Return whether `literal` comes next, without consuming it."""
-        while len(self.unread) < len(literal) and literal.startswith(self.unread) and not self.ended:
+    def look(self, run: re.Pattern[str], start: int = 0) -> Reading[str]:
+        """Return the longest match at `start` of a bounded run of characters, without consuming it."""
+        while (match := run.match(self.unread, start)) and match.end() == len(self.unread) and not self.ended:
             yield
-        return self.unread.startswith(literal)
+        return match[0] if match else ""
 
-    def accept(self, literal: str) -> Reading[bool]:
-        """Consume whitespace and `literal` if they come next, and otherwise nothing."""
-        space = yield from self.skip_whitespace()
-        if (yield from self.at(literal)):
-            self._advance(len(literal))
-            return True
-        self.consumed.pop()
-        self.unread = space + self.unread
-        return False
-
-    def expect(self, literal: str) -> Reading[None]:
-        """Consume whitespace and `literal`, or raise MalformedError."""
-        if not (yield from self.accept(literal)):
-            raise MalformedError
+    def take(self, run: re.Pattern[str]) -> Reading[str]:
+        """Consume and return what `look` finds."""
+        return self.advance(len((yield from self.look(run))))
 
     def skip_whitespace(self) -> Reading[str]:
-        return self.take(_WHITESPACE)
+        """Consume whitespace, and return the character after it as `peek` does."""
+        yield from self.take(_GAP)
+        return (yield from self.peek())
 
-    def take(self, characters: re.Pattern[str], sink: Sink | None = None) -> Reading[str]:
-        """Consume the longest match of a repeated character class as one piece. `sink` sees it as it arrives."""
-        pieces = []
-        while (yield from self.peek()) and (match := characters.match(self.unread)) and match[0]:
-            self.unread = self.unread[match.end() :]
-            pieces.append(match[0])
-            if sink:
-                sink(match[0])
-        self.consumed.append("".join(pieces))
-        return self.consumed[-1]
+    def match(self, words: Pattern, start: int = 0) -> Reading[int | None]:
+        """Return the end of `words` if they begin exactly at `start`, without consuming them."""
+        position = start
+        for index, word in enumerate(words):
+            if index:
+                position += len((yield from self.look(_GAP, position)))
+            if word == '"':
+                position += len((yield from self.look(_QUOTE, position)))
+                continue
+            while not self.unread.startswith(word, position):
+                if not word.startswith(self.unread[position : position + len(word)]):
+                    return None
+                if self.ended:
+                    return len(self.unread) if len(self.unread) - start >= _MIN_PARTIAL_MATCH else None
+                yield
+            position += len(word)
+        return position
 
-    def take_json(self, sink: Sink | None = None) -> Reading[str]:
-        """Consume a JSON string, array or object, checking only that its quotes and brackets balance.
+    def at(self, *patterns: Pattern) -> Reading[bool]:
+        """Return whether one of the non-empty `patterns` comes next, without consuming it."""
+        for words in filter(None, patterns):
+            if (yield from self.match(words)) is not None:
+                return True
+        return False
 
-        Raises:
-            MalformedError: If something else comes next, or the value is incomplete.
-        """
-        yield from self.skip_whitespace()
-        start, depth, in_string = len(self.consumed), 0, False
-        while True:
-            character = yield from self.peek()
-            if character == '"':
-                in_string = not in_string
-            elif character in ("{", "["):
-                depth += 1
-            elif character in ("}", "]") and depth:
-                depth -= 1
-            elif character == "\\" and in_string:
-                self._advance(1, sink)
-                yield from self.peek()
-            else:
-                raise MalformedError
-            self._advance(1, sink)
-            if not depth and not in_string:
-                return "".join(self.consumed[start:])
-            yield from self.take(_INSIDE_STRING if in_string else _OUTSIDE_STRING, sink)
+    def accept(self, words: Pattern) -> Reading[bool]:
+        """Consume whitespace and `words` if they come next and are not empty, and otherwise nothing."""
+        end = (yield from self.match(words, len((yield from self.look(_GAP))))) if words else None
+        if end is not None:
+            self.advance(end)
+        return end is not None
 
-    def copy_until(self, marker: str, sink: Sink) -> Reading[None]:
-        """Pass text to `sink`, stopping at the end or at the whitespace before `marker`."""
+    def copy(self, characters: re.Pattern[str], sink: Sink) -> Reading[None]:
+        """Pass a run of any length to `sink` as it arrives. `characters` is a repeated character class."""
+        while (yield from self.peek()) and (match := characters.match(self.unread)):
+            sink(self.advance(match.end()))
+
+    def copy_until(self, stops: Sequence[Pattern], sink: Sink, *, trim: bool = False) -> Reading[None]:
+        """Pass text to `sink` up to the end or one of `stops`. With `trim`, stop at the whitespace before it."""
+        candidate = _first_characters(tuple(stops))
         space = ""
-        while (yield from self.peek()):
-            if (yield from self.at(marker)):
+        while character := (yield from self.peek()):
+            if candidate.match(character) and (yield from self.at(*stops)):
                 self.unread = space + self.unread
                 return
-            end = self.unread.find(marker[0], 1)
-            piece = self.unread[:end] if end > 0 else self.unread
-            self.unread = self.unread[len(piece) :]
-            if visible := piece.rstrip():
-                sink(space + visible)
-                space = ""
-            space += piece[len(visible) :]
-        sink(space)
+            found = candidate.search(self.unread, 1)
+            end = found.start() if found else len(self.unread)
+            text, self.unread = space + self.unread[:end], self.unread[end:]
+            certain = max(len(text.rstrip()), len(text) - _MAX_GAP) if trim else len(text)
+            self._pass_on(text[:certain], sink)
+            space = text[certain:]
+        self._pass_on(space, sink)
 
     def copy_rest(self, sink: Sink) -> Reading[None]:
         """Pass all remaining text to `sink`."""
         while (yield from self.peek()):
-            sink(self.unread)
-            self.unread = ""
+            text, self.unread = self.unread, ""
+            sink(text)
 
-    def _advance(self, length: int, sink: Sink | None = None) -> None:
-        piece, self.unread = self.unread[:length], self.unread[length:]
-        self.consumed.append(piece)
-        if sink:
-            sink(piece)
+    def _pass_on(self, text: str, sink: Sink) -> None:
+        if text:
+            self._consumed.append(text)
+            sink(text)
+
+
+@cache
+def _first_characters(patterns: tuple[Pattern, ...]) -> re.Pattern[str]:
+    return re.compile("|".join({re.escape(words[0][0]) for words in patterns if words}))

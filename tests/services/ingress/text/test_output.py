@@ -7,9 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models
 
+from segue_ingress.inference.choice_output import ChoiceOutput
+from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.text.detokenizer import Detokenizer, TokenBytes, UnsupportedDecoderError
-from segue_ingress.text.output import OutputText
 from segue_ingress.text.stop_strings import StopMatcher
+from segue_ingress.tools.deltas import TextDelta
+from segue_ingress.tools.plan import OutputPlan
 from tests.services.ingress.support.models import END, byte_fallback, byte_level, decode
 
 BYTE_LEVEL, BYTE_FALLBACK = byte_level(), byte_fallback()
@@ -106,14 +109,15 @@ def test_choice_counts_up_to_the_token_that_completes_the_stop(
 ) -> None:
     table = TABLES["byte fallback"]
     ids = BYTE_FALLBACK.encode(text, add_special_tokens=False).ids
-    output, position, emitted = OutputText(table, stops, [END]), 0, ""
+    output = ChoiceOutput(InferenceRequest(model=None, input=[], stop=stops), OutputPlan(), table, [END])
+    position, events = 0, []
     while position < len(ids):
         step = data.draw(st.integers(1, 5))
-        emitted += output.feed(ids[position : position + step])
+        events += output.feed(ids[position : position + step], ())
         position += step
-    emitted += output.finish()
-    assert emitted == output.text == reference_cut(text, stops)
-    if output.stop_string is not None:
+    emitted = "".join(event.text for event in [*events, *output.finish()] if isinstance(event, TextDelta))
+    assert emitted == output.message.content == reference_cut(text, stops)
+    if output.stop_reason is not None:
         count = len(output.ids)
         assert any(stop in decode(table, ids[:count]) for stop in stops)
         assert not any(stop in decode(table, ids[: count - 1]) for stop in stops)
@@ -123,7 +127,8 @@ def test_choice_counts_up_to_the_token_that_completes_the_stop(
 
 
 def test_stop_token_is_counted_but_not_emitted() -> None:
-    output = OutputText(TABLES["byte level"], [], [END, 100])
-    assert output.feed([50, 100, 51]) != ""
+    output = ChoiceOutput(InferenceRequest(model=None, input=[]), OutputPlan(), TABLES["byte level"], [END, 100])
+    output.feed([50, 100, 51], ())
+    assert output.message.content == decode(TABLES["byte level"], [50])
     assert output.ids == [50, 100]
     assert output.finish_reason == "stop"

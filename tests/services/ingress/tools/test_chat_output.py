@@ -61,8 +61,9 @@ async def test_calls_follow_the_template(tmp_path: Path, template: str, output: 
         events = parse_events((await harness.chat(tools=TOOLS, tool_choice=choice, stream=True)).text)[:-1]
         pieces = [call["function"] for event in events for call in event["choices"][0]["delta"].get("tool_calls", ())]
         assert "".join(piece["arguments"] for piece in pieces) == '{"a": 1}'
+        assert len(pieces) > 2
         if choice == "required":
-            assert len(pieces) > 2 and last_grammar_allows(harness, output)
+            assert last_grammar_allows(harness, output)
         else:
             assert not harness.router.calls[-1].submit.request.sampling.grammar
 
@@ -85,12 +86,17 @@ async def test_surplus_call_ends_generation(tmp_path: Path, fields: dict[str, ob
 async def test_tool_choices_and_truncation(tmp_path: Path) -> None:
     async with answering(tmp_path, HERMES, HERMES_CALL) as harness:
         (cut,) = (await harness.chat(tools=TOOLS, tool_choice=TOOLS[0], max_tokens=33)).json()["choices"]
-        assert (cut["finish_reason"], cut["message"]["content"]) == ("length", f"<tool_call>\n{CALL[:31]}")
+        assert (cut["finish_reason"], cut["message"]["content"] or "") == ("length", "")
+        assert [call["function"] for call in cut["message"]["tool_calls"]] == [{"name": "f", "arguments": '{"a"'}]
         assert last_grammar_allows(harness, HERMES_CALL)
         assert not last_grammar_allows(harness, f"{HERMES_CALL}\n{HERMES_CALL}")
         assert not last_grammar_allows(harness, '<tool_call>\n{"name": "g", "arguments": {}}\n</tool_call>')
         (plain,) = (await harness.chat(tools=TOOLS, tool_choice="none")).json()["choices"]
-        assert plain["finish_reason"] == "stop" and CALL in plain["message"]["content"]
+        assert (plain["finish_reason"], plain["message"]["content"], plain["message"].get("tool_calls")) == (
+            "stop",
+            "",
+            None,
+        )
         for param, fields in [
             ("tool_choice", {"tool_choice": "required"}),
             ("tool_choice", {"tools": TOOLS[:1], "tool_choice": TOOLS[1]}),

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
 from dataclasses import replace
-from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -13,50 +11,43 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from segue_ingress.tools.constraints import JsonSchema
-from segue_ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+from segue_ingress.tools.deltas import TextDelta
 from segue_ingress.tools.formats import (
     CALL_FORMATS,
+    GEMMA4,
+    GLM47,
+    HARMONY,
     HERMES,
+    KIMI_K2,
     LLAMA3,
+    MINIMAX_M2,
     MISTRAL_ARGS,
     MISTRAL_NEMO,
+    QWEN3_CODER,
+    THINK,
     CallFormat,
-    ReasoningFormat,
 )
 from segue_ingress.tools.parser import OutputParser
 from segue_ingress.tools.plan import OutputPlan
+from tests.services.ingress.support.parsing import Calls, parse, split, total
 
-THINK = ReasoningFormat("<think>", "</think>")
-PLAN = OutputPlan(tools={"f": JsonSchema({}), "g": JsonSchema({})}, reasoning=THINK)
+STRINGS = {"properties": {"s": {"type": "string"}, "t": {"type": "string"}}}
+PLAN = OutputPlan(tools={"f": JsonSchema(STRINGS), "g": JsonSchema({})}, reasoning=THINK)
 F, G = '{"name": "f", "arguments": {"a": 1.50}}', '{"parameters":{},"name":"g"}'
 CALL_F, CALL_G = ("f", '{"a": 1.50}'), ("g", "{}")
-Calls = list[tuple[str, str]]
+BLOCK_F, BLOCK_G = f"<tool_call>{F}</tool_call>", f"<tool_call>{G}</tool_call>"
+DSML = CALL_FORMATS["deepseek_v4"]
 
 
-def parse(plan: OutputPlan, pieces: Iterable[str], streaming: bool = False) -> tuple[str, str, Calls]:
-    """Return the reasoning, content and calls. A string is fed one character at a time."""
-    parser = OutputParser(plan)
-    parser.streaming = streaming
-    reasoning, content, calls = "", "", []
-    for delta in [delta for piece in pieces for delta in parser.feed(piece)] + parser.finish():
-        match delta:
-            case ReasoningDelta(text):
-                reasoning += text
-            case TextDelta(text):
-                content += text
-            case ToolCallStart(index, _, name):
-                assert index == len(calls)
-                calls.append((name, ""))
-            case ToolCallArguments(index, text):
-                calls[index] = (calls[index][0], calls[index][1] + text)
-    return reasoning, content, calls
+def qwen(parameters: str, name: str = "f") -> str:
+    return f"<tool_call>\n<function={name}>\n{parameters}\n</function>\n</tool_call>"
 
 
 @pytest.mark.parametrize(
     ("spelling", "text", "content", "calls"),
     [
-        (HERMES, f"<tool_call>\n{F}\n</tool_call>\n<tool_call>{G}</tool_call>\n", "", [CALL_F, CALL_G]),
-        (HERMES, f"a < b.\n<tool_call>{F}</tool_call>", "a < b.", [CALL_F]),
+        (HERMES, f"<tool_call>\n{F}\n</tool_call>\n{BLOCK_G}\n", "", [CALL_F, CALL_G]),
+        (HERMES, f"a < b.\n{BLOCK_F}", "a < b.", [CALL_F]),
         (HERMES, f"<tool_call>[{F}, {G}]</tool_call> Done.", "Done.", [CALL_F, CALL_G]),
         (HERMES, f"<tool_call>{F}\n</tool_", "", [CALL_F]),
         (HERMES, f"<tool_call>{{<tool_call>{F}", "<tool_call>{", [CALL_F]),
@@ -64,88 +55,204 @@ def parse(plan: OutputPlan, pieces: Iterable[str], streaming: bool = False) -> t
         (HERMES, '<tool_call>{"name": "g", "arguments": null}', "", [CALL_G]),
         (HERMES, '<tool_call>{"name": "g", "arguments": "{}"}', "", [CALL_G]),
         (HERMES, f"<tool_call>\n{F}\n{G}\n</tool_call>", "", [CALL_F, CALL_G]),
+        (HERMES, '<tool_call>{"name": "Unknown", "arguments": {}}', "", [("Unknown", "{}")]),
+        (HERMES, f"<tool_call>{F[:-2]}</tool_call>", "", [CALL_F]),
         (LLAMA3, G, "", [CALL_G]),
         (LLAMA3, f"Sure.<|python_tag|>{F}; {G}", "Sure.", [CALL_F, CALL_G]),
         (MISTRAL_NEMO, f'[TOOL_CALLS] [{F[:-1]}, "id": "abcdefghi"}}, {G}]', "", [CALL_F, CALL_G]),
         (MISTRAL_ARGS, '[TOOL_CALLS]f[ARGS]{"a": 1.50}[TOOL_CALLS]g[CALL_ID]abc[ARGS]{}', "", [CALL_F, CALL_G]),
+        (QWEN3_CODER, "Look.\n<function=g>\n</function>\n</tool_call>", "Look.", [CALL_G]),
+        (QWEN3_CODER, "<tool_call><function=g></function><function=h></function>", "", [CALL_G, ("h", "{}")]),
+        (QWEN3_CODER, BLOCK_F + qwen('{"a": 1.50}'), "", [CALL_F, CALL_F]),
+        (MINIMAX_M2, "<invoke name=f><parameter name='a'>1.50</parameter></invoke>", "", [CALL_F]),
+        (GLM47, "<tool_call>g</tool_call><tool_call>g\n</tool_call>", "", [CALL_G, CALL_G]),
+        (KIMI_K2, "<|tool_call_begin|> g:12 <|tool_call_argument_begin|> {} <|tool_call_end|>", "", [CALL_G]),
+        (GEMMA4, '<|tool_call>call:f{a b:[None],1:<|"|>"<|"|>}', "", [("f", '{"a b":[null],"1":"\\""}')]),
     ],
 )
 def test_calls_are_recognised(spelling: CallFormat, text: str, content: str, calls: Calls) -> None:
     plan = replace(PLAN, call_format=spelling)
     assert parse(plan, text) == parse(plan, [text]) == ("", content, calls)
-    assert parse(replace(plan, parallel=False), text)[2] == calls[:1]
+    assert parse(replace(plan, parallel=False), text).calls == calls[:1]
 
 
-@pytest.mark.parametrize("spelling", CALL_FORMATS.values())
+@pytest.mark.parametrize("spelling", [spelling for spelling in CALL_FORMATS.values() if not spelling.channels])
 @pytest.mark.parametrize(
-    "body",
-    [
-        *("", "[]", "print(1)", F[:-1], F[:-5], f"[{F}, ", '{"name": "unknown", "arguments": {}}', '{"name": ["f"]}'),
-        *(f'{{"name": "f", "arguments": {bad}}}' for bad in ("[1]", "{'a': 1}", '{"a": NaN}', '{"a": "\\ud800"}')),
-        pytest.param('{"name": "f", "arguments": {"a": ' + "[" * 2_000 + "]" * 2_000 + "}}", id="deep"),
-    ],
+    "body", ["[]", "print(1)", " tags hold calls.", '{"name": ["f"]}', '{"name": "f", "arguments": [1]}', '{"a": 1}']
 )
-def test_malformed_calls_are_text(spelling: CallFormat, body: str) -> None:
+def test_markup_that_begins_no_call_is_text(spelling: CallFormat, body: str) -> None:
     text = f" Well, \n{spelling.start_marker}{body}{spelling.end_marker} "
     assert parse(replace(PLAN, call_format=spelling), text) == ("", text, [])
 
 
-@pytest.mark.parametrize("text", ['{"name": "f"}', '{"name": "f", "age": 3}', f"Write {G}"])
-def test_other_json_is_not_a_bare_call(text: str) -> None:
-    assert parse(replace(PLAN, call_format=LLAMA3), text) == ("", text, [])
+@pytest.mark.parametrize(
+    ("spelling", "text"),
+    [
+        *((LLAMA3, text) for text in ('{"name": "f"}', '{"name": "f", "age": 3}', f"Write {G}")),
+        *((QWEN3_CODER, text) for text in ("<function=other>\n</function>", "Write <function=f> to call it.")),
+    ],
+)
+def test_similar_text_without_a_marker_is_not_a_call(spelling: CallFormat, text: str) -> None:
+    assert parse(replace(PLAN, call_format=spelling), text) == ("", text, [])
+
+
+@pytest.mark.parametrize(
+    ("written", "value"),
+    [
+        ("{'a': 'it\\'s \"b\"', b: True}", {"a": 'it\'s "b"', "b": True}),
+        ('{"a": "two\nlines\t"}', {"a": "two\nlines\t"}),
+        (r'{"a": "C:\users\x64 \d+ \u00e9"}', {"a": "C:\\users\\x64 \\d+ é"}),
+        ('{"a": NaN, "b": "</tool_call>"}', {"a": "NaN", "b": "</tool_call>"}),
+    ],
+)
+def test_slips_in_json_are_repaired(written: str, value: dict[str, Any]) -> None:
+    assert parse(PLAN, f'<tool_call>{{"name": "f", "arguments": {written}}}').decoded_calls == [("f", value)]
+
+
+@pytest.mark.parametrize(
+    ("schema", "written", "value"),
+    [
+        ({"type": "string"}, "12", "12"),
+        ({"type": "string"}, "null", "null"),
+        ({"type": "string"}, "\n  a\n", "\n  a\n"),
+        ({"type": "string"}, "a\n</parameter>\nb </function>", "a\n</parameter>\nb </function>"),
+        ({"type": "string"}, "a\n<parameter=other>\nb", "a\n<parameter=other>\nb"),
+        ({"enum": ["1", "2"]}, "1", "1"),
+        ({"$ref": "#/$defs/text"}, "[1]", "[1]"),
+        ({"$ref": "#/$defs/loop"}, "[1]", [1]),
+        ({"type": "integer"}, " 12 ", 12),
+        ({"type": "integer"}, "twelve", "twelve"),
+        ({"type": "integer"}, "None", None),
+        ({"type": "boolean"}, "True", True),
+        ({"type": "array"}, "['a\\x00', {'k': None}]", ["a\0", {"k": None}]),
+        ({"type": "string", "nullable": True}, "null", None),
+        ({"type": ["string", "null"]}, "none", "none"),
+        ({"anyOf": [{"type": "string"}, {"type": "null"}]}, "12", "12"),
+        ({"anyOf": [{"type": "string"}, {"type": "array"}]}, "[1]", [1]),
+        ({"anyOf": [{"type": "string"}, {"type": "array"}]}, "[a link](b)", "[a link](b)"),
+        ({}, "1.5", 1.5),
+        ({}, "007", "007"),
+    ],
+)
+def test_values_get_the_types_of_their_schema(schema: dict[str, Any], written: str, value: object) -> None:
+    definitions = {"text": {"type": "string"}, "loop": {"anyOf": [{"$ref": "#/$defs/loop"}] * 2}}
+    parameters = {"allOf": [{"properties": {"a": schema}}], "$defs": definitions}
+    plan = OutputPlan(tools={"f": JsonSchema(parameters)}, call_format=QWEN3_CODER)
+    text = qwen(f"<parameter=a>\n{written}\n</parameter>")
+    assert parse(plan, text).decoded_calls == parse(plan, [text]).decoded_calls == [("f", {"a": value})]
+
+
+def test_a_string_flag_types_the_values_that_the_schema_does_not() -> None:
+    values = [("a", "true"), ("b", "false"), ("s", "false")]
+    tags = "".join(f'<｜DSML｜parameter name="{key}" string="{flag}">1</｜DSML｜parameter>' for key, flag in values)
+    text = f"{DSML.opening}{DSML.head % 'f'}{tags}{DSML.tail}{DSML.closing}"
+    assert parse(replace(PLAN, call_format=DSML), text).decoded_calls == [("f", {"a": "1", "b": 1, "s": "1"})]
+
+
+def test_missing_closing_tags_are_tolerated() -> None:
+    text = qwen("<parameter=s>\na\n<parameter=t>\nb")
+    assert parse(replace(PLAN, call_format=QWEN3_CODER), text * 2).decoded_calls == [("f", {"s": "a", "t": "b"})] * 2
 
 
 def test_marker_inside_constrained_content_is_content() -> None:
-    text = f"x<tool_call>{F}</tool_call>"
-    assert parse(replace(PLAN, constraint=JsonSchema({})), text) == ("", text, [])
+    assert parse(replace(PLAN, constraint=JsonSchema({})), f"x{BLOCK_F}") == ("", f"x{BLOCK_F}", [])
+
+
+def test_calls_that_the_client_has_ruled_out_are_dropped() -> None:
+    text = f"Hm. {BLOCK_F}{BLOCK_G}"
+    assert parse(replace(PLAN, tools={}, exclusive=True), text) == ("", "Hm.", [])
+    assert parse(replace(PLAN, tools={"g": JsonSchema({})}, exclusive=True), text) == ("", "Hm.", [CALL_G])
+    assert parse(replace(PLAN, tools={}), text) == ("", text, [])
 
 
 def test_reasoning_is_separated() -> None:
     assert parse(PLAN, "<think>\nHm.\n</think>\n\nYes.") == ("Hm.", "Yes.", [])
-    assert parse(PLAN, f"<think><tool_call>{G}</think><tool_call>{F}") == (f"<tool_call>{G}", "", [CALL_F])
     assert parse(PLAN, "<think>Cut </thi") == ("Cut </thi", "", [])
     assert parse(PLAN, "Use <think>a</think>") == ("", "Use <think>a</think>", [])
     assert parse(OutputPlan(reasoning=replace(THINK, start="")), "Hm.</think>Yes.") == ("Hm.", "Yes.", [])
 
 
-def test_text_and_forced_arguments_are_not_held_back() -> None:
-    assert OutputParser(PLAN).feed("Hello <tool") == [TextDelta("Hello")]
-    parser = OutputParser(replace(PLAN, forced=True))
-    parser.streaming = True
-    assert parser.feed('<tool_call>\n{"name": "f", "arguments": {"a": "x')[1:] == [ToolCallArguments(0, '{"a": "x')]
-    assert parser.finish() == []
+def test_a_call_inside_reasoning_counts_only_if_the_model_ends_there() -> None:
+    thought = f"Hm.\n{BLOCK_G}"
+    assert parse(PLAN, f"<think>{thought}\n{BLOCK_F}\n") == ("Hm.", "", [CALL_G, CALL_F])
+    assert parse(PLAN, f"<think>{thought} No.\n{BLOCK_F}") == (f"{thought} No.", "", [CALL_F])
+    assert parse(PLAN, f"<think>{thought}</think>{BLOCK_F}") == (thought, "", [CALL_F])
+    assert parse(PLAN, f"<think>{thought}", cut_short=True) == (thought, "", [])
+    draft = '<tool_call>{"name": "f", "arguments": {"s": "a'
+    assert parse(PLAN, f"<think>{draft}") == (draft, "", [])
+    assert parse(PLAN, f"<think>{draft}</think>Yes.") == (draft, "Yes.", [])
+    parser = OutputParser(PLAN)
+    assert total(parser.feed(f"<think>{thought}")) == ("Hm.", "", [])
+    assert total(parser.feed(" Or not.")) == (f"\n{BLOCK_G} Or not.", "", [])
 
 
-FRAGMENTS = st.sampled_from(
+NEXT = "<|end|><|start|>assistant"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
     [
-        *(marker for spelling in CALL_FORMATS.values() for marker in (*spelling.markers, spelling.opening + F)),
-        *(F, G, F[:27], "<think>", "</think>", "<tool", "</tool_", *'{}[]",;:\\ \nfé<'),
-    ]
+        (f"<|channel|>analysis<|message|>Hm.{NEXT}<|channel|>final<|message|>a <|end|> b", ("Hm.", "a <|end|> b", [])),
+        (
+            f"<|channel|>commentary<|message|>A{NEXT} to=functions.g<|channel|>commentary<|message|>",
+            ("", "A", [CALL_G]),
+        ),
+        ('<|channel|>analysis to=functions.f code<|message|>{"a": 1.50}', ("", "", [CALL_F])),
+        ("<|channel|>analysis to=python<|message|>print(1)", ("", "", [("python", "print(1)")])),
+        ("<|channel|>final Yes.", ("", "Yes.", [])),
+        (" Yes.", ("", " Yes.", [])),
+    ],
 )
-TEXTS = st.lists(FRAGMENTS, max_size=10).map("".join)
-SPELLINGS = st.sampled_from(list(CALL_FORMATS.values()))
+def test_harmony_headers_decide_what_a_message_is(text: str, expected: tuple[str, str, Calls]) -> None:
+    plan = replace(PLAN, call_format=HARMONY)
+    assert parse(plan, text) == parse(plan, [text]) == expected
 
 
-@settings(max_examples=500)
-@given(SPELLINGS, TEXTS, st.sets(st.integers(0, 120)), st.booleans())
-def test_result_is_independent_of_the_split(spelling: CallFormat, text: str, cuts: set[int], forced: bool) -> None:
+def test_only_a_possible_marker_is_held_back() -> None:
+    assert OutputParser(PLAN).feed("Hello <tool") == [TextDelta("Hello")]
+
+
+def test_a_forced_call_is_held_back_only_while_it_repeats_an_earlier_one() -> None:
+    parser = OutputParser(replace(PLAN, forced=True))
+    assert total(parser.feed(BLOCK_F + BLOCK_F[:-15])).calls == [CALL_F]
+    assert [getattr(delta, "text", None) for delta in parser.feed("1, ")] == [None, '{"a": 1.51, ']
+
+
+def markup(spelling: CallFormat) -> list[str]:
+    tags = [tag.replace("%s", "s") for tag in vars(spelling.arguments).values()]
+    parts = [spelling.opening, spelling.head % "f", spelling.tail, spelling.closing, spelling.content_opening]
+    return [*spelling.markers, *parts, *tags, spelling.opening + spelling.head % "f" + tags[0]]
+
+
+FRAGMENTS = [F, G, F[:27], "<think>", "</think>", "<tool", "</tool_", " " * 70, "\\u00", *"{}[]\"',;:\\ \nf1é<"]
+
+
+@settings(max_examples=1_500)
+@given(st.sampled_from(list(CALL_FORMATS.values())), st.data(), st.booleans(), st.booleans())
+def test_result_is_independent_of_the_split(spelling: CallFormat, data: st.DataObject, forced: bool, cut: bool) -> None:
+    fragments = st.sampled_from(markup(spelling)) | st.sampled_from(FRAGMENTS)
+    text = "".join(data.draw(st.lists(fragments, max_size=12)))
+    pieces = split(text, data.draw(st.sets(st.integers(0, 999))))
     plan = replace(PLAN, call_format=spelling, forced=forced)
-    pieces = [text[start:end] for start, end in pairwise([0, *sorted(cuts), None])]
-    _, content, calls = whole = parse(plan, [text], True)
-    assert parse(plan, pieces, True) == parse(plan, text, True) == whole
-    if not calls and not text.lstrip().startswith("<think>"):
-        assert content == text
+    whole = parse(plan, [text], cut_short=cut)
+    assert parse(plan, pieces, cut_short=cut) == parse(plan, text, cut_short=cut) == whole
+    if not (whole.calls or cut or spelling.channels or text.lstrip().startswith("<think")):
+        assert whole.content == text
 
 
-@given(SPELLINGS, st.dictionaries(TEXTS, TEXTS | st.lists(st.integers() | st.none()), max_size=3), st.booleans())
+TEXTS = st.lists(st.sampled_from([*FRAGMENTS, *markup(HERMES)]), max_size=6).map("".join)
+
+
+@given(
+    st.sampled_from([HERMES, LLAMA3, MISTRAL_NEMO, MISTRAL_ARGS, KIMI_K2]),
+    st.dictionaries(TEXTS, TEXTS | st.lists(st.integers() | st.floats(-1e300, 1e300) | st.none()), max_size=3),
+    st.sampled_from([None, 2]),
+)
 def test_forced_calls_are_verbatim_until_one_repeats(
-    spelling: CallFormat, value: dict[str, Any], streaming: bool
+    spelling: CallFormat, value: dict[str, Any], indent: int | None
 ) -> None:
-    arguments = json.dumps(value, ensure_ascii=False)
+    arguments = json.dumps(value, ensure_ascii=bool(indent), indent=indent)
+    assert spelling.separator is not None
     calls = spelling.separator.join(spelling.head % name + arguments + spelling.tail for name in "fgf")
-    plan = replace(PLAN, call_format=spelling, forced=True)
-    assert parse(plan, spelling.opening + calls + spelling.closing, streaming) == (
-        "",
-        "",
-        [("f", arguments), ("g", arguments)],
-    )
+    parsed = parse(replace(PLAN, call_format=spelling, forced=True), spelling.opening + calls + spelling.closing)
+    assert parsed == ("", "", [("f", arguments), ("g", arguments)])

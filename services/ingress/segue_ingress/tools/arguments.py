@@ -1,0 +1,246 @@
+"""Convert a call's arguments to JSON text while they are generated.
+
+Valid JSON passes through unchanged. Each function returns whether the arguments were complete. If they were not, the
+JSON is left open, so that no client takes the start of a file for the whole.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Container, Sequence
+
+from pydantic_core import from_json
+
+from segue_ingress.tools.formats import CallFormat, TaggedArguments
+from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink, pattern
+from segue_ingress.tools.value_types import ANY_TYPE, Schema, allowed_types, declared_parameters, type_of
+
+_WHITESPACE = re.compile(r"\s+")
+_PLAIN_CHARACTERS = re.compile(r"""[^"'\\\x00-\x1f]+""")
+_HEX_DIGITS = re.compile(r"[0-9a-fA-F]{0,8}")
+_BARE_KEY = re.compile(r".[^:{}<\n]{0,1024}")
+_BARE_VALUE = re.compile(r".[^,{}\[\]<`\n]{0,1024}")
+_TAG_KEY = re.compile(r'[^<>"\n]{0,256}')
+_NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
+_SCALAR_START = re.compile(r"\s{0,64}([\w.+-]{1,1024}\s{0,64})?")
+# Templates that print a value with Jinja's `string` filter teach the model Python's spelling.
+_CONSTANTS = {"true": "true", "True": "true", "false": "false", "False": "false", "null": "null", "None": "null"}
+_CLOSERS = {"{": "}", "[": "]"}
+_STRING = frozenset({"string"})
+
+
+def copy_json(
+    scanner: Scanner, sink: Sink, stops: Sequence[Pattern], *, raw_quote: str = "", python: bool = False
+) -> Reading[bool]:
+    """Copy the object or array that comes next, supplying the quotes and escapes that JSON needs and the text lacks.
+
+    Args:
+        scanner: The text, positioned at an opening bracket.
+        sink: Receives the JSON.
+        stops: Markup that ends the value outside a string. Brackets that are still open there are closed.
+        raw_quote: As in `JsonArguments`.
+        python: Whether strings may use Python's escapes.
+    """
+    closers: list[str] = []
+    at_key = False
+    while character := (yield from scanner.peek()):
+        if raw_quote and (yield from scanner.accept((raw_quote,))):
+            sink('"')
+            yield from scanner.copy_until([(raw_quote,)], lambda text: sink(_escape(text)))
+            if (yield from scanner.accept((raw_quote,))):
+                sink('"')
+        elif (yield from scanner.at(*stops)):
+            sink("".join(reversed(closers)))
+            return True
+        elif character in "\"'":
+            yield from copy_string(scanner, sink, python=python)
+        elif character in "{[]},:":
+            sink(scanner.advance(1))
+            if character in _CLOSERS:
+                closers.append(_CLOSERS[character])
+            elif character in "]}" and closers.pop() and not closers:
+                return True
+            at_key = character in "{," and closers[-1] == "}"
+        else:
+            text = yield from scanner.take(_BARE_KEY if at_key else _BARE_VALUE)
+            word = text.rstrip()
+            literal = None if at_key else _scalar(word)
+            sink((literal or _quote(word)) + text[len(word) :] if scanner.unread else text)
+        yield from scanner.copy(_WHITESPACE, sink)
+    return False
+
+
+def copy_string(scanner: Scanner, sink: Sink, *, python: bool = False) -> Reading[bool]:
+    """Copy the string whose opening quote comes next. A backslash that begins no escape stands for itself."""
+    quote = scanner.advance(1)
+    sink('"')
+    while True:
+        yield from scanner.copy(_PLAIN_CHARACTERS, sink)
+        character = scanner.advance(1)
+        if not character:
+            return False
+        if character == quote:
+            sink('"')
+            return True
+        sink((yield from _read_escape(scanner, quote, python)) if character == "\\" else _escape(character))
+
+
+def _read_escape(scanner: Scanner, quote: str, python: bool) -> Reading[str]:
+    """Return the JSON for the escape whose backslash was just consumed."""
+    kind = yield from scanner.peek()
+    if kind and kind in '"\\/bfnrt':
+        return "\\" + scanner.advance(1)
+    if kind == quote:
+        return scanner.advance(1)
+    length = {"u": 4, "x": 2 * python, "U": 8 * python}.get(kind)
+    digits = (yield from scanner.look(_HEX_DIGITS, 1))[:length] if length else ""
+    if len(digits) != length or not digits or int(digits, 16) > 0x10FFFF:
+        return "\\\\" if kind else ""
+    scanner.advance(1 + len(digits))
+    return f"\\u{digits}" if kind == "u" else json.dumps(chr(int(digits, 16)))[1:-1]
+
+
+class TaggedReader:
+    """Reads arguments that are written as one tag for each parameter.
+
+    Nothing in a value is escaped. A value therefore ends only where its closing tag is followed by more markup of the
+    call, and a file's text may contain that tag anywhere else.
+
+    Args:
+        scanner: The text.
+        call_format: A format with `TaggedArguments`.
+        exact: Whether a grammar guarantees the form. Otherwise the model may have left a closing tag out.
+
+    Attributes:
+        start: The markup that begins a parameter.
+    """
+
+    def __init__(self, scanner: Scanner, call_format: CallFormat, *, exact: bool) -> None:
+        tags = call_format.arguments
+        assert isinstance(tags, TaggedArguments)
+        before_key, after_key = tags.head.split("%s")
+        self.start = pattern(before_key)
+        self._scanner = scanner
+        self._after_key = pattern(after_key)
+        self._after_string_key = pattern(tags.string_head.partition("%s")[2])
+        self._padded = after_key.endswith("\n")
+        self._tail = pattern(tags.tail)
+        call_ends = [end for end in (call_format.tail, call_format.end_marker) if end]
+        ends = [pattern(tags.tail, following) for following in (before_key, *call_ends)]
+        if not exact:
+            ends.append(pattern(*call_ends, call_format.start_marker))
+        self._value_ends = [*map(_on_new_line, ends), *ends] if self._padded else ends
+        self._early_start = () if exact else _on_new_line(self.start)
+
+    def copy(self, sink: Sink, parameters: Schema) -> Reading[bool]:
+        """Copy the parameters that come next as one object, with the types that the tool's schema gives them."""
+        scanner = self._scanner
+        declared = declared_parameters(parameters)
+        remaining, separator = set(declared), ""
+        sink("{")
+        while (yield from scanner.accept(self.start)):
+            key = (yield from scanner.take(_TAG_KEY)).strip().removesuffix("'")
+            types = yield from self._read_head_end(allowed_types(declared.get(key), parameters))
+            remaining.discard(key)
+            sink(f"{separator}{_quote(key)}: ")
+            separator = ", "
+            if not (yield from self._copy_value(sink, types, remaining)):
+                return False
+            yield from scanner.accept(self._tail)
+        if scanner.cut_short and not (yield from scanner.skip_whitespace()):
+            return False
+        sink("}")
+        return True
+
+    def _read_head_end(self, types: frozenset[str]) -> Reading[frozenset[str]]:
+        """Consume the rest of a parameter's head, and narrow `types` by it. The schema wins a contradiction."""
+        scanner = self._scanner
+        if (yield from scanner.accept(self._after_string_key)):
+            types = types & _STRING or types
+        elif not (yield from scanner.accept(self._after_key)):
+            yield from scanner.accept(pattern('">'))
+        elif self._after_string_key:
+            types = types - _STRING or types
+        if self._padded and (yield from scanner.peek()) == "\n":
+            scanner.advance(1)
+        return types
+
+    def _copy_value(self, sink: Sink, types: frozenset[str], remaining: Container[str]) -> Reading[bool]:
+        scanner = self._scanner
+        if "string" not in types and (yield from scanner.skip_whitespace()) in _CLOSERS:
+            complete = yield from copy_json(scanner, sink, self._value_ends, python=True)
+            # Text after the value is passed on, since invalid JSON tells the model more than a silent loss.
+            yield from self._copy_text(lambda text: sink("".join(text.split())), remaining)
+            return complete
+        value = _RawValue(sink, types)
+        yield from self._copy_text(value.add, remaining)
+        value.end(complete=bool(scanner.unread))
+        return bool(scanner.unread)
+
+    def _copy_text(self, sink: Sink, remaining: Container[str]) -> Reading[None]:
+        """Copy up to the value's end, or up to a line that begins one of the tool's `remaining` parameters."""
+        scanner = self._scanner
+        while True:
+            yield from scanner.copy_until([*self._value_ends, self._early_start], sink)
+            key_start = (yield from scanner.match(self._early_start)) if self._early_start else None
+            if key_start is None or (yield from scanner.look(_TAG_KEY, key_start)) in remaining:
+                return
+            sink(scanner.advance(1))
+
+
+class _RawValue:
+    """A value without quotes. It is held back while it may be of one of `types` other than a string."""
+
+    def __init__(self, sink: Sink, types: frozenset[str]) -> None:
+        self._sink = sink
+        self._types = types
+        self._held: list[str] = []
+        self._is_string = False
+
+    def add(self, text: str) -> None:
+        if self._is_string:
+            self._sink(_escape(text))
+            return
+        self._held.append(text)
+        may_be_nested = self._held[0][0] in _CLOSERS and self._types & {"array", "object"}
+        if self._types == _STRING or not (may_be_nested or _SCALAR_START.fullmatch("".join(self._held))):
+            self._begin_string()
+
+    def end(self, *, complete: bool) -> None:
+        if not self._is_string:
+            if literal := self._literal("".join(self._held)):
+                self._sink(literal)
+                return
+            self._begin_string()
+        if complete:
+            self._sink('"')
+
+    def _begin_string(self) -> None:
+        self._is_string = True
+        self._sink('"' + _escape("".join(self._held)))
+
+    def _literal(self, text: str) -> str | None:
+        """Return the JSON of `text` if it is not a string. Where no string is allowed, any other type is preferred."""
+        text, types = (text, self._types) if "string" in self._types else (text.strip(), ANY_TYPE)
+        literal = text if text[:1] in _CLOSERS else _scalar(text)
+        try:
+            return literal if literal and type_of(from_json(literal, allow_inf_nan=False)) in types else None
+        except ValueError:
+            return None
+
+
+def _on_new_line(words: Pattern) -> Pattern:
+    return ("\n" + words[0], *words[1:])
+
+
+def _scalar(word: str) -> str | None:
+    return word if _NUMBER.fullmatch(word) else _CONSTANTS.get(word)
+
+
+def _quote(text: str) -> str:
+    return json.dumps(text, ensure_ascii=False)
+
+
+def _escape(text: str) -> str:
+    return _quote(text)[1:-1]
