@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 def abbreviate(text: str, max_characters: int = 200) -> str:
@@ -50,6 +50,15 @@ class ApiError(Exception):
         if self.retry_after_s is None:
             return {}
         return {"retry-after": str(max(1, math.ceil(self.retry_after_s)))}
+
+    def with_retry_hint(self) -> ApiError:
+        """Return the error for a stream whose headers are sent, with Retry-After as part of the message.
+
+        The wording matters: Codex takes its delay from it, and opencode decides by it whether to retry.
+        """
+        if self.retry_after_s is None:
+            return self
+        return replace(self, message=f"{self.message} (try again in {self.headers()['retry-after']} s)")
 
 
 def bad_request(message: str, param: str | None = None, code: str | None = None) -> ApiError:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator
+from typing import Literal
 
 from pydantic_core import from_json, to_json
 
@@ -90,14 +91,14 @@ class Reply:
     def _delta(self, kind: str, **fields: str) -> Json:
         return {"type": "content_block_delta", "index": len(self._closed_blocks), "delta": {"type": kind, **fields}}
 
-    def _close(self) -> Iterator[Json]:
+    def _close(self, *, cut_short: bool = False) -> Iterator[Json]:
         if self._open_block is None:
             return
         block, text = dict(self._open_block), self._open_text.getvalue()
         if block["type"] == "text":
             block["text"] = text
         elif block["type"] == "tool_use":
-            block["input"] = _tool_input(text)
+            block["input"] = _tool_input(text, cut_short)
         else:
             block["thinking"] = "" if self._omit_thinking else text
             block["signature"] = thinking_signature(text if self._omit_thinking else "")
@@ -109,7 +110,7 @@ class Reply:
     def _finish(self, result: Finished) -> Iterator[Json]:
         if self._open_block is None and self._max_tokens:
             yield from self._open(_EMPTY_TEXT)  # Applications commonly read `content[0].text` without checking.
-        yield from self._close()
+        yield from self._close(cut_short=result.finish_reason == "length")
         reason = self._stop_reason(result)
         stop = {"stop_reason": reason, "stop_sequence": result.stop_reason if reason == "stop_sequence" else None}
         usage = _usage(result, result.completion_tokens, result.reasoning_tokens)
@@ -124,7 +125,10 @@ class Reply:
             return "stop_sequence"
         if result.finish_reason == "stop":
             return "end_turn"
-        return "max_tokens" if result.completion_tokens >= self._max_tokens else "model_context_window_exceeded"
+        # Clients recognise a call that was cut short by `max_tokens`, whatever has cut it.
+        ends_in_call = any(block["type"] == "tool_use" for block in self._closed_blocks[-1:])
+        at_limit = result.completion_tokens >= self._max_tokens
+        return "max_tokens" if at_limit or ends_in_call else "model_context_window_exceeded"
 
 
 def _usage(prompt: Started | Finished, output_tokens: int = 0, thinking_tokens: int = 0) -> Json:
@@ -138,11 +142,21 @@ def _usage(prompt: Started | Finished, output_tokens: int = 0, thinking_tokens: 
     }
 
 
-def _tool_input(arguments: str) -> Json:
-    """Parse a call's arguments. If they were cut short, keep the complete members, as the SDK does in a stream."""
+def _tool_input(arguments: str, cut_short: bool) -> Json:
+    """Parse a call's arguments. A part of a value is never returned, because it would look like the whole value.
+
+    Arguments that were cut short lose their last member. Others that are not a JSON object give no members.
+    """
+    if (whole := _parse_object(arguments, allow_partial=False)) is not None:
+        return whole
+    members = _parse_object(arguments, allow_partial="trailing-strings") if cut_short else None
+    return dict(list((members or {}).items())[:-1])
+
+
+def _parse_object(text: str, allow_partial: bool | Literal["trailing-strings"]) -> Json | None:
     try:
         # A number such as 1e999 is parsed as infinity, which a JSON response cannot hold.
-        value = from_json(to_json(from_json(arguments, allow_partial=True), inf_nan_mode="null"))
+        value = from_json(to_json(from_json(text, allow_partial=allow_partial), inf_nan_mode="null"))
     except ValueError:
-        return {}
-    return value if isinstance(value, dict) else {}
+        return None
+    return value if isinstance(value, dict) else None

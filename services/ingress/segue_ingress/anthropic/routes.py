@@ -92,7 +92,15 @@ def _error_body(error: ApiError) -> Json:
     return {"type": "error", "error": body}
 
 
-_ERRORS = ErrorFormat(_error_body, event_name="error")
+def _error_events(error: ApiError) -> list[Json]:
+    event = _error_body(error)
+    if error.code == "overloaded":
+        # Claude Code streams again only after this type. After any other it retries without a stream or keep-alives.
+        event["error"]["type"] = "overloaded_error"
+    return [event]
+
+
+_ERRORS = ErrorFormat(_error_body, _error_events)
 ROUTES = [
     HttpRoute("POST", "/v1/messages", create_message, MessagesBody, _ERRORS),
     HttpRoute("POST", "/v1/messages/count_tokens", count_tokens, PromptBody, _ERRORS),

@@ -6,7 +6,7 @@ import asyncio
 import time
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -68,10 +68,15 @@ class JsonResponse:
 
 @dataclass(frozen=True)
 class ErrorFormat:
-    """How an API reports an error, in a response or as the last event of a stream."""
+    """How an API reports an error.
+
+    Attributes:
+        body: Returns the body of an error response.
+        events: Returns the events that end a stream, each named after its `type`. By default, the body is sent.
+    """
 
     body: Callable[[ApiError], Mapping[str, object]]
-    event_name: str | None = None
+    events: Callable[[ApiError], Sequence[Mapping[str, Any]]] | None = None
 
 
 OPENAI_ERRORS = ErrorFormat(ApiError.body)
@@ -244,18 +249,20 @@ class Endpoint:
             exchange.resources.close()
 
     async def _send_error(self, exchange: Exchange, error: ApiError, span: Span) -> int:
-        response, body = exchange.response, exchange.errors.body(error)
+        response, errors = exchange.response, exchange.errors
         if error.status >= 500:
             span.set_status(Status(StatusCode.ERROR, error.message))
         try:
             if response.streaming:
                 # Status 200 is already sent. Leaving out `[DONE]` shows the client that the stream is incomplete.
                 self._context.metrics.counters.errors_after_start += 1
-                await response.send_event(body, exchange.errors.event_name)
+                late = error.with_retry_hint()
+                for event in errors.events(late) if errors.events else [errors.body(late)]:
+                    await response.send_event(event, str(event["type"]) if errors.events else None)
                 await response.end_stream()
             else:
                 exchange.resources.close()  # The response may have to wait for the rest of a refused upload.
-                await response.send_json(body, error.status, error.headers())
+                await response.send_json(errors.body(error), error.status, error.headers())
         except ClientDisconnectedError:
             return _record_disconnect(span)
         return error.status

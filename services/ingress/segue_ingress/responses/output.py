@@ -10,20 +10,21 @@ Only one item is open at a time. A response that is not streamed is built in the
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count
+
+from pydantic_core import from_json
 
 from segue_ingress.errors import ApiError
 from segue_ingress.inference.events import Event, Finished, Json, KeepAlive, Logprob, Started, Tokens
 from segue_ingress.responses.items import output_text
 from segue_ingress.responses.records import new_item_id
 from segue_ingress.responses.request_fields import ResponsesBody
-from segue_ingress.responses.tools import ToolSet, custom_input
+from segue_ingress.responses.tools import CustomInputStream, ToolSet, custom_input
 from segue_ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
 
 _DELTA_EVENTS = {
-    "message": "output_text.delta",
     "reasoning": "reasoning_text.delta",
     "function_call": "function_call_arguments.delta",
     "custom_tool_call": "custom_tool_call_input.delta",
@@ -38,6 +39,7 @@ class _OpenItem:
     announced: Json
     pieces: list[str] = field(default_factory=list)
     logprobs: list[Json] = field(default_factory=list)
+    custom_input: CustomInputStream = field(default_factory=CustomInputStream)
 
     @property
     def type(self) -> str:
@@ -93,15 +95,14 @@ class ResponseBuilder:
     def final_event(self) -> Json:
         return self._event(self.response["status"], response=self.response)
 
-    def error_event(self, error: ApiError) -> Json:
-        """Return the `error` event. Its documented fields are flat, but the SDKs raise only for a nested `error`."""
+    def error_events(self, error: ApiError) -> list[Json]:
+        """Return `error`, which the SDKs raise, and `response.failed`, by whose code Codex decides to retry."""
+        # The documented fields are flat, but the SDKs raise only for a nested `error`.
         fields = {"code": error.code, "message": error.message, "param": error.param}
-        return {"type": "error", "sequence_number": next(self._sequence), **fields, **error.body()}
-
-    def failed_event(self, error: ApiError) -> Json:
+        event = {"type": "error", "sequence_number": next(self._sequence), **fields, **error.body()}
         details = {"code": _ERROR_CODES.get(error.status, "server_error"), "message": error.message}
         self.response = self.response | {"status": "failed", "error": details, "output": self._output, "store": False}
-        return self.final_event()
+        return [event, self.final_event()]
 
     def _translate(self, event: Event) -> Iterator[Json]:
         match event:
@@ -133,8 +134,7 @@ class ResponseBuilder:
             # An agent's tools and instructions can be a megabyte, which the client has received already.
             return self._event("in_progress", response=self.response | {"tools": [], "instructions": None})
         # A client may replace its copy of the response with that of `response.in_progress`, and lose the open item.
-        logprobs: Json = {"logprobs": []} if self._item.type == "message" else {}
-        return self._item_event(_DELTA_EVENTS[self._item.type], delta="", **logprobs)
+        return self._delta("")
 
     def _ensure_open(self, item_type: str, **fields: object) -> Iterator[Json]:
         if self._item is None or self._item.type != item_type:
@@ -158,39 +158,53 @@ class ResponseBuilder:
         yield self._event("output_item.added", output_index=len(self._output), item=self._item.announced)
 
     def _append(self, text: str) -> Iterator[Json]:
-        """Add to the open item. A custom tool's input is sent at its end, when it can be unwrapped."""
         item = self._item
         assert item is not None
         item.pieces.append(text)
         tokens, self._pending_logprobs = self._pending_logprobs, []
-        if item.type == "message":
-            logprobs = [_logprob(token) | {"top_logprobs": [_logprob(top) for top in token.top]} for token in tokens]
-            item.logprobs += logprobs
-            yield self._item_event("output_text.delta", delta=text, logprobs=logprobs)
-        elif item.type == "reasoning":
-            yield self._item_event("reasoning_text.delta", delta=text)
-        elif item.type == "function_call":
-            yield self._item_event("function_call_arguments.delta", delta=text)
+        if item.type != "custom_tool_call":
+            yield self._delta(text, tokens)
+        elif unwrapped := item.custom_input.feed(text):
+            yield self._delta(unwrapped)
+
+    def _delta(self, text: str, tokens: Sequence[Logprob] = ()) -> Json:
+        item = self._item
+        assert item is not None
+        if item.type != "message":
+            return self._item_event(_DELTA_EVENTS[item.type], delta=text)
+        logprobs = [_logprob(token) | {"top_logprobs": [_logprob(top) for top in token.top]} for token in tokens]
+        item.logprobs += logprobs
+        return self._item_event("output_text.delta", delta=text, logprobs=logprobs)
 
     def _close(self, status: str) -> Iterator[Json]:
         item = self._item
         if item is None:
             return
         done, text = item.announced | {"status": status}, "".join(item.pieces)
+        # Codex runs every call that is reported as done, whatever its status. Truncated JSON fails there, but missing
+        # arguments or truncated free text would run, so such a call appears only in the final response.
+        withheld = False
         if item.type == "function_call":
             done["arguments"] = text
-            yield self._item_event("function_call_arguments.done", name=done["name"], arguments=text)
+            withheld = status == "incomplete" and not text.strip()
+            if not withheld:
+                yield self._item_event("function_call_arguments.done", name=done["name"], arguments=text)
         elif item.type == "custom_tool_call":
-            done["input"] = custom_input(text)
-            yield self._item_event("custom_tool_call_input.delta", delta=done["input"])
-            yield self._item_event("custom_tool_call_input.done", input=done["input"])
+            withheld = status == "incomplete" and not _is_json(text)
+            streamed = item.custom_input.text
+            done["input"] = streamed if withheld else custom_input(text)
+            if done["input"] != streamed and done["input"].startswith(streamed):
+                yield self._delta(done["input"].removeprefix(streamed))
+            if not withheld:
+                yield self._item_event("custom_tool_call_input.done", input=done["input"])
         else:
             part = item.part()
             done["content"] = [part]
             logprobs = {"logprobs": item.logprobs} if item.type == "message" else {}
             yield self._item_event(f"{part['type']}.done", text=text, **logprobs)
             yield self._item_event("content_part.done", part=part)
-        yield self._event("output_item.done", output_index=len(self._output), item=done)
+        if not withheld:
+            yield self._event("output_item.done", output_index=len(self._output), item=done)
         self._output.append(done)
         self._item = None
 
@@ -218,6 +232,14 @@ class ResponseBuilder:
 
     def _event(self, kind: str, /, **fields: object) -> Json:
         return {"type": f"response.{kind}", "sequence_number": next(self._sequence), **fields}
+
+
+def _is_json(text: str) -> bool:
+    try:
+        from_json(text)
+    except ValueError:
+        return False
+    return True
 
 
 def _logprob(token: Logprob) -> Json:

@@ -83,13 +83,8 @@ async def _generate(
             if body.stream:
                 await _send(exchange, stream_event)
 
-    try:
-        (finished,) = await generation.run(builder.response["id"], on_event, stream=bool(body.stream))
-    except ApiError as error:
-        if exchange.response.streaming:
-            await _send(exchange, builder.error_event(error))
-            exchange.errors = ErrorFormat(builder.failed_event, "response.failed")
-        raise
+    exchange.errors = ErrorFormat(ApiError.body, builder.error_events)
+    (finished,) = await generation.run(builder.response["id"], on_event, stream=bool(body.stream))
     return finished
 
 

@@ -7,6 +7,7 @@ is shown as a function with the single string parameter `input`.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
@@ -28,6 +29,12 @@ _CUSTOM_PARAMETERS = {
     "required": ["input"],
     "additionalProperties": False,
 }
+_INPUT_OPENING = re.compile(r'\s*\{\s*"input"\s*:\s*"')
+# Whole characters of a JSON string: plain text, a short escape, a \u escape or a surrogate pair.
+_STRING_CHARACTERS = re.compile(
+    r'(?:[^"\\]+|\\["\\/bfnrt]|\\u(?i:(?!d[89a-f])[0-9a-f]{4}|d[89ab][0-9a-f]{2}\\(?-i:u)d[c-f][0-9a-f]{2}))++'
+)
+_MAX_PENDING_CHARACTERS = 64
 
 
 class _CallableTool(Body):
@@ -128,8 +135,8 @@ class ToolSet:
         self.functions = list(functions.values())
 
     def target(self, name: str) -> CallTarget:
-        """Return the tool behind one of `functions`."""
-        return self._targets[name]
+        """Return the tool that the model called. An unknown one is a function, whose call the client can refuse."""
+        return self._targets.get(name) or CallTarget(name)
 
 
 def translate_choice(choice: AnyToolChoice) -> tuple[ToolChoice, list[str] | None]:
@@ -164,10 +171,36 @@ def custom_arguments(text: str) -> str:
 
 
 def custom_input(arguments: str) -> str:
-    """Unwrap a custom tool's input, which may be cut short. Arguments of another shape are returned as they are."""
+    """Unwrap a custom tool's input. Arguments of another shape are returned as they are."""
     try:
-        parsed = from_json(arguments, allow_partial="trailing-strings")
+        parsed = from_json(arguments)
     except ValueError:
         return arguments
     text = parsed.get("input") if isinstance(parsed, dict) else None
     return text if isinstance(text, str) else arguments
+
+
+class CustomInputStream:
+    """Unwrap a custom tool's input while its arguments arrive. Arguments of another shape give no text."""
+
+    def __init__(self) -> None:
+        self._pieces: list[str] = []
+        self._pending = ""
+        self._in_string = False
+
+    @property
+    def text(self) -> str:
+        """Everything that `feed` has returned."""
+        return "".join(self._pieces)
+
+    def feed(self, arguments: str) -> str:
+        """Take more of the arguments, and return the input that they add."""
+        text, piece = self._pending + arguments, ""
+        if not self._in_string and (opening := _INPUT_OPENING.match(text)):
+            text, self._in_string = text[opening.end() :], True
+        if self._in_string and (characters := _STRING_CHARACTERS.match(text)):
+            text, piece = text[characters.end() :], json.loads(f'"{characters[0]}"', strict=False)
+            self._pieces.append(piece)
+        # What is left is either short and unfinished, or begins with something that never matches, such as the end.
+        self._pending = text[:_MAX_PENDING_CHARACTERS]
+        return piece

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import httpx
@@ -18,6 +19,8 @@ from openai.types.chat import ChatCompletionChunk
 
 from segue.contracts.v1.common_pb2 import FinishReason
 from segue.tunnel import CloseReason
+from segue_ingress.inference.choice_output import ChoiceOutput
+from segue_ingress.tenants.quota import Allowance
 from tests.services.ingress.anthropic.test_routes import accumulate
 from tests.services.ingress.responses.support import TEMPLATE, WEATHER, accumulate_response, spelt_out
 from tests.services.ingress.support.fakes import RouterCall, stalls_after
@@ -77,8 +80,9 @@ every_api = pytest.mark.parametrize("api", APIS.values(), ids=APIS)
 class Stream:
     """A client's view of one stream, and the router's call behind it."""
 
-    def __init__(self, api: Api, response: httpx.Response, call: RouterCall) -> None:
-        self.call = call
+    call: RouterCall
+
+    def __init__(self, api: Api, response: httpx.Response) -> None:
         self.events: list[Any] = []
         self._api = api
         self._lines = response.aiter_lines()
@@ -123,7 +127,9 @@ async def opened(harness: Harness, api: Api, **fields: Any) -> AsyncIterator[Str
     body = {"model": "m", "stream": True, **api.body, **fields}
     async with asyncio.timeout(TIMEOUT_S), harness.http.stream("POST", api.path, json=body) as response:
         assert response.status_code == 200
-        yield Stream(api, response, await harness.router.next())
+        stream = Stream(api, response)
+        stream.call = await harness.router.next()
+        yield stream
     await harness.wait_idle()
 
 
@@ -232,3 +238,44 @@ async def test_a_refusal_within_the_interval_keeps_its_status(folder: Path, api:
     async with running(folder, sheds) as harness:
         response = await harness.http.post(api.path, json={"model": "m", "stream": True, **api.body})
     assert (response.status_code, response.headers["retry-after"]) == (429, "7")
+
+
+@pytest.mark.parametrize("code", [grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.UNAVAILABLE])
+@every_api
+async def test_a_later_refusal_is_an_event_that_agents_retry(harness: Harness, api: Api, code: grpc.StatusCode) -> None:
+    async with opened(harness, api) as stream:
+        await stream.keep_alives()
+        stream.call.fail(code, "busy", retry_after_ms=7_000)
+        events = await stream.rest()
+    (error,) = (event["error"] for event in events if "error" in event)
+    assert error["message"].endswith("(try again in 7 s)") and "[DONE]" not in events
+    if api is APIS["messages"]:
+        assert error["type"] == "overloaded_error"
+    elif api is APIS["responses"]:
+        assert accumulate_response(events).error.code in ("rate_limit_exceeded", "server_error")
+
+
+async def test_a_bug_in_a_responses_stream_is_reported_in_its_format(harness: Harness) -> None:
+    async with opened(harness, APIS["responses"]) as stream:
+        with patch.object(ChoiceOutput, "feed", side_effect=ZeroDivisionError):
+            stream.generate("a")
+            assert accumulate_response(await stream.rest()).error.code == "server_error"
+
+
+async def test_a_stream_moves_while_its_tenant_waits_for_allowance(harness: Harness) -> None:
+    allowed = asyncio.Event()
+
+    @asynccontextmanager
+    async def pause(*_: object) -> AsyncIterator[None]:
+        await allowed.wait()
+        yield
+
+    api, submitted = APIS["chat"], len(harness.router.calls)
+    with patch.object(Allowance, "slice", pause):
+        async with harness.http.stream("POST", api.path, json={"stream": True, **api.body}) as response:
+            stream = Stream(api, response)
+            await stream.keep_alives()
+            assert len(harness.router.calls) == submitted
+            allowed.set()
+            stream.call = await harness.router.next()
+            assert (await stream.finish())[-1] == "[DONE]"
