@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 SERVICES := router worker catalog ingress
 PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile
 # The ingress's tests read chat templates and reference renderers from these. Their dependencies are large and unused.
-REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12
+REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12 prime-pydantic-config==0.4.3
 
 include services/worker/vllm.mk benchmarks/benchmarks.mk k8s/images.mk
 

@@ -148,7 +148,7 @@ class TaggedReader:
             if not (yield from self._copy_value(sink, types, remaining)):
                 return False
             yield from scanner.accept(self._tail)
-        if scanner.cut_short and not (yield from scanner.skip_whitespace()):
+        if (yield from scanner.accept_cut()):
             return False
         sink("}")
         return True

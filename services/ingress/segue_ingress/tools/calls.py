@@ -122,12 +122,13 @@ class CallReader:
             self.after_block = True
             yield from scanner.skip_whitespace()
             self.after_block = False
+            yield from scanner.accept_cut()
             listener.markup(scanner.pop_consumed())
 
     def _give_up(self, *, certain: bool) -> Reading[None]:
         """Report what was consumed as text, unless it is the start of a call that a limit cut short."""
         scanner, name, self._name = self._scanner, self._name, None
-        ends_here = not (yield from scanner.skip_whitespace()) and scanner.cut_short
+        ends_here = yield from scanner.accept_cut()
         if ends_here and name is not None and (certain or name in self._plan.tools):
             self._listener.start_call(name)
             self._end_call(complete=False)

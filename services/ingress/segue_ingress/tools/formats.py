@@ -119,7 +119,8 @@ def _one_call_per_block(start: str, end: str, *, inside: str = "", between: str 
 
 def _all_calls_in_one_block(start: str, end: str, *, inside: str = "", **fields: object) -> CallFormat:
     """Describe a format that writes `start inside call inside call inside end`."""
-    return _one_call_per_block(start, end, inside=inside, **{"separator": inside, "reasoning": THINK, **fields})
+    blocks = _one_call_per_block(start, end, inside=inside, separator=inside, reasoning=THINK)
+    return replace(blocks, **fields)  # type: ignore[arg-type]
 
 
 def _dsml(block: str, space: str = "") -> CallFormat:

@@ -79,6 +79,15 @@ class Scanner:
         yield from self.take(_GAP)
         return (yield from self.peek())
 
+    def accept_cut(self) -> Reading[bool]:
+        """Return whether a limit ends the text here. A rest that is too short to be matched as markup is consumed."""
+        yield from self.skip_whitespace()
+        while len(self.unread) < _MIN_PARTIAL_MATCH and not self.ended:
+            yield
+        cut = self.cut_short and len(self.unread) < _MIN_PARTIAL_MATCH
+        self.advance(len(self.unread) if cut else 0)
+        return cut
+
     def match(self, words: Pattern, start: int = 0) -> Reading[int | None]:
         """Return the end of `words` if they begin exactly at `start`, without consuming them."""
         position = start

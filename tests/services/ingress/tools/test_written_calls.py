@@ -1,0 +1,142 @@
+"""Random calls survive the round trip through a family's own writer and the parser.
+
+The writers are the makers' chat templates, from `trl`. For the families that it lacks, they are the Python ports in
+`renderers`. DeepSeek V3.2 and Mistral's two list formats have neither.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from renderers.deepseek_v4 import DeepSeekV4Renderer
+from renderers.kimi_k2 import KimiK2Renderer
+from renderers.minimax_m2 import MiniMaxM2Renderer
+
+from segue_ingress.text.jinja import JinjaTemplate
+from segue_ingress.tools.constraints import JsonSchema
+from segue_ingress.tools.formats import CALL_FORMATS
+from segue_ingress.tools.parser import OutputParser
+from segue_ingress.tools.plan import OutputPlan
+from segue_ingress.tools.value_types import type_of
+from tests.services.ingress.support.parsing import parse, split, total
+from tests.services.ingress.support.real_templates import FAMILIES, Family
+
+Json = dict[str, Any]
+Call = tuple[str, Json]
+
+RENDERERS = {"kimi_k2": KimiK2Renderer, "minimax_m2": MiniMaxM2Renderer, "deepseek_v4": DeepSeekV4Renderer}
+WRITERS = {name: family for name, family in FAMILIES.items() if family.is_real or name in RENDERERS} | {
+    "qwen3_coder with Python literals": Family("qwen3_coder_v2", "qwen3_coder", "<|im_end|>"),
+    "gemma4 with None": Family("gemma4", "gemma4", "<turn|>", "<|tool_response>"),
+}
+ONE_CALL = ("llama3", "gpt_oss")
+ARGUMENTS_AS_TEXT = ("deepseek_v3", "deepseek_v31")
+QUESTION = "THE QUESTION"
+
+CODE = [
+    *("def f(x):\n", "    return x\n", "\tif a < b && c > d {\r\n", 'print("it\'s")', "\\n", "\\", "```json\n", "\n\n"),
+    *("<div>", "</div>", "<tool_call>", "<think>", "<|im_start|>", "{", "}", "[1]", "null", "True", "12", " ", "é日🙂"),
+]
+TEXTS = st.lists(st.sampled_from(CODE) | st.text(max_size=3), max_size=6).map("".join)
+KEYS = st.from_regex(r"[a-zA-Z_][\w-]{0,5}", fullmatch=True).filter(lambda key: not hasattr({}, key))
+SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXTS
+VALUES = st.recursive(SCALARS, lambda v: st.lists(v, max_size=3) | st.dictionaries(KEYS, v, max_size=3), max_leaves=5)
+NAMES = st.sampled_from(["write", "Read", "mcp__files__list", "fs.stat", "get-weather"])
+CALLS = st.dictionaries(NAMES, st.dictionaries(KEYS, VALUES, max_size=4), min_size=1, max_size=3)
+
+
+class CodePoints:
+    """A tokenizer for `renderers`, with one id for each character. A control token gets an id when it is first seen."""
+
+    unk_token_id = None
+    FIRST_CONTROL_ID = 0x110000
+
+    def __init__(self) -> None:
+        self._controls: list[str] = []
+
+    def convert_tokens_to_ids(self, token: str) -> int:
+        if token not in self._controls:
+            self._controls.append(token)
+        return self.FIRST_CONTROL_ID + self._controls.index(token)
+
+    def encode(self, text: str, **_options: object) -> list[int]:
+        is_control = re.fullmatch(r"<｜[\w▁]+｜>|｜DSML｜|</?think>", text)
+        return [self.convert_tokens_to_ids(text)] if is_control else list(map(ord, text))
+
+    def decode(self, ids: list[int]) -> str:
+        first = self.FIRST_CONTROL_ID
+        return "".join(self._controls[i - first] if i >= first else chr(i) for i in ids)
+
+
+@cache
+def conversation_writer(name: str) -> Callable[[list[Json]], str]:
+    if name in RENDERERS:
+        tokenizer = CodePoints()
+        renderer = RENDERERS[name](tokenizer)
+        return lambda messages: tokenizer.decode(renderer.render_ids(messages))
+    family = WRITERS[name]
+    template = JinjaTemplate(family.source, {"bos_token": "", "eos_token": family.eos})
+    return partial(template.render, add_generation_prompt=False)
+
+
+def write(name: str, calls: list[Call]) -> str:
+    """Return what a model of the family generates for `calls`, without its stop token."""
+    family, encode = WRITERS[name], json.dumps if name in ARGUMENTS_AS_TEXT else dict
+    spelling = CALL_FORMATS[family.call_format]
+    tool_calls = [
+        {"id": f"functions.{tool}:{i}", "type": "function", "function": {"name": tool, "arguments": encode(arguments)}}
+        for i, (tool, arguments) in enumerate(calls)
+    ]
+    messages = [{"role": "user", "content": QUESTION}, {"role": "assistant", "content": "", "tool_calls": tool_calls}]
+    turn = conversation_writer(name)(messages).partition(QUESTION)[2]
+    start = turn.index(" to=" if spelling.channels else "{" if spelling.bare else spelling.start_marker)
+    return turn[start:].rstrip().removesuffix(family.call_end or family.eos)
+
+
+def plan_for(name: str, calls: list[Call]) -> OutputPlan:
+    tools = {
+        tool: JsonSchema({"properties": {key: {"type": type_of(value)} for key, value in arguments.items()}})
+        for tool, arguments in calls
+    }
+    return OutputPlan(tools=tools, call_format=CALL_FORMATS[WRITERS[name].call_format])
+
+
+@pytest.mark.parametrize("name", WRITERS)
+@settings(max_examples=40)
+@given(CALLS, st.sets(st.integers(0, 9_999), max_size=30))
+def test_random_calls_come_back(name: str, arguments_by_tool: dict[str, Json], cuts: set[int]) -> None:
+    calls = list(arguments_by_tool.items())[: 1 if name in ONE_CALL else None]
+    parsed = parse(plan_for(name, calls), split(write(name, calls), cuts))
+    assert (parsed.reasoning, parsed.content) == ("", "")
+    assert json.dumps(parsed.decoded_calls, sort_keys=True) == json.dumps(calls, sort_keys=True)  # 1 is not True.
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_arguments_stream_and_a_cut_call_stays_a_call(name: str) -> None:
+    calls: list[Call] = [("write", {"path": "a.py", "text": "one two"}), ("edit", {"edits": [{"new": "three four"}]})]
+    calls = calls[: 1 if name in ONE_CALL else None]
+    plan, text = plan_for(name, calls), write(name, calls)
+    for word in ("one", "three")[: len(calls)]:
+        streamed = total(OutputParser(plan).feed(text[: text.index(word) + len(word)]))
+        assert streamed.calls[-1][1].endswith(f'"{word}')
+    for length in range(text.index("write"), len(text)):
+        cut = parse(plan, [text[:length]], cut_short=True)
+        assert not cut.content or (name == "llama3" and not cut.calls)  # Llama's calls begin like any JSON answer.
+        assert cut.calls or length <= text.index("write") + len("write:0")
+        for (tool, written), expected in zip(cut.calls, calls, strict=False):
+            assert not is_json(written) or (tool, json.loads(written)) == expected
+
+
+def is_json(text: str) -> bool:
+    try:
+        json.loads(text)
+    except ValueError:
+        return False
+    return True
