@@ -64,11 +64,11 @@ def part(kind: str, value: Any, **fields: Any) -> list[Json]:
 SHARED = {
     "honoured": {
         **alone(n=2, temperature=0.5, top_p=0.5, frequency_penalty=1, presence_penalty=1, logit_bias={"7": 5}, seed=9),
-        **alone(stop="a", stream=True, max_tokens=2, top_k=3, min_p=0.5, repetition_penalty=1.5, min_tokens=2),
+        **alone(stop=["h", "a"], stream=True, max_tokens=2, top_k=3, min_p=0.5, repetition_penalty=1.5, min_tokens=2),
         **alone(ignore_eos=True, stop_token_ids=[9], prompt_logprobs=1, return_token_ids=True, priority=1),
         **alone(guided_json=json.dumps(SCHEMA), guided_regex="a", guided_choice=["a"], guided_grammar='start: "a"'),
         **within("", "skip_special_tokens", skip_special_tokens=False, max_tokens=99),
-        **within("", "include_stop_str_in_output", include_stop_str_in_output=True, stop="b"),
+        **within("", "include_stop_str_in_output", include_stop_str_in_output=True, stop=["m", "b"]),
         **within("", "truncate_prompt_tokens truncation_side", truncate_prompt_tokens=2, truncation_side="right"),
         **within("stream_options", "include_usage continuous_usage_stats", stream=True, stream_options=STREAM_OPTIONS),
         **within("response_format.json_schema", "schema strict", response_format=FORMAT),

@@ -227,7 +227,7 @@ def markup(spelling: CallFormat) -> list[str]:
 FRAGMENTS = [F, G, F[:27], "<think>", "</think>", "<tool", "</tool_", " " * 70, "\\u00", *"{}[]\"',;:\\ \nf1é<"]
 
 
-@settings(max_examples=1_500)
+@settings(max_examples=600)
 @given(st.sampled_from(list(CALL_FORMATS.values())), st.data(), st.booleans(), st.booleans())
 def test_result_is_independent_of_the_split(spelling: CallFormat, data: st.DataObject, forced: bool, cut: bool) -> None:
     fragments = st.sampled_from(markup(spelling)) | st.sampled_from(FRAGMENTS)

@@ -45,7 +45,7 @@ CODE = [
     *("<div>", "</div>", "<tool_call>", "<think>", "<|im_start|>", "{", "}", "[1]", "null", "True", "12", " ", "é日🙂"),
 ]
 TEXTS = st.lists(st.sampled_from(CODE) | st.text(max_size=3), max_size=6).map("".join)
-KEYS = st.from_regex(r"[a-zA-Z_][\w-]{0,5}", fullmatch=True).filter(lambda key: not hasattr({}, key))
+KEYS = st.from_regex(r"[a-zA-Z_][\w-]{0,5}", fullmatch=True)
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXTS
 VALUES = st.recursive(SCALARS, lambda v: st.lists(v, max_size=3) | st.dictionaries(KEYS, v, max_size=3), max_leaves=5)
 NAMES = st.sampled_from(["write", "Read", "mcp__files__list", "fs.stat", "get-weather"])
