@@ -1,8 +1,8 @@
 """Requests that real clients send or that broke other servers, as checks for a cluster with any engine.
 
-Each line of api_cases.jsonl has a request, its expected `status`, and `why` it matters. `after` names a case that must
-run first. `check` is a Python expression over `r` (the JSON response, or a stream's list of events), `h` (the headers)
-and `page_size`. The cluster must serve `MODEL` with its full context of 8,192 tokens.
+Each line of api_cases.jsonl and agent_cases.jsonl has a request, its expected `status`, and `why` it matters. `after`
+names a case that must run first. `check` is a Python expression over `r` (the JSON response, or a stream's list of
+events), `h` (the headers) and `page_size`. The cluster must serve `MODEL` with its full context of 8,192 tokens.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from pathlib import Path
 from tests.support.deployment import Deployment
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-_LINES = Path(__file__).with_suffix(".jsonl").read_text(encoding="utf-8").splitlines()
+_FILES = [Path(__file__).with_name(name) for name in ("api_cases.jsonl", "agent_cases.jsonl")]
+_LINES = [line for path in _FILES for line in path.read_text(encoding="utf-8").splitlines()]
 CASES = {case["name"]: case for case in map(json.loads, _LINES)}
 
 

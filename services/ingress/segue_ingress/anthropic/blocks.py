@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Iterable
 from typing import Annotated, Any, Literal, Protocol
 
@@ -10,8 +9,8 @@ from pydantic import Field
 
 from segue_ingress.http.fields import Body, Items, Metadata, only_types, unsupported
 from segue_ingress.http.omissions import OrOmitted, omit_if
+from segue_ingress.inference.packed_reasoning import unpack_reasoning
 
-_SIGNATURE_PREFIX = "segue:"
 _BY_TYPE = Field(discriminator="type")
 _Citations = Annotated[Any, unsupported("answers have no citations", {}, {"enabled": False})]
 
@@ -29,15 +28,6 @@ def join_text(content: str | Iterable[_HasText]) -> str:
 def paragraphs(texts: Iterable[str]) -> str:
     """Join the texts that are not empty with blank lines."""
     return "\n\n".join(filter(None, texts))
-
-
-def thinking_signature(omitted_reasoning: str) -> str:
-    """Return the `signature` of a thinking block. It is not cryptographic.
-
-    Clients send the signature back, so it carries the reasoning that they asked not to be shown. Without that, the
-    next prompt would differ from the cached tokens.
-    """
-    return _SIGNATURE_PREFIX + base64.b64encode(omitted_reasoning.encode()).decode()
 
 
 class Cacheable(Body):
@@ -154,13 +144,8 @@ class ThinkingBlock(Cacheable):
 
     @property
     def reasoning(self) -> str:
-        """The visible reasoning, or else the one that `thinking_signature` has stored."""
-        if self.thinking or not self.signature.startswith(_SIGNATURE_PREFIX):
-            return self.thinking
-        try:
-            return base64.b64decode(self.signature.removeprefix(_SIGNATURE_PREFIX)).decode()
-        except ValueError:
-            return ""
+        """The visible reasoning, or else the one that the client asked not to be shown."""
+        return self.thinking or unpack_reasoning(self.signature)
 
 
 class RedactedThinkingBlock(Cacheable):

@@ -8,7 +8,6 @@ from typing import Literal
 
 from pydantic_core import from_json, to_json
 
-from segue_ingress.anthropic.blocks import thinking_signature
 from segue_ingress.anthropic.request_fields import MessagesBody
 from segue_ingress.inference.events import (
     Event,
@@ -21,6 +20,7 @@ from segue_ingress.inference.events import (
     ToolCallArguments,
     ToolCallStart,
 )
+from segue_ingress.inference.packed_reasoning import pack_reasoning
 
 _EMPTY_TEXT = {"type": "text", "text": ""}
 _EMPTY_THINKING = {"type": "thinking", "thinking": "", "signature": ""}
@@ -101,7 +101,7 @@ class Reply:
             block["input"] = _tool_input(text, cut_short)
         else:
             block["thinking"] = "" if self._omit_thinking else text
-            block["signature"] = thinking_signature(text if self._omit_thinking else "")
+            block["signature"] = pack_reasoning(text if self._omit_thinking else "")
             yield self._delta("signature_delta", signature=block["signature"])
         yield {"type": "content_block_stop", "index": len(self._closed_blocks)}
         self._closed_blocks.append(block)

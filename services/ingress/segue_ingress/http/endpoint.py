@@ -73,10 +73,12 @@ class ErrorFormat:
     Attributes:
         body: Returns the body of an error response.
         events: Returns the events that end a stream, each named after its `type`. By default, the body is sent.
+        last_data: Sent after them, if the API closes even a failed stream with a fixed text.
     """
 
     body: Callable[[ApiError], Mapping[str, object]]
     events: Callable[[ApiError], Sequence[Mapping[str, Any]]] | None = None
+    last_data: str | None = None
 
 
 OPENAI_ERRORS = ErrorFormat(ApiError.body)
@@ -254,11 +256,13 @@ class Endpoint:
             span.set_status(Status(StatusCode.ERROR, error.message))
         try:
             if response.streaming:
-                # Status 200 is already sent. Leaving out `[DONE]` shows the client that the stream is incomplete.
+                # Status 200 is already sent. A chat's client sees the failure also by the lack of `[DONE]`.
                 self._context.metrics.counters.errors_after_start += 1
                 late = error.with_retry_hint()
                 for event in errors.events(late) if errors.events else [errors.body(late)]:
                     await response.send_event(event, str(event["type"]) if errors.events else None)
+                if errors.last_data:
+                    await response.send_event(errors.last_data)
                 await response.end_stream()
             else:
                 exchange.resources.close()  # The response may have to wait for the rest of a refused upload.

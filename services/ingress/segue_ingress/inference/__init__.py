@@ -9,4 +9,6 @@ An API adapter translates its body to a `request`, passes it to `generation`, an
 - `choice_output` turns the tokens of one choice into events.
 - `serving_details` reports workers, cache reuse and timings.
 - `tracing` describes the request in a span.
+
+Adapters use `packed_reasoning` to carry reasoning through clients that do not keep its text.
 """

@@ -16,6 +16,7 @@ from pydantic import BeforeValidator, Field
 from segue_ingress.http.fields import Body, Items, Metadata, only_types
 from segue_ingress.http.omissions import OrOmitted, omit_if, omit_other_types
 from segue_ingress.inference.events import Json
+from segue_ingress.inference.packed_reasoning import unpack_reasoning
 from segue_ingress.responses.tools import AnyTool, Name, custom_arguments, describe_tools, function_name
 from segue_ingress.text.messages import Message, Role, ToolCall
 
@@ -70,11 +71,14 @@ class ReasoningItem(_Item):
     type: Literal["reasoning"]
     content: Items[ItemText] = Field(default_factory=list)
     summary: Items[ItemText] = Field(default_factory=list)
-    encrypted_content: Metadata = None
+    encrypted_content: str = ""
 
     def to_json(self) -> Json:
+        texts = [part.text for part in self.content]
+        if not any(texts) and (unpacked := unpack_reasoning(self.encrypted_content)):
+            texts = [unpacked]
         return self._fields() | {
-            "content": [{"type": "reasoning_text", "text": part.text} for part in self.content],
+            "content": [{"type": "reasoning_text", "text": text} for text in texts],
             "summary": [{"type": "summary_text", "text": part.text} for part in self.summary],
         }
 

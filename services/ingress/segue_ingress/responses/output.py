@@ -3,8 +3,12 @@
     response.created, response.in_progress
     for each item: response.output_item.added, its content events, response.output_item.done
     response.completed, response.incomplete, or error and response.failed
+    [DONE]
 
 Only one item is open at a time. A response that is not streamed is built in the same way, and its events are dropped.
+
+Many clients show only a summary of reasoning. If one is requested, it repeats the reasoning, and the summary's events
+replace those of the content, because a client that reads both kinds would show the text twice.
 """
 
 from __future__ import annotations
@@ -18,6 +22,7 @@ from pydantic_core import from_json
 
 from segue_ingress.errors import ApiError
 from segue_ingress.inference.events import Event, Finished, Json, KeepAlive, Logprob, Started, Tokens
+from segue_ingress.inference.packed_reasoning import pack_reasoning
 from segue_ingress.responses.items import output_text
 from segue_ingress.responses.records import new_item_id
 from segue_ingress.responses.request_fields import ResponsesBody
@@ -28,6 +33,12 @@ _DELTA_EVENTS = {
     "reasoning": "reasoning_text.delta",
     "function_call": "function_call_arguments.delta",
     "custom_tool_call": "custom_tool_call_input.delta",
+}
+_SUMMARY_EVENTS = {
+    "content_part.added": "reasoning_summary_part.added",
+    "reasoning_text.delta": "reasoning_summary_text.delta",
+    "reasoning_text.done": "reasoning_summary_text.done",
+    "content_part.done": "reasoning_summary_part.done",
 }
 _ERROR_CODES = {400: "invalid_prompt", 429: "rate_limit_exceeded"}
 
@@ -200,6 +211,10 @@ class ResponseBuilder:
         else:
             part = item.part()
             done["content"] = [part]
+            if self._summarizes(item):
+                done["summary"] = [_summary_part(item)]
+            if item.type == "reasoning" and self._body.packs_reasoning:
+                done["encrypted_content"] = pack_reasoning(text)
             logprobs = {"logprobs": item.logprobs} if item.type == "message" else {}
             yield self._item_event(f"{part['type']}.done", text=text, **logprobs)
             yield self._item_event("content_part.done", part=part)
@@ -224,9 +239,16 @@ class ResponseBuilder:
             "segue": finished.details,
         }
 
+    def _summarizes(self, item: _OpenItem) -> bool:
+        return item.type == "reasoning" and self._body.reasoning.requested_summary is not None
+
     def _item_event(self, kind: str, /, **fields: object) -> Json:
         assert self._item is not None
-        if "content" in self._item.announced:
+        if self._summarizes(self._item):
+            kind, fields["summary_index"] = _SUMMARY_EVENTS[kind], 0
+            if "part" in fields:
+                fields["part"] = _summary_part(self._item)
+        elif "content" in self._item.announced:
             fields["content_index"] = 0
         return self._event(kind, item_id=self._item.announced["id"], output_index=len(self._output), **fields)
 
@@ -240,6 +262,10 @@ def _is_json(text: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+def _summary_part(item: _OpenItem) -> Json:
+    return item.part() | {"type": "summary_text"}
 
 
 def _logprob(token: Logprob) -> Json:

@@ -172,6 +172,7 @@ def _without_old_reasoning(items: list[Json], max_bytes: int) -> list[Json]:
     kept = []
     for item in reversed(items):
         if item["type"] == "reasoning":
+            item = {key: value for key, value in item.items() if key != "encrypted_content"}  # It repeats `content`.
             size = len(to_json([item["content"], item["summary"]]))
             if size > max_bytes:
                 kept.append(item | {"content": [], "summary": []})

@@ -38,13 +38,14 @@ from segue_ingress.tools.constraints import Constraint, JsonSchema
 from segue_ingress.upstream.model_directory import ServedModel
 
 INCLUDE_LOGPROBS = "message.output_text.logprobs"
+_INCLUDE_PACKED_REASONING = "reasoning.encrypted_content"
 
 _CHAT_ONLY_FIELDS = ("n", "prompt_logprobs", "return_token_ids", "return_tokens_as_token_ids")
 _ECHOED_FIELDS = (
     "background", "instructions", "max_output_tokens", "max_tool_calls", "metadata", "parallel_tool_calls",
-    "previous_response_id", "prompt_cache_key", "reasoning", "safety_identifier", "store", "text", "top_logprobs",
-    "truncation", "user",
+    "previous_response_id", "prompt_cache_key", "safety_identifier", "store", "top_logprobs", "truncation", "user",
 )  # fmt: skip
+_NEUTRAL_SAMPLING = {"temperature": 1.0, "top_p": 1.0, "presence_penalty": 0.0, "frequency_penalty": 0.0}
 _NO_HARMONY = "the Harmony format is not served"
 # OpenAI's documented limits
 _MAX_METADATA_PAIRS, _MAX_METADATA_KEY, _MAX_METADATA_VALUE = 16, 64, 512
@@ -74,10 +75,16 @@ def _check_metadata(metadata: dict[str, Any]) -> dict[str, Any]:
 
 class TextFormat(Body):
     type: Literal["text", "json_object", "json_schema"] = "text"
-    name: Metadata = None
-    description: Metadata = None
+    name: str = "response"
+    description: str | None = None
     schema_: dict[str, Any] | None = Field(default=None, alias="schema")
-    strict: bool | None = None
+    strict: bool = False
+
+    def describe(self) -> Json:
+        """Return the form in which a response repeats the format."""
+        if self.type != "json_schema":
+            return {"type": self.type}
+        return self.model_dump(mode="json", include=set(TextFormat.model_fields), by_alias=True)
 
 
 class TextOptions(Body):
@@ -85,13 +92,21 @@ class TextOptions(Body):
     verbosity: Annotated[Any, unsupported("only the prompt can ask for a shorter or longer answer", "medium")] = None
 
 
+_Summary = Literal["auto", "concise", "detailed", "none"]
+
+
 class ReasoningOptions(Body):
     effort: Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"] | None = None
-    # A summary stands in for hidden reasoning, and here the reasoning itself is returned.
-    summary: Metadata = None
-    generate_summary: Metadata = None
+    summary: _Summary | None = None
+    generate_summary: _Summary | None = None
+    """The earlier name of `summary`."""
     context: Annotated[Any, unsupported("the chat template decides which reasoning is kept", "auto")] = None
     mode: Annotated[Any, unsupported("models have one mode of reasoning", "standard")] = None
+
+    @property
+    def requested_summary(self) -> _Summary | None:
+        summary = self.summary or self.generate_summary
+        return None if summary == "none" else summary
 
 
 class PromptCacheOptions(Body):
@@ -123,12 +138,12 @@ class ResponsesBody(GenerationBody):
     user: Annotated[Metadata, _max_length(MAX_IDENTIFIER_CHARACTERS)] = None
     client_metadata: Metadata = None
     service_tier: Metadata = None
-    safety_identifier: Annotated[Metadata, _max_length(_MAX_SAFETY_IDENTIFIER)] = None
+    safety_identifier: Annotated[str, _max_length(_MAX_SAFETY_IDENTIFIER)] | None = None
     access_programs: Metadata = None
-    prompt_cache_key: Annotated[Metadata, _max_length(MAX_IDENTIFIER_CHARACTERS)] = None
+    prompt_cache_key: Annotated[str, _max_length(MAX_IDENTIFIER_CHARACTERS)] | None = None
     prompt_cache_retention: Metadata = None
     # These only tune features that Segue lacks: hosted tools, background mode and images.
-    max_tool_calls: Metadata = None
+    max_tool_calls: int | None = None
     background_options: Metadata = None
     image: Metadata = None
 
@@ -166,6 +181,11 @@ class ResponsesBody(GenerationBody):
     def input_items(self) -> list[InputItem]:
         return [MessageItem(role="user", content=self.input)] if isinstance(self.input, str) else kept(self.input)
 
+    @property
+    def packs_reasoning(self) -> bool:
+        """Whether reasoning gets `encrypted_content`. The AI SDK needs it, but asks only models that it knows."""
+        return not self.store or _INCLUDE_PACKED_REASONING in self.include
+
     def constraint(self) -> tuple[str, Constraint | None]:
         other_param, other = super().constraint()
         text_format = self.text.format
@@ -176,7 +196,7 @@ class ResponsesBody(GenerationBody):
         schema = {"type": "object"} if text_format.type == "json_object" else text_format.schema_
         if schema is None:
             raise invalid("the type json_schema needs this field", "text.format.schema")
-        return "text.format", JsonSchema(schema, bool(text_format.strict))
+        return "text.format", JsonSchema(schema, text_format.strict)
 
     def tool_set(self, history: History) -> ToolSet:
         """Return the request's tools and those that items of the conversation add.
@@ -220,12 +240,14 @@ class ResponsesBody(GenerationBody):
         )
 
     def echoed_fields(self, model: ServedModel) -> Json:
-        """Return the parameters that a response object repeats, with the model's defaults filled in."""
-        defaults = model.tokenizer.sampling_defaults
+        """Return the parameters that a response object repeats. Open Responses requires them all, even if null."""
+        defaults = _NEUTRAL_SAMPLING | dict(model.tokenizer.sampling_defaults)
         return {
             "model": model.name,
-            "temperature": defaults.get("temperature", 1.0) if self.temperature is None else self.temperature,
-            "top_p": defaults.get("top_p", 1.0) if self.top_p is None else self.top_p,
+            **{name: defaults[name] for name in _NEUTRAL_SAMPLING},
+            **self.model_dump(include=set(_NEUTRAL_SAMPLING), exclude_none=True),
+            "reasoning": {"effort": self.reasoning.effort, "summary": self.reasoning.requested_summary},
+            "text": {"format": self.text.format.describe(), "verbosity": "medium"},
             "service_tier": "default",
             "tools": describe_tools(self.tools),
             "tool_choice": describe_choice(self.tool_choice),

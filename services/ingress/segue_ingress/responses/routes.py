@@ -26,6 +26,7 @@ from segue_ingress.tenants import Tenant
 T = TypeVar("T")
 
 _PAGE_SIZE = re.compile(r"[1-9][0-9]?|100")
+_DONE = "[DONE]"  # Open Responses ends every stream with it, and OpenAI's SDKs accept it.
 
 
 async def create_response(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
@@ -46,6 +47,7 @@ async def create_response(api: ApiContext, exchange: Exchange) -> JsonResponse |
     if not body.stream:
         return JsonResponse(builder.response)
     await _send(exchange, builder.final_event())
+    await exchange.response.send_event(_DONE)
     await exchange.response.end_stream()
     return None
 
@@ -83,7 +85,7 @@ async def _generate(
             if body.stream:
                 await _send(exchange, stream_event)
 
-    exchange.errors = ErrorFormat(ApiError.body, builder.error_events)
+    exchange.errors = ErrorFormat(ApiError.body, builder.error_events, last_data=_DONE)
     (finished,) = await generation.run(builder.response["id"], on_event, stream=bool(body.stream))
     return finished
 
@@ -129,7 +131,7 @@ async def list_input_items(api: ApiContext, exchange: Exchange) -> JsonResponse:
             raise _invalid_query("after", after, "the id of one of this response's input items")
         items = items[ids.index(after) + 1 :]
     page = items[: int(limit)]
-    first_id, last_id = (page[0]["id"], page[-1]["id"]) if page else (None, None)
+    first_id, last_id = (page[0]["id"], page[-1]["id"]) if page else ("", "")
     return JsonResponse(
         {"object": "list", "data": page, "first_id": first_id, "last_id": last_id, "has_more": len(items) > len(page)}
     )

@@ -35,6 +35,11 @@ _STRING_CHARACTERS = re.compile(
     r'(?:[^"\\]+|\\["\\/bfnrt]|\\u(?i:(?!d[89a-f])[0-9a-f]{4}|d[89ab][0-9a-f]{2}\\(?-i:u)d[c-f][0-9a-f]{2}))++'
 )
 _MAX_PENDING_CHARACTERS = 64
+_REQUIRED_KEYS: dict[str, Json] = {
+    "function": {"description": None, "parameters": None},
+    "namespace": {"description": ""},
+}
+"""What a response must say of a tool, even if the request did not."""
 
 
 class _CallableTool(Body):
@@ -150,7 +155,10 @@ def translate_choice(choice: AnyToolChoice) -> tuple[ToolChoice, list[str] | Non
 
 def describe_tools(tools: Iterable[AnyTool]) -> list[Json]:
     """Return the tools that the model sees, in the form in which a response repeats them."""
-    return [tool.model_dump(mode="json", exclude_none=True, by_alias=True) for tool in kept(tools)]
+    return [
+        _REQUIRED_KEYS.get(tool.type, {}) | tool.model_dump(mode="json", exclude_none=True, by_alias=True)
+        for tool in kept(tools)
+    ]
 
 
 def describe_choice(choice: AnyToolChoice) -> str | Json:

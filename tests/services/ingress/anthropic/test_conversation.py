@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from segue_ingress.anthropic.blocks import thinking_signature
 from segue_ingress.anthropic.conversation import to_conversation
 from segue_ingress.anthropic.request_fields import MessagesBody
 from segue_ingress.errors import ApiError
 from segue_ingress.http.fields import parse_body
+from segue_ingress.inference.packed_reasoning import pack_reasoning
 from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
 
 CALL = {"type": "tool_use", "id": "toolu_1", "name": "f", "input": {"city": "Köln"}, "caller": {"type": "direct"}}
@@ -64,9 +64,7 @@ def test_a_temporary_system_message_lasts_until_the_next_user_message() -> None:
     assert [message.content for message in conversation.messages] == ["q", "a", "q", "s"]
 
 
-@pytest.mark.parametrize(
-    ("signature", "reasoning"), [(thinking_signature("é"), "é"), ("aG0=", None), ("segue:é", None)]
-)
+@pytest.mark.parametrize(("signature", "reasoning"), [(pack_reasoning("é"), "é"), ("aG0=", None), ("segue:é", None)])
 def test_omitted_reasoning_is_read_from_our_own_signatures(signature: str, reasoning: str | None) -> None:
     thinking = {"type": "thinking", "thinking": "", "signature": signature}
     assert translate(("user", "q"), ("assistant", [thinking, text("a")])).messages[1].reasoning == reasoning

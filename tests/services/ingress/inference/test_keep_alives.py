@@ -248,7 +248,7 @@ async def test_a_later_refusal_is_an_event_that_agents_retry(harness: Harness, a
         stream.call.fail(code, "busy", retry_after_ms=7_000)
         events = await stream.rest()
     (error,) = (event["error"] for event in events if "error" in event)
-    assert error["message"].endswith("(try again in 7 s)") and "[DONE]" not in events
+    assert error["message"].endswith("(try again in 7 s)") and ("[DONE]" in events) == (api is APIS["responses"])
     if api is APIS["messages"]:
         assert error["type"] == "overloaded_error"
     elif api is APIS["responses"]:

@@ -1,4 +1,7 @@
-"""A client of the Responses API that validates everything it receives against the openai package's types."""
+"""A client of the Responses API that validates everything it receives against the openai package's types.
+
+It also demands the keys that Open Responses requires and that package treats as optional.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,12 @@ WEATHER = {
     "parameters": {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]},
 }
 _TOKENIZER = byte_level()
+_NUMBERS = ("temperature", "top_p", "presence_penalty", "frequency_penalty", "top_logprobs")
+_NOT_NULL = ("status", "truncation", "text", "store", "background", "service_tier")
+_NULLABLE = {
+    "completed_at", "incomplete_details", "previous_response_id", "instructions", "error", "reasoning", "usage",
+    "max_output_tokens", "max_tool_calls", "metadata", "safety_identifier", "prompt_cache_key",
+}  # fmt: skip
 
 
 def tool_call(name: str, **arguments: object) -> str:
@@ -44,12 +53,44 @@ def _event_models() -> dict[str, Any]:
     return {get_args(model.model_fields["type"].annotation)[0]: model for model in models}
 
 
+def check_response(response: Any) -> None:
+    Response.model_validate(response, strict=True)
+    assert all(type(response[name]) in (int, float) for name in _NUMBERS)
+    assert all(response[name] is not None for name in _NOT_NULL) and response.keys() >= _NULLABLE
+    assert response["reasoning"].keys() == {"effort", "summary"}
+    for tool in response["tools"]:
+        assert tool["type"] != "function" or tool.keys() >= {"description", "parameters", "strict"}
+    if (text_format := response["text"]["format"])["type"] == "json_schema":
+        assert "description" in text_format and isinstance(text_format["strict"], bool)
+    assert all(item["id"] and item["status"] for item in response["output"])
+
+
+def _validate_event(event: Any, sequence_number: int) -> Any:
+    assert event["sequence_number"] == sequence_number
+    if "response" in event:
+        check_response(event["response"])
+    if event["type"] == "error":
+        assert event["error"].keys() == {"type", "code", "message", "param"}
+    return _event_models()[event["type"]].model_validate(event, strict=True)
+
+
+def parse_stream(text: str) -> list[Any]:
+    """Return the validated events of a whole stream."""
+    *blocks, last = text.strip().split("\n\n")
+    assert last == "data: [DONE]"
+    events = []
+    for number, block in enumerate(blocks):
+        name, data = block.removeprefix("event: ").split("\ndata: ")
+        events.append(event := json.loads(data))
+        assert _validate_event(event, number).type == name
+    return events
+
+
 def accumulate_response(events: list[Any]) -> Any:
     """Pass a stream through the SDK's accumulator, and return the response of its last event."""
     state = ResponseStreamState[None](input_tools=openai.omit, text_format=openai.omit)
-    for number, event in enumerate(events):
-        assert event["sequence_number"] == number
-        handled = state.handle_event(_event_models()[event["type"]].model_validate(event))
+    for number, event in enumerate(event for event in events if event != "[DONE]"):
+        handled = state.handle_event(_validate_event(event, number))
     return handled[-1].response
 
 
@@ -80,18 +121,13 @@ class Api:
         response = await self.post(**fields)
         assert response.status_code == 200, response.text
         assert "x-segue-ignored-fields" not in response.headers
-        Response.model_validate(response.json())
+        check_response(response.json())
         return response.json()
 
     async def stream(self, **fields: Any) -> list[Any]:
         response = await self.post(stream=True, **fields)
         assert response.status_code == 200, response.text
-        events = []
-        for number, block in enumerate(response.text.strip().split("\n\n")):
-            name, data = block.removeprefix("event: ").split("\ndata: ")
-            events.append(json.loads(data))
-            assert _event_models()[name].model_validate(events[-1]).sequence_number == number
-        return events
+        return parse_stream(response.text)
 
     async def error(self, status: int, **fields: Any) -> Any:
         response = await self.post(**fields)

@@ -106,14 +106,12 @@ async def test_a_conversation_that_outgrows_the_store_is_still_answered(api: Api
 @pytest.mark.parametrize(
     "fields",
     [
-        {"reasoning": {"summary": PADDING}},
-        {"max_tool_calls": PADDING},
-        {"text": {"format": {"type": "text", "description": PADDING}}},
+        {"text": {"format": {"type": "json_schema", "schema": {}, "description": PADDING}}},
         {"tools": [WEATHER | {"output_schema": PADDING}]},
         {"input": [{"type": "additional_tools", "tools": [WEATHER | {"output_schema": PADDING}]}, USER]},
         {"input": [*({"type": "reasoning", "id": f"{number:02000}"} for number in range(500)), USER]},
     ],
-    ids=["summary option", "max_tool_calls", "format", "tool", "additional tool", "many ids"],
+    ids=["format", "tool", "additional tool", "many ids"],
 )
 async def test_a_response_that_is_far_larger_than_its_tokens_is_answered_but_not_stored(api: Api, fields) -> None:
     response = (await api.post(**fields)).json()

@@ -8,9 +8,17 @@ from typing import Any
 import grpc
 import openai
 import pytest
+from openai.types.responses import ResponseItemList
 from pydantic import BaseModel
 
-from tests.services.ingress.responses.support import WEATHER, Api, spelt_out, tool_call
+from tests.services.ingress.responses.support import (
+    WEATHER,
+    Api,
+    accumulate_response,
+    check_response,
+    spelt_out,
+    tool_call,
+)
 from tests.services.ingress.support.fakes import RouterCall
 
 
@@ -97,6 +105,55 @@ async def test_an_empty_answer_has_a_message_and_prewarming_has_none(api: Api) -
     assert (warmed["status"], warmed["output"]) == ("completed", [])
     api.reply_with("")
     assert (await api.create())["output"][0]["content"][0]["text"] == ""
+
+
+@pytest.mark.parametrize("fields", [{"store": False}, {"include": ["reasoning.encrypted_content"]}])
+async def test_encrypted_content_alone_keeps_the_prefix(api: Api, fields: dict[str, Any]) -> None:
+    api.reply_with("<think>hé?</think>Yes.")
+    reasoning, answer = (await api.stream(**fields))[-1]["response"]["output"]
+    user, item = {"role": "user", "content": "hi"}, {"type": "reasoning", "id": reasoning["id"], "summary": []}
+    for packed, thought in (
+        (reasoning["encrypted_content"], "<think>hé?</think>"),
+        ("gAAAAAB", ""),
+        ("segue:/w==", ""),
+    ):
+        await api.create(input=[user, item | {"encrypted_content": packed}, answer, user], **fields)
+        assert api.turns[1] == f"assistant:{thought}Yes."
+    assert "encrypted_content" not in (await api.create())["output"][0]
+
+
+async def test_a_requested_summary_repeats_the_reasoning_and_streams_in_its_place(api: Api) -> None:
+    api.reply_with("<think>hmm, I wonder</think>Yes.")
+    events = await api.stream(reasoning={"summary": "auto"}, include=["reasoning.encrypted_content"])
+    inner = [f"reasoning_summary_{name}" for name in ("part.added", "text.delta", "text.done", "part.done")]
+    assert kinds(events)[2:8] == ["output_item.added", *inner, "output_item.done"]
+    deltas = [event["delta"] for event in events if event["type"] == "response.reasoning_summary_text.delta"]
+    response = accumulate_response(events)
+    assert (
+        "".join(deltas) == response.output[0].summary[0].text == response.output[0].content[0].text == "hmm, I wonder"
+    )
+    second = await api.create(previous_response_id=response.id)
+    assert api.turns[1] == "assistant:<think>hmm, I wonder</think>Yes."
+    assert "encrypted_content" not in (await api.http.get(f"/v1/responses/{second['id']}/input_items")).text
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"input": [], "instructions": "A", "presence_penalty": 0.5, "reasoning": {"effort": "low", "summary": "none"}},
+        {"text": {"format": {"type": "json_schema", "schema": {"type": "object"}}}},
+        {"tools": [{"type": "function", "name": "f"}, {"type": "namespace", "name": "n", "tools": [WEATHER]}]},
+        {"tools": [{"type": "custom", "name": "c"}], "tool_choice": {"type": "allowed_tools", "tools": []}},
+        {"top_logprobs": 2, "max_output_tokens": 1},
+    ],
+)
+async def test_the_response_to_an_abbreviated_request_has_every_required_key(api: Api, fields: dict[str, Any]) -> None:
+    api.reply_with("{}")
+    streamed = (await api.stream(**fields))[-1]["response"]
+    assert (streamed["presence_penalty"], streamed["frequency_penalty"]) == (fields.get("presence_penalty", 0), 0)
+    url = f"/v1/responses/{streamed['id']}"
+    check_response((await api.http.get(url)).json())
+    ResponseItemList.model_validate((await api.http.get(f"{url}/input_items")).json(), strict=True)
 
 
 async def test_a_failure_in_mid_stream_is_reported_and_not_stored(api: Api) -> None:
