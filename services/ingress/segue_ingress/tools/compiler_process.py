@@ -17,6 +17,7 @@ from dataclasses import replace
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer
 
 from segue_ingress.errors import abbreviate
+from segue_ingress.tools.formats import HERMES
 from segue_ingress.tools.grammar import build_grammar
 from segue_ingress.tools.plan import OutputPlan
 
@@ -30,6 +31,11 @@ _LIMITS = LLParserLimits(verbose_errors=False)
 
 
 def _compile(plan: OutputPlan, tokenizer: LLTokenizer) -> bytes:
+    if plan.tools and plan.call_format.arguments != HERMES.arguments:
+        # llguidance sees only parts of the schemas in this notation, so it checks them whole as JSON first.
+        as_json = build_grammar(OutputPlan(tools=plan.tools, forced=True, call_format=HERMES))
+        if error := LLMatcher.validate_grammar(as_json, limits=_LIMITS):
+            raise ValueError(error)
     grammar = build_grammar(plan).encode()
     if len(grammar) > MAX_GRAMMAR_BYTES:
         raise ValueError(f"it has {len(grammar)} bytes and the limit is {MAX_GRAMMAR_BYTES}")

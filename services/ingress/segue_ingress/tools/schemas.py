@@ -1,14 +1,16 @@
-"""Adapt clients' JSON schemas, such as those of pydantic and zod, to llguidance."""
+"""Adapt clients' JSON schemas, such as those of pydantic and zod, to llguidance, and split them by type."""
 
 from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote
 
 from segue_ingress.tools.constraints import JsonSchema
+from segue_ingress.tools.value_types import resolve, type_of
 
 Json = dict[str, Any]
 
@@ -16,12 +18,75 @@ _MAPS_OF_SCHEMAS = ("properties", "patternProperties", "$defs", "definitions")
 _SCHEMAS_OR_LISTS = ("items", "prefixItems", "additionalItems", "additionalProperties", "allOf", "anyOf", "oneOf")
 _COMBINATORS = {"$ref", "allOf", "anyOf", "oneOf", "const", "enum"}
 _OBJECT_KEYWORDS = {"properties", "patternProperties", "required", "minProperties"}
-_ENFORCED_FORMATS = ("date-time", "time", "date", "duration", "email", "hostname", "ipv4", "ipv6", "uuid", "uri")
+_TYPES = ("string", "number", "boolean", "null", "array", "object")
+_NESTING_KEYWORDS = {"$ref", "allOf", "anyOf", "oneOf", "$defs", "definitions", "x-guidance", "$id", "id", "$anchor"}
 _MAX_BOUND = 10**18  # llguidance fails on ranges that reach the limits of int64.
 _LOOKAROUND = re.compile(r"(?<!\\)\(\?<?[=!]")
 
 # Chat templates write JSON with these separators. With free whitespace, a small model may never write anything else.
 _OPTIONS = {"item_separator": ", ", "key_separator": ": ", "whitespace_flexible": False, "coerce_one_of": True}
+
+_DATE = r"[0-9]{4}-((0[1-9]|1[0-2])-(0[1-9]|[12][0-9])|(0[13-9]|1[0-2])-30|(0[13578]|1[02])-31)"
+_TIME = r"([01][0-9]|2[0-3])(:[0-5][0-9]){2}(\.[0-9]+)?(Z|[+-]([01][0-9]|2[0-3]):[0-5][0-9])"
+_DAYS = "([0-9]+Y([0-9]+M([0-9]+D)?)?|[0-9]+M([0-9]+D)?|[0-9]+D)"
+_HOURS = "T([0-9]+H([0-9]+M([0-9]+S)?)?|[0-9]+M([0-9]+S)?|[0-9]+S)"
+_LABEL = "[a-zA-Z0-9]([a-zA-Z0-9-]{0,61}[a-zA-Z0-9])?"
+_OCTET, _HEX = "(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])", "[0-9a-fA-F]"
+_GROUP, _URI_TEXT = _HEX + "{1,4}", rf"([a-zA-Z0-9._~!$&'()*+,;=:@\/?-]|%{_HEX}{{2}})*"
+STRING_FORMATS = {
+    "date": _DATE,
+    "time": _TIME,
+    "date-time": f"{_DATE}T{_TIME}",
+    "duration": f"P({_DAYS}({_HOURS})?|{_HOURS}|[0-9]+W)",
+    "email": rf"[a-zA-Z0-9_%+'-]+(\.[a-zA-Z0-9_%+'-]+)*@{_LABEL}(\.{_LABEL})*",
+    "hostname": rf"{_LABEL}(\.{_LABEL})*",
+    "ipv4": rf"{_OCTET}(\.{_OCTET}){{3}}",
+    "ipv6": f"{_GROUP}(:{_GROUP}){{7}}|({_GROUP}(:{_GROUP}){{0,3}})?::({_GROUP}(:{_GROUP}){{0,2}})?",
+    "uuid": f"{_HEX}{{8}}(-{_HEX}{{4}}){{4}}{_HEX}{{8}}",
+    "uri": f"[a-zA-Z][a-zA-Z0-9+.-]*:{_URI_TEXT}(#{_URI_TEXT})?",
+}
+"""The formats that llguidance enforces in JSON, each with a Lark regex for its usual spellings in raw text."""
+
+
+@dataclass(frozen=True)
+class Variant:
+    """The values of one JSON type that match one alternative of a schema.
+
+    Attributes:
+        type: The JSON type. Integers count as numbers.
+        schemas: The schemas that all apply. They have no references or combinators at their top level.
+        values: The only possible values, if the schemas list them and they are not arrays or objects.
+    """
+
+    type: str
+    schemas: Sequence[Json]
+    values: Sequence[Any] | None = None
+
+    def keyword(self, keyword: str) -> list[Any]:
+        """Return the keyword's value in each schema that has it."""
+        return [schema[keyword] for schema in self.schemas if keyword in schema]
+
+    @property
+    def required(self) -> list[str]:
+        return [name for names in self.keyword("required") for name in names]
+
+    @property
+    def names(self) -> list[str]:
+        """The properties that are declared or required."""
+        return list(dict.fromkeys([*(name for names in self.keyword("properties") for name in names), *self.required]))
+
+    @property
+    def tuple_length(self) -> int:
+        """The number of places in an array that have schemas of their own."""
+        return max((len(_places(schema)[0]) for schema in self.schemas), default=0)
+
+    def member(self, name: str | None) -> object:
+        """Return the schema of a property, or for None, of those that are not in `names`."""
+        return _all_of([s.get("properties", {}).get(name, s.get("additionalProperties", True)) for s in self.schemas])
+
+    def item(self, index: int) -> object:
+        """Return the schema of a place in an array."""
+        return _all_of([first[index] if index < len(first) else rest for first, rest in map(_places, self.schemas)])
 
 
 def prepare_schema(source: JsonSchema) -> Json:
@@ -55,6 +120,101 @@ def prepare_parameters(source: JsonSchema) -> Json:
     if "object" not in (types if isinstance(types, list) else [types]):
         raise ValueError(f"a tool's parameters must have the type 'object', not {types!r}")
     return schema | {"type": "object"}
+
+
+def variants(schema: object, root: Json) -> Iterator[Variant]:
+    """Split a valid schema into alternatives of one type each. It is a part of the prepared schema `root`."""
+    for schemas in _conjunctions(schema, root, ()):
+        listed = [[part["const"]] if "const" in part else part["enum"] for part in schemas if _lists_values(part)]
+        for name in _TYPES:
+            if not all(_allows_type(part, name) for part in schemas):
+                continue
+            if not listed:
+                yield Variant(name, schemas)
+                continue
+            values = [value for value in listed[0] if type_of(value) == name]
+            values = [value for value in values if all(value in others for others in listed[1:])]
+            if name in ("array", "object"):
+                unlisted = [_without(part, {"const", "enum"}) for part in schemas]
+                yield from (Variant(name, [*unlisted, _exactly(value)]) for value in values)
+            elif values:
+                yield Variant(name, schemas, values)
+
+
+def extract(variant: Variant, root: Json) -> Json:
+    """Return a schema for `variant` alone, with copies of the parts of `root` that it refers to."""
+    schema = copy.deepcopy({"allOf": [*variant.schemas, {"type": variant.type}]})
+    numbers: dict[str, int] = {}
+    parts: list[object] = [schema]
+    for part in parts:
+        for node in _subschemas(part):
+            node.pop("$id", None)  # It would change the meaning of references.
+            if "$ref" not in node:
+                continue
+            if node["$ref"] not in numbers:
+                numbers[node["$ref"]] = len(parts)
+                parts.append(copy.deepcopy(_without(_target(node["$ref"], root), {"$defs", "definitions"})))
+            node["$ref"] = f"#/$defs/{numbers[node['$ref']]}"
+    definitions = {"$defs": {str(number): parts[number] for number in numbers.values()}} if numbers else {}
+    return schema | definitions | {"x-guidance": root["x-guidance"]}
+
+
+def _conjunctions(schema: object, root: Json, path: tuple[str, ...]) -> list[list[Json]]:
+    """Return the schema in disjunctive normal form. `path` has the references that led to it."""
+    if not isinstance(schema, dict):
+        return [[]] if schema else []
+    own = _without(schema, _NESTING_KEYWORDS)
+    factors = [_conjunctions(part, root, path) for part in schema.get("allOf", [])]
+    unions = [schema[keyword] for keyword in ("anyOf", "oneOf") if keyword in schema]
+    factors += [[option for part in union for option in _conjunctions(part, root, path)] for union in unions]
+    if reference := schema.get("$ref"):
+        factors.append([] if reference in path else _conjunctions(_target(reference, root), root, (*path, reference)))
+    options = [[own] if own else []]
+    for factor in factors:
+        options = [option + more for option in options for more in factor]
+    return options
+
+
+def _target(reference: str, root: Json) -> Json:
+    if reference == "#" or reference.startswith("#/"):
+        target = resolve(reference, root)
+    else:
+        target = next((node for node in _subschemas(root) if node.get("$anchor") == reference[1:]), None)
+    if not isinstance(target, dict | bool):
+        raise ValueError(f"the $ref {reference!r} does not point to a schema")
+    return target if isinstance(target, dict) else {"allOf": [target]}
+
+
+def _without(schema: Json, keywords: set[str]) -> Json:
+    return {keyword: value for keyword, value in schema.items() if keyword not in keywords}
+
+
+def _lists_values(schema: Json) -> bool:
+    return "const" in schema or "enum" in schema
+
+
+def _allows_type(schema: Json, name: str) -> bool:
+    types = schema.get("type", name)
+    return name in [other.replace("integer", "number") for other in (types if isinstance(types, list) else [types])]
+
+
+def _exactly(value: list[object] | Json) -> Json:
+    if isinstance(value, list):
+        return {"prefixItems": [{"const": item} for item in value], "items": False, "minItems": len(value)}
+    properties = {name: {"const": member} for name, member in value.items()}
+    return {"properties": properties, "required": list(value), "additionalProperties": False}
+
+
+def _places(schema: Json) -> tuple[list[object], object]:
+    """Return the schemas of an array's first places, and the schema of the others."""
+    if isinstance(items := schema.get("items", True), list):  # Draft 7
+        return items, schema.get("additionalItems", True)
+    return schema.get("prefixItems", []), items
+
+
+def _all_of(schemas: list[object]) -> object:
+    parts = [schema for schema in schemas if schema is not True]
+    return {"allOf": parts} if len(parts) > 1 else next(iter(parts), True)
 
 
 def _subschemas(node: object) -> Iterator[Json]:
@@ -91,7 +251,7 @@ def _simplify(node: Json, strict: bool) -> None:
     """Remove annotations, and rewrite the common keywords that llguidance would refuse."""
     for annotation in ("$schema", "deprecated", "description", "title", "examples"):
         node.pop(annotation, None)
-    if node.get("format") not in _ENFORCED_FORMATS:
+    if str(node.get("format")) not in STRING_FORMATS:
         node.pop("format", None)
     if node.get("propertyNames") == {"type": "string"}:  # zod's records
         del node["propertyNames"]

@@ -54,13 +54,15 @@ def _alternatives(schema: object, root: Schema) -> Iterator[Schema]:
             for keyword in node.keys() & {"anyOf", "oneOf", "allOf"}:
                 nodes += _bounded_list(node[keyword])
             if isinstance(reference := node.get("$ref"), str):
-                nodes.append(_resolve(reference, root))
+                nodes.append(resolve(reference, root))
 
 
-def _resolve(reference: str, root: Schema) -> object:
+def resolve(reference: str, root: Schema) -> object:
     """Follow a JSON pointer (RFC 6901), and return None if it leads nowhere."""
     node: object = root
     for part in unquote(reference).split("/", _MAX_SUBSCHEMAS)[1:]:
+        if isinstance(node, list):
+            node = {str(index): item for index, item in enumerate(_bounded_list(node))}
         node = node.get(part.replace("~1", "/").replace("~0", "~")) if isinstance(node, Mapping) else None
     return node
 
