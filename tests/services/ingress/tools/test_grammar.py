@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from datetime import date
@@ -17,13 +18,14 @@ from tokenizers import AddedToken
 
 from segue_ingress.tools.compiler import GrammarCompiler
 from segue_ingress.tools.constraints import Choice, Constraint, Grammar, JsonSchema, Regex
-from segue_ingress.tools.formats import CALL_FORMATS, HERMES, CallFormat, ReasoningFormat
+from segue_ingress.tools.formats import CALL_FORMATS, HERMES, CallFormat, JsonArguments, ReasoningFormat, TaggedArguments
 from segue_ingress.tools.grammar import MAX_CALLS
 from segue_ingress.tools.plan import OutputPlan
 from tests.services.ingress.support.models import EOS, byte_level
 
 Accepts = Callable[[OutputPlan, str], Awaitable[bool]]
-MARKERS = ["<think>", "</think>", *(marker for spelling in CALL_FORMATS.values() for marker in spelling.markers)]
+MARKERS = ["<think>", "</think>", "<|end|>", "<|start|>", "<|channel>", "<channel|>"]
+MARKERS += [marker for spelling in CALL_FORMATS.values() for marker in spelling.markers]
 
 
 def record(**properties: Any) -> dict[str, Any]:
@@ -34,8 +36,21 @@ TOOLS = {"get": JsonSchema(record(a={"type": "integer"})), "get_all": JsonSchema
 
 
 def spell(spelling: CallFormat, *calls: tuple[str, str]) -> str:
-    texts = [spelling.head % name + arguments + spelling.tail for name, arguments in calls]
-    return spelling.opening + spelling.separator.join(texts) + spelling.closing
+    texts = [
+        spelling.head % (spelling.name_prefix + name + f":{index}" * spelling.numbered)
+        + spell_arguments(spelling.arguments, arguments)
+        + spelling.tail
+        for index, (name, arguments) in enumerate(calls)
+    ]
+    return spelling.opening + (spelling.separator or "").join(texts) + spelling.closing
+
+
+def spell_arguments(notation: JsonArguments | TaggedArguments, text: str) -> str:
+    """Convert the JSON of an object of numbers. Surplus spaces before a number are kept."""
+    members = re.findall(r'"(\w+)": ( *\d+)', text)
+    if isinstance(notation, TaggedArguments):
+        return "".join(notation.head % key + value + notation.tail for key, value in members)
+    return "{" + ",".join(map(":".join, members)) + "}" if notation.raw_quote else text
 
 
 @pytest.fixture(scope="module", params=["text markers", "added markers", "special markers"])
@@ -62,7 +77,8 @@ async def test_forced_calls(accepts: Accepts, spelling: CallFormat) -> None:
     get, get_all = ("get", '{"a": 1}'), ("get_all", "{}")
     assert await accepts(plan, spell(spelling, get))
     assert await accepts(plan, spell(spelling, get_all))
-    assert await accepts(plan, spell(spelling, get, get_all))
+    assert await accepts(plan, spell(spelling, get, get_all)) == (spelling.separator is not None)
+    assert await accepts(plan, spell(spelling, get) + "\n") == bool(spelling.end_marker)
     assert not await accepts(replace(plan, parallel=False), spell(spelling, get, get_all))
     assert not await accepts(plan, spell(spelling, *[get] * (MAX_CALLS + 1)))
     for wrong in [("get", "{}"), ("get", '{"a":  1}'), ("get", '{"a": 1, "b": 1}'), ("get_all", get[1]), ("x", "{}")]:
@@ -76,7 +92,8 @@ async def test_forced_calls(accepts: Accepts, spelling: CallFormat) -> None:
 async def test_tools_together_with_an_output_format(accepts: Accepts, spelling: CallFormat, key: str) -> None:
     plan = OutputPlan(tools=TOOLS, call_format=spelling, constraint=JsonSchema(record(**{key: {"type": "string"}})))
     assert await accepts(plan, spell(spelling, ("get", '{"a": 1}')))
-    assert await accepts(plan, json.dumps({key: "getter"}))
+    assert await accepts(plan, spelling.content_opening + json.dumps({key: "getter"}))
+    assert await accepts(plan, json.dumps({key: "getter"})) == (not spelling.content_opening)
     assert not await accepts(plan, "Hello")
 
 
@@ -92,6 +109,18 @@ async def test_grammar_applies_after_reasoning(accepts: Accepts) -> None:
     forced, call = replace(plan, tools=TOOLS, forced=True), spell(HERMES, ("get_all", "{}"))
     assert await accepts(forced, call)
     assert await accepts(forced, f"<think>Hm.</think>\n\n{call}")
+
+
+@pytest.mark.parametrize("name", ["harmony", "gemma4"])
+async def test_reasoning_markers_of_several_tokens(accepts: Accepts, name: str) -> None:
+    spelling = CALL_FORMATS[name]
+    start, end = spelling.reasoning.start, spelling.reasoning.end
+    plan = OutputPlan(tools=TOOLS, constraint=Choice(["yes"]), call_format=spelling, reasoning=spelling.reasoning)
+    for answer in (spelling.content_opening + "yes", spell(spelling, ("get_all", "{}"))):
+        assert await accepts(plan, answer)
+        assert await accepts(plan, f"{start}a <| b\n{end}{answer}")
+        assert not await accepts(plan, f"{start}a{answer}")
+        assert not await accepts(plan, f"{start}a{end}b{end}{answer}")
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,263 @@
+"""In every format, forced calls are what the chat template writes, and the parser reads them as their schema demands."""
+
+from __future__ import annotations
+
+import json
+import random
+from dataclasses import replace
+from functools import cache
+from typing import Any
+
+import jsonschema_rs
+import pytest
+from llguidance import LLMatcher, LLTokenizer
+from tokenizers import AddedToken
+from transformers.utils.chat_template_utils import render_jinja_template
+
+from segue_ingress.tools.constraints import JsonSchema
+from segue_ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+from segue_ingress.tools.formats import CALL_FORMATS, CallFormat, JsonArguments, find_markers
+from segue_ingress.tools.grammar import build_grammar
+from segue_ingress.tools.parser import OutputParser
+from segue_ingress.tools.plan import OutputPlan
+from segue_ingress.tools.schemas import STRING_FORMATS
+from tests.services.ingress.support.models import EOS, byte_level
+from tests.services.ingress.support.real_templates import FAMILIES
+from tests.services.ingress.support.tool_schemas import BOUNDED_TOOLS, DIGIT, SHORT, record
+
+Json = dict[str, Any]
+Call = tuple[str, Json]
+MARKER_KINDS = ("text", "added", "special")
+RAW_FAMILIES = ("qwen3_coder", "glm47", "deepseek_v41", "gemma4")
+STRING = {"type": "string"}
+
+
+class Model:
+    """A vocabulary in which a format's markers are absent, added tokens or special tokens."""
+
+    def __init__(self, spelling: CallFormat, kind: str) -> None:
+        reasoning = find_markers(*vars(spelling.reasoning).values()) if spelling.reasoning else []
+        self.spelling, self.markers = spelling, [*spelling.markers, *reasoning]
+        self.tokenizer = byte_level()
+        tokens = [marker for marker in self.markers if kind != "text" and "%s" not in marker]
+        self.tokenizer.add_tokens([AddedToken(marker, special=kind == "special") for marker in tokens])
+        self.marker_ids = {marker: self.tokenizer.token_to_id(marker) for marker in tokens}
+        self.vocabulary = LLTokenizer(self.tokenizer.to_str(), eos_token=EOS)
+
+    def plan(self, tools: dict[str, Json], *, strict: bool = False) -> OutputPlan:
+        schemas = {name: JsonSchema(schema, strict) for name, schema in tools.items()}
+        return OutputPlan(tools=schemas, forced=True, call_format=self.spelling, marker_ids=self.marker_ids)
+
+    def matcher(self, plan: OutputPlan) -> LLMatcher:
+        matcher = LLMatcher(self.vocabulary, build_grammar(plan), log_level=0)
+        assert not matcher.get_error()
+        return matcher
+
+    def encode(self, text: str) -> list[int]:
+        return self.tokenizer.encode(text, add_special_tokens=False).ids
+
+    def accepts(self, plan: OutputPlan, text: str) -> bool:
+        matcher = self.matcher(plan)
+        return matcher.consume_tokens(self.encode(text)) and matcher.is_accepting()
+
+    def walk(self, matcher: LLMatcher, rng: random.Random) -> str:
+        """Return a random answer that tries markup and literals wherever they are allowed, as tokens and spelt out."""
+        spelling = self.spelling
+        texts = [*self.markers, *filter(None, vars(spelling.arguments).values()), spelling.tail + spelling.closing]
+        texts += ["12", "6", "1.5", "null", "None", "True", "[]", "{}", '"', "}", "]", "\n", " "]
+        texts += vars(spelling.reasoning).values() if spelling.reasoning else []
+        texts += texts[-2:] * 2
+        temptations = [ids for text in texts if text for ids in (self.encode(text), _spelt_out(text))]
+        output: list[int] = []
+        while not (matcher.is_accepting() and (matcher.is_stopped() or rng.random() < 0.3)):
+            tokens = next((ids for ids in rng.sample(temptations, 4) if matcher.validate_tokens(ids) == len(ids)), None)
+            if tokens is None:
+                allowed = [token for token, bias in enumerate(matcher.compute_logit_bias()) if bias and token != EOS]
+                if matcher.is_stopped() and matcher.is_accepting():
+                    break
+                assert allowed, (matcher.get_error(), self.tokenizer.decode(output, skip_special_tokens=False))
+                tokens = [rng.choice(allowed)]
+            assert matcher.consume_tokens(tokens), matcher.get_error()
+            output += tokens
+        return self.vocabulary.decode_str(output)
+
+
+_BYTES = byte_level()
+
+
+def _spelt_out(text: str) -> list[int]:
+    return _BYTES.encode(text, add_special_tokens=False).ids
+
+
+@cache
+def model_for(call_format: str, kind: str = "special") -> Model:
+    return Model(CALL_FORMATS[call_format], kind)
+
+
+def parse(plan: OutputPlan, text: str) -> list[Call]:
+    parser = OutputParser(plan)
+    calls: list[list[str]] = []
+    for delta in [*parser.feed(text), *parser.finish()]:
+        assert not isinstance(delta, TextDelta), text
+        if isinstance(delta, ToolCallStart):
+            calls.append([delta.name, ""])
+        elif isinstance(delta, ToolCallArguments):
+            calls[-1][1] += delta.text
+    return [(name, json.loads(arguments)) for name, arguments in calls]
+
+
+def written_by(family: str, *calls: Call) -> str:
+    """Return the calls as the family's chat template writes them."""
+    spelling = CALL_FORMATS[FAMILIES[family].call_format]
+    entries = [
+        {"id": f"functions.{name}:{index}", "type": "function", "function": {"name": name, "arguments": arguments}}
+        for index, (name, arguments) in enumerate(calls)
+    ]
+    messages = [{"role": "user", "content": "Go."}, {"role": "assistant", "content": "", "tool_calls": entries}]
+    (text,), _ = render_jinja_template([messages], chat_template=FAMILIES[family].source, bos_token="", eos_token="")
+    answer = text.partition("Go.")[2]
+    start, end = spelling.opening or '{"name"', spelling.closing or "}"
+    return answer[answer.index(start) : answer.rindex(end) + len(end)]
+
+
+def fits(family: str, schema: Json, arguments: Json) -> bool:
+    """Return whether the grammar allows a call. If it does, the parser must return the same arguments."""
+    model, text = model_for(FAMILIES[family].call_format), written_by(family, ("f", arguments))
+    plan = model.plan({"f": schema})
+    accepted = model.accepts(plan, text)
+    assert not accepted or parse(plan, text) == [("f", arguments)]
+    return accepted
+
+
+CODE = '\n    if a < b and "x" != \'y\':\n\tprint("<b>é😀</b>\\n")  \n'
+CALLS: list[Call] = [
+    ("write", {"text": CODE[:40], "mode": "a b", "code": "AB/1", "force": False}),
+    ("write_all", {"size": 6, "note": None, "paths": ["a", "b"], "level": "low"}),
+    ("write_all", {"size": "6 m", "paths": "a"}),
+    ("link", {"head": {"label": "a", "next": {"label": "", "next": None}}, "pair": [-1, "x"], "again": [2]}),
+    ("act", {"kind": "add", "value": 3}),
+    ("ping", {}),
+]
+MISFITS: list[Call] = [
+    ("write", {}),
+    ("write", {"text": "a"}),
+    ("write", {"text": "ab", "mode": "c"}),
+    ("write", {"text": "ab", "code": "AB/12"}),
+    ("write", {"text": "ab", "other": "c"}),
+    ("write_all", {"size": 8}),
+    ("link", {"head": {"label": "a", "next": {}}, "pair": [1], "again": [1]}),
+    ("link", {"head": {"label": "a", "next": None}, "pair": [1], "again": ["a"]}),
+    ("act", {"kind": "add", "value": "a"}),
+    ("writ", {"text": "ab"}),
+]
+
+
+# gpt-oss names the recipient after the channel, as the grammar does, but its template writes them in the other order.
+@pytest.mark.parametrize("family", sorted(FAMILIES.keys() - {"gpt_oss"}))
+def test_the_grammar_allows_what_the_template_writes(family: str) -> None:
+    for kind in MARKER_KINDS:
+        model = model_for(FAMILIES[family].call_format, kind)
+        plan = model.plan(BOUNDED_TOOLS, strict=True)
+        for calls in [[call] for call in CALLS] if family == "llama3" else [CALLS]:
+            text = written_by(family, *calls)
+            assert model.accepts(plan, text), text
+            assert parse(plan, text) == calls
+    for misfit in MISFITS:
+        assert not model.accepts(plan, written_by(family, misfit)), misfit
+
+
+@pytest.mark.parametrize("kind", MARKER_KINDS)
+@pytest.mark.parametrize("call_format", CALL_FORMATS)
+def test_random_answers_parse_and_fit_their_schema(call_format: str, kind: str, soak: bool) -> None:
+    model, rng = model_for(call_format, kind), random.Random(call_format + kind)
+    for name, schema in BOUNDED_TOOLS.items():
+        plan = replace(model.plan({name: schema}), reasoning=model.spelling.reasoning)
+        matcher, validator = model.matcher(plan), jsonschema_rs.validator_for(schema)
+        for _ in range(100 if soak else 1):
+            text = model.walk(matcher.deep_copy(), rng)
+            calls = parse(plan, text)
+            assert calls and all(called == name and validator.is_valid(value) for called, value in calls), (text, calls)
+
+
+OPEN = {"properties": {"a": DIGIT}, "additionalProperties": {"type": "boolean"}}
+TUPLE = {"type": "array", "items": [DIGIT, STRING], "additionalItems": {"type": "null"}, "minItems": 1, "maxItems": 4}
+VALUES: dict[str, tuple[object, list[object], list[object]]] = {
+    "text": (STRING, [CODE, "", "\n", "12", "null", "[1]", "</b>"], []),
+    "anything": ({}, ["[INFO] a", 1.5, None, True, [1, {"a": "b"}]], []),
+    "unanchored pattern": (STRING | {"pattern": "b[$^]"}, ["a\nb$c"], ["abc"]),
+    "alternative patterns": (STRING | {"pattern": "^a+$|^b$"}, ["aa", "b"], ["ab"]),
+    "lookaround": (STRING | {"pattern": "^(?!a)"}, ["a"], []),
+    "long text": (STRING | {"minLength": 300, "maxLength": 100_000}, ["é" * 300], ["é" * 299]),
+    "decimal": ({"anyOf": [{"type": "number"}, STRING | {"pattern": r"^\d+ m$"}]}, [12, 1.5, "12 m"], ["m"]),
+    "intersection": ({"allOf": [{"enum": ["a", "bb", "cc"]}, {"minLength": 2}, {"enum": ["a", "bb"]}]}, ["bb"], ["a", "cc"]),
+    "nullable": (DIGIT | {"nullable": True}, [1, None], [10, True]),
+    "list": ({"type": "array", "items": DIGIT, "minItems": 2, "maxItems": 3}, [[1, 2], [1, 2, 3]], [[1], [1] * 4]),
+    "empty list": ({"type": "array", "maxItems": 0}, [[]], [[1]]),
+    "tuple": (TUPLE, [[1], [1, "a", None, None]], [[], [1, 2], [1, "a", 1], [1, "a", None, None, None]]),
+    "map": ({"type": "object"} | OPEN, [{}, {"a": 1, "b c": True, "d": False}], [{"a": True}, {"b": 1}]),
+    "odd keys": (record(**{"a": DIGIT, "ab": DIGIT, "b c": DIGIT}), [{"a": 1, "ab": 2, "b c": 3}], [{"a": 1}]),
+    "root reference": ({"type": "array", "items": {"$ref": "#"}}, [[{"v": []}]], [[{}]]),
+    "anchor": ({"$ref": "#digit", "$defs": {"a": DIGIT | {"$anchor": "digit"}}}, [1], [10]),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("family", RAW_FAMILIES)
+@pytest.mark.parametrize(("schema", "valid", "invalid"), VALUES.values(), ids=VALUES)
+def test_values(family: str, schema: object, valid: list[object], invalid: list[object]) -> None:
+    assert [value for value in valid + invalid if fits(family, record(v=schema), {"v": value})] == valid
+
+
+OPTIONAL = {"properties": dict.fromkeys("abcde", DIGIT), "required": ["c"]}
+PARAMETERS: dict[str, tuple[Json, list[str], list[str]]] = {
+    "optional": (OPTIONAL, ["c", "ac", "bce", "abcde"], ["", "ab", "de", "cx"]),
+    "all optional": (OPTIONAL | {"required": []}, ["", "a", "e", "bd"], ["x"]),
+    "additional": (OPTIONAL | {"additionalProperties": DIGIT}, ["c", "acxy"], ["x"]),
+    "undeclared": ({"required": ["a"]}, ["a", "ab"], ["b"]),
+    "impossible": ({"properties": {"a": {"not": {}}, "b": DIGIT}}, ["b"], ["a"]),
+    "reference": ({"$ref": "#/$defs/a", "$defs": {"a": OPTIONAL}}, ["cd"], ["d"]),
+    "intersection": ({"allOf": [OPTIONAL, {"required": ["a"]}]}, ["ac"], ["a", "c"]),
+    "union": (OPTIONAL | {"oneOf": [{"required": ["a"]}, {"required": ["e"]}]}, ["ac", "ce"], ["c"]),
+}
+
+
+@pytest.mark.parametrize("family", RAW_FAMILIES)
+@pytest.mark.parametrize(("schema", "valid", "invalid"), PARAMETERS.values(), ids=PARAMETERS)
+def test_parameters(family: str, schema: Json, valid: list[str], invalid: list[str]) -> None:
+    assert [names for names in valid + invalid if fits(family, schema, dict.fromkeys(names, 1))] == valid
+
+
+@pytest.mark.parametrize("kind", MARKER_KINDS)
+@pytest.mark.parametrize("family", RAW_FAMILIES)
+def test_a_string_cannot_contain_its_closing_tag(family: str, kind: str) -> None:
+    model = model_for(FAMILIES[family].call_format, kind)
+    notation, plan = model.spelling.arguments, model.plan({"f": record(v=STRING)})
+    tag = notation.raw_quote if isinstance(notation, JsonArguments) else notation.tail.strip()
+    before, after = map(model.encode, written_by(family, ("f", {"v": "a#b"})).split("#"))
+    for inside, allowed in [(_spelt_out("</x>"), True), (_spelt_out(tag), False), (model.encode(tag), False)]:
+        assert model.matcher(plan).consume_tokens([*before, *inside, *after]) == allowed
+
+
+@pytest.mark.parametrize("family", RAW_FAMILIES)
+def test_a_parameter_cannot_be_repeated(family: str) -> None:
+    model = model_for(FAMILIES[family].call_format)
+    plan, text = model.plan({"f": OPEN}), written_by(family, ("f", {"a": 1, "zz": True}))
+    assert model.accepts(plan, text) and not model.accepts(plan, text.replace("zz", "a"))
+
+
+@pytest.mark.parametrize("name", STRING_FORMATS)
+def test_formats_of_raw_strings(name: str) -> None:
+    examples = {
+        "date": "2024-02-29",
+        "time": "23:59:00.5+01:00",
+        "date-time": "2024-12-31T08:00:00Z",
+        "duration": "P1DT2H30M",
+        "email": "a.b+c@example.org",
+        "hostname": "a-b.example.org",
+        "ipv4": "10.0.0.255",
+        "ipv6": "2001:db8::1",
+        "uuid": "123e4567-e89b-12d3-a456-426614174000",
+        "uri": "https://example.org/a%20b?c=d#e",
+    }
+    schema = record(v=STRING | {"format": name})
+    assert fits("qwen3_coder", schema, {"v": examples[name]})
+    assert not fits("qwen3_coder", schema, {"v": examples[name] + " "})
