@@ -5,6 +5,7 @@ Before generation:
 - `constraints` holds what a request may demand, and `formats` how model families spell tool calls.
 - `detection` reads a model's format from its chat template and combines it with the request into a `plan`.
 - `grammar` turns the plan into the llguidance grammar that workers enforce, with JSON schemas prepared by `schemas`.
+  `argument_grammar` translates a tool's schema for each notation of arguments, and `lark` collects the rules.
 - `compiler` has that done and checked in a child process, `compiler_process`, because the input is untrusted.
 
 During generation:

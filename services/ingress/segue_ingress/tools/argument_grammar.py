@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from llguidance import regex_to_lark
@@ -16,7 +16,7 @@ from llguidance import regex_to_lark
 from segue_ingress.tools.constraints import JsonSchema
 from segue_ingress.tools.formats import JsonArguments, TaggedArguments
 from segue_ingress.tools.lark import LarkBuilder, quote
-from segue_ingress.tools.schemas import STRING_FORMATS, Variant, extract, prepare_parameters, variants
+from segue_ingress.tools.schemas import STRING_FORMATS, Json, Variant, extract, prepare_parameters, variants
 from segue_ingress.tools.value_types import allowed_types, declared_parameters
 
 _PLAIN_KEY = r"""[^\s\x00-\x1f<>"':,{}\[\]]"""
@@ -45,7 +45,7 @@ class ArgumentGrammar:
     def __init__(self, lark: LarkBuilder, notation: JsonArguments | TaggedArguments) -> None:
         self._lark = lark
         self._notation = notation
-        self._source, self._root = JsonSchema({}), {"": object()}
+        self._source, self._root = JsonSchema({}), Json()
         self._tool_count = 0
         self._values: dict[tuple[str, bool, int], str | None] = {}
 
@@ -95,7 +95,9 @@ class ArgumentGrammar:
                 ]
             )
 
-        return self._members(variant, variant.names, parameter, separator="")
+        members = self._members(variant, variant.names, parameter, separator="")
+        # A template that joins parameters with newlines leaves an empty line if there are none.
+        return members if variant.required else self._either([members, quote("\n")])
 
     def _head(self, head: str, key: str) -> str:
         before, after = head.split("%s")
@@ -212,7 +214,8 @@ class ArgumentGrammar:
         if variant.values is not None:
             parts.append(f"({' | '.join(map(quote, variant.values))})")
         parts += map(_search, variant.keyword("pattern"))
-        parts += [self._lark.terminal(f"/{STRING_FORMATS[name]}/") for name in variant.keyword("format")]
+        formats = variant.keyword("format")
+        parts += [self._lark.terminal(f"/{regex}/") for name, regex in STRING_FORMATS.items() if name in formats]
         least, most = max(variant.keyword("minLength"), default=0), min(variant.keyword("maxLength"), default=None)
         if least or most is not None:
             parts.append(f"/(?s:.{_repeat(least, most)})/")
@@ -226,7 +229,7 @@ class ArgumentGrammar:
         spellings = [*map(json.dumps, values), *(map(repr, values) if python else ())]
         return self._lark.terminal(" | ".join(map(quote, spellings)))
 
-    def _either(self, options: Iterator[str | None] | Sequence[str | None]) -> str | None:
+    def _either(self, options: Iterable[str | None]) -> str | None:
         possible = list(dict.fromkeys(filter(None, options)))
         return self._lark.rule(" | ".join(possible)) if len(possible) > 1 else next(iter(possible), None)
 

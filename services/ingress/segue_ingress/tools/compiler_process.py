@@ -77,6 +77,8 @@ def _serve() -> None:
         signal.setitimer(signal.ITIMER_PROF, MAX_CPU_S)
         try:
             reply = b"+" + _compile(plan, tokenizer)
+        except MemoryError:
+            return
         except Exception as error:  # The GBNF converter raises plain exceptions.
             reason = abbreviate(str(error) or type(error).__name__, 600)
             reply = b"-" + " ".join(reason.split()).encode(errors="replace")

@@ -13,6 +13,8 @@ from collections.abc import Mapping
 from segue_ingress.tools.formats import find_markers
 from segue_ingress.tools.schemas import Json
 
+_ENCODER = json.JSONEncoder(ensure_ascii=False)
+
 
 class LarkBuilder:
     """Collects the rules and subgrammars of one grammar, each only once.
@@ -29,6 +31,7 @@ class LarkBuilder:
         self._markers = "|".join([*map(re.escape, marker_ids), "(?!)"])
         self._lines = ["TEXT: /(?s:.*)/"]
         self._names: dict[tuple[str, str], str] = {}
+        self._spellings: dict[str, str] = {}
         self._subgrammars: list[Json] = []
 
     def serialize(self, start: str) -> str:
@@ -62,8 +65,10 @@ class LarkBuilder:
         The text is cut into the same lexemes as JSON, or else a call that begins with `{"name"` would rule out all JSON
         content that begins with `{"`.
         """
-        parts = re.findall(rf'{self._markers}|"[^"]*"|[,:] |(?s:.)', text)
-        return " ".join(f"<[{self._marker_ids[part]}]>" if part in self._marker_ids else quote(part) for part in parts)
+        if text not in self._spellings:
+            parts, ids = re.findall(rf'{self._markers}|"[^"]*"|[,:] |(?s:.)', text), self._marker_ids
+            self._spellings[text] = " ".join(f"<[{ids[part]}]>" if part in ids else quote(part) for part in parts)
+        return self._spellings[text]
 
     def followed_by(self, terminal: str, end: str) -> str:
         """Return the expression for a terminal and a fixed text, which are one lexeme up to the text's first token."""
@@ -86,4 +91,4 @@ class LarkBuilder:
 
 def quote(text: str) -> str:
     """Return the literal that matches `text`."""
-    return json.dumps(text, ensure_ascii=False).replace("\x7f", r"\u007f")
+    return _ENCODER.encode(text).replace("\x7f", r"\u007f")

@@ -34,6 +34,9 @@ BOUNDED_TOOLS: dict[str, dict[str, Any]] = {
         again={"$ref": "#/properties/pair"},
     )
     | {"$defs": {"Node": _NODE}},
-    "act": {"type": "object", "anyOf": [record(kind={"const": "say"}, value=SHORT), record(kind={"const": "add"}, value=DIGIT)]},
+    "act": {
+        "type": "object",
+        "anyOf": [record(kind={"const": "say"}, value=SHORT), record(kind={"const": "add"}, value=DIGIT)],
+    },
     "ping": record(),
 }

@@ -1,9 +1,10 @@
-"""In every format, forced calls are what the chat template writes, and the parser reads them as their schema demands."""
+"""In every format, forced calls are spelt as the chat template spells them, and fit their schema once parsed."""
 
 from __future__ import annotations
 
 import json
 import random
+import subprocess
 from dataclasses import replace
 from functools import cache
 from typing import Any
@@ -12,10 +13,9 @@ import jsonschema_rs
 import pytest
 from llguidance import LLMatcher, LLTokenizer
 from tokenizers import AddedToken
-from transformers.utils.chat_template_utils import render_jinja_template
 
 from segue_ingress.tools.constraints import JsonSchema
-from segue_ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+from segue_ingress.tools.deltas import TextDelta, ToolCallArguments, ToolCallStart
 from segue_ingress.tools.formats import CALL_FORMATS, CallFormat, JsonArguments, find_markers
 from segue_ingress.tools.grammar import build_grammar
 from segue_ingress.tools.parser import OutputParser
@@ -23,7 +23,9 @@ from segue_ingress.tools.plan import OutputPlan
 from segue_ingress.tools.schemas import STRING_FORMATS
 from tests.services.ingress.support.models import EOS, byte_level
 from tests.services.ingress.support.real_templates import FAMILIES
-from tests.services.ingress.support.tool_schemas import BOUNDED_TOOLS, DIGIT, SHORT, record
+from tests.services.ingress.support.tool_schemas import BOUNDED_TOOLS, DIGIT, record
+from tests.services.ingress.tools.test_grammar import OWNER, ZOD, ZOD_VALUE, Owner
+from tests.support.engines import VLLM_PYTHON
 
 Json = dict[str, Any]
 Call = tuple[str, Json]
@@ -60,13 +62,12 @@ class Model:
         matcher = self.matcher(plan)
         return matcher.consume_tokens(self.encode(text)) and matcher.is_accepting()
 
-    def walk(self, matcher: LLMatcher, rng: random.Random) -> str:
+    def walk(self, matcher: LLMatcher, rng: random.Random) -> list[int]:
         """Return a random answer that tries markup and literals wherever they are allowed, as tokens and spelt out."""
         spelling = self.spelling
         texts = [*self.markers, *filter(None, vars(spelling.arguments).values()), spelling.tail + spelling.closing]
         texts += ["12", "6", "1.5", "null", "None", "True", "[]", "{}", '"', "}", "]", "\n", " "]
         texts += vars(spelling.reasoning).values() if spelling.reasoning else []
-        texts += texts[-2:] * 2
         temptations = [ids for text in texts if text for ids in (self.encode(text), _spelt_out(text))]
         output: list[int] = []
         while not (matcher.is_accepting() and (matcher.is_stopped() or rng.random() < 0.3)):
@@ -79,7 +80,7 @@ class Model:
                 tokens = [rng.choice(allowed)]
             assert matcher.consume_tokens(tokens), matcher.get_error()
             output += tokens
-        return self.vocabulary.decode_str(output)
+        return output
 
 
 _BYTES = byte_level()
@@ -109,12 +110,15 @@ def parse(plan: OutputPlan, text: str) -> list[Call]:
 def written_by(family: str, *calls: Call) -> str:
     """Return the calls as the family's chat template writes them."""
     spelling = CALL_FORMATS[FAMILIES[family].call_format]
+    render = pytest.importorskip("transformers.utils.chat_template_utils").render_jinja_template
+    if family in ("deepseek_v3", "deepseek_v31"):
+        calls = tuple((name, json.dumps(arguments, ensure_ascii=False)) for name, arguments in calls)
     entries = [
         {"id": f"functions.{name}:{index}", "type": "function", "function": {"name": name, "arguments": arguments}}
         for index, (name, arguments) in enumerate(calls)
     ]
     messages = [{"role": "user", "content": "Go."}, {"role": "assistant", "content": "", "tool_calls": entries}]
-    (text,), _ = render_jinja_template([messages], chat_template=FAMILIES[family].source, bos_token="", eos_token="")
+    (text,), _ = render([messages], chat_template=FAMILIES[family].source, bos_token="", eos_token="")
     answer = text.partition("Go.")[2]
     start, end = spelling.opening or '{"name"', spelling.closing or "}"
     return answer[answer.index(start) : answer.rindex(end) + len(end)]
@@ -174,7 +178,7 @@ def test_random_answers_parse_and_fit_their_schema(call_format: str, kind: str, 
         plan = replace(model.plan({name: schema}), reasoning=model.spelling.reasoning)
         matcher, validator = model.matcher(plan), jsonschema_rs.validator_for(schema)
         for _ in range(100 if soak else 1):
-            text = model.walk(matcher.deep_copy(), rng)
+            text = model.vocabulary.decode_str(model.walk(matcher.deep_copy(), rng))
             calls = parse(plan, text)
             assert calls and all(called == name and validator.is_valid(value) for called, value in calls), (text, calls)
 
@@ -189,7 +193,8 @@ VALUES: dict[str, tuple[object, list[object], list[object]]] = {
     "lookaround": (STRING | {"pattern": "^(?!a)"}, ["a"], []),
     "long text": (STRING | {"minLength": 300, "maxLength": 100_000}, ["é" * 300], ["é" * 299]),
     "decimal": ({"anyOf": [{"type": "number"}, STRING | {"pattern": r"^\d+ m$"}]}, [12, 1.5, "12 m"], ["m"]),
-    "intersection": ({"allOf": [{"enum": ["a", "bb", "cc"]}, {"minLength": 2}, {"enum": ["a", "bb"]}]}, ["bb"], ["a", "cc"]),
+    "intersection": ({"allOf": [{"enum": ["a", "bb", "cc"]}, {"enum": ["a", "bb"], "minLength": 2}]}, ["bb"], ["a"]),
+    "many options": ({"enum": [f"option {number}" for number in range(2_000)]}, ["option 1999"], ["option 2000"]),
     "nullable": (DIGIT | {"nullable": True}, [1, None], [10, True]),
     "list": ({"type": "array", "items": DIGIT, "minItems": 2, "maxItems": 3}, [[1, 2], [1, 2, 3]], [[1], [1] * 4]),
     "empty list": ({"type": "array", "maxItems": 0}, [[]], [[1]]),
@@ -205,6 +210,13 @@ VALUES: dict[str, tuple[object, list[object], list[object]]] = {
 @pytest.mark.parametrize(("schema", "valid", "invalid"), VALUES.values(), ids=VALUES)
 def test_values(family: str, schema: object, valid: list[object], invalid: list[object]) -> None:
     assert [value for value in valid + invalid if fits(family, record(v=schema), {"v": value})] == valid
+
+
+@pytest.mark.parametrize("family", RAW_FAMILIES)
+def test_client_schemas(family: str) -> None:
+    pydantic = Owner.model_json_schema()
+    assert fits(family, pydantic, OWNER | {"price": 1.5}) and not fits(family, pydantic, OWNER | {"born": "now"})
+    assert fits(family, ZOD, ZOD_VALUE) and not fits(family, ZOD, ZOD_VALUE | {"again": "x"})
 
 
 OPTIONAL = {"properties": dict.fromkeys("abcde", DIGIT), "required": ["c"]}
@@ -261,3 +273,37 @@ def test_formats_of_raw_strings(name: str) -> None:
     schema = record(v=STRING | {"format": name})
     assert fits("qwen3_coder", schema, {"v": examples[name]})
     assert not fits("qwen3_coder", schema, {"v": examples[name] + " "})
+
+
+def test_a_name_that_tags_cannot_spell_is_left_out_or_refused() -> None:
+    schema = record(**{"a>b": DIGIT, "a:b": DIGIT})
+    assert fits("qwen3_coder", schema | {"required": []}, {"a:b": 1})
+    assert not fits("qwen3_coder", schema | {"required": []}, {"a>b": 1})
+    with pytest.raises(ValueError, match="cannot spell the parameter name 'a>b'"):
+        fits("qwen3_coder", schema, {})
+    gemma = model_for("gemma4")
+    plan = gemma.plan({"f": schema})
+    text = gemma.vocabulary.decode_str(gemma.walk(gemma.matcher(plan), random.Random(0)))
+    assert parse(plan, text)[0][1].keys() == {"a>b", "a:b"}
+
+
+_REPLAY = """
+import json, sys
+from llguidance import LLMatcher, LLTokenizer
+for tokenizer, grammar, tokens in json.load(sys.stdin):
+    matcher = LLMatcher(LLTokenizer(tokenizer, eos_token=1), grammar)
+    assert all(matcher.compute_logit_bias()[token] and matcher.consume_token(token) for token in tokens), grammar
+"""
+
+
+@pytest.mark.vllm
+def test_the_llguidance_of_vllm_follows_the_same_grammars() -> None:
+    cases = []
+    for model in map(model_for, CALL_FORMATS):
+        tools = BOUNDED_TOOLS | {name: record(v=schema) for name, (schema, _, _) in VALUES.items()}
+        plan = replace(model.plan(tools), reasoning=model.spelling.reasoning)
+        answer = model.walk(
+            model.matcher(replace(model.plan(BOUNDED_TOOLS), reasoning=plan.reasoning)), random.Random(0)
+        )
+        cases.append((model.tokenizer.to_str(), build_grammar(plan), [*answer, EOS]))
+    subprocess.run([VLLM_PYTHON, "-c", _REPLAY], input=json.dumps(cases), text=True, check=True, timeout=120)

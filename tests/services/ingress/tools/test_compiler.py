@@ -11,6 +11,7 @@ import pytest
 from segue_ingress.errors import ApiError
 from segue_ingress.tools.compiler import GrammarCompiler
 from segue_ingress.tools.constraints import Choice, Constraint, Grammar, JsonSchema, Regex
+from segue_ingress.tools.formats import GEMMA4, HERMES, QWEN3_CODER, CallFormat
 from segue_ingress.tools.plan import OutputPlan
 from tests.support.hostile_schemas import exponential, reference_chain
 
@@ -53,10 +54,32 @@ async def test_refusals(compiler: GrammarCompiler, constraint: Constraint, reaso
     assert "harmless" in await compiler.compile(HARMLESS, "a")
 
 
-async def test_large_tool_set_is_accepted(compiler: GrammarCompiler) -> None:
+REFUSED_TOOLS = {
+    "unknown type": (JsonSchema({"properties": {"a": {"type": "text"}}}), "Invalid type"),
+    "malformed": (JsonSchema({"properties": [1]}), "properties must be"),
+    "unenforceable": (JsonSchema({"properties": {"a": {"not": {"const": "a"}}}}, strict=True), "not"),
+    "only enforced in JSON": (JsonSchema({"minProperties": 1}, strict=True), "minProperties"),
+    "impossible": (JsonSchema({"properties": {"a": False}, "required": ["a"]}), "Unsatisfiable"),
+    "circular": (JsonSchema({"$ref": "#"}), "circular"),
+    "exponential": (JsonSchema({"properties": {"a": {"allOf": [{"anyOf": [{}, {}]}] * 60}}}), "MiB to compile"),
+}
+
+
+@pytest.mark.parametrize("call_format", [QWEN3_CODER, GEMMA4], ids=["tagged", "raw strings"])
+@pytest.mark.parametrize(("schema", "reason"), REFUSED_TOOLS.values(), ids=REFUSED_TOOLS)
+async def test_refusals_of_tools(
+    compiler: GrammarCompiler, call_format: CallFormat, schema: JsonSchema, reason: str
+) -> None:
+    with pytest.raises(ApiError, match=reason) as refusal:
+        await compiler.compile(OutputPlan(tools={"f": schema}, forced=True, call_format=call_format), "a")
+    assert (refusal.value.status, refusal.value.code) == (400, "invalid_schema")
+
+
+@pytest.mark.parametrize("call_format", [HERMES, QWEN3_CODER, GEMMA4], ids=["JSON", "tagged", "raw strings"])
+async def test_large_tool_set_is_accepted(compiler: GrammarCompiler, call_format: CallFormat) -> None:
     field = {"type": "string", "description": "Some words. " * 50}
     tools = {f"tool_{i}": JsonSchema({"properties": {f"p{i}_{j}": field for j in range(10)}}) for i in range(128)}
-    assert "tool_127" in await compiler.compile(OutputPlan(tools=tools, forced=True), "a")
+    assert "p127_9" in await compiler.compile(OutputPlan(tools=tools, forced=True, call_format=call_format), "a")
 
 
 async def test_cancelled_request_does_not_leave_its_reply_to_the_next(compiler: GrammarCompiler) -> None:

@@ -18,7 +18,14 @@ from tokenizers import AddedToken
 
 from segue_ingress.tools.compiler import GrammarCompiler
 from segue_ingress.tools.constraints import Choice, Constraint, Grammar, JsonSchema, Regex
-from segue_ingress.tools.formats import CALL_FORMATS, HERMES, CallFormat, JsonArguments, ReasoningFormat, TaggedArguments
+from segue_ingress.tools.formats import (
+    CALL_FORMATS,
+    HERMES,
+    CallFormat,
+    JsonArguments,
+    ReasoningFormat,
+    TaggedArguments,
+)
 from segue_ingress.tools.grammar import MAX_CALLS
 from segue_ingress.tools.plan import OutputPlan
 from tests.services.ingress.support.models import EOS, byte_level
