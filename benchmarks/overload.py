@@ -113,7 +113,10 @@ async def _receive(response: httpx.Response, request: Request) -> None:
         request.status, request.retry_after_s = str(response.status_code), float(response.headers.get("retry-after", 0))
     async for line in response.aiter_lines():
         if line.startswith("data: {"):
-            for choice in json.loads(line.removeprefix("data: ")).get("choices", ()):
+            event = json.loads(line.removeprefix("data: "))
+            if event.get("error", {}).get("code") == "overloaded":
+                request.status = "429"  # A keep-alive had opened the stream.
+            for choice in event.get("choices", ()):
                 request.token_times += [time.monotonic()] * len(choice["token_ids"])
         elif line == "data: [DONE]" and len(request.token_times) == ANSWER_TOKENS:
             request.status = "200"

@@ -54,7 +54,7 @@ class ApiError(Exception):
     def with_retry_hint(self) -> ApiError:
         """Return the error for a stream whose headers are sent, with Retry-After as part of the message.
 
-        The wording matters: Codex takes its delay from it, and opencode decides by it whether to retry.
+        Codex takes its delay from this wording.
         """
         if self.retry_after_s is None:
             return self

@@ -23,7 +23,7 @@ CHAT_TOOLS = [{"type": "function", "function": {"name": "write", "parameters": S
 MESSAGES_TOOLS = [{"name": "write", "input_schema": SCHEMA}]
 RESPONSES_TOOLS = [{"type": "function", "name": "write", "parameters": SCHEMA}, {"type": "custom", "name": "patch"}]
 WRITE = tool_call("write", path="a.py", mode=644, lines=["one", "two"], text="long text")
-MALFORMED = '<tool_call>\n{"name": "write", "arguments": {"path": "a.py", "text": tru}}\n</tool_call>'
+MALFORMED = '<tool_call>\n{"name": "write", "arguments": {"path": "a.py", "text": "a "b" c"}}\n</tool_call>'
 CUTS = ['"arguments":', '"mode": 64', '"one", ', '"long']
 
 streamed_or_not = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
@@ -107,7 +107,7 @@ async def test_a_cut_call_is_reported_as_such(api: Api, stream: bool, end: str) 
     await continue_response(api, response)
 
 
-@pytest.mark.parametrize(("end", "members"), zip(CUTS, range(4), strict=True))
+@pytest.mark.parametrize(("end", "members"), list(zip(CUTS, range(4), strict=True)))
 async def test_the_input_of_a_cut_message_has_only_whole_values(api: Api, end: str, members: int) -> None:
     api.reply_with(WRITE)
     message = await create_message(api.harness, False, tools=MESSAGES_TOOLS, max_tokens=tokens_through(WRITE, end))
@@ -129,6 +129,11 @@ async def test_malformed_arguments_reach_the_client_and_can_be_sent_back(api: Ap
         with pytest.raises(json.JSONDecodeError):
             json.loads(call["function"]["arguments"])
         await continue_response(api, await create_response(api, stream))
+
+
+async def test_a_custom_input_with_an_unescaped_quote_is_not_shortened(api: Api) -> None:
+    api.reply_with('<tool_call>\n{"name": "patch", "arguments": {"input": "rm "a b" now"}}\n</tool_call>')
+    assert "now" in (await create_response(api, True))["output"][0]["input"]
 
 
 async def test_a_custom_tools_input_streams(api: Api) -> None:

@@ -162,9 +162,7 @@ async def test_a_stream_moves_before_its_first_token_and_during_a_failover(harne
         ("messages", {"thinking": {"type": "adaptive", "display": "omitted"}}),
     ],
 )
-async def test_tokens_that_produce_no_event_do_not_postpone_keep_alives(
-    harness: Harness, name: str, fields: Json
-) -> None:
+async def test_a_stream_moves_while_its_tokens_are_hidden(harness: Harness, name: str, fields: Json) -> None:
     async with opened(harness, APIS[name], **fields) as stream:
         stream.generate("<think>")
         for _ in range(10):
@@ -235,7 +233,7 @@ async def test_a_refusal_within_the_interval_keeps_its_status(folder: Path, api:
     async def sheds(call: RouterCall) -> None:
         call.fail(grpc.StatusCode.RESOURCE_EXHAUSTED, "The queue is too long.", retry_after_ms=7_000)
 
-    async with running(folder, sheds) as harness:
+    async with running(folder, sheds, stream_keep_alive_s=TIMEOUT_S) as harness:
         response = await harness.http.post(api.path, json={"model": "m", "stream": True, **api.body})
     assert (response.status_code, response.headers["retry-after"]) == (429, "7")
 

@@ -137,7 +137,6 @@ async def running(folder: Path, *scripts: Script, isolated: bool = False, **over
                 "catalog": catalog.address,
                 "tenant_secret": SECRET,
                 "router_wait_s": TIMEOUT_S,
-                "stream_keep_alive_s": 3_600,
                 **overrides,
             }
         )
