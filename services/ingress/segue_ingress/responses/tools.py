@@ -92,10 +92,12 @@ class NamespaceTool(Body):
     tools: Items[Annotated[ResponsesFunctionTool | CustomTool, Field(discriminator="type")]]
 
 
-AnyTool = Annotated[
-    OrOmitted | Annotated[ResponsesFunctionTool | CustomTool | NamespaceTool, Field(discriminator="type")],
-    omit_other_types("function", "custom", "namespace"),
-]
+_ClientTool = Annotated[ResponsesFunctionTool | CustomTool | NamespaceTool, Field(discriminator="type")]
+AnyTool = Annotated[OrOmitted | _ClientTool, omit_other_types("function", "custom", "namespace")]
+
+
+def _client_tools(tools: Iterable[AnyTool]) -> list[_ClientTool]:
+    return kept(tools)
 
 
 class ToolReference(Body):
@@ -131,7 +133,7 @@ class ToolSet:
     def __init__(self, tools: Iterable[AnyTool]) -> None:
         functions: dict[str, Tool] = {}
         self._targets: dict[str, CallTarget] = {}
-        for entry in kept(tools):
+        for entry in _client_tools(tools):
             namespace, members = (entry.name, entry.tools) if isinstance(entry, NamespaceTool) else (None, [entry])
             for tool in members:
                 name = function_name(tool.name, namespace)
@@ -157,7 +159,7 @@ def describe_tools(tools: Iterable[AnyTool]) -> list[Json]:
     """Return the tools that the model sees, in the form in which a response repeats them."""
     return [
         _REQUIRED_KEYS.get(tool.type, {}) | tool.model_dump(mode="json", exclude_none=True, by_alias=True)
-        for tool in kept(tools)
+        for tool in _client_tools(tools)
     ]
 
 
