@@ -195,7 +195,7 @@ def _match_reply(
         if not parsed:
             count = _count_text_ids(tokenizer, generated, turn)
             return None if count is None else (count, turn)
-        if tokenizer.control_tokens.ids.get(end[0]) in tokenizer.chat_stop_ids:
+        if tokenizer.control_tokens.ids.get(end[0]) in tokenizer.chat_stop_ids and _reaches_calls(reply, turn):
             return (len(generated) - 1, turn) if _is_same_turn(tokenizer, generated, reply, turn) else None
     return None
 
@@ -218,6 +218,12 @@ def _count_text_ids(tokenizer: LocalTokenizer, generated: Sequence[int], turn: s
     return len(generated) if position == len(text) and detokenizer.at_character_boundary else None
 
 
+def _reaches_calls(reply: Message, turn: str) -> bool:
+    """Return whether `turn` includes the reply's calls. Some templates give the text before them a turn of its own."""
+    rest = turn.replace(MARK, "").replace((reply.reasoning or "").strip(), "", 1).replace(reply.content.strip(), "", 1)
+    return all(call.name in rest for call in reply.tool_calls)
+
+
 def _is_same_turn(tokenizer: LocalTokenizer, generated: Sequence[int], reply: Message, turn: str) -> bool:
     """Return whether the ids from which `reply` was parsed may stand for `turn`, the template's rendering of it."""
     if [i for i, token in enumerate(generated) if token in tokenizer.chat_stop_ids] != [len(generated) - 1]:
@@ -225,9 +231,10 @@ def _is_same_turn(tokenizer: LocalTokenizer, generated: Sequence[int], reply: Me
     plain = turn.replace(MARK, "")
     if reply.content.strip() not in plain or (reply.reasoning or "").strip() not in plain:
         return False  # The template drops this part from the history, so the model must not see it again.
-    # A control token that the model wrote inside its text or arguments comes back from the client as plain text.
+    # A control token that the model wrote inside its text comes back from the client as plain text. One in the
+    # arguments stays, since the call encloses it and a long file would otherwise be computed again.
     control = tokenizer.control_tokens
     real = Counter(control.pattern.findall(turn))
-    spelt = Counter(control.pattern.findall(plain)) - real
+    spelt = set(control.pattern.findall(f"{reply.content} {reply.reasoning or ''}"))
     written = Counter(generated[:-1])
     return all(written[control.ids[text]] <= real[text] for text in spelt)

@@ -2,8 +2,8 @@
 
 A chat template mixes its own text with the client's, so the origin of a token has to travel inside the text:
 
-1. `escape` puts `MARK` after each `<` and `[` of a client's string. Marking only complete tokens would miss those that
-   the template assembles by joining strings or by deleting a part of one.
+1. `escape` puts `MARK` after each character of a client's string that begins a control token, such as `<`. Marking
+   only complete tokens would miss those that the template assembles by joining strings or by deleting a part of one.
 2. After rendering, `prune` keeps only the marks that interrupt a control token. Ordinary text is left without marks.
 3. The token cache hashes the marked text, so it tells a spelt token from a real one.
 4. `encode` removes the marks after the tokenizer has searched for its added tokens.
@@ -24,7 +24,8 @@ MARK = "\udfff"
 # The tokenizer accepts only valid Unicode, so it receives each mark as a random run of private-use characters.
 _TOKENIZER_MARK = "".join(chr(0xF0000 + secrets.randbelow(0xFFFE)) for _ in range(3))
 _QUOTED_MARK = re.compile(r"(?<!\\ud[89ab]..)\\udfff")  # The second half of a surrogate pair is not a mark.
-_TAG = re.compile(r"<[^<>\s]+>|\[/?[A-Z_]+\]")
+_OPENERS = "<[]｜"  # MiniMax's tokens begin with a closing bracket, and DeepSeek's `｜DSML｜` with a bar.
+_TAG = re.compile(r"<[^<>\s]+>|\[/?[A-Z_]+\]|｜\w+｜")
 _HTML_TAG = re.compile(r"</?(?!think)[a-z]+\d?>")
 
 
@@ -62,7 +63,7 @@ class ControlTokens:
         self._max_length = max(map(len, self.ids), default=0)
         after_mark = {MARK, *(character for text in self.ids for character in text[1:3])}
         self._needless_mark = re.compile(f"{MARK}(?!{trie_pattern(after_mark)})")
-        self._openers = sorted({text[0] if text[0] in "<[" else text for text in self.ids})
+        self._openers = sorted({text[0] if text[0] in _OPENERS else text for text in self.ids})
         # A template may search messages for a tag that is ordinary text to this tokenizer.
         self._plain_tags = [tag for tag in set(_TAG.findall(template_source)) if not self.pattern.search(tag)]
         self._tokenizer = tokenizer

@@ -17,6 +17,9 @@ from segue_ingress.text.messages import Message, Tool, ToolCall
 TemplateData = dict[str, Any]
 """A message, tool or tool call in the layout of transformers' `apply_chat_template`."""
 
+REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
+"""The names under which templates look for a message's reasoning."""
+
 _MAX_ITEMS = 1 << 18
 _MISTRAL_ID = re.compile(r"[A-Za-z0-9]{9}")
 
@@ -30,11 +33,18 @@ class TemplateInput:
     Args:
         control_tokens: The tokens to escape.
         short_ids: Whether call ids must be nine letters or digits, as Mistral's templates demand.
+        object_arguments: Whether to parse the arguments of calls. Otherwise they stay JSON text.
+        any_arguments: Whether parsed arguments may be something other than an object. Otherwise their text is put
+            into one.
     """
 
-    def __init__(self, control_tokens: ControlTokens, *, short_ids: bool = False) -> None:
+    def __init__(
+        self, control_tokens: ControlTokens, *, short_ids: bool, object_arguments: bool, any_arguments: bool
+    ) -> None:
         self._control_tokens = control_tokens
         self._short_ids = short_ids
+        self._object_arguments = object_arguments
+        self._any_arguments = any_arguments
         self._items = 0
 
     def message(self, message: Message) -> TemplateData:
@@ -43,7 +53,7 @@ class TemplateInput:
         if message.name:
             data["name"] = self._name(message.name)
         if message.reasoning:
-            data |= dict.fromkeys(("reasoning_content", "reasoning", "thinking"), self.value(message.reasoning))
+            data |= dict.fromkeys(REASONING_KEYS, self.value(message.reasoning))
         if message.tool_calls:
             data["tool_calls"] = [self._call(call) for call in message.tool_calls]
         if message.role == "tool":
@@ -69,7 +79,10 @@ class TemplateInput:
 
     def _call(self, call: ToolCall) -> TemplateData:
         self._count(sum(map(call.arguments.count, ",[{")))
-        function = {"name": self._name(call.name), "arguments": self.value(_parse_arguments(call.arguments))}
+        arguments = _parse_arguments(call.arguments) if self._object_arguments else call.arguments.strip() or "{}"
+        if not (self._any_arguments or isinstance(arguments, dict)):
+            arguments = {"arguments": call.arguments}
+        function = {"name": self._name(call.name), "arguments": self.value(arguments)}
         return {"id": self._call_id(call.id), "type": "function", "function": function}
 
     def _call_id(self, call_id: str) -> str:

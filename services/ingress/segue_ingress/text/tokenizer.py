@@ -16,11 +16,12 @@ from tokenizers import AddedToken
 
 from segue_ingress.errors import bad_request
 from segue_ingress.limits import PromptMeter
-from segue_ingress.text.chat_template import CallFormatName, ChatTemplate
+from segue_ingress.text.chat_template import ChatTemplate, FormatOrigin
 from segue_ingress.text.control_tokens import ControlTokens, trie_pattern
 from segue_ingress.text.detokenizer import TokenBytes, UnsupportedDecoderError
 from segue_ingress.text.jinja import InvalidTemplateError
 from segue_ingress.text.model_files import BundleError, ModelFiles
+from segue_ingress.tools.formats import CALL_FORMATS
 
 T = TypeVar("T")
 
@@ -53,7 +54,8 @@ class ModelTokenizer:
         token_bytes: The bytes of each token id, for detokenizing.
         tag_ids: The ids of the tokens in angle or square brackets, such as `<tool_call>`.
         template_source: The Jinja source that is used when there are tools, or None without a chat template.
-        call_format: The format in which prompts ask the model to call tools.
+        call_format: The key of `CALL_FORMATS` by which answers are parsed.
+        format_origin: The reason for `call_format`.
         bos_ids: The ids that begin a completion prompt.
         stop_ids: The ids that end a completion.
         chat_stop_ids: The ids that end a chat turn.
@@ -67,7 +69,8 @@ class ModelTokenizer:
     token_bytes: TokenBytes
     tag_ids: Mapping[str, int]
     template_source: str | None
-    call_format: CallFormatName
+    call_format: str
+    format_origin: FormatOrigin
     bos_ids: list[int]
     stop_ids: tuple[int, ...]
     chat_stop_ids: tuple[int, ...]
@@ -145,6 +148,8 @@ class LocalTokenizer(ModelTokenizer):
         except InvalidTemplateError as error:
             raise BundleError(f"the chat template is invalid: {error}") from error
         turn_end_ids = {i for i, token in added.items() if token.content in _TURN_END_TOKENS and token.special}
+        call_format = self.template.call_format if self.template else "hermes"
+        turn_end_ids |= {i for i, token in added.items() if token.content in CALL_FORMATS[call_format].turn_ends}
         vocabulary = self.backend.get_vocab()
         super().__init__(
             digest=files.tokenizer_digest,
@@ -153,7 +158,8 @@ class LocalTokenizer(ModelTokenizer):
             token_bytes=token_bytes,
             tag_ids={text: i for text, i in vocabulary.items() if text[:1] + text[-1:] in ("<>", "[]", "｜｜")},
             template_source=self.template.source if self.template else None,
-            call_format=self.template.call_format if self.template else "hermes",
+            call_format=call_format,
+            format_origin=self.template.format_origin if self.template else "generic",
             bos_ids=self._find_bos_ids(files),
             stop_ids=tuple(sorted(files.eos_ids)),
             chat_stop_ids=tuple(sorted(files.eos_ids | turn_end_ids)),
@@ -227,17 +233,19 @@ def _split_pattern(added: Sequence[AddedToken]) -> re.Pattern[str] | None:
     The library splits a text at special tokens before any other step. Tokenizing the two sides separately therefore
     gives the same ids, provided that matching the special token does not depend on the text before it.
     """
-    contents = {token.content for token in added}
-    # An added token that contains a special token, or overlaps its start, could be matched in its place.
-    suffixes = {text[i:] for text in contents for i in range(1, len(text))}
-    interiors = "\0".join(text[1:] for text in contents)
     safe = [
         token.content
         for token in added
         if token.special
         and len(token.content) <= _MAX_SPLIT_TOKEN_CHARACTERS
         and not (token.normalized or token.lstrip or token.single_word)
-        and token.content not in interiors
-        and not any(token.content[:length] in suffixes for length in range(1, len(token.content) + 1))
-    ]
-    return re.compile(trie_pattern(safe[:_MAX_SPLIT_TOKENS])) if safe else None
+    ][:_MAX_SPLIT_TOKENS]
+    # An added token that contains a special token, or overlaps its start, could be matched in its place. The pattern's
+    # own tokens may overlap, as MiniMax's `[e~[` does with itself, because it too prefers the leftmost match.
+    others = {token.content for token in added} - set(safe)
+    while others:
+        suffixes = {text[i:] for text in others for i in range(1, len(text))}
+        interiors = "\0".join(text[1:] for text in others)
+        others = {t for t in safe if t in interiors or any(t[: i + 1] in suffixes for i in range(len(t)))}
+        safe = [text for text in safe if text not in others]
+    return re.compile(trie_pattern(safe)) if safe else None

@@ -13,8 +13,6 @@ from segue_ingress.text.tokenizer import ModelTokenizer
 from segue_ingress.tools.constraints import Constraint, JsonSchema, NamedTool, ToolChoice
 from segue_ingress.tools.formats import (
     CALL_FORMATS,
-    MISTRAL_7B,
-    MISTRAL_NEMO,
     REASONING_FORMATS,
     CallFormat,
     ReasoningFormat,
@@ -43,7 +41,7 @@ def plan_output(
     """
     assert tokenizer.template_source is not None
     tools = _callable_tools(prompt.conversation.tools, tool_choice, allowed_tools)
-    call_format = _call_format(tokenizer)
+    call_format = CALL_FORMATS[tokenizer.call_format]
     conversation = prompt.conversation
     if conversation.continue_final_message:
         call_format = replace(call_format, content_opening="")
@@ -79,12 +77,6 @@ def _callable_tools(tools: Sequence[Tool], choice: ToolChoice, allowed: Sequence
     if choice == "required" and not schemas:
         raise bad_request("'tool_choice' requires a call: add at least one tool.", "tool_choice", "invalid_value")
     return {} if choice == "none" else schemas
-
-
-def _call_format(tokenizer: ModelTokenizer) -> CallFormat:
-    call_format = CALL_FORMATS[tokenizer.call_format]
-    source = tokenizer.template_source or ""
-    return MISTRAL_7B if call_format is MISTRAL_NEMO and MISTRAL_7B.opening in source else call_format
 
 
 def _reasoning_format(call_format: CallFormat, template_source: str, prompt: ChatPrompt) -> ReasoningFormat | None:

@@ -7,8 +7,11 @@ An answer's calls are written as follows, where `head` contains the tool's name:
 
 from __future__ import annotations
 
+import json
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 _TOKEN = re.compile(r"｜DSML｜|<[^<>\s]+>|\[/?[A-Z_]+\]")
 
@@ -32,6 +35,15 @@ class JsonArguments:
 
     raw_quote: str = ""
 
+    def spell(self, value: Any) -> str:
+        if not self.raw_quote:
+            return json.dumps(value, ensure_ascii=False)
+        if isinstance(value, dict):
+            return "{" + ",".join(f"{key}:{self.spell(item)}" for key, item in value.items()) + "}"
+        if isinstance(value, list):
+            return "[" + ",".join(map(self.spell, value)) + "]"
+        return self.raw_quote + value + self.raw_quote if isinstance(value, str) else json.dumps(value)
+
 
 @dataclass(frozen=True)
 class TaggedArguments:
@@ -46,6 +58,14 @@ class TaggedArguments:
     head: str
     tail: str
     string_head: str = ""
+
+    def spell(self, arguments: dict[str, Any]) -> str:
+        return "".join(
+            (self.string_head or self.head) % name + value + self.tail
+            if isinstance(value, str)
+            else self.head % name + json.dumps(value, ensure_ascii=False) + self.tail
+            for name, value in arguments.items()
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,6 +120,16 @@ class CallFormat:
             *(self.start_marker, self.end_marker, self.head, self.id_marker, self.tail, self.content_opening),
             *vars(self.arguments).values(),
         )
+
+    def spell(self, calls: Sequence[tuple[str, dict[str, Any] | str]]) -> str:
+        """Write calls, given as names and arguments. Arguments that are a string are written as they are."""
+        texts = [
+            self.head % (self.name_prefix + name + (f":{number}" if self.numbered else ""))
+            + (arguments if isinstance(arguments, str) else self.arguments.spell(arguments))
+            + self.tail
+            for number, (name, arguments) in enumerate(calls)
+        ]
+        return self.opening + (self.separator or "").join(texts) + self.closing
 
 
 def find_markers(*texts: str) -> list[str]:

@@ -165,6 +165,7 @@ class TokenizerCache:
             self._failures.pop(digest, None)
             self._evicted.discard(digest)
             log.info("tokenizer loaded", bundle=digest[:16], memory_bytes=processes.memory_bytes)
+            _log_call_format(digest, tokenizer)
             self._evict()
         finally:
             del self._loads[digest]
@@ -200,3 +201,16 @@ class TokenizerCache:
         task = spawn(self._loaded.pop(digest).processes.aclose(), "stop a tokenizer")
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
+
+
+def _log_call_format(digest: str, tokenizer: ModelTokenizer) -> None:
+    name, origin = tokenizer.call_format, tokenizer.format_origin
+    choice: dict[str, Any] = {"bundle": digest[:16], "tool_call_parser": name, "origin": origin}
+    if origin == "unknown":
+        log.warning(
+            "the chat template asks for tool calls in an unknown format, so they may arrive as text; set the workers' "
+            "`tool_call_parser` to the model's format, or to `generic` for Segue's own tool prompt",
+            **choice,
+        )
+    elif tokenizer.template_source is not None:
+        log.info("tool call format chosen", **choice)

@@ -72,7 +72,6 @@ async def test_invalid_value_is_named(harness: Harness, name: str, value: Any) -
         ([{"role": "user", "content": "x", "name": 3}], "messages[0].name"),
         ([*MESSAGES, {"role": "assistant", "content": "x", "tool_calls": [{}]}], "messages[1].tool_calls[0].id"),
         ([{"role": "user", "content": [{"type": "image_url", "image_url": {}}]}], "messages[0].content[0].type"),
-        ([*MESSAGES, *MESSAGES], "messages"),  # the template wants turns to alternate
     ],
 )
 async def test_invalid_message_is_reported_with_its_path(harness: Harness, messages: Any, param: str) -> None:

@@ -31,6 +31,11 @@ MISTRAL = """{{ bos_token }}{{ tools | tojson }}
     {{- (call.function | tojson)[:-1] }}, "id": "{{ call.id }}"}{% endfor %}]<eos>
 {%- elif m.role == 'assistant' %}{{ m.content }}<eos>
 {%- else %}[INST]{{ m.tool_call_id }} {{ m.content }}[/INST]{% endif %}{% endfor %}"""
+STRICT_MISTRAL = """{%- for m in messages if m.role in ('user', 'assistant') and not m.tool_calls %}
+{%- if (m.role == 'user') != (loop.index is odd) or not m.content %}{{ raise_exception('roles alternate') }}{% endif %}
+{%- endfor %}{% if 'system' in messages[1:] | map(attribute='role') %}{{ raise_exception('bad role') }}{% endif %}
+""" + MISTRAL.replace("[TOOL_CALLS][", "{{ m.content }}[TOOL_CALLS] [")
+"""Mistral's templates up to Ministral 3 demand that roles alternate, without counting calls and results."""
 KIMI = r"""
 {%- if tools %}<|im_system|>tool_declare<|im_middle|>{{ tools | tojson(separators=(',', ':')) }}<|im_end|>{% endif %}
 {%- for m in messages %}

@@ -68,7 +68,8 @@ def test_named_templates_render_as_in_transformers(name: str, tmp_path: Path) ->
 def test_generic_prompt_needs_neither_a_tool_role_nor_a_system_role() -> None:
     messages = [*HISTORY[:2], Message("assistant", "Wait.", (CALL, CALL)), RESULT, RESULT, USER]
     _, question, calls, results, _ = render(tool_model(NO_SYSTEM), messages, [TOOL]).split("<start_of_turn>")
-    assert question.startswith("user\nBe brief.\n\nYou can call")
+    assert question.startswith("user\nYou can call")
+    assert question.endswith("plain text.\n\nBe brief.\n\nWhere?<end_of_turn>\n")
     assert json.dumps(SCHEMA) in question
     call = '\n<tool_call>\n{"name": "find", "arguments": {"z": "é <i>", "a": [1.0]}}\n</tool_call>'
     assert calls == f"model\nWait.{call}{call}<end_of_turn>\n"
@@ -114,7 +115,8 @@ def test_input_that_would_expand_is_refused() -> None:
         with pytest.raises(ApiError, match="Shorten"):
             render(tool_model(LLAMA), messages, tools)
     with pytest.raises(TemplateRenderError, match="shorten"):
-        render(tool_model("{% for m in messages %}{{ x }}{% endfor %}"), [USER] * 999, [], {"x": "a" * 99_999})
+        repeats = "{% for m in messages %}{{ m.content }}{{ x }}{% endfor %}"
+        render(tool_model(repeats), [USER] * 999, [], {"x": "a" * 99_999})
 
 
 def test_the_date_can_be_pinned(tmp_path: Path) -> None:
