@@ -69,14 +69,15 @@ class ArgumentGrammar:
         return expression
 
     def _tagged(self, tags: TaggedArguments, variant: Variant) -> str | None:
-        declared = declared_parameters(self._source.schema)
+        parameters = self._source.schema
+        declared = declared_parameters(parameters)
 
         def parameter(name: str | None, key: str, schema: object) -> str | None:
             if name is not None and not _TAG_KEY.fullmatch(name):
                 if name in variant.required:
                     raise ValueError(f"the model's format cannot spell the parameter name {name!r}")
                 return None
-            parsed_types = allowed_types(declared.get(name or ""), self._source.schema)
+            parsed_types = allowed_types(declared.get(name or "", parameters.get("additionalProperties")), parameters)
             options = list(variants(schema, self._root))
             texts = [self._string(option, tags.tail) for option in options if option.type == "string"]
             if not tags.string_head and any(not option.schemas for option in options):

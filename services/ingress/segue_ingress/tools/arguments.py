@@ -141,7 +141,8 @@ class TaggedReader:
         sink("{")
         while (yield from scanner.accept(self.start)):
             key = (yield from scanner.take(_TAG_KEY)).strip().removesuffix("'")
-            types = yield from self._read_head_end(allowed_types(declared.get(key), parameters))
+            schema = declared.get(key, parameters.get("additionalProperties"))
+            types = yield from self._read_head_end(allowed_types(schema, parameters))
             remaining.discard(key)
             sink(f"{separator}{_quote(key)}: ")
             separator = ", "

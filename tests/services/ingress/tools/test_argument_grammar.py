@@ -238,6 +238,11 @@ def test_parameters(family: str, schema: Json, valid: list[str], invalid: list[s
     assert [names for names in valid + invalid if fits(family, schema, dict.fromkeys(names, 1))] == valid
 
 
+@pytest.mark.parametrize("family", RAW_FAMILIES)
+def test_additional_parameters_have_their_type(family: str) -> None:
+    assert fits(family, {"additionalProperties": STRING}, {"PORT": "8000"})
+
+
 @pytest.mark.parametrize("kind", MARKER_KINDS)
 @pytest.mark.parametrize("family", RAW_FAMILIES)
 def test_a_string_cannot_contain_its_closing_tag(family: str, kind: str) -> None:
