@@ -49,7 +49,7 @@ def fit_messages(messages: Messages, can: Abilities, spelling: CallFormat) -> Me
         (can.empty_messages, _fill_empty),
         (can.without_user or not can.system, _ensure_user),
         (can.text_with_reasoning, _move_text_into_reasoning),
-        (can.text_before_calls, _split_text_from_calls),
+        (can.text_before_calls, lambda messages: _split_text_from_calls(messages, can.reasoning_without_calls)),
         (can.parallel_calls, _interleave_calls),
         (can.lone_results, lambda messages: _inline_results(messages, keep_paired=can.results)),
         (can.calls, lambda messages: [_inline_calls(message, spelling) for message in messages]),
@@ -176,16 +176,18 @@ def _move_text_into_reasoning(messages: Messages) -> Messages:
     ]
 
 
-def _split_text_from_calls(messages: Messages) -> Messages:
+def _split_text_from_calls(messages: Messages, text_takes_reasoning: bool) -> Messages:
     """Llama 3's templates would drop the text, and Gemma 4's would end the turn with it, after the results."""
     split = []
     for message in messages:
         if "tool_calls" not in message:
             split.append(message)
-        elif message["content"].strip():
+        elif not message["content"].strip():
+            split.append(message | {"content": ""})
+        elif text_takes_reasoning:
             split += [_without_calls(message), _calls_only(message["tool_calls"])]
         else:
-            split.append(message | {"content": ""})
+            split += [{"role": "assistant", "content": message["content"]}, message | {"content": ""}]
     return split
 
 

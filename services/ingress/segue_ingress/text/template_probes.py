@@ -36,6 +36,7 @@ class Abilities:
         parallel_calls: Several calls in one message.
         text_before_calls: A message's text, ahead of its calls.
         text_with_reasoning: Both text and reasoning in a message with calls.
+        reasoning_without_calls: Reasoning in a message that has no calls but precedes one.
         results: Messages of the role `tool`.
         lone_results: A result that follows no call.
         user_after_result: A user message directly after a result.
@@ -55,6 +56,7 @@ class Abilities:
     parallel_calls: bool
     text_before_calls: bool
     text_with_reasoning: bool
+    reasoning_without_calls: bool
     results: bool
     lone_results: bool
     user_after_result: bool
@@ -111,24 +113,23 @@ class Probe:
         """
         styles = self._call_styles() if own_calls else ()
         probe = next((style for style in styles if style._writes_calls(spelling)), self)
-        shows, calls = probe._shows, probe is not self
+        render, shows, calls = probe._render, probe._shows, probe is not self
         results = own_calls and shows("UCR")
         loop = "CR" if results else ""
         object_arguments = not isinstance(probe.arguments, str)
         odd_arguments = (f'{{"x": "{_VALUE}', [_VALUE]) if object_arguments else ()
-        question, call, result = probe._messages("UCR")
+        question, text, call, result = probe._messages("UACR")
+        reasoned = text | dict.fromkeys(REASONING_KEYS, "probe-reasoning")
         two_calls = call | {"tool_calls": call.get("tool_calls", []) * 2}
-        with_text = call | {"content": "probe-text"}
-        with_both = with_text | dict.fromkeys(REASONING_KEYS, "probe-reasoning")
         empty = [message | {"content": ""} for message in probe._messages(f"SU{loop}A")]
         return Abilities(
             calls=calls,
             object_arguments=object_arguments,
             any_arguments=calls and all(replace(probe, arguments=odd)._shows("UCR") for odd in odd_arguments),
-            parallel_calls=not calls or probe._render([question, two_calls, result, result]).count(_VALUE) >= 2,
-            text_before_calls=not calls
-            or _in_order(probe._render([question, with_text, result]), "probe-text", _VALUE),
-            text_with_reasoning=not calls or bool(probe._render([question, with_both, result])),
+            parallel_calls=not calls or render([question, two_calls, result, result]).count(_VALUE) >= 2,
+            text_before_calls=not calls or _in_order(render([question, call | text, result]), text["content"], _VALUE),
+            text_with_reasoning=not calls or bool(render([question, call | reasoned, result])),
+            reasoning_without_calls="probe-reasoning" in render([question, reasoned, call, result]),
             results=results,
             lone_results=results and all(map(shows, ("UAR", "UR", "SRU"))),
             user_after_result=not results or shows("UCRUCRAU"),
@@ -137,7 +138,7 @@ class Probe:
             repeated_roles=shows(f"UUAA{loop}AU"),
             assistant_first=shows("AU") and shows(f"{loop}AU"),
             without_user=shows(f"S{loop}"),
-            empty_messages=bool(probe._render([*empty, question])) or not shows(f"SU{loop}AU"),
+            empty_messages=bool(render([*empty, question])) or not shows(f"SU{loop}AU"),
             thinking_switch=next((name for name in THINKING_SWITCHES if self._reads_switch(name)), None),
             efforts=_HARMONY_EFFORTS if spelling and spelling.channels else tuple(filter(self._knows_effort, EFFORTS)),
         )

@@ -87,7 +87,15 @@ def test_render_error_contains_the_template_message() -> None:
         )
 
 
-@pytest.mark.parametrize("source", ["{{ messages.__class__.__mro__ }}", "{{ messages.append(1) }}", "{{ nothing.x }}"])
+@pytest.mark.parametrize(
+    "source",
+    [
+        "{{ messages.__class__.__mro__ }}",
+        "{{ namespace().__class__.__mro__ }}",
+        "{{ messages.append(1) }}",
+        "{{ nothing.x }}",
+    ],
+)
 def test_templates_are_sandboxed(source: str) -> None:
     with pytest.raises(TemplateRenderError):
         JinjaTemplate(source, {}).render([{"role": "user", "content": "a"}], add_generation_prompt=True)

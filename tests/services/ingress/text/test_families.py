@@ -185,6 +185,12 @@ def test_gemma_4_continues_its_turn_after_a_call_with_text() -> None:
     assert render(load("gemma4"), history("UTR"), TOOLS).endswith('text2a<|"|>}<tool_response|>')
 
 
+@pytest.mark.parametrize("template", ["gemma4", "gemma4_v5", "gptoss"])
+def test_reasoning_and_text_both_precede_their_call(template: str) -> None:
+    before_call = render(Family(template, "hermes", "</s>").model(), history("UTR")).partition("text1b")[0]
+    assert before_call.count("Hm.") == before_call.count("text1a") == 1
+
+
 @pytest.mark.parametrize(("before", "after"), [("UCR", "UCRU"), ("U", "UU"), ("UAU", "UAU-AU"), ("AU", "AUCRS")])
 def test_merged_turns_keep_the_earlier_text(before: str, after: str) -> None:
     earlier = render(load("mistral_7b"), history(before), TOOLS)

@@ -140,3 +140,14 @@ def is_json(text: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+@pytest.mark.parametrize("name", RENDERERS)
+def test_our_own_templates_write_a_tool_loop_as_the_reference_does(name: str) -> None:
+    function = {"name": "edit", "arguments": {"text": ' a\n"b"', "at": [1, None]}}
+    calls = [{"id": f"functions.edit:{i}", "type": "function", "function": function} for i in range(2)]
+    messages: list[Json] = [{"role": "user", "content": QUESTION}]
+    messages += [{"role": "assistant", "content": "Wait.", "tool_calls": calls}]
+    messages += [{"role": "tool", "content": "Done.", "tool_call_id": call["id"]} for call in calls]
+    ours = JinjaTemplate(FAMILIES[name].source, {}).render(messages, add_generation_prompt=False)
+    assert ours.partition(QUESTION)[2] == conversation_writer(name)(messages).partition(QUESTION)[2]
