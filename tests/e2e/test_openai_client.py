@@ -75,7 +75,7 @@ async def test_invalid_requests_name_the_problem_and_disturb_no_stream(deploymen
     cases = [
         (chat | {"model": "nope"}, 404, ["nope", "/v1/models"]),
         (chat | {"messages": []}, 400, ["messages"]),
-        (chat | {"max_tokens": context}, 400, [str(context), "reduce"]),
+        ({"model": "tiny", "prompt": "a", "max_tokens": context}, 400, [str(context), "reduce"]),
         (chat | {"max_tokens": -1}, 400, ["max_tokens", "greater than or equal to 1"]),
         (chat | {"max_tokens": "8"}, 400, ["max_tokens", "integer"]),
         (chat | {"cache_salt": "x"}, 400, ["cache_salt"]),

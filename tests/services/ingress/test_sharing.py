@@ -14,6 +14,7 @@ import pytest
 
 from segue.tunnel import ChannelFullError, Tunnel
 from segue_ingress.errors import ApiError
+from segue_ingress.http.json_limits import measure_json
 from segue_ingress.limits import PIPELINED_STEPS, Reservation, offload
 from segue_ingress.sharing import Budget, FairSemaphore
 from segue_ingress.tools.compiler import GrammarCompiler
@@ -133,7 +134,7 @@ async def test_a_backlog_on_the_prompt_thread_does_not_delay_another_tenant(fold
         await tenants.connect(raw_post(TEXT, "b" * 40_000, "bob"))
         await eventually(lambda: slots.reserved == 21, "bob's step queued")
         order: list[bytes] = []
-        with patch("segue_ingress.http.endpoint.estimate_memory", lambda raw: order.append(raw[1:2]) or 0):
+        with patch("segue_ingress.http.endpoint.measure_json", lambda raw: order.append(raw[1:2]) or measure_json(raw)):
             busy.set()
             await blocker
             await eventually(lambda: tenants.responses(400) == 21, "all steps done")

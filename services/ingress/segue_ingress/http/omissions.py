@@ -7,17 +7,18 @@ Agents offer hosted tools by default, and they repeat a tool's result in every l
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
-from pydantic import BeforeValidator, InstanceOf
+from pydantic import BeforeValidator, GetPydanticSchema
 from pydantic.json_schema import SkipJsonSchema
+from pydantic_core.core_schema import is_instance_schema
 
 from segue_ingress.errors import abbreviate, bad_request
 from segue_ingress.http.fields import Omitted, refusal
 
 T = TypeVar("T")
 
-OrOmitted = SkipJsonSchema[InstanceOf[Omitted]]
+OrOmitted = Annotated[Omitted, GetPydanticSchema(lambda *_: is_instance_schema(Omitted)), SkipJsonSchema()]
 """The alternative to declare beside the served types: `Annotated[OrOmitted | Part, omit_other_types("text")]`."""
 
 
