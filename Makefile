@@ -12,7 +12,7 @@ REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12 prime-pydantic-config==0.4
 include services/worker/vllm.mk benchmarks/benchmarks.mk k8s/images.mk
 
 .DEFAULT_GOAL := help
-.PHONY: help setup up demo test test-slow test-full test-clients $(addprefix test-,$(SERVICES)) k8s-check lint format protos docs lock clean
+.PHONY: help setup up demo test test-slow test-full test-clients test-agents $(addprefix test-,$(SERVICES)) k8s-check lint format protos docs lock clean
 
 help:  ## List the targets.
 	@grep -hE '^[a-z0-9%-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | awk -F'\t' '{printf "  %-12s %s\n", $$1, $$2}'
@@ -55,6 +55,8 @@ test-full: setup  ## Run both of these (ARGS=--soak for their full sizes).
 	@$(PYTEST) -m "not vllm" $(ARGS)
 
 .venv-clients/.installed: tests/clients/requirements.txt
+.venv-aider/.installed: tests/agents/requirements.txt
+.venv-clients/.installed .venv-aider/.installed:
 	@echo "setting up $(@D) (once; a few minutes)"
 	@$(PYTHON) -m venv $(@D)
 	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
@@ -62,6 +64,14 @@ test-full: setup  ## Run both of these (ARGS=--soak for their full sizes).
 
 test-clients: $(VENV)/.runtime .venv-clients/.installed  ## Run third-party SDKs and benchmark tools against a live cluster.
 	@.venv-clients/bin/python -m pytest tests/clients --segue=$(BIN)/segue $(ARGS)
+
+.venv-agents/.installed: tests/agents/package.json | setup
+	@echo "installing the coding agents from npm into $(@D) (once; about 1 GB)"
+	@$(BIN)/python -m tests.agents.install
+	@touch $@
+
+test-agents: setup .venv-agents/.installed .venv-aider/.installed  ## Run Codex, Claude Code, opencode, aider and the AI SDK against a live cluster.
+	@$(BIN)/python -m pytest tests/agents $(ARGS)
 
 $(addprefix .venv-,$(SERVICES)): .venv-%: pyproject.toml requirements.lock
 	@$(PYTHON) -m venv $@

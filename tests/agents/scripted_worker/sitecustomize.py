@@ -1,0 +1,70 @@
+"""Makes native workers replay a script. Python imports this in every process that has this folder in PYTHONPATH.
+
+Only the choice of each token is replaced. The forward pass, paging, checkpoints and restores are the real ones.
+The folder named by SCRIPT_FOLDER holds `script.json`, a list of `tests.agents.cluster.Step`. A prompt gets the answer
+of the last step whose cues it contains, so any worker continues an answer identically. The tokens of a finished
+request are written to a file that is named after its id.
+
+The first worker to reach a step's `pause_after` writes its id and its tokens to the file `paused`, and stops computing
+until the file `resume` exists.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+
+def _install(folder: Path) -> None:
+    import torch
+    from tokenizers import Tokenizer
+
+    from segue_worker.engines.native.runtime.lanes import Lane
+
+    tokenizer = Tokenizer.from_file(str(Path(os.environ["SEGUE_WORKER_MODEL"], "tokenizer.json")))
+    sample = Lane.sample
+
+    def encode(text: str) -> list[int]:
+        return tokenizer.encode(text, add_special_tokens=False).ids
+
+    @lru_cache(maxsize=16)
+    def find_answer(lane: Lane) -> tuple[list[int], int | None]:
+        """Return the tokens of the answer, and the index of the one before which to pause."""
+        prompt = tokenizer.decode(lane.tokens[: lane.job.request.output_start], skip_special_tokens=False)
+        steps = json.loads((folder / "script.json").read_text())
+        step = next(step for step in reversed(steps) if all(cue in prompt for cue in step["cues"]))
+        answer, pause_after = step["answer"], step["pause_after"]
+        if pause_after is None:
+            return encode(answer), None
+        return encode(answer), len(encode(answer[: answer.index(pause_after) + len(pause_after)]))
+
+    def pause(tokens: list[int]) -> None:
+        (folder / "pausing").write_text(json.dumps({"worker": os.environ["SEGUE_WORKER_WORKER_ID"], "tokens": tokens}))
+        (folder / "pausing").rename(folder / "paused")
+        while not (folder / "resume").exists():
+            time.sleep(0.02)
+
+    def sample_from_script(lane: Lane, logits: Any, argmax: int) -> Any:
+        request = lane.job.request
+        if not request.stop_token_ids:  # The warm-up.
+            return sample(lane, logits, argmax)
+        answer, pause_at = find_answer(lane)
+        index = len(lane.tokens) - request.output_start
+        if index == pause_at and not (folder / "paused").exists():
+            pause(lane.tokens)
+        if index == len(answer) - 1:
+            (folder / request.request_id).write_text(json.dumps(lane.tokens))
+        scripted = torch.full_like(logits, -1e4)
+        scripted[answer[index]] = 0.0
+        return sample(lane, scripted, answer[index])
+
+    Lane.sample = sample_from_script  # type: ignore[method-assign]
+
+
+if "segue_worker" in sys.orig_argv:
+    _install(Path(os.environ["SCRIPT_FOLDER"]))
