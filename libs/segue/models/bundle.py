@@ -105,6 +105,8 @@ def read_bundle(
     Raises:
         ModelFilesError: If there is no tokenizer.json, or a file is unreadable or too large.
     """
+    if not folder.is_dir():
+        raise ModelFilesError(f"{folder} does not exist", "Give the folder of a Hugging Face model")
     paths = {name: folder / name for name in _MAX_FILE_BYTES if name != OVERRIDES and (folder / name).is_file()}
     if tokenizer is not None:
         paths[TOKENIZER] = tokenizer

@@ -15,9 +15,10 @@ from segue_cli.embedded.cluster import Cluster, ClusterSpec
 
 def worker_spec(state: Path, models: int = 1, workers: int = 2) -> ChildSpec:
     supervisor = Mock()
-    cluster = Cluster(ClusterSpec(state, workers=workers), supervisor, lambda *_: None)
+    names = tuple(f"model-{number}" for number in range(models))
+    cluster = Cluster(ClusterSpec(state, models=names, workers=workers), supervisor, lambda *_: None)
     cluster.s3_server = Mock(service_settings={})
-    cluster.model_folders = {f"model-{number}": state for number in range(models)}
+    cluster.model_folders = dict.fromkeys(names, state)
     cluster._spawn_worker("worker-0", "model-0")
     return supervisor.spawn.call_args.args[0]
 
