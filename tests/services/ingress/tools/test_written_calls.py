@@ -108,8 +108,9 @@ def plan_for(name: str, calls: list[Call]) -> OutputPlan:
     return OutputPlan(tools=tools, call_format=CALL_FORMATS[WRITERS[name].call_format])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WRITERS)
-@settings(max_examples=40)
+@settings(max_examples=100)
 @given(CALLS, st.sets(st.integers(0, 9_999), max_size=30))
 def test_random_calls_come_back(name: str, arguments_by_tool: dict[str, Json], cuts: set[int]) -> None:
     calls = list(arguments_by_tool.items())[: 1 if name in ONE_CALL else None]
@@ -123,6 +124,7 @@ def test_arguments_stream_and_a_cut_call_stays_a_call(name: str) -> None:
     calls: list[Call] = [("write", {"path": "a.py", "text": "one two"}), ("edit", {"edits": [{"new": "three four"}]})]
     calls = calls[: 1 if name in ONE_CALL else None]
     plan, text = plan_for(name, calls), write(name, calls)
+    assert parse(plan, text).decoded_calls == calls
     for word in ("one", "three")[: len(calls)]:
         streamed = total(OutputParser(plan).feed(text[: text.index(word) + len(word)]))
         assert streamed.calls[-1][1].endswith(f'"{word}')
