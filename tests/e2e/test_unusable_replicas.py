@@ -98,10 +98,7 @@ async def test_a_router_that_restarts_while_etcd_or_the_catalog_is_down_refuses(
         url = deployment.cluster.router_metrics_urls[0]
         return await read_metric(deployment.http, url, "segue_router_requests_total", outcome="unavailable")
 
-    ingress = {"stream_keep_alive_s": "600"}  # A refusal has its HTTP status, however long it takes.
-    async with deploy(
-        engine="echo", workers=1, routers=2, restart=False, ingress_settings=ingress, sink=print_log
-    ) as deployment:
+    async with deploy(engine="echo", workers=1, routers=2, restart=False, sink=print_log) as deployment:
         cluster = deployment.cluster
         for _ in cluster.routers:  # Each router resolves the model's name.
             (await complete()).assert_complete()

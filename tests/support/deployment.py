@@ -114,7 +114,8 @@ async def deploy(
                 otlp_endpoint=spans.endpoint,
                 worker_settings={**engine_settings, **(worker_settings or {})},
                 router_settings=router_settings or {},
-                ingress_settings=ingress_settings or {},
+                # On a slow machine, a keep-alive would change a stream or its status. It would also hide a hang.
+                ingress_settings={"stream_keep_alive_s": "86400", **(ingress_settings or {})},
                 restart=restart,
                 tls_dir=tls_dir,
             )

@@ -137,6 +137,7 @@ async def running(folder: Path, *scripts: Script, isolated: bool = False, **over
                 "catalog": catalog.address,
                 "tenant_secret": SECRET,
                 "router_wait_s": TIMEOUT_S,
+                "stream_keep_alive_s": 86_400,  # On a slow machine, a keep-alive would change a stream or its status.
                 **overrides,
             }
         )

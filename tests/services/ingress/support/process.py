@@ -39,7 +39,7 @@ class IngressProcess:
 async def start_ingress(*flags: str) -> AsyncIterator[IngressProcess]:
     environ = {name: value for name, value in os.environ.items() if not name.startswith("SEGUE_")}
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "segue_ingress", "--listen", "127.0.0.1:0", *flags,
+        sys.executable, "-m", "segue_ingress", "--listen", "127.0.0.1:0", "--stream-keep-alive-s", "86400", *flags,
         cwd=REPO_ROOT, env=environ | {"SEGUE_TENANT_SECRET": SECRET}, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     try:
