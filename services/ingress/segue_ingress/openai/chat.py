@@ -69,6 +69,7 @@ class _ChatFormat:
 
     def __init__(self, body: ChatBody) -> None:
         self._body = body
+        self._announced: set[int] = set()
         last = body.messages[-1]
         self.echo = last.to_message().content if body.echo and last.role == "assistant" else ""
 
@@ -85,7 +86,7 @@ class _ChatFormat:
         return choice
 
     async def opening(self, index: int, started: Started) -> Json:
-        return {"delta": {"role": "assistant", "content": self.echo}}
+        return {"delta": {**self._role(index), "content": self.echo}}
 
     def delta(self, delta: Delta) -> Json | None:
         match delta:
@@ -99,14 +100,20 @@ class _ChatFormat:
                 fields = self._calls([{"index": delta.index, "function": {"arguments": delta.text}}])
         return {"delta": fields} if fields else None
 
-    def empty(self) -> Json:
-        return {"delta": {}}
+    def keep_alive(self, index: int) -> Json:
+        return {"delta": self._role(index)}
 
     def closing(self, finished: Finished) -> Json:
         return {"delta": {}, **self._finish_fields(finished)}
 
     def logprobs(self, index: int, tokens: Sequence[Logprob]) -> Json:
         return chat_logprobs(tokens, self._body.return_tokens_as_token_ids)
+
+    def _role(self, index: int) -> Json:
+        """Return the role once. Clients take it from a choice's first delta, and the SDK would join repetitions."""
+        is_first = index not in self._announced
+        self._announced.add(index)
+        return {"role": "assistant"} if is_first else {}
 
     def _reasoning(self, text: str | None) -> Json:
         # vLLM renamed this field, and clients read one name or the other.

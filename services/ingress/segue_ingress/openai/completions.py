@@ -148,7 +148,7 @@ class _CompletionFormat:
         assert isinstance(delta, TextDelta)  # Only a chat's output is parsed.
         return {"text": delta.text}
 
-    def empty(self) -> Json:
+    def keep_alive(self, index: int) -> Json:
         return {"text": ""}
 
     def closing(self, finished: Finished) -> Json:

@@ -22,7 +22,7 @@ class ChunkFormat(Protocol):
 
     def delta(self, delta: Delta) -> Json | None: ...
 
-    def empty(self) -> Json: ...
+    def keep_alive(self, index: int) -> Json: ...
 
     def closing(self, finished: Finished) -> Json: ...
 
@@ -99,9 +99,9 @@ class ChunkStream:
                 await self._send(index, await self._chunks.opening(index, event))
             case KeepAlive() if self._body.stream_options.include_usage:
                 # Benchmark tools ask for usage, and take any choice for a token. Other clients may read `choices[0]`.
-                await self._send_chunk([], usage=None)
+                await self._send_chunk(index, [])
             case KeepAlive():
-                await self._send(index, self._chunks.empty())
+                await self._send(index, self._chunks.keep_alive(index))
             case Tokens():
                 state = self._choices[index]
                 state.completion_tokens += len(event.ids)
@@ -115,19 +115,21 @@ class ChunkStream:
     async def _send(self, index: int, fields: Json | None) -> None:
         if fields is None:
             return
-        state, options = self._choices[index], self._body.stream_options
+        state = self._choices[index]
         choice = {"index": index, "logprobs": None, "finish_reason": None, **fields}
         if state.unsent_logprobs:
             choice["logprobs"] = self._chunks.logprobs(index, state.unsent_logprobs)
         if self._body.return_token_ids:
             choice["token_ids"] = state.unsent_ids
         state.unsent_ids, state.unsent_logprobs = [], []
-        so_far = _usage(state.prompt_tokens, state.completion_tokens) if options.continuous_usage_stats else None
-        await self._send_chunk([choice], so_far)
+        await self._send_chunk(index, [choice])
 
-    async def _send_chunk(self, choices: list[Json], usage: Json | None) -> None:
+    async def _send_chunk(self, index: int, choices: list[Json]) -> None:
+        state, options = self._choices[index], self._body.stream_options
         chunk = {**self._header, "choices": choices, **self._first_chunk_fields}
         self._first_chunk_fields = {}
-        if self._body.stream_options.include_usage:
-            chunk["usage"] = usage  # OpenAI sends the field in every chunk and fills it only in the last.
+        if options.include_usage:
+            # OpenAI sends the field in every chunk and fills it only in the last.
+            so_far = _usage(state.prompt_tokens, state.completion_tokens)
+            chunk["usage"] = so_far if options.continuous_usage_stats else None
         await self._response.send_event(chunk)

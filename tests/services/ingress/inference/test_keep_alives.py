@@ -211,6 +211,19 @@ async def test_messages_report_the_cache_at_their_start_and_send_more_than_pings
     assert accumulate(events)["content"][-1]["input"] == {"city": "Rome"}
 
 
+async def test_only_a_chats_first_delta_has_the_role(harness: Harness) -> None:
+    async with opened(harness, APIS["chat"]) as stream:
+        await stream.keep_alives()
+        first, *others = (event["choices"][0]["delta"] for event in (await stream.finish())[:-1])
+    assert first == {"role": "assistant"} and not any("role" in delta for delta in others)
+
+
+async def test_continuous_usage_is_in_keep_alives_too(harness: Harness) -> None:
+    options = {"include_usage": True, "continuous_usage_stats": True}
+    async with opened(harness, APIS["chat with usage"], stream_options=options) as stream:
+        assert [event["usage"]["completion_tokens"] for event in await stream.keep_alives()] == [0, 0, 0]
+
+
 async def test_a_finished_choice_gets_no_keep_alive(harness: Harness) -> None:
     async with opened(harness, APIS["completion"], n=2) as stream:
         stream.call.tokens([END], 0)
@@ -233,7 +246,7 @@ async def test_a_refusal_within_the_interval_keeps_its_status(folder: Path, api:
     async def sheds(call: RouterCall) -> None:
         call.fail(grpc.StatusCode.RESOURCE_EXHAUSTED, "The queue is too long.", retry_after_ms=7_000)
 
-    async with running(folder, sheds, stream_keep_alive_s=TIMEOUT_S) as harness:
+    async with running(folder, sheds) as harness:
         response = await harness.http.post(api.path, json={"model": "m", "stream": True, **api.body})
     assert (response.status_code, response.headers["retry-after"]) == (429, "7")
 
