@@ -195,7 +195,7 @@ class TemplateFields(Body):
 
 
 class ChatBody(GenerationBody, TemplateFields):
-    """The body of POST /v1/chat/completions. `web_search_options`, a hosted tool, is undeclared and so ignored."""
+    """The body of POST /v1/chat/completions. Agents send `verbosity` and `web_search_options`, which are ignored."""
 
     messages: Items[ChatMessage] = Field(min_length=1)
     max_tokens: int | None = Field(None, ge=1)
@@ -220,7 +220,6 @@ class ChatBody(GenerationBody, TemplateFields):
     audio: Annotated[Any, unsupported(_TEXT_ONLY)] = None
     modalities: Annotated[Any, unsupported(_TEXT_ONLY, [], ["text"])] = None
     moderation: Annotated[Any, unsupported("there is no moderation model")] = None
-    verbosity: Annotated[Any, unsupported("only the prompt can ask for a shorter or longer answer", "medium")] = None
 
     # vLLM's extensions
     echo: bool = False

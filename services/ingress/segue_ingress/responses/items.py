@@ -141,6 +141,21 @@ def _default_type(item: object) -> object:
     return item | {"type": "item_reference" if item.keys() - {"type"} == {"id"} else "message"}
 
 
+def _agent_message_as_user(item: object) -> object:
+    """Turn a message between Codex's agents into a user's. Its text names the sender."""
+    match item:
+        case {"type": "agent_message", "content": list(parts), **fields}:
+            return {**fields, "type": "message", "role": "user", "content": list(map(_plain_part, parts))}
+    return item
+
+
+def _plain_part(part: object) -> object:
+    match part:
+        case {"type": "encrypted_content", "encrypted_content": str(text)}:
+            return _input_text(text)  # It is the argument of a tool call, which only OpenAI's server encrypts.
+    return part
+
+
 ID_PREFIXES = {
     "message": "msg",
     "reasoning": "rs",
@@ -163,6 +178,7 @@ InputItem = Annotated[
     Field(discriminator="type"),
     only_types(*ID_PREFIXES, "item_reference"),
     BeforeValidator(_default_type),
+    BeforeValidator(_agent_message_as_user),
 ]
 
 _HOSTED_TOOL_ITEM = re.compile(r"_call(_output)?$|^(mcp_|tool_search_|program)")

@@ -1,4 +1,8 @@
-"""The body of POST /v1/responses. It has the same sampling fields and vLLM extensions as a chat."""
+"""The body of POST /v1/responses. It has the same sampling fields and vLLM extensions as a chat.
+
+The hints `text.verbosity` and `reasoning.context` are left undeclared, so that the response names them as ignored.
+Refusing them would lock out Codex, which sends them for each of its built-in model names.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +93,6 @@ class TextFormat(Body):
 
 class TextOptions(Body):
     format: Annotated[TextFormat, only_types("text", "json_object", "json_schema")] = TextFormat()
-    verbosity: Annotated[Any, unsupported("only the prompt can ask for a shorter or longer answer", "medium")] = None
 
 
 _Summary = Literal["auto", "concise", "detailed", "none"]
@@ -100,7 +103,6 @@ class ReasoningOptions(Body):
     summary: _Summary | None = None
     generate_summary: _Summary | None = None
     """The earlier name of `summary`."""
-    context: Annotated[Any, unsupported("the chat template decides which reasoning is kept", "auto")] = None
     mode: Annotated[Any, unsupported("models have one mode of reasoning", "standard")] = None
 
     @property

@@ -86,9 +86,12 @@ async def test_hosted_tools_are_left_out_and_named(harness: Harness, api: str) -
         (CHAT, {"web_search_options": {}}, "web_search_options"),
         (MESSAGES, {"mcp_servers": [{"type": "url", "name": "a", "url": "https://example.com"}]}, "mcp_servers"),
         (RESPONSES, {"tools": [FUNCTION[RESPONSES] | {"defer_loading": True}]}, "tools[].defer_loading"),
+        (CHAT, {"verbosity": "low"}, "verbosity"),
+        (RESPONSES, {"text": {"verbosity": "low"}}, "text.verbosity"),
+        (RESPONSES, {"reasoning": {"context": "all_turns"}}, "reasoning.context"),
     ],
 )
-async def test_the_options_of_hosted_tools_are_named(harness: Harness, api: str, fields: Json, name: str) -> None:
+async def test_hints_and_options_of_hosted_tools_are_named(harness: Harness, api: str, fields: Json, name: str) -> None:
     assert (await served(harness, api, **fields))[1] == name
 
 

@@ -124,7 +124,7 @@ CHAT = {
     "neutral": {
         **alone(metadata={"a": "b"}, store=True, service_tier="flex", safety_identifier="s", prompt_cache_key="k"),
         **alone(prompt_cache_options={"ttl": "30m"}, prompt_cache_retention="24h", prediction={"content": "x"}),
-        **alone(modalities=["text"], verbosity="medium", tools=[], functions=[], tool_choice="none", top_logprobs=0),
+        **alone(modalities=["text"], tools=[], functions=[], tool_choice="none", top_logprobs=0),
         **alone(media_io_kwargs={}, mm_processor_kwargs={}),
         **within("messages", "annotations parsed", messages=assistant(content="x", annotations=[], parsed={})),
         "messages.content.prompt_cache_breakpoint": {"messages": part("text", "x", prompt_cache_breakpoint={})},
@@ -133,7 +133,7 @@ CHAT = {
     },
     "refused": {
         **alone(audio={"voice": "v"}, modalities=["audio"], moderation={"model": "m"}),
-        **alone(verbosity="low", chat_template="x", best_of=2),
+        **alone(chat_template="x", best_of=2),
         **{f"messages.content.{kind}": {"messages": part(kind, {})} for kind in ("image_url", "input_audio", "file")},
         "messages.audio": {"messages": assistant(audio={"id": "a"})},
         "messages.tool_calls.custom": {"messages": assistant(tool_calls=[{"id": "c", "type": "custom", "custom": {}}])},
@@ -286,7 +286,7 @@ async def test_every_field_has_a_sample_and_may_be_null(harness: Harness, api: s
     paths = set(field_paths(package.CompletionCreateParams))
     assert "stream_options.include_usage" in paths
     tested = [f"{path}." for verdict in SHARED for path in samples(api, verdict)]
-    tested.append("web_search_options.")  # It is left out and named in a header (http/test_omissions.py).
+    tested += ["verbosity.", "web_search_options."]  # They are ignored and named in a header (http/test_omissions.py).
     honoured = [f"{path}." for path in samples(api, "honoured")]
     whole_objects = tuple(path for path in tested if not any(other.startswith(path) for other in honoured))
     assert not [

@@ -40,6 +40,12 @@ async def test_a_coding_agents_request_is_accepted(api: Api) -> None:
     assert api.routed.sampling.top_k == 5
 
 
+async def test_a_message_between_codexs_agents_is_a_users(api: Api) -> None:
+    parts = [{"type": "input_text", "text": "Payload:"}, {"type": "encrypted_content", "encrypted_content": "Go."}]
+    await api.post(input=[{"type": "agent_message", "author": "/root", "recipient": "/root/a", "content": parts}])
+    assert api.turns == ["user:Payload:\nGo.", "assistant:"]
+
+
 async def test_unknown_fields_are_named(api: Api) -> None:
     response = await api.post(colour=1, input=[{"role": "user", "content": "hi", "mood": 2}])
     assert response.status_code == 200 and response.headers["x-segue-ignored-fields"] == "colour, input[].mood"
