@@ -37,7 +37,8 @@ async def create_response(api: ApiContext, exchange: Exchange) -> JsonResponse |
     if body.store:
         await _check_quota(exchange, records)
     history = await load_history(records, body.previous_response_id, body.input_items, response_id)
-    generation, history, tools = await _fit_context(exchange, body, history, partial(prepare, api, exchange, tenant))
+    tokenize = partial(prepare, api, exchange, tenant)
+    generation, history, tools = await _fit_context(exchange, body, history, tokenize, _leaves_room)
     parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
     builder = ResponseBuilder(response_id, body, parameters, tools)
     finished = await _generate(exchange, body, generation, builder)
@@ -61,20 +62,32 @@ async def _check_quota(exchange: Exchange, records: TenantRecords) -> None:
 
 
 async def _fit_context(
-    exchange: Exchange, body: ResponsesBody, history: History, tokenize: Callable[[InferenceRequest], Awaitable[T]]
+    exchange: Exchange,
+    body: ResponsesBody,
+    history: History,
+    tokenize: Callable[[InferenceRequest], Awaitable[T]],
+    is_short_enough: Callable[[T], bool] = lambda _: True,
 ) -> tuple[T, History, ToolSet]:
     """Translate the request and pass it to `tokenize`. If the client allows it, drop old turns until the rest fits."""
     small = exchange.memory.is_small
     tools = await offload(partial(body.tool_set, history), inline=small)
     while True:
         request = await offload(partial(body.to_request, history, tools), inline=small)
+        shorter = history.truncated() if body.truncation == "auto" else None
         try:
-            return await tokenize(request), history, tools
+            result = await tokenize(request)
+            if shorter is None or is_short_enough(result):
+                return result, history, tools
         except ApiError as error:
-            may_truncate = body.truncation == "auto" and error.code == "context_length_exceeded"
-            if not may_truncate or (shorter := history.truncated()) is None:
+            if shorter is None or error.code != "context_length_exceeded":
                 raise
-            history = shorter
+        history = shorter
+
+
+def _leaves_room(generation: Generation) -> bool:
+    """Return whether the output budget fits. One that is set without regard to the context must not cost every turn."""
+    context, (prompt,) = generation.model.max_context, generation.prompts
+    return context - len(prompt.ids) >= min(generation.request.max_tokens or 0, context // 4)
 
 
 async def _generate(

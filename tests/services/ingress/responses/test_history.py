@@ -78,6 +78,13 @@ async def test_truncation_drops_old_turns_and_later_turns_keep_the_new_prefix(ap
     await api.error(400, input="a" * 5_000, truncation="auto")
 
 
+@pytest.mark.parametrize(("budget", "turns"), [(100, 4), (900, 2), (32_000, 2)])
+async def test_truncation_makes_room_for_the_answer(api: Api, budget: int, turns: int) -> None:
+    exchanges = [{"role": "user", "content": "a" * 800}, {"role": "assistant", "content": "ok"}] * 4
+    await api.create(input=exchanges[:-1], truncation="auto", max_output_tokens=budget)
+    assert sum(turn.startswith("user") for turn in api.turns) == turns
+
+
 @pytest.mark.parametrize("response_id", ["resp_" + "0" * 32, "resp_x", "é"])
 async def test_an_unknown_id_is_not_found(api: Api, response_id: str) -> None:
     for method, suffix in (("GET", ""), ("DELETE", ""), ("GET", "/input_items")):
