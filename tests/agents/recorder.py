@@ -19,6 +19,7 @@ class Exchange:
     Attributes:
         status: 0 until the response begins.
         headers: Those of the response.
+        complete: Whether the response has ended.
         closed: Whether the connection has ended.
     """
 
@@ -27,6 +28,7 @@ class Exchange:
     status: int = 0
     headers: dict[str, str] = field(default_factory=dict, repr=False)
     response: bytearray = field(default_factory=bytearray, repr=False)
+    complete: bool = False
     closed: bool = False
 
     @property
@@ -84,6 +86,8 @@ class _Connection:
                 self.current.headers = {name.decode(): value.decode() for name, value in event.headers}
             elif isinstance(event, h11.Data):
                 self.current.response += event.data
+            elif isinstance(event, h11.EndOfMessage):
+                self.current.complete = True
 
 
 async def _forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, tap: Callable[[bytes], None]) -> None:

@@ -136,6 +136,7 @@ async def test_the_idle_timeout_ends_a_stream_whose_keep_alives_are_late(
     async with start_task(cluster, agent, tmp_path, options, ingress=cluster.slow_ingress) as run:
         await run.wait_until("the worker pauses", cluster.paused)
         await run.wait_until("the agent gives up", lambda: run.steps[0].closed, DEFAULT_IDLE_TIMEOUT_S / 3)
+        assert not run.steps[0].complete, "the server ended the response"
 
 
 @pytest.mark.parametrize(
