@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby, takewhile
 from typing import Any
 
-from segue_ingress.text.template_input import REASONING_KEYS, TemplateData
+from segue_ingress.text.template_input import REASONING_KEYS, TemplateData, reasoning_as_part
 from segue_ingress.text.template_probes import EFFORTS, THINKING_SWITCHES, Abilities
 from segue_ingress.tools.formats import CallFormat, JsonArguments
 
@@ -58,6 +58,7 @@ def fit_messages(messages: Messages, can: Abilities, spelling: CallFormat) -> Me
         (can.assistant_first, _begin_with_user),
         (can.repeated_roles, _merge_repeated_roles),
         (can.user_after_result, _merge_user_into_result),
+        (can.reasoning_field, lambda messages: [reasoning_as_part(message) for message in messages]),
     ]
     for is_needless, rewrite in rewrites:
         messages = messages if is_needless else rewrite(messages)

@@ -104,6 +104,14 @@ class TemplateInput:
             )
 
 
+def reasoning_as_part(message: TemplateData) -> TemplateData:
+    """Put a message's reasoning into its content, which is where the templates of Ministral 3 and Magistral look."""
+    if "reasoning" not in message:
+        return message
+    parts = [{"type": "thinking", "thinking": message["reasoning"]}, {"type": "text", "text": message["content"]}]
+    return message | {"content": parts}
+
+
 def canonical_arguments(arguments: str) -> str:
     """Return the same text for all serializations of a value: clients reorder keys, respace, and write 1.0 as 1."""
     return json.dumps(_canonical(_parse_arguments(arguments)), ensure_ascii=False)

@@ -9,7 +9,7 @@ from itertools import product
 from typing import Any
 
 from segue_ingress.text.jinja import JinjaTemplate, TemplateRenderError
-from segue_ingress.text.template_input import REASONING_KEYS, TemplateData
+from segue_ingress.text.template_input import REASONING_KEYS, TemplateData, reasoning_as_part
 from segue_ingress.tools.formats import CALL_FORMATS, HERMES, CallFormat
 
 EFFORTS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
@@ -37,6 +37,7 @@ class Abilities:
         text_before_calls: A message's text, ahead of its calls.
         text_with_reasoning: Both text and reasoning in a message with calls.
         reasoning_without_calls: Reasoning in a message that has no calls but precedes one.
+        reasoning_field: Reasoning in a field of its own, if at all. Otherwise it must be a part of the content.
         results: Messages of the role `tool`.
         lone_results: A result that follows no call.
         user_after_result: A user message directly after a result.
@@ -57,6 +58,7 @@ class Abilities:
     text_before_calls: bool
     text_with_reasoning: bool
     reasoning_without_calls: bool
+    reasoning_field: bool
     results: bool
     lone_results: bool
     user_after_result: bool
@@ -130,6 +132,7 @@ class Probe:
             text_before_calls=not calls or _in_order(render([question, call | text, result]), text["content"], _VALUE),
             text_with_reasoning=not calls or bool(render([question, call | reasoned, result])),
             reasoning_without_calls="probe-reasoning" in render([question, reasoned, call, result]),
+            reasoning_field=not probe._needs_reasoning_part(reasoned),
             results=results,
             lone_results=results and all(map(shows, ("UAR", "UR", "SRU"))),
             user_after_result=not results or shows("UCRUCRAU"),
@@ -160,6 +163,13 @@ class Probe:
         if spelling is None:
             return text.count(_VALUE) >= 2
         return _squeeze(_without_id(text, spelling)).count(_squeeze(self._signature(spelling))) == 2
+
+    def _needs_reasoning_part(self, reasoned: TemplateData) -> bool:
+        question, call, result = self._messages("UCR")
+        in_field = self._render([question, call | reasoned, result])
+        in_part = self._render([question, call | reasoning_as_part(reasoned), result])
+        prints_the_list = in_part.count("thinking") > in_field.count("thinking")
+        return reasoned["reasoning"] in in_part and reasoned["reasoning"] not in in_field and not prints_the_list
 
     def _reads_switch(self, name: str) -> bool:
         on, off = (self._render(self._messages("U"), **{name: value}) for value in (True, False))

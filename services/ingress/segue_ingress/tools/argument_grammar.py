@@ -17,7 +17,7 @@ from segue_ingress.tools.constraints import JsonSchema
 from segue_ingress.tools.formats import JsonArguments, TaggedArguments
 from segue_ingress.tools.lark import LarkBuilder, quote
 from segue_ingress.tools.schemas import STRING_FORMATS, Json, Variant, extract, prepare_parameters, variants
-from segue_ingress.tools.value_types import allowed_types, declared_parameters
+from segue_ingress.tools.value_types import parameter_types
 
 _PLAIN_KEY = r"""[^\s\x00-\x1f<>"':,{}\[\]]"""
 _PLAIN_KEY += f"( ?{_PLAIN_KEY})*"
@@ -70,14 +70,13 @@ class ArgumentGrammar:
 
     def _tagged(self, tags: TaggedArguments, variant: Variant) -> str | None:
         parameters = self._source.schema
-        declared = declared_parameters(parameters)
 
         def parameter(name: str | None, key: str, schema: object) -> str | None:
             if name is not None and not _TAG_KEY.fullmatch(name):
                 if name in variant.required:
                     raise ValueError(f"the model's format cannot spell the parameter name {name!r}")
                 return None
-            parsed_types = allowed_types(declared.get(name or "", parameters.get("additionalProperties")), parameters)
+            parsed_types = parameter_types(name or "", parameters)
             options = list(variants(schema, self._root))
             texts = [self._string(option, tags.tail) for option in options if option.type == "string"]
             if not tags.string_head and any(not option.schemas for option in options):

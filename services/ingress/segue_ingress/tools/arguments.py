@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Sequence
 
 from pydantic_core import from_json
 
 from segue_ingress.tools.formats import CallFormat, TaggedArguments
 from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink, pattern
-from segue_ingress.tools.value_types import ANY_TYPE, Schema, allowed_types, declared_parameters, type_of
+from segue_ingress.tools.value_types import ANY_TYPE, Schema, declarations, parameter_types, type_of
 
 _WHITESPACE = re.compile(r"\s+")
 _PLAIN_CHARACTERS = re.compile(r"""[^"'\\\x00-\x1f]+""")
@@ -33,7 +33,7 @@ _STRING = frozenset({"string"})
 def copy_json(
     scanner: Scanner, sink: Sink, stops: Sequence[Pattern], *, raw_quote: str = "", python: bool = False
 ) -> Reading[bool]:
-    """Copy the object or array that comes next, supplying the quotes and escapes that JSON needs and the text lacks.
+    """Copy the object or array that comes next, supplying missing quotes and escapes, and dropping trailing commas.
 
     Args:
         scanner: The text, positioned at an opening bracket.
@@ -53,6 +53,8 @@ def copy_json(
         elif (yield from scanner.at(*stops)):
             sink("".join(reversed(closers)))
             return True
+        elif (yield from scanner.at((",", "}"), (",", "]"))):
+            scanner.advance(1)
         elif character in "\"'":
             yield from copy_string(scanner, sink, python=python)
         elif character in "{[]},:":
@@ -129,26 +131,32 @@ class TaggedReader:
         call_ends = [end for end in (call_format.tail, call_format.end_marker) if end]
         ends = [pattern(tags.tail, following) for following in (before_key, *call_ends)]
         if not exact:
-            ends.append(pattern(*call_ends, call_format.start_marker))
+            next_head = pattern(call_format.tail, call_format.separator or "", call_format.head.partition("%s")[0])
+            ends += [pattern(*call_ends, call_format.start_marker), next_head]
         self._value_ends = [*map(_on_new_line, ends), *ends] if self._padded else ends
-        self._early_start = () if exact else _on_new_line(self.start)
+        next_start = _on_new_line(self.start) if tags.tail.endswith("\n") else self.start
+        self._early_start = () if exact else next_start
 
     def copy(self, sink: Sink, parameters: Schema) -> Reading[bool]:
         """Copy the parameters that come next as one object, with the types that the tool's schema gives them."""
         scanner = self._scanner
-        declared = declared_parameters(parameters)
-        remaining, separator = set(declared), ""
+        seen = set[str]()
+
+        def is_due(key: str) -> bool:
+            return key not in seen and bool(declarations(key, parameters))
+
         sink("{")
         while (yield from scanner.accept(self.start)):
             key = (yield from scanner.take(_TAG_KEY)).strip().removesuffix("'")
-            schema = declared.get(key, parameters.get("additionalProperties"))
-            types = yield from self._read_head_end(allowed_types(schema, parameters))
-            remaining.discard(key)
-            sink(f"{separator}{_quote(key)}: ")
-            separator = ", "
-            if not (yield from self._copy_value(sink, types, remaining)):
+            types = yield from self._read_head_end(parameter_types(key, parameters))
+            sink(f"{', ' if seen else ''}{_quote(key)}: ")
+            seen.add(key)
+            if not (yield from self._copy_value(sink, types, is_due)):
                 return False
-            yield from scanner.accept(self._tail)
+            # Where a limit ends the text, what looks like the call's end may be a part of the value.
+            if not (yield from scanner.accept(self._tail)) and scanner.cut_short:
+                scanner.advance(len(scanner.unread))
+                return False
         if (yield from scanner.accept_cut()):
             return False
         sink("}")
@@ -160,32 +168,33 @@ class TaggedReader:
         if (yield from scanner.accept(self._after_string_key)):
             types = types & _STRING or types
         elif not (yield from scanner.accept(self._after_key)):
-            yield from scanner.accept(pattern('">'))
+            if not (yield from scanner.accept(pattern('">'))):  # The model left out a part of the head.
+                yield from scanner.accept(self._after_key[:1])
         elif self._after_string_key:
             types = types - _STRING or types
         if self._padded and (yield from scanner.peek()) == "\n":
             scanner.advance(1)
         return types
 
-    def _copy_value(self, sink: Sink, types: frozenset[str], remaining: Container[str]) -> Reading[bool]:
+    def _copy_value(self, sink: Sink, types: frozenset[str], is_due: Callable[[str], bool]) -> Reading[bool]:
         scanner = self._scanner
         if "string" not in types and (yield from scanner.skip_whitespace()) in _CLOSERS:
             complete = yield from copy_json(scanner, sink, self._value_ends, python=True)
             # Text after the value is passed on, since invalid JSON tells the model more than a silent loss.
-            yield from self._copy_text(lambda text: sink("".join(text.split())), remaining)
+            yield from self._copy_text(lambda text: sink("".join(text.split())), is_due)
             return complete
         value = _RawValue(sink, types)
-        yield from self._copy_text(value.add, remaining)
+        yield from self._copy_text(value.add, is_due)
         value.end(complete=bool(scanner.unread))
         return bool(scanner.unread)
 
-    def _copy_text(self, sink: Sink, remaining: Container[str]) -> Reading[None]:
-        """Copy up to the value's end, or up to a line that begins one of the tool's `remaining` parameters."""
+    def _copy_text(self, sink: Sink, is_due: Callable[[str], bool]) -> Reading[None]:
+        """Copy up to the value's end, or up to the head of a parameter that the tool declares and the call lacks."""
         scanner = self._scanner
         while True:
             yield from scanner.copy_until([*self._value_ends, self._early_start], sink)
             key_start = (yield from scanner.match(self._early_start)) if self._early_start else None
-            if key_start is None or (yield from scanner.look(_TAG_KEY, key_start)) in remaining:
+            if key_start is None or is_due((yield from scanner.look(_TAG_KEY, key_start))):
                 return
             sink(scanner.advance(1))
 

@@ -23,8 +23,9 @@ from segue_ingress.tools.plan import OutputPlan
 from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink, pattern
 
 _NAME_TEXT = re.compile(r"""[^<>"'{\[\n]{0,300}""")
-_PLAUSIBLE_NAME = re.compile(r"[\w.:/@$-]+")
+_PLAUSIBLE_NAME = re.compile(r"[\w@$][\w.:/@$-]*")
 _CALL_NUMBER = re.compile(r":\d+$")
+_WHITESPACE = re.compile(r"\s+")
 _FIELD = re.compile(r"\w{0,16}")
 
 
@@ -78,16 +79,22 @@ class CallReader:
             self._tagged = TaggedReader(scanner, spelling, exact=plan.needs_grammar)
         self._name: str | None = None  # of the call that is being read, until it is reported
 
-    def read_content(self) -> Reading[None]:
-        """Read to the end of the text."""
-        scanner = self._scanner
-        if self._plan.tools or self._plan.exclusive:
+    def read_content(self, *stops: Pattern) -> Reading[None]:
+        """Read to the end of the text or, unless a grammar has shaped it, to one of `stops` outside calls."""
+        scanner, text = self._scanner, self._listener.text
+        may_call = bool(self._plan.tools) or self._plan.exclusive
+        if may_call:
             yield from self._read_blocks(bare=self._format.bare)
-            # Under a grammar, calls cannot follow content, so a marker inside a JSON string stays content.
-            while not self._plan.needs_grammar and (yield from scanner.peek()):
-                yield from scanner.copy_until([self._start, self._head_start], self._listener.text, trim=True)
+        # Under a grammar, calls cannot follow content, so a marker inside a JSON string stays content.
+        if self._plan.needs_grammar or not (may_call or stops):
+            yield from scanner.copy_rest(text)
+        elif not may_call:
+            yield from scanner.copy_until(stops, text)
+        else:
+            while (yield from scanner.peek()) and not (yield from scanner.at(*stops)):
+                yield from scanner.copy_until([self._start, self._head_start, *stops], text, trim=True)
                 yield from self._read_blocks(bare=False)
-        yield from scanner.copy_rest(self._listener.text)
+                yield from scanner.copy(_WHITESPACE, text)  # It was left before one of `stops`, not before a block.
 
     def read_message_call(self, name: str, stops: list[Pattern]) -> Reading[None]:
         """Read the body of a Harmony message to the tool `name`. It need not be JSON, and ends at one of `stops`."""
@@ -159,18 +166,28 @@ class CallReader:
         self._set_name(_CALL_NUMBER.sub("", name) if spelling.numbered else name, known=not marked)
         if (yield from scanner.accept(pattern(spelling.id_marker))):
             yield from scanner.take(_NAME_TEXT)
-        yield from scanner.accept(self._after_name)
+        if (yield from scanner.accept(pattern('"/>'))):  # an empty XML element
+            self._report_call("{}")
+            return
+        # Prose about a marker may end with a word that could be a name.
+        is_named = (yield from scanner.accept(self._after_name)) or self._name in self._plan.tools
         following = yield from scanner.skip_whitespace()
         if following == "{":
             yield from self._read_json_arguments()
         elif self._tagged and (yield from scanner.at(self._tagged.start)):
             tool = self._plan.tools.get(self._start_call())
             self._end_call((yield from self._tagged.copy(self._listener.arguments, tool.schema if tool else {})))
-        elif (yield from scanner.at(self._tail, self._end)) or not (following or scanner.cut_short):
+        elif (yield from scanner.at(self._tail, self._end)) or (is_named and (yield from self._at_block_end())):
             self._report_call("{}")
         else:
             raise _NotACallError
         yield from scanner.accept(self._tail)
+        self._listener.markup(scanner.pop_consumed())
+
+    def _at_block_end(self) -> Reading[bool]:
+        """Return whether the model ends its answer here, or begins another block."""
+        scanner = self._scanner
+        return (yield from scanner.at(self._start)) if (yield from scanner.peek()) else not scanner.cut_short
 
     def _read_json_calls(self, marked: bool) -> Reading[None]:
         scanner = self._scanner
@@ -208,6 +225,7 @@ class CallReader:
             if self._name is None or not closed or (held is None and not marked):
                 raise _NotACallError
             self._report_call(held or "{}")
+        self._listener.markup(scanner.pop_consumed())
 
     def _read_json_arguments(self) -> Reading[None]:
         self._start_call()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Literal
 
 from segue_ingress.errors import abbreviate, bad_request
 from segue_ingress.text.chat_prompt import ChatPrompt
@@ -23,6 +24,8 @@ from segue_ingress.tools.plan import OutputPlan
 # Templates write names without escaping them.
 _TOOL_NAME = re.compile(r"(?! )[\w .:/@$-]{1,256}(?<! )")
 _PROMPT_END_CHARACTERS = 64
+
+_ReasoningState = Literal["unbegun", "open", "closed"]
 
 
 def plan_output(
@@ -45,7 +48,12 @@ def plan_output(
     conversation = prompt.conversation
     if conversation.continue_final_message:
         call_format = replace(call_format, content_opening="")
-    reasoning = _reasoning_format(call_format, tokenizer.template_source, prompt)
+    forced = tool_choice not in ("auto", "none")
+    reasoning = _reasoning_format(call_format, tokenizer.template_source)
+    state = reasoning and _reasoning_state(reasoning, call_format, prompt)
+    # A grammar keeps closed reasoning closed. Without one, only the format can.
+    if state == "closed" and (forced or constraint is not None or not call_format.reasoning_recurs):
+        reasoning = None
     markers = call_format.markers if conversation.tools or call_format.channels else []
     markers += find_markers(reasoning.start, reasoning.end) if reasoning else []
     ids = {marker: tokenizer.tag_ids.get(marker) for marker in markers}
@@ -53,10 +61,11 @@ def plan_output(
         constraint=constraint,
         tools=tools,
         exclusive=bool(conversation.tools) and (tool_choice == "none" or allowed_tools is not None),
-        forced=tool_choice not in ("auto", "none"),
+        forced=forced,
         parallel=parallel and not isinstance(tool_choice, NamedTool),
         call_format=call_format,
         reasoning=reasoning,
+        reasoning_open=state == "open",
         marker_ids={marker: token for marker, token in ids.items() if token is not None},
     )
 
@@ -79,18 +88,19 @@ def _callable_tools(tools: Sequence[Tool], choice: ToolChoice, allowed: Sequence
     return {} if choice == "none" else schemas
 
 
-def _reasoning_format(call_format: CallFormat, template_source: str, prompt: ChatPrompt) -> ReasoningFormat | None:
-    """Return the markers that the answer may still contain. Those in earlier messages do not count."""
+def _reasoning_format(call_format: CallFormat, template_source: str) -> ReasoningFormat | None:
     mentioned = (m for m in REASONING_FORMATS if m.start in template_source or m.end in template_source)
-    markers = call_format.reasoning or next(mentioned, None)
-    if markers is None:
-        return None
+    return call_format.reasoning or next(mentioned, None)
+
+
+def _reasoning_state(markers: ReasoningFormat, call_format: CallFormat, prompt: ChatPrompt) -> _ReasoningState:
+    """Return where the prompt leaves the answer's reasoning. Markers in earlier messages do not count."""
     conversation = prompt.conversation
     if conversation.continue_final_message and (begun := conversation.messages[-1].content.lstrip()):
-        return replace(markers, start="") if begun.startswith(markers.start) and markers.end not in begun else None
+        return "open" if begun.startswith(markers.start) and markers.end not in begun else "closed"
     if call_format.channels:  # The prompt ends before a message's header, unless it continues the final message.
-        return markers if call_format.content_opening else None
+        return "unbegun" if call_format.content_opening else "closed"
     prompt_end = prompt.text[-_PROMPT_END_CHARACTERS:].rstrip()
     if prompt_end.endswith(markers.end):
-        return None  # Templates switch thinking off by writing an empty block.
-    return replace(markers, start="") if prompt_end.endswith(markers.start.rstrip()) else markers
+        return "closed"  # Templates switch thinking off by writing an empty block.
+    return "open" if prompt_end.endswith(markers.start.rstrip()) else "unbegun"

@@ -18,7 +18,7 @@ _TOKEN = re.compile(r"｜DSML｜|<[^<>\s]+>|\[/?[A-Z_]+\]")
 
 @dataclass(frozen=True)
 class ReasoningFormat:
-    """The markers around reasoning. `start` is empty if the prompt has already opened it."""
+    """The markers around reasoning."""
 
     start: str
     end: str
@@ -87,6 +87,7 @@ class CallFormat:
         closing: The text after the last call.
         turn_ends: The tokens that end the model's turn, whether or not its configuration lists them.
         reasoning: The family's spelling of reasoning. Without one, the chat template is searched for it.
+        reasoning_recurs: Whether reasoning may begin anywhere in an answer, even if the prompt has closed it.
         channels: Whether an answer is a series of Harmony messages, whose headers say what each one is.
         content_opening: The text before content.
     """
@@ -105,6 +106,7 @@ class CallFormat:
     closing: str = ""
     turn_ends: tuple[str, ...] = ()
     reasoning: ReasoningFormat | None = None
+    reasoning_recurs: bool = False
     channels: bool = False
     content_opening: str = ""
 
@@ -201,6 +203,7 @@ GEMMA4 = _one_call_per_block(
     arguments=JsonArguments(raw_quote='<|"|>'),
     turn_ends=("<|tool_response>", "<turn|>"),
     reasoning=ReasoningFormat("<|channel>thought\n", "<channel|>"),
+    reasoning_recurs=True,
 )
 GLM47 = _one_call_per_block(
     "<tool_call>",

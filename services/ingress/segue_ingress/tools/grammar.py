@@ -37,8 +37,9 @@ def build_grammar(plan: OutputPlan) -> str:
     if (markers := plan.reasoning) is None:
         return lark.serialize(answer)
     thought = lark.followed_by(lark.text_without(markers.end), markers.end)
-    reasoning = f"{lark.spell(markers.start)} {thought} {'' if spelling.channels else _NEWLINES}"
-    return lark.serialize(f"({reasoning}){'?' if markers.start else ''} {answer}")
+    rest = f"{thought} {'' if spelling.channels else _NEWLINES}"
+    reasoning = rest if plan.reasoning_open else f"({lark.spell(markers.start)} {rest})?"
+    return lark.serialize(f"{reasoning} {answer}")
 
 
 def _calls(lark: LarkBuilder, plan: OutputPlan) -> str:

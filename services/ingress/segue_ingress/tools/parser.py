@@ -1,9 +1,9 @@
 """Split generated text into reasoning, content and tool calls as it arrives (docs/api/tools.md).
 
-    answer = [reasoning] content | {header message}
+    answer = [reasoning] content | {reasoning | content} | {header message}
 
-The second form is Harmony's, in which each header says whether reasoning, text or a call follows. `calls` reads the
-content. This module decides which of the calls the client gets, and when.
+The second form is Gemma's. The third is Harmony's, in which each header says whether reasoning, text or a call follows.
+`calls` reads the content. This module decides which of the calls the client gets, and when.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from segue_ingress.tools.scanner import Reading, Scanner, pattern
 _NEWLINES = re.compile(r"\n+")
 _HEADER_STARTS = [pattern("<|channel|>"), pattern("<|start|>"), pattern("to=")]
 _HEADER_END = pattern("<|message|>")
+_MAX_HEADER_CHARACTERS = 512
 # `<|end|>` alone is not enough, since a message about this format may spell it.
 _MESSAGE_ENDS = [pattern("<|end|><|start|>"), pattern("<|end|><|channel|>"), pattern("<|start|>assistant")]
 _RECIPIENT = re.compile(r"to=(?!assistant\b)([^<\n]{1,300}?)(?: json| code)?\s{0,8}(?:<|$)")
@@ -78,10 +79,21 @@ class OutputParser:
         return self._answer.call_incomplete
 
     def _read_answer(self) -> Reading[None]:
-        markers = self._plan.reasoning
-        if markers and (not markers.start or (yield from self._scanner.accept(pattern(markers.start)))):
+        scanner, plan, markers = self._scanner, self._plan, self._plan.reasoning
+        if markers is None:
+            yield from self._reader.read_content()
+            return
+        start, end = pattern(markers.start), pattern(markers.end)
+        stops = (start, end) if plan.call_format.reasoning_recurs else ()
+        # Some models repeat the marker with which the prompt ends.
+        if (yield from scanner.accept(start)) or plan.reasoning_open:
             yield from self._read_reasoning(markers)
-        yield from self._reader.read_content()
+        yield from self._reader.read_content(*stops)
+        while (yield from scanner.peek()):
+            if not (yield from scanner.accept(end)):
+                yield from scanner.accept(start)
+                yield from self._read_reasoning(markers)
+            yield from self._reader.read_content(*stops)
 
     def _read_reasoning(self, markers: ReasoningFormat) -> Reading[None]:
         scanner, end = self._scanner, pattern(markers.end)
@@ -104,7 +116,7 @@ class OutputParser:
             if header is None:
                 return
             if recipient := _RECIPIENT.search(header):
-                name = recipient[1].removeprefix(self._plan.call_format.name_prefix)
+                name = recipient[1].strip().removeprefix(self._plan.call_format.name_prefix)
                 yield from self._reader.read_message_call(name, _MESSAGE_ENDS)
             elif _ANALYSIS.search(header):
                 yield from scanner.copy_until(_MESSAGE_ENDS, answer.reasoning)
@@ -116,21 +128,25 @@ class OutputParser:
 
     def _read_header(self) -> Reading[str | None]:
         """Return a message's header, which is empty if the model left it out, or None if the text ends inside it."""
-        scanner, pieces = self._scanner, list[str]()
+        scanner = self._scanner
         scanner.pop_consumed()
         yield from scanner.skip_whitespace()
         if not (yield from scanner.at(*_HEADER_STARTS)):
             scanner.unread = scanner.pop_consumed() + scanner.unread
             return ""
-        yield from scanner.copy_until([_HEADER_END], pieces.append)
-        header = "".join(pieces)
-        if (yield from scanner.accept(_HEADER_END)):
+        header = ""
+        while (character := (yield from scanner.peek())) and len(header) < _MAX_HEADER_CHARACTERS:
+            if (yield from scanner.accept(_HEADER_END)):
+                return header
+            if character == "{" and _RECIPIENT.search(header):  # The model left the header's end out.
+                return header
+            header += scanner.advance(1)
+        if not character and (recipient := _RECIPIENT.search(header)) and recipient[0].endswith("<"):
             return header
-        if (recipient := _RECIPIENT.search(header)) and recipient[0].endswith("<"):
-            return header
-        if not scanner.cut_short:  # The model wrote its answer without ending the header.
-            self._answer.text(_HEADER_FIELD.sub("", header).strip())
-        return None
+        if not scanner.cut_short:  # The model wrote its answer without ending the header. The rest of it is text.
+            text = _HEADER_FIELD.sub("", header).lstrip()
+            self._answer.text(text if character else text.rstrip())
+        return "" if character else None
 
 
 class _Answer:

@@ -21,6 +21,7 @@ class OutputPlan:
         parallel: Whether it may have more than one call.
         call_format: The spelling of calls.
         reasoning: The spelling of reasoning, if the answer may begin with it.
+        reasoning_open: Whether the prompt has already begun the reasoning.
         marker_ids: The token ids of those markers of both formats that are single tokens.
     """
 
@@ -31,6 +32,7 @@ class OutputPlan:
     parallel: bool = True
     call_format: CallFormat = HERMES
     reasoning: ReasoningFormat | None = None
+    reasoning_open: bool = False
     marker_ids: Mapping[str, int] = field(default_factory=dict)
 
     @property

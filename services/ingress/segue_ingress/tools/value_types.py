@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any
@@ -10,7 +11,10 @@ from urllib.parse import unquote
 ANY_TYPE = frozenset({"string", "number", "boolean", "null", "array", "object"})
 """All JSON types. Integers count as numbers."""
 
-_MAX_SUBSCHEMAS = 64  # The parser looks types up on the event loop, and references may form a cycle.
+# The parser looks types up on the event loop, so no lookup may grow with the schema. References may also form a cycle.
+_MAX_SUBSCHEMAS = 64
+_MAX_REFERENCE_CHARACTERS = 256
+_INDEX = re.compile("[0-9]{1,9}")
 _TYPE_NAMES = {str: "string", int: "number", float: "number", bool: "boolean", list: "array", dict: "object"}
 
 Schema = Mapping[str, Any]
@@ -21,23 +25,21 @@ def type_of(value: object) -> str:
     return _TYPE_NAMES.get(type(value), "null")
 
 
-def declared_parameters(parameters: Schema) -> dict[str, object]:
-    """Return the schema of each parameter by name, including those behind references and combinators."""
-    declared: dict[str, object] = {}
-    for node in _alternatives(parameters, parameters):
-        if isinstance(properties := node.get("properties"), Mapping):
-            for key, schema in properties.items():
-                declared[key] = {"anyOf": [declared[key], schema]} if key in declared else schema
-    return declared
+def declarations(name: str, parameters: Schema) -> list[object]:
+    """Return the schemas that declare a parameter, including those behind references and combinators."""
+    listings = (node.get("properties") for node in _alternatives(parameters, parameters))
+    return [listing[name] for listing in listings if isinstance(listing, Mapping) and name in listing]
 
 
-def allowed_types(schema: object, parameters: Schema) -> frozenset[str]:
-    """Return the types that `schema` names, or all types if it names none. References point into `parameters`."""
+def parameter_types(name: str, parameters: Schema) -> frozenset[str]:
+    """Return the types that a parameter's schema names, or all types if it names none."""
+    schemas = declarations(name, parameters) or [parameters.get("additionalProperties")]
     types: set[str] = set()
-    for node in _alternatives(schema, parameters):
+    for node in _alternatives({"anyOf": schemas}, parameters):
         names = node.get("type")
         if names is not None:
-            types.update(str(name).lower().replace("integer", "number") for name in _bounded_list(names))
+            words = (word for word in _bounded_list(names) if isinstance(word, str) and len(word) <= len("integer"))
+            types.update(word.lower().replace("integer", "number") for word in words)
         elif "const" in node or "enum" in node:
             types.update(map(type_of, [node["const"]] if "const" in node else _bounded_list(node["enum"])))
         if types and node.get("nullable") is True:
@@ -53,7 +55,7 @@ def _alternatives(schema: object, root: Schema) -> Iterator[Schema]:
             yield node
             for keyword in node.keys() & {"anyOf", "oneOf", "allOf"}:
                 nodes += _bounded_list(node[keyword])
-            if isinstance(reference := node.get("$ref"), str):
+            if isinstance(reference := node.get("$ref"), str) and len(reference) <= _MAX_REFERENCE_CHARACTERS:
                 nodes.append(resolve(reference, root))
 
 
@@ -62,8 +64,9 @@ def resolve(reference: str, root: Schema) -> object:
     node: object = root
     for part in unquote(reference).split("/", _MAX_SUBSCHEMAS)[1:]:
         if isinstance(node, list):
-            node = {str(index): item for index, item in enumerate(_bounded_list(node))}
-        node = node.get(part.replace("~1", "/").replace("~0", "~")) if isinstance(node, Mapping) else None
+            node = node[int(part)] if _INDEX.fullmatch(part) and int(part) < len(node) else None
+        else:
+            node = node.get(part.replace("~1", "/").replace("~0", "~")) if isinstance(node, Mapping) else None
     return node
 
 

@@ -191,6 +191,14 @@ def test_reasoning_and_text_both_precede_their_call(template: str) -> None:
     assert before_call.count("Hm.") == before_call.count("text1a") == 1
 
 
+def test_reasoning_becomes_a_part_of_the_content_only_where_a_template_looks_for_it() -> None:
+    loop = "{% for m in messages %}{% if m.content is string %}{{ m.content }}{% else %}BODY{% endif %}{% endfor %}"
+    reads_parts = "{% for part in m.content %}{{ part.type[:2] }}:{{ part[part.type] }} {% endfor %}"
+    messages = [Message("user", "Go. "), Message("assistant", "Yes.", reasoning="Hm.")]
+    for body, expected in ((reads_parts, "Go. th:Hm. te:Yes. "), ("{{ m.content | tojson }}", "Go. Yes.")):
+        assert render(Family(loop.replace("BODY", body), "hermes", "</s>").model(), messages) == expected
+
+
 @pytest.mark.parametrize(("before", "after"), [("UCR", "UCRU"), ("U", "UU"), ("UAU", "UAU-AU"), ("AU", "AUCRS")])
 def test_merged_turns_keep_the_earlier_text(before: str, after: str) -> None:
     earlier = render(load("mistral_7b"), history(before), TOOLS)

@@ -110,7 +110,7 @@ async def test_grammar_applies_after_reasoning(accepts: Accepts) -> None:
         assert await accepts(plan, text), text
     for text in ("<think>yes", "<think>a</think>no", "<think>a</think>b</think>yes", "<think>a</think>\n\n\nyes"):
         assert not await accepts(plan, text), text
-    opened = replace(plan, reasoning=ReasoningFormat("", "</think>"))
+    opened = replace(plan, reasoning_open=True)
     assert await accepts(opened, "Hm.</think>\nyes")
     assert not await accepts(opened, "yes")
     forced, call = replace(plan, tools=TOOLS, forced=True), spell(HERMES, ("get_all", "{}"))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +23,8 @@ TOOLS = [{"type": "function", "function": {"name": "f", "parameters": {"properti
 
 
 @asynccontextmanager
-async def answering(folder: Path, family_name: str, output: str) -> AsyncIterator[Harness]:
-    family = FAMILIES[family_name]
+async def answering(folder: Path, family_name: str, output: str, **changes: str) -> AsyncIterator[Harness]:
+    family = replace(FAMILIES[family_name], **changes)
     ids = family.tokenizer().encode(output + family.eos, add_special_tokens=False).ids
     async with running(family.write_folder(folder), generates(ids)) as harness:
         yield harness
@@ -60,3 +61,11 @@ async def test_a_call_that_the_model_abandons_is_reported_as_cut_short(tmp_path:
         (choice,) = (await harness.chat(tools=TOOLS)).json()["choices"]
     assert choice["finish_reason"] == "length"
     assert choice["message"]["tool_calls"][0]["function"] == {"name": "f", "arguments": '{"s": "half a'}
+
+
+@pytest.mark.parametrize("fields", [{}, {"tools": TOOLS}])
+async def test_gemma_may_think_anywhere_even_with_thinking_off(tmp_path: Path, fields: dict[str, Any]) -> None:
+    output = "<|channel>thought\nOne.<channel|>Yes. <|channel>thought\nTwo.<channel|>Sure.<channel|>"
+    async with answering(tmp_path, "gemma4", output, template="gemma4_v10") as harness:  # Its prompt closes a thought.
+        message = (await harness.chat(**fields)).json()["choices"][0]["message"]
+    assert (message["reasoning"], message["content"]) == ("One.Two.", "Yes. Sure.")

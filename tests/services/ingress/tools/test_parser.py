@@ -65,6 +65,10 @@ def qwen(parameters: str, name: str = "f") -> str:
         (QWEN3_CODER, "<tool_call><function=g></function><function=h></function>", "", [CALL_G, ("h", "{}")]),
         (QWEN3_CODER, BLOCK_F + qwen('{"a": 1.50}'), "", [CALL_F, CALL_F]),
         (MINIMAX_M2, "<invoke name=f><parameter name='a'>1.50</parameter></invoke>", "", [CALL_F]),
+        (MINIMAX_M2, '<invoke name="g"/><invoke name="g" />', "", [CALL_G, CALL_G]),
+        (MISTRAL_ARGS, "[TOOL_CALLS]g[ARGS][TOOL_CALLS]h[ARGS]", "", [CALL_G, ("h", "{}")]),
+        (LLAMA3, f'{F} {{"a": 1}}', ' {"a": 1}', [CALL_F]),
+        (QWEN3_CODER, "<function=g></function><function=?>", "<function=?>", [CALL_G]),
         (GLM47, "<tool_call>g</tool_call><tool_call>g\n</tool_call>", "", [CALL_G, CALL_G]),
         (KIMI_K2, "<|tool_call_begin|> g:12 <|tool_call_argument_begin|> {} <|tool_call_end|>", "", [CALL_G]),
         (GEMMA4, '<|tool_call>call:f{a b:[None],1:<|"|>"<|"|>}', "", [("f", '{"a b":[null],"1":"\\""}')]),
@@ -90,9 +94,10 @@ def test_markup_that_begins_no_call_is_text(spelling: CallFormat, body: str) -> 
     [
         *((LLAMA3, text) for text in ('{"name": "f"}', '{"name": "f", "age": 3}', f"Write {G}")),
         *((QWEN3_CODER, text) for text in ("<function=other>\n</function>", "Write <function=f> to call it.")),
+        *((GLM47, text) for text in ("Write <tool_call>...</tool_call>", "It uses <tool_call> tags")),
     ],
 )
-def test_similar_text_without_a_marker_is_not_a_call(spelling: CallFormat, text: str) -> None:
+def test_similar_text_is_not_a_call(spelling: CallFormat, text: str) -> None:
     assert parse(replace(PLAN, call_format=spelling), text) == ("", text, [])
 
 
@@ -102,6 +107,7 @@ def test_similar_text_without_a_marker_is_not_a_call(spelling: CallFormat, text:
         ("{'a': 'it\\'s \"b\"', b: True}", {"a": 'it\'s "b"', "b": True}),
         ('{"a": "two\nlines\t"}', {"a": "two\nlines\t"}),
         (r'{"a": "C:\users\x64 \d+ \u00e9"}', {"a": "C:\\users\\x64 \\d+ é"}),
+        ('{"a": [1, ",]",],\n}', {"a": [1, ",]"]}),
         ('{"a": NaN, "b": "</tool_call>"}', {"a": "NaN", "b": "</tool_call>"}),
     ],
 )
@@ -149,9 +155,37 @@ def test_a_string_flag_types_the_values_that_the_schema_does_not() -> None:
     assert parse(replace(PLAN, call_format=DSML), text).decoded_calls == [("f", {"a": "1", "b": 1, "s": "1"})]
 
 
-def test_missing_closing_tags_are_tolerated() -> None:
-    text = qwen("<parameter=s>\na\n<parameter=t>\nb")
-    assert parse(replace(PLAN, call_format=QWEN3_CODER), text * 2).decoded_calls == [("f", {"s": "a", "t": "b"})] * 2
+@pytest.mark.parametrize(
+    ("spelling", "text"),
+    [
+        (QWEN3_CODER, qwen("<parameter=s>\na\n<parameter=t>\nb")),
+        (GLM47, "<tool_call>f<arg_key>s</arg_key><arg_value>a<arg_key>t</arg_key>b</arg_value></tool_call>"),
+        (MINIMAX_M2, '<invoke name="f"><parameter name="s">a</parameter><parameter name="t">b</invoke>'),
+    ],
+)
+def test_missing_tags_are_tolerated(spelling: CallFormat, text: str) -> None:
+    assert parse(replace(PLAN, call_format=spelling), text * 2).decoded_calls == [("f", {"s": "a", "t": "b"})] * 2
+
+
+def test_a_limit_leaves_a_value_open_even_at_text_that_resembles_the_end_of_the_call() -> None:
+    text = "<tool_call><function=f><parameter=s>\n<function>a</function>"
+    _, content, [(_, arguments)] = parse(replace(PLAN, call_format=QWEN3_CODER), text, cut_short=True)
+    assert not content
+    assert not arguments.endswith("}")
+
+
+def test_looking_up_types_does_not_grow_with_the_schema() -> None:
+    class Huge(dict[str, Any]):
+        def refuse(self) -> Any:
+            raise AssertionError("the parser went through all of it")
+
+        __iter__ = __repr__ = items = refuse
+
+    long_name = "x" * 1_000
+    properties = Huge(s={"type": ["string", Huge()]}, t={"$ref": f"#/{long_name}"})
+    parameters = {"properties": properties, long_name: {"type": "string"}}
+    plan = OutputPlan(tools={"f": JsonSchema(parameters)}, call_format=GLM47)
+    assert parse(plan, GLM47.spell([("f", {"s": 1, "t": 1})])).decoded_calls == [("f", {"s": "1", "t": 1})]
 
 
 def test_marker_inside_constrained_content_is_content() -> None:
@@ -169,7 +203,8 @@ def test_reasoning_is_separated() -> None:
     assert parse(PLAN, "<think>\nHm.\n</think>\n\nYes.") == ("Hm.", "Yes.", [])
     assert parse(PLAN, "<think>Cut </thi") == ("Cut </thi", "", [])
     assert parse(PLAN, "Use <think>a</think>") == ("", "Use <think>a</think>", [])
-    assert parse(OutputPlan(reasoning=replace(THINK, start="")), "Hm.</think>Yes.") == ("Hm.", "Yes.", [])
+    opened = OutputPlan(reasoning=THINK, reasoning_open=True)
+    assert parse(opened, "Hm.</think>Yes.") == parse(opened, "<think>\nHm.</think>Yes.") == ("Hm.", "Yes.", [])
 
 
 def test_a_call_inside_reasoning_counts_only_if_the_model_ends_there() -> None:
@@ -187,6 +222,7 @@ def test_a_call_inside_reasoning_counts_only_if_the_model_ends_there() -> None:
 
 
 NEXT = "<|end|><|start|>assistant"
+LONG = "word " * 120
 
 
 @pytest.mark.parametrize(
@@ -199,7 +235,9 @@ NEXT = "<|end|><|start|>assistant"
         ),
         ('<|channel|>analysis to=functions.f code<|message|>{"a": 1.50}', ("", "", [CALL_F])),
         ("<|channel|>analysis to=python<|message|>print(1)", ("", "", [("python", "print(1)")])),
+        ('<|channel|>commentary to=functions.f <|constrain|>json{"a": 1.50}', ("", "", [CALL_F])),
         ("<|channel|>final Yes.", ("", "Yes.", [])),
+        (f"<|channel|>final {LONG}to=g<|message|>", ("", f"{LONG}to=g<|message|>", [])),
         (" Yes.", ("", " Yes.", [])),
     ],
 )
@@ -215,12 +253,13 @@ def test_only_a_possible_marker_is_held_back() -> None:
 def test_a_forced_call_is_held_back_only_while_it_repeats_an_earlier_one() -> None:
     parser = OutputParser(replace(PLAN, forced=True))
     assert total(parser.feed(BLOCK_F + BLOCK_F[:-15])).calls == [CALL_F]
-    assert [getattr(delta, "text", None) for delta in parser.feed("1, ")] == [None, '{"a": 1.51, ']
+    assert [getattr(delta, "text", None) for delta in parser.feed('1, "')] == [None, '{"a": 1.51, "']
 
 
 def markup(spelling: CallFormat) -> list[str]:
     tags = [tag.replace("%s", "s") for tag in vars(spelling.arguments).values()]
     parts = [spelling.opening, spelling.head % "f", spelling.tail, spelling.closing, spelling.content_opening]
+    parts += vars(spelling.reasoning or THINK).values()
     return [*spelling.markers, *parts, *tags, spelling.opening + spelling.head % "f" + tags[0]]
 
 
@@ -233,10 +272,10 @@ def test_result_is_independent_of_the_split(spelling: CallFormat, data: st.DataO
     fragments = st.sampled_from(markup(spelling)) | st.sampled_from(FRAGMENTS)
     text = "".join(data.draw(st.lists(fragments, max_size=12)))
     pieces = split(text, data.draw(st.sets(st.integers(0, 999))))
-    plan = replace(PLAN, call_format=spelling, forced=forced)
+    plan = replace(PLAN, call_format=spelling, reasoning=spelling.reasoning or THINK, forced=forced)
     whole = parse(plan, [text], cut_short=cut)
     assert parse(plan, pieces, cut_short=cut) == parse(plan, text, cut_short=cut) == whole
-    if not (whole.calls or cut or spelling.channels or text.lstrip().startswith("<think")):
+    if not (whole.calls or cut or spelling.channels or spelling.reasoning_recurs or text.lstrip().startswith("<think")):
         assert whole.content == text
 
 
