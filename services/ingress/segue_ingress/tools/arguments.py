@@ -1,7 +1,7 @@
 """Convert a call's arguments to JSON text while they are generated.
 
-Valid JSON passes through unchanged. Each function returns whether the arguments were complete. If they were not, the
-JSON is left open, so that no client takes the start of a file for the whole.
+Valid JSON of the right types passes through unchanged. Each function returns whether the arguments were complete. If
+they were not, the JSON is left open, so that no client takes the start of a file for the whole.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from pydantic_core import from_json
 
@@ -31,7 +32,13 @@ _STRING = frozenset({"string"})
 
 
 def copy_json(
-    scanner: Scanner, sink: Sink, stops: Sequence[Pattern], *, raw_quote: str = "", python: bool = False
+    scanner: Scanner,
+    sink: Sink,
+    stops: Sequence[Pattern],
+    parameters: Schema,
+    *,
+    raw_quote: str = "",
+    python: bool = False,
 ) -> Reading[bool]:
     """Copy the object or array that comes next, supplying missing quotes and escapes, and dropping trailing commas.
 
@@ -39,24 +46,19 @@ def copy_json(
         scanner: The text, positioned at an opening bracket.
         sink: Receives the JSON.
         stops: Markup that ends the value outside a string. Brackets that are still open there are closed.
+        parameters: The object's schema. A member is converted if its quotes are all that gives it the wrong type.
         raw_quote: As in `JsonArguments`.
         python: Whether strings may use Python's escapes.
     """
     closers: list[str] = []
-    at_key = False
+    at_key, types = False, ANY_TYPE
     while character := (yield from scanner.peek()):
-        if raw_quote and (yield from scanner.accept((raw_quote,))):
-            sink('"')
-            yield from scanner.copy_until([(raw_quote,)], lambda text: sink(_escape(text)))
-            if (yield from scanner.accept((raw_quote,))):
-                sink('"')
-        elif (yield from scanner.at(*stops)):
+        is_raw = bool(raw_quote) and (yield from scanner.at((raw_quote,)))
+        if not is_raw and (yield from scanner.at(*stops)):
             sink("".join(reversed(closers)))
             return True
-        elif (yield from scanner.at((",", "}"), (",", "]"))):
+        if (yield from scanner.at((",", "}"), (",", "]"))):
             scanner.advance(1)
-        elif character in "\"'":
-            yield from copy_string(scanner, sink, python=python)
         elif character in "{[]},:":
             sink(scanner.advance(1))
             if character in _CLOSERS:
@@ -65,12 +67,48 @@ def copy_json(
                 return True
             at_key = character in "{," and closers[-1] == "}"
         else:
-            text = yield from scanner.take(_BARE_KEY if at_key else _BARE_VALUE)
-            word = text.rstrip()
-            literal = None if at_key else _scalar(word)
-            sink((literal or _quote(word)) + text[len(word) :] if scanner.unread else text)
+            copy = partial(_copy_scalar, scanner, raw_quote if is_raw else "", at_key=at_key, python=python)
+            is_string = is_raw or character in "\"'"
+            if len(closers) > 1 or (is_string and not at_key and "string" in types):
+                yield from copy(sink)
+            else:
+                pieces: list[str] = []
+                yield from copy(pieces.append)
+                text = "".join(pieces)
+                sink(text if at_key else _converted(text, types))
+                types = parameter_types(text.strip()[1:-1], parameters) if at_key else ANY_TYPE
         yield from scanner.copy(_WHITESPACE, sink)
     return False
+
+
+def _copy_scalar(scanner: Scanner, raw_quote: str, sink: Sink, *, at_key: bool, python: bool) -> Reading[None]:
+    """Copy a key, string, number or constant. `raw_quote` is set if it begins with one."""
+    if raw_quote:
+        yield from scanner.accept((raw_quote,))
+        sink('"')
+        yield from scanner.copy_until([(raw_quote,)], lambda text: sink(_escape(text)))
+        if (yield from scanner.accept((raw_quote,))):
+            sink('"')
+    elif scanner.unread[0] in "\"'":
+        yield from copy_string(scanner, sink, python=python)
+    else:
+        text = yield from scanner.take(_BARE_KEY if at_key else _BARE_VALUE)
+        word = text.rstrip()
+        literal = None if at_key else _scalar(word)
+        sink((literal or _quote(word)) + text[len(word) :] if scanner.unread else text)
+
+
+def _converted(text: str, types: frozenset[str]) -> str:
+    """Return a scalar's JSON with quotes added or removed, if only that gives it one of `types`."""
+    try:
+        value = from_json(text)
+    except ValueError:
+        return text
+    if type_of(value) in types or value is None:
+        return text
+    if isinstance(value, str):
+        return _literal(value.strip(), types) or text
+    return _quote(text.strip()) if "string" in types else text
 
 
 def copy_string(scanner: Scanner, sink: Sink, *, python: bool = False) -> Reading[bool]:
@@ -179,7 +217,7 @@ class TaggedReader:
     def _copy_value(self, sink: Sink, types: frozenset[str], is_due: Callable[[str], bool]) -> Reading[bool]:
         scanner = self._scanner
         if "string" not in types and (yield from scanner.skip_whitespace()) in _CLOSERS:
-            complete = yield from copy_json(scanner, sink, self._value_ends, python=True)
+            complete = yield from copy_json(scanner, sink, self._value_ends, {}, python=True)
             # Text after the value is passed on, since invalid JSON tells the model more than a silent loss.
             yield from self._copy_text(lambda text: sink("".join(text.split())), is_due)
             return complete
@@ -219,7 +257,9 @@ class _RawValue:
 
     def end(self, *, complete: bool) -> None:
         if not self._is_string:
-            if literal := self._literal("".join(self._held)):
+            text = "".join(self._held)
+            # Where no string is allowed, any other type is preferred to one.
+            if literal := _literal(text, self._types) if "string" in self._types else _literal(text.strip(), ANY_TYPE):
                 self._sink(literal)
                 return
             self._begin_string()
@@ -230,14 +270,14 @@ class _RawValue:
         self._is_string = True
         self._sink('"' + _escape("".join(self._held)))
 
-    def _literal(self, text: str) -> str | None:
-        """Return the JSON of `text` if it is not a string. Where no string is allowed, any other type is preferred."""
-        text, types = (text, self._types) if "string" in self._types else (text.strip(), ANY_TYPE)
-        literal = text if text[:1] in _CLOSERS else _scalar(text)
-        try:
-            return literal if literal and type_of(from_json(literal, allow_inf_nan=False)) in types else None
-        except ValueError:
-            return None
+
+def _literal(text: str, types: frozenset[str]) -> str | None:
+    """Return the JSON of `text` if it spells a value of one of `types` other than a string."""
+    literal = text if text[:1] in _CLOSERS else _scalar(text)
+    try:
+        return literal if literal and type_of(from_json(literal, allow_inf_nan=False)) in types else None
+    except ValueError:
+        return None
 
 
 def _on_new_line(words: Pattern) -> Pattern:

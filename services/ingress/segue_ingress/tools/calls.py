@@ -21,6 +21,7 @@ from segue_ingress.tools.arguments import TaggedReader, copy_json, copy_string
 from segue_ingress.tools.formats import JsonArguments
 from segue_ingress.tools.plan import OutputPlan
 from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink, pattern
+from segue_ingress.tools.value_types import Schema
 
 _NAME_TEXT = re.compile(r"""[^<>"'{\[\n]{0,300}""")
 _PLAUSIBLE_NAME = re.compile(r"[\w@$][\w.:/@$-]*")
@@ -103,7 +104,7 @@ class CallReader:
         self.in_arguments = True
         first = yield from scanner.skip_whitespace()
         if first == "{":
-            complete = yield from copy_json(scanner, listener.arguments, stops)
+            complete = yield from copy_json(scanner, listener.arguments, stops, self._parameters(name))
         elif not first and not scanner.cut_short:
             listener.arguments("{}")
             complete = True
@@ -228,18 +229,23 @@ class CallReader:
         self._listener.markup(scanner.pop_consumed())
 
     def _read_json_arguments(self) -> Reading[None]:
-        self._start_call()
-        self._end_call((yield from self._copy_json(self._listener.arguments)))
+        self._end_call((yield from self._copy_json(self._listener.arguments, self._parameters(self._start_call()))))
 
-    def _copy_json(self, sink: Sink) -> Reading[bool]:
-        return copy_json(self._scanner, sink, [self._tail, self._end, self._start], raw_quote=self._raw_quote)
+    def _copy_json(self, sink: Sink, parameters: Schema) -> Reading[bool]:
+        stops = [self._tail, self._end, self._start]
+        return copy_json(self._scanner, sink, stops, parameters, raw_quote=self._raw_quote)
+
+    def _parameters(self, name: str) -> Schema:
+        """Return the schema by which a call's JSON is corrected. A grammar leaves nothing to correct."""
+        tool = self._plan.tools.get(name)
+        return {} if tool is None or self._plan.needs_grammar else tool.schema
 
     def _hold_arguments(self) -> Reading[str]:
         """Return the JSON of an object, of an object that is wrapped in a string, or of null."""
         scanner, pieces = self._scanner, list[str]()
         self.in_arguments = True
         try:
-            if (yield from scanner.peek()) == "{" and (yield from self._copy_json(pieces.append)):
+            if (yield from scanner.peek()) == "{" and (yield from self._copy_json(pieces.append, {})):
                 return "".join(pieces)
             if (yield from scanner.peek()) == '"' and (yield from copy_string(scanner, pieces.append)):
                 return str(from_json("".join(pieces)))

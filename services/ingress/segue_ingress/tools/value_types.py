@@ -1,4 +1,4 @@
-"""Look up the JSON types that a tool's schema allows for a parameter, for formats that write values without quotes."""
+"""Look up the JSON types that a tool's schema allows for a parameter."""
 
 from __future__ import annotations
 

@@ -148,6 +148,29 @@ def test_values_get_the_types_of_their_schema(schema: dict[str, Any], written: s
     assert parse(plan, text).decoded_calls == parse(plan, [text]).decoded_calls == [("f", {"a": value})]
 
 
+@pytest.mark.parametrize(
+    ("kind", "written", "value"),
+    [
+        ("integer", '"2"', 2),
+        ("integer", '"two"', "two"),
+        ("integer", '"true"', "true"),
+        ("boolean", '"True"', True),
+        ("array", '"[1, 2]"', [1, 2]),
+        ("array", '["2"]', ["2"]),
+        ("string", "1.10", "1.10"),
+        ("string", "null", None),
+        (["string", "integer"], '"2"', "2"),
+    ],
+)
+def test_json_values_are_quoted_as_their_schema_says(kind: str | list[str], written: str, value: object) -> None:
+    tools = {"f": JsonSchema({"properties": {"a": {"type": kind}}})}
+    arguments = f'{{"a": {written} , "b": "2"}}'
+    for spelling in (HERMES, HARMONY, GEMMA4):
+        text = spelling.opening + spelling.head % "f" + arguments.replace('"', '<|"|>' if spelling is GEMMA4 else '"')
+        parsed = parse(OutputPlan(tools=tools, call_format=spelling), text)
+        assert parsed.decoded_calls == [("f", {"a": value, "b": "2"})]
+
+
 def test_a_string_flag_types_the_values_that_the_schema_does_not() -> None:
     values = [("a", "true"), ("b", "false"), ("s", "false")]
     tags = "".join(f'<｜DSML｜parameter name="{key}" string="{flag}">1</｜DSML｜parameter>' for key, flag in values)
@@ -253,7 +276,7 @@ def test_only_a_possible_marker_is_held_back() -> None:
 def test_a_forced_call_is_held_back_only_while_it_repeats_an_earlier_one() -> None:
     parser = OutputParser(replace(PLAN, forced=True))
     assert total(parser.feed(BLOCK_F + BLOCK_F[:-15])).calls == [CALL_F]
-    assert [getattr(delta, "text", None) for delta in parser.feed('1, "')] == [None, '{"a": 1.51, "']
+    assert [getattr(delta, "text", None) for delta in parser.feed('1, "b"')] == [None, '{"a": 1.51, "b"']
 
 
 def markup(spelling: CallFormat) -> list[str]:
