@@ -13,7 +13,7 @@ from pydantic import Field, model_validator
 
 from segue_ingress.anthropic.blocks import AssistantBlock, Cacheable, TextContent, ToolResultBlock, UserBlock
 from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
-from segue_ingress.http.omissions import OrOmitted, check_forced_call, check_media, omit_other_types
+from segue_ingress.http.omissions import OrOmitted, check_forced_call, check_media, omit_hosted_tools
 from segue_ingress.inference.request import MAX_STOP_CHARACTERS, MAX_STOP_STRINGS
 from segue_ingress.tools.constraints import NamedTool, ToolChoice
 
@@ -110,7 +110,7 @@ class PromptBody(Cacheable):
     model: _Name
     messages: Annotated[Items[_Message], Field(min_length=1)]
     system: TextContent = ""
-    tools: Items[Annotated[OrOmitted | CustomTool, omit_other_types("custom")]] = Field(default_factory=list)
+    tools: Items[Annotated[OrOmitted | CustomTool, omit_hosted_tools("custom")]] = Field(default_factory=list)
     tool_choice: ToolChoiceConfig = ToolChoiceConfig(type="auto")
     thinking: ThinkingConfig | None = None
     output_config: OutputConfig = OutputConfig()

@@ -39,6 +39,16 @@ def omit_other_types(*served: str) -> BeforeValidator:
     return omit_if(lambda value: value["type"] not in served)
 
 
+def omit_hosted_tools(*served: str) -> BeforeValidator:
+    """Omit a tool of any other `type`. One that the client has defined is left to fail, since its type is mistyped."""
+
+    def is_hosted(tool: dict[str, Any]) -> bool:
+        is_defined = "function" in tool or ("name" in tool and ("parameters" in tool or "input_schema" in tool))
+        return tool["type"] not in served and not is_defined
+
+    return omit_if(is_hosted)
+
+
 def _length(value: object) -> int:
     if isinstance(value, dict):
         return sum(map(_length, value.values()))

@@ -10,7 +10,14 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BeforeValidator, Field, model_validator
 
 from segue_ingress.http.fields import Body, Items, Metadata, Omitted, invalid, only_types, unsupported
-from segue_ingress.http.omissions import OrOmitted, check_forced_call, check_media, kept, omit_other_types
+from segue_ingress.http.omissions import (
+    OrOmitted,
+    check_forced_call,
+    check_media,
+    kept,
+    omit_hosted_tools,
+    omit_other_types,
+)
 from segue_ingress.inference.request import InferenceRequest, reasoning_variables
 from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
 from segue_ingress.text.messages import Conversation, Message, Role, Tool, ToolCall
@@ -138,7 +145,7 @@ class ChatTool(Body):
 
 
 # A custom tool is the client's own, so it is refused instead of left out.
-_AnyTool = Annotated[OrOmitted | Annotated[ChatTool, only_types("function")], omit_other_types("function", "custom")]
+_AnyTool = Annotated[OrOmitted | Annotated[ChatTool, only_types("function")], omit_hosted_tools("function", "custom")]
 
 
 class AllowedTools(Body):

@@ -16,7 +16,7 @@ from pydantic import Field, model_validator
 from pydantic_core import from_json
 
 from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
-from segue_ingress.http.omissions import OrOmitted, kept, omit_other_types
+from segue_ingress.http.omissions import OrOmitted, kept, omit_hosted_tools, omit_other_types
 from segue_ingress.inference.events import Json
 from segue_ingress.text.messages import Tool
 from segue_ingress.tools.constraints import NamedTool, ToolChoice
@@ -93,7 +93,7 @@ class NamespaceTool(Body):
 
 
 _ClientTool = Annotated[ResponsesFunctionTool | CustomTool | NamespaceTool, Field(discriminator="type")]
-AnyTool = Annotated[OrOmitted | _ClientTool, omit_other_types("function", "custom", "namespace")]
+AnyTool = Annotated[OrOmitted | _ClientTool, omit_hosted_tools("function", "custom", "namespace")]
 
 
 def _client_tools(tools: Iterable[AnyTool]) -> list[_ClientTool]:

@@ -18,9 +18,9 @@ from segue_ingress.text.template_input import TemplateData, TemplateInput
 from segue_ingress.text.template_probes import Probe
 from segue_ingress.tools.formats import CALL_FORMATS
 
-__all__ = ["ChatTemplate", "FormatOrigin", "TemplateRenderError"]
+__all__ = ["ChatTemplate", "FormatReason", "TemplateRenderError"]
 
-FormatOrigin = Literal["detected", "override", "generic", "unknown"]
+FormatReason = Literal["detected", "override", "generic", "unknown"]
 """Why a model has its call format. With `unknown`, the template asks for a format that no description matches."""
 
 _CONTINUE_TAG = "SEGUE_CONTINUES_HERE"
@@ -36,7 +36,7 @@ class ChatTemplate:
     Attributes:
         source: The Jinja source that is used when there are tools.
         call_format: The key of `CALL_FORMATS` by which answers are parsed.
-        format_origin: The reason for `call_format`.
+        format_reason: The reason for `call_format`.
         splits_calls: Whether parallel calls are rendered as one turn each.
 
     Raises:
@@ -52,7 +52,7 @@ class ChatTemplate:
         with_tools, is_generic = Probe(self._tool_use, with_tools=True), files.tool_call_parser == "generic"
         self._lists_tools = not is_generic and with_tools.lists_tools()
         detected = None if is_generic else with_tools.detect_format()
-        self.call_format, self.format_origin = _choose_format(files.tool_call_parser, detected, self._lists_tools)
+        self.call_format, self.format_reason = _choose_format(files.tool_call_parser, detected, self._lists_tools)
         # Calls in the history must look like those that the prompt asks for.
         own_calls = self._lists_tools or detected == self.call_format
         spelling = CALL_FORMATS[detected] if detected else None
@@ -117,7 +117,7 @@ class ChatTemplate:
         return tool
 
 
-def _choose_format(override: str | None, detected: str | None, lists_tools: bool) -> tuple[str, FormatOrigin]:
+def _choose_format(override: str | None, detected: str | None, lists_tools: bool) -> tuple[str, FormatReason]:
     if override is not None and override != "generic":
         return override, "override"
     if detected is not None:

@@ -16,7 +16,7 @@ from tokenizers import AddedToken
 
 from segue_ingress.errors import bad_request
 from segue_ingress.limits import PromptMeter
-from segue_ingress.text.chat_template import ChatTemplate, FormatOrigin
+from segue_ingress.text.chat_template import ChatTemplate, FormatReason
 from segue_ingress.text.control_tokens import ControlTokens, trie_pattern
 from segue_ingress.text.detokenizer import TokenBytes, UnsupportedDecoderError
 from segue_ingress.text.jinja import InvalidTemplateError
@@ -55,7 +55,7 @@ class ModelTokenizer:
         tag_ids: The ids of the tokens in angle or square brackets, such as `<tool_call>`.
         template_source: The Jinja source that is used when there are tools, or None without a chat template.
         call_format: The key of `CALL_FORMATS` by which answers are parsed.
-        format_origin: The reason for `call_format`.
+        format_reason: The reason for `call_format`.
         bos_ids: The ids that begin a completion prompt.
         stop_ids: The ids that end a completion.
         chat_stop_ids: The ids that end a chat turn.
@@ -70,7 +70,7 @@ class ModelTokenizer:
     tag_ids: Mapping[str, int]
     template_source: str | None
     call_format: str
-    format_origin: FormatOrigin
+    format_reason: FormatReason
     bos_ids: list[int]
     stop_ids: tuple[int, ...]
     chat_stop_ids: tuple[int, ...]
@@ -159,7 +159,7 @@ class LocalTokenizer(ModelTokenizer):
             tag_ids={text: i for text, i in vocabulary.items() if text[:1] + text[-1:] in ("<>", "[]", "｜｜")},
             template_source=self.template.source if self.template else None,
             call_format=call_format,
-            format_origin=self.template.format_origin if self.template else "generic",
+            format_reason=self.template.format_reason if self.template else "generic",
             bos_ids=self._find_bos_ids(files),
             stop_ids=tuple(sorted(files.eos_ids)),
             chat_stop_ids=tuple(sorted(files.eos_ids | turn_end_ids)),

@@ -177,6 +177,6 @@ class ModelDirectory:
             log.warning("a model's alias is ignored, because another model has that name", **conflict._asdict())
         self._models, self._names = served, names
         digests = [[bundle.digest for bundle in model.bundles] for model in served.values()]
-        self._tokenizers.follow([digest for of_model in digests for digest in of_model])
+        self._tokenizers.follow({bundle.digest: model.name for model in served.values() for bundle in model.bundles})
         self.counters.served = len(served)
         self.counters.broken = sum(any(map(self._tokenizers.has_failed, of_model)) for of_model in digests)

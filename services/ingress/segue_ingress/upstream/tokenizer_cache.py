@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -64,6 +64,7 @@ class TokenizerCache:
         self._loaded: dict[str, _Loaded] = {}
         self._loads: dict[str, asyncio.Task[None]] = {}
         self._failures: dict[str, tuple[str, float]] = {}  # The reason, and the time of the next attempt.
+        self._model_names: Mapping[str, str] = {}
         self._evicted: set[str] = set()  # While any is listed, loading ahead would only evict another.
         self._closing: set[asyncio.Task[None]] = set()
         self._load_slots = asyncio.Semaphore(_CONCURRENT_LOADS)
@@ -89,8 +90,13 @@ class TokenizerCache:
         if digest not in self._loaded and digest not in self._loads and time.monotonic() >= retry_at:
             self._loads[digest] = spawn(self._load(digest), "load a tokenizer")
 
-    def follow(self, listed: Sequence[str]) -> None:
-        """Drop the bundles that the catalog has stopped listing, and load others ahead of their first request."""
+    def follow(self, listed: Mapping[str, str]) -> None:
+        """Drop the bundles that the catalog has stopped listing, and load others ahead of their first request.
+
+        Args:
+            listed: The name of a model that has each bundle, by the bundle's digest.
+        """
+        self._model_names = listed
         kept, now = set(listed), time.monotonic()
         self._failures = {digest: failure for digest, failure in self._failures.items() if digest in kept}
         self._evicted &= kept
@@ -165,7 +171,7 @@ class TokenizerCache:
             self._failures.pop(digest, None)
             self._evicted.discard(digest)
             log.info("tokenizer loaded", bundle=digest[:16], memory_bytes=processes.memory_bytes)
-            _log_call_format(digest, tokenizer)
+            _log_call_format(self._model_names.get(digest), digest, tokenizer)
             self._evict()
         finally:
             del self._loads[digest]
@@ -203,10 +209,10 @@ class TokenizerCache:
         task.add_done_callback(self._closing.discard)
 
 
-def _log_call_format(digest: str, tokenizer: ModelTokenizer) -> None:
-    name, origin = tokenizer.call_format, tokenizer.format_origin
-    choice: dict[str, Any] = {"bundle": digest[:16], "tool_call_parser": name, "origin": origin}
-    if origin == "unknown":
+def _log_call_format(model: str | None, digest: str, tokenizer: ModelTokenizer) -> None:
+    name, reason = tokenizer.call_format, tokenizer.format_reason
+    choice: dict[str, Any] = {"model": model, "bundle": digest[:16], "format": name, "reason": reason}
+    if reason == "unknown":
         log.warning(
             "the chat template asks for tool calls in an unknown format, so they may arrive as text; set the workers' "
             "`tool_call_parser` to the model's format, or to `generic` for Segue's own tool prompt",

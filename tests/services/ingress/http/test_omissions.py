@@ -131,6 +131,14 @@ async def test_a_response_repeats_and_stores_only_what_the_model_saw(harness: Ha
     assert MEDIA_NOTE in byte_level().decode(prompt)
 
 
+@pytest.mark.parametrize("api", APIS)
+async def test_a_function_of_a_mistyped_type_is_refused(harness: Harness, api: str) -> None:
+    tool = FUNCTION[api] | {"type": "Function", "parameters": {}}
+    body = {"model": "m", "input" if api == RESPONSES else "messages": [USER], "max_tokens": 1, "tools": [tool]}
+    response = await harness.http.post(api, json=body)
+    assert response.status_code == 400 and "tools[0]" in response.text
+
+
 async def test_earlier_uses_of_hosted_tools_are_left_out(harness: Harness) -> None:
     prompt, _ = await served(harness, RESPONSES, USER, ANSWER, USER)
     kinds = ["web_search_call", "mcp_list_tools", "tool_search_output", "computer_call_output"]

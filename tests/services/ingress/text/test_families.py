@@ -95,8 +95,8 @@ def assert_renders_histories(model: LocalTokenizer) -> None:
 def test_every_template_of_trl_is_classified_and_renders_histories(template: str) -> None:
     model = Family(template, "hermes", "</s>").model()
     known = next((name for pattern, name in FORMATS_BY_TEMPLATE.items() if re.match(pattern, template)), None)
-    origin = "detected" if known else "unknown" if re.match(UNKNOWN_FORMATS, template) else "generic"
-    assert (model.call_format, model.format_origin) == (known or "hermes", origin)
+    reason = "detected" if known else "unknown" if re.match(UNKNOWN_FORMATS, template) else "generic"
+    assert (model.call_format, model.format_reason) == (known or "hermes", reason)
     assert_renders_histories(model)
 
 
@@ -142,7 +142,7 @@ def test_deepseek_keeps_its_own_calls_and_results(name: str) -> None:
 def test_the_operator_can_choose_the_format(name: str, parser: str, expected: str, absent: str) -> None:
     model = MODELS[name].model(tool_call_parser=parser)
     choice = ("hermes", "generic") if parser == "generic" else (parser, "override")
-    assert (model.call_format, model.format_origin) == choice
+    assert (model.call_format, model.format_reason) == choice
     text = render(model, history("UCR"), TOOLS)
     assert expected in text
     assert absent not in text

@@ -82,19 +82,19 @@ async def test_each_step_repeats_the_previous_prompt_and_answer(
 
 
 @pytest.mark.parametrize(
-    ("template", "level", "origin"),
+    ("template", "level", "reason"),
     [("qwen3_coder", "INFO", "detected"), ("smollm2", "INFO", "generic"), ("lfm2_2_5", "WARNING", "unknown")],
 )
 async def test_the_choice_of_format_is_logged(
-    template: str, level: str, origin: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    template: str, level: str, reason: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
     async with running(replace(FAMILIES["qwen3"], template=template).write_folder(tmp_path), generates([])) as harness:
         await harness.chat()
     (record,) = [record for record in caplog.records if "tool call" in record.getMessage()]
     assert record.levelname == level
-    assert origin in str(vars(record))
-    assert ("`tool_call_parser`" in record.getMessage()) == (origin == "unknown")
+    assert reason in str(vars(record)) and "'model': 'm'" in str(vars(record))
+    assert ("`tool_call_parser`" in record.getMessage()) == (reason == "unknown")
 
 
 async def test_a_refusal_that_no_rewrite_avoids_is_a_400(tmp_path: Path) -> None:
