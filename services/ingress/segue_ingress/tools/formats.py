@@ -150,7 +150,7 @@ def _one_call_per_block(start: str, end: str, *, inside: str = "", between: str 
 
 
 def _all_calls_in_one_block(start: str, end: str, *, inside: str = "", **fields: object) -> CallFormat:
-    """Describe a format that writes `start inside call inside call inside end`."""
+    """Describe a format that writes all calls between `start` and `end`, with the text `inside` around each call."""
     blocks = _one_call_per_block(start, end, inside=inside, separator=inside, reasoning=THINK)
     return replace(blocks, **fields)  # type: ignore[arg-type]
 

@@ -42,7 +42,7 @@ async def test_a_coding_agents_request_is_accepted(api: Api) -> None:
 
 async def test_a_message_between_codexs_agents_is_a_users(api: Api) -> None:
     parts = [{"type": "input_text", "text": "Payload:"}, {"type": "encrypted_content", "encrypted_content": "Go."}]
-    await api.post(input=[{"type": "agent_message", "author": "/root", "recipient": "/root/a", "content": parts}])
+    await api.post(input=[{"type": "agent_message", "author": "lead", "recipient": "lead/a", "content": parts}])
     assert api.turns == ["user:Payload:\nGo.", "assistant:"]
 
 
