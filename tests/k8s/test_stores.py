@@ -146,6 +146,7 @@ async def test_permissions_cover_a_chunks_whole_life(stores: Stores) -> None:
 
 
 def test_workers_cannot_touch_responses_and_the_catalog_cannot_write_chunks(stores: Stores) -> None:
+    """Forbidden writes are empty: MinIO closes the connection as it refuses one, which would race with its body."""
     with (
         closing(S3Client(stores.catalog_settings().s3_config(), connections=1, timeout_s=60)) as catalog,
         closing(S3Client(stores.worker_s3(), connections=1, timeout_s=60)) as worker,
@@ -156,14 +157,14 @@ def test_workers_cannot_touch_responses_and_the_catalog_cannot_write_chunks(stor
             with pytest.raises(StoreDeniedError):
                 worker.download(key)
             with pytest.raises(StoreDeniedError):
-                worker.put(key, b"forged", overwrite=True)
+                worker.put(key, b"", overwrite=True)
 
         worker.abort_upload(worker.create_upload("v1/large"))
         catalog.abort_upload(worker.create_upload("v1/large"))
         upload = worker.create_upload("v1/large")
         assert worker.complete_upload(upload, [worker.upload_part(upload, 1, memoryview(b"part"))], overwrite=False)
         with pytest.raises(StoreDeniedError):
-            catalog.put("v1/large", b"forged", overwrite=True)
+            catalog.put("v1/large", b"", overwrite=True)
         for key in (*records, "v1/large"):
             with pytest.raises(StoreDeniedError):
                 worker.remove(key)
