@@ -15,7 +15,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from segue_worker.engines.vllm.host import internals
+from segue_worker.engines.vllm.host.internals.cache import rank_cache
+from segue_worker.engines.vllm.host.internals.core import KVTransferConfig, PassiveConnector
 from segue_worker.engines.vllm.host.pages import Copy
 from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, ModelDescription, StartFailed, slot_bytes
 from segue_worker.engines.vllm.host.rank import RankCache
@@ -23,7 +24,7 @@ from segue_worker.engines.vllm.host.rank import RankCache
 _CONNECT_TIMEOUT_S = 10.0  # The ranks have already connected when the host accepts them.
 
 
-class SegueConnector(internals.PassiveConnector):
+class SegueConnector(PassiveConnector):
     """Serves copies in a rank. In the scheduler, it makes vLLM wait for their blocks instead of preempting."""
 
     has_pending_block_frees: Callable[[], bool]  # The host sets this on the scheduler's instance.
@@ -33,7 +34,7 @@ class SegueConnector(internals.PassiveConnector):
         connection.connect(self._kv_transfer_config.kv_connector_extra_config["socket"])
         host = Channel(connection)
         try:
-            cache = internals.rank_cache(self._vllm_config, self._kv_cache_config, kv_caches)
+            cache = rank_cache(self._vllm_config, self._kv_cache_config, kv_caches)
         except HostStartError as error:
             host.send(StartFailed(str(error)))  # vLLM would bury an exception's text in its own.
             return
@@ -78,7 +79,7 @@ class Ranks:
     @property
     def transfer_config(self) -> Any:
         """The engine argument that makes vLLM load the connector."""
-        return internals.KVTransferConfig(
+        return KVTransferConfig(
             kv_connector=SegueConnector.__name__,
             kv_connector_module_path=__name__,
             # For a consumer, vLLM frees no block that a step in flight uses, so a load may write to any free block.

@@ -24,7 +24,14 @@ from segue.controller.protocol import NO_PROMPT_LOGPROBS, GenerationRequest, Pro
 from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
 from segue_worker.engines.grammar import Grammar, load_grammar_tokenizer, validate_grammar
 from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling
-from segue_worker.engines.vllm.host import internals
+from segue_worker.engines.vllm.host.internals.requests import (
+    MAX_NUM_LOGIT_BIAS_TOKENS,
+    MAX_NUM_STOP_TOKEN_IDS,
+    JobRequest,
+    eos_token_ids,
+    prepare_sampling,
+    read_output,
+)
 from segue_worker.engines.vllm.host.masks import JobMasks
 from segue_worker.engines.vllm.host.protocol import Ended, Output, Submit
 
@@ -48,12 +55,12 @@ class Translator:
         model = config.model_config
         self._vocab: int = model.get_vocab_size()
         self._max_context: int = model.max_model_len
-        self._tokenizer = load_grammar_tokenizer(Path(model.model), internals.eos_token_ids(config), tokenizer)
+        self._tokenizer = load_grammar_tokenizer(Path(model.model), eos_token_ids(config), tokenizer)
         # With a thread per lane, one slow grammar does not delay the masks of other jobs.
         self._grammar_threads = ThreadPoolExecutor(config.scheduler_config.max_num_seqs, thread_name_prefix="grammar")
-        internals.prepare_sampling(config, core)
+        prepare_sampling(config, core)
 
-    def request(self, submit: Submit) -> internals.JobRequest:
+    def request(self, submit: Submit) -> JobRequest:
         """Return vLLM's request for a job, and start compiling its grammar.
 
         Raises:
@@ -70,11 +77,11 @@ class Translator:
             choice_index=submit.choice_index,
         )
         self._validate(request)
-        return internals.JobRequest(request, _sampling_parameters(request, self._vocab), self._masks(request))
+        return JobRequest(request, _sampling_parameters(request, self._vocab), self._masks(request))
 
     def output(self, submit: Submit, output: Any) -> Output:
         """Convert an `EngineCoreOutput` that has tokens."""
-        tokens, scores, prompt_scores = internals.read_output(output)
+        tokens, scores, prompt_scores = read_output(output)
         logprobs: tuple[TokenLogprobs, ...] = ()
         prompt_logprobs = NO_PROMPT_LOGPROBS
         if scores is not None:
@@ -85,7 +92,7 @@ class Translator:
             prompt_logprobs = PromptLogprobs(*(tuple(part.ravel().tolist()) for part in parts))
         return Output(submit.job, tuple(tokens), logprobs, prompt_logprobs)
 
-    def ended(self, submit: Submit, request: internals.JobRequest) -> Ended:
+    def ended(self, submit: Submit, request: JobRequest) -> Ended:
         """Return the last event of a job that vLLM has finished."""
         if request.finish_reason is not None:
             return Ended(submit.job, request.finish_reason)
@@ -108,9 +115,9 @@ class Translator:
         validate_prompt_logprobs(request)
         if sampling.grammar:
             validate_grammar(request, self._tokenizer)
-        if (count := len(sampling.logit_bias)) > (limit := internals.MAX_NUM_LOGIT_BIAS_TOKENS):
+        if (count := len(sampling.logit_bias)) > (limit := MAX_NUM_LOGIT_BIAS_TOKENS):
             raise InvalidJobError(f"logit_bias has {count} entries; use at most {limit}")
-        if sampling.min_tokens and (count := len(request.stop_token_ids)) > (limit := internals.MAX_NUM_STOP_TOKEN_IDS):
+        if sampling.min_tokens and (count := len(request.stop_token_ids)) > (limit := MAX_NUM_STOP_TOKEN_IDS):
             raise InvalidJobError(f"there are {count} stop tokens, including EOS; with min_tokens, use at most {limit}")
 
     def _masks(self, request: GenerationRequest) -> JobMasks | None:

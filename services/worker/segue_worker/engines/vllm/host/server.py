@@ -22,9 +22,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from segue_worker.engines.vllm.host import internals, protocol
+from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
 from segue_worker.engines.vllm.host.connector import Ranks
+from segue_worker.engines.vllm.host.internals.cache import model_facts
+from segue_worker.engines.vllm.host.internals.config import create_config, parse_arguments, prepare_process
+from segue_worker.engines.vllm.host.internals.core import Core, Rows, StepOutput, watch_ranks
 from segue_worker.engines.vllm.host.model import check_model
 from segue_worker.engines.vllm.host.pages import Copy, PageCache
 from segue_worker.engines.vllm.host.sampling import ENGINE_ARGUMENTS, Translator
@@ -46,23 +49,23 @@ class _Job:
 class _Step:
     """A scheduled step, and the blocks that are full once it has run."""
 
-    rows: Sequence[internals.Rows]
+    rows: Sequence[Rows]
     scheduled_at: float
     filled_blocks: list[int] = field(default_factory=list)
 
 
-def _start_core(start: protocol.Start, ranks: Ranks) -> internals.Core:
+def _start_core(start: protocol.Start, ranks: Ranks) -> Core:
     required = {**REQUIRED, **ENGINE_ARGUMENTS, "model": start.model, "kv_transfer_config": ranks.transfer_config}
     if start.tokenizer:
         # vLLM only sees token ids, but would load the model's own tokenizer, which may be missing or be code.
         required["skip_tokenizer_init"] = True
-    given = internals.parse_arguments(start.arguments)
+    given = parse_arguments(start.arguments)
     check_arguments(given, required)
-    config = internals.create_config(given | required)
-    check_model(internals.model_facts(config))
-    internals.prepare_process(config)
-    _start_thread(internals.watch_ranks)
-    core = internals.Core(config)
+    config = create_config(given | required)
+    check_model(model_facts(config))
+    prepare_process(config)
+    _start_thread(watch_ranks)
+    core = Core(config)
     if protocol.SLOT_TOKENS % core.page_size:
         raise protocol.HostStartError(
             f"vLLM's block size of {core.page_size} does not divide a chunk of {protocol.SLOT_TOKENS} tokens: "
@@ -179,7 +182,7 @@ class Server:
                     self._core.pool.evict_unused(range(self._core.pool.size))
                 self._events.append(protocol.Pong())
 
-    def _on_scheduled(self, rows: Sequence[internals.Rows]) -> None:
+    def _on_scheduled(self, rows: Sequence[Rows]) -> None:
         step = _Step(rows, time.monotonic())
         self._steps.append(step)
         page = self._core.page_size
@@ -199,7 +202,7 @@ class Server:
     def _on_preempted(self, job_id: int) -> None:
         self._pages.release(job_id)  # Otherwise the preemption would free nothing.
 
-    def _on_step_done(self, outputs: Sequence[internals.StepOutput]) -> None:
+    def _on_step_done(self, outputs: Sequence[StepOutput]) -> None:
         step = self._steps.popleft()
         for block in step.filled_blocks:
             self._pages.on_written(block)

@@ -23,8 +23,11 @@ from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.structured_output import StructuredOutputManager
 
 from segue.controller.protocol import GenerationRequest
-from segue_worker.engines.vllm.host import internals
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
+from segue_worker.engines.vllm.host.internals.cache import layer_spec, model_facts
+from segue_worker.engines.vllm.host.internals.config import create_config, parse_arguments, prepare_process
+from segue_worker.engines.vllm.host.internals.core import Core
+from segue_worker.engines.vllm.host.internals.requests import JobRequest
 from segue_worker.engines.vllm.host.model import LayerFacts, check_model, describe_model
 from segue_worker.engines.vllm.host.protocol import HostStartError
 from segue_worker.engines.vllm.host.rank import Layer, RankCache
@@ -69,25 +72,25 @@ def describe(config: dict, *arguments: str):
     """Take a model without weights through the host's checks."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "config.json").write_text(json.dumps(config))
-        given = internals.parse_arguments(["--skip-tokenizer-init", "--enforce-eager", *arguments])
+        given = parse_arguments(["--skip-tokenizer-init", "--enforce-eager", *arguments])
         check_arguments(given, {})
-        model = internals.model_facts(internals.create_config(given | {"model": folder}))
+        model = model_facts(create_config(given | {"model": folder}))
         check_model(model)
-        return describe_model(model, [LayerFacts(internals.layer_spec(0, SPEC), 0, 32, "FLASH_ATTN")])
+        return describe_model(model, [LayerFacts(layer_spec(0, SPEC), 0, 32, "FLASH_ATTN")])
 
 
-def core_without_a_model(blocks: int) -> internals.Core:
+def core_without_a_model(blocks: int) -> Core:
     """Wrap vLLM's real scheduler, whose steps the test answers."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "config.json").write_text(json.dumps(LLAMA))
-        config = internals.create_config({**REQUIRED, "model": folder, "skip_tokenizer_init": True, "block_size": 32})
+        config = create_config({**REQUIRED, "model": folder, "skip_tokenizer_init": True, "block_size": 32})
     config.cache_config.num_gpu_blocks = blocks + 1
     cache = specs.KVCacheConfig(blocks + 1, [], [specs.KVCacheGroupSpec(["layer"], SPEC)])
     scheduler = AsyncScheduler(config, cache, StructuredOutputManager(config), block_size=32, hash_block_size=32)
-    with patch.object(
-        internals, "EngineCore", return_value=Mock(scheduler=scheduler, add_request=scheduler.add_request)
+    with patch(
+        f"{Core.__module__}.EngineCore", return_value=Mock(scheduler=scheduler, add_request=scheduler.add_request)
     ):
-        core = internals.Core(config)
+        core = Core(config)
     core.observe_steps(threading.Lock(), Mock(), Mock(), Mock())
     return core
 
@@ -99,7 +102,7 @@ class InternalsTest(unittest.TestCase):
         for backend, layout in itertools.product(updates, layouts):
             with self.subTest(backend=backend, layout=layout):
                 layers = [
-                    Layer(LayerFacts(internals.layer_spec(index, SPEC), 0, 32, backend), cache, updates[backend])
+                    Layer(LayerFacts(layer_spec(index, SPEC), 0, 32, backend), cache, updates[backend])
                     for index, cache in enumerate(allocate(*layout))
                 ]
                 RankCache(MODEL, layers, 0).attach(mmap.mmap(-1, 1))
@@ -114,7 +117,7 @@ class InternalsTest(unittest.TestCase):
             "different sizes": specs.FullAttentionSpec(**SHAPE, head_size_v=32),
             "bidirectional": specs.FullAttentionSpec(**SHAPE, non_causal=True),
         }.items():
-            self.assert_refused(name, internals.layer_spec, 0, spec)
+            self.assert_refused(name, layer_spec, 0, spec)
 
     def test_configurations_are_refused_by_name(self) -> None:
         dynamic_rope = {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 1e4}}
@@ -143,14 +146,17 @@ class InternalsTest(unittest.TestCase):
         gemma = {"model_type": "paligemma", "architectures": ["PaliGemmaForConditionalGeneration"]}
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "config.json").write_text(json.dumps(gemma))
-            model = internals.create_config({**REQUIRED, "model": folder, "skip_tokenizer_init": True}).model_config
+            model = create_config({**REQUIRED, "model": folder, "skip_tokenizer_init": True}).model_config
             assert model.is_multimodal_model and not model.supports_multimodal_inputs and not model.is_mm_prefix_lm
 
     def test_the_workers_thread_count_applies_only_to_a_cpu(self) -> None:
         for device, threads in (("cpu", 2), ("cuda", 1)):
-            with patch.dict(os.environ, OMP_NUM_THREADS="2"), patch.object(internals, "configure_logging_if_needed"):
+            with (
+                patch.dict(os.environ, OMP_NUM_THREADS="2"),
+                patch(f"{prepare_process.__module__}.configure_logging_if_needed"),
+            ):
                 torch.set_num_threads(2)
-                internals.prepare_process(Mock(**{"device_config.device_type": device}))
+                prepare_process(Mock(**{"device_config.device_type": device}))
                 set_torch_threads_for_runtime()
                 assert torch.get_num_threads() == threads
 
@@ -162,7 +168,7 @@ class InternalsTest(unittest.TestCase):
         scheduler = core.engine.scheduler
         for job in range(60):
             parameters = {"max_tokens": 40, "prompt_logprobs": 0 if job % 2 else None}
-            request = internals.JobRequest(GenerationRequest(str(job), "", (job,) * 8, 8, 40), parameters, None)
+            request = JobRequest(GenerationRequest(str(job), "", (job,) * 8, 8, 40), parameters, None)
             core.pool.use_page_keys(request, bytes(32))
             core.add(request)
         with patch.object(core, "_blocks_to_finish", wraps=core._blocks_to_finish) as count:

@@ -1,0 +1,7 @@
+"""Every use of vLLM's internals, none of which is a stable interface. Review this package for each new vLLM version.
+
+- `config`: engine arguments and the set-up of the process.
+- `core`: the engine core, its scheduler and its block pool.
+- `requests`: requests, outputs and samplers.
+- `cache`: the model's facts and each rank's KV cache tensors.
+"""

@@ -1,0 +1,56 @@
+"""Parse vLLM's engine arguments, and set up the process as `vllm serve` does."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any, NoReturn
+
+from pydantic import ValidationError
+from vllm.engine.arg_utils import AsyncEngineArgs
+from vllm.logger import configure_logging_if_needed
+from vllm.platforms import current_platform
+from vllm.transformers_utils.config import maybe_register_config_serialize_by_value
+from vllm.usage.usage_lib import UsageContext
+from vllm.utils.argparse_utils import FlexibleArgumentParser
+
+from segue_worker.engines.vllm.host.protocol import (
+    HostStartError,
+)
+
+
+def parse_arguments(arguments: Sequence[str]) -> dict[str, Any]:
+    """Parse engine arguments as `vllm serve` does, and return those that differ from the defaults."""
+
+    def refuse(message: str) -> NoReturn:
+        raise HostStartError(
+            f"--vllm-args: {message} (it takes vLLM's engine arguments, but not those of its HTTP server)"
+        )
+
+    parser = AsyncEngineArgs.add_cli_args(FlexibleArgumentParser(add_help=False))
+    parser.error = refuse
+    defaults, parsed = vars(parser.parse_args([])), vars(parser.parse_args(list(arguments)))
+    return {name: value for name, value in parsed.items() if name not in defaults or value != defaults[name]}
+
+
+def create_config(arguments: Mapping[str, Any]) -> Any:
+    """Return the `VllmConfig` for these engine arguments, with the defaults of `vllm serve`."""
+    if current_platform.is_cpu():
+        # vLLM would choose bfloat16, which most CPUs only emulate, and fill most of the RAM with KV cache.
+        arguments = {"dtype": "float32", "kv_cache_memory_bytes": 1 << 30, **arguments}
+    engine_args = AsyncEngineArgs.from_cli_args(argparse.Namespace(**arguments))
+    try:
+        return engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
+    except ValidationError as error:
+        problems = ((*map(str, found["loc"]), found["msg"].removeprefix("Value error, ")) for found in error.errors())
+        raise HostStartError("; ".join(map(": ".join, problems))) from None
+
+
+def prepare_process(config: Any) -> None:
+    """Set up this process as `vllm serve` sets up that of its engine core."""
+    configure_logging_if_needed(config.logging_config)
+    maybe_register_config_serialize_by_value()  # The ranks cannot import a config class from remote code.
+    if config.device_config.device_type != "cpu":
+        # Only without this variable does vLLM drop to one thread after loading. More would spin and delay the steps.
+        os.environ.pop("OMP_NUM_THREADS", None)
