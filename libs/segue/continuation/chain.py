@@ -6,12 +6,11 @@
 H is `hashing.derive`. A hash covers the model, the tenant and the entire prefix, so a prefix cache lookup never needs
 to compare prompts. Hashing can resume from any full chunk, given only its hash and the tokens that follow it.
 
-A node of the chain is a full chunk of 256 tokens or a tail. A tail covers the first 16, 32, ... or 240 tokens after the
-last full chunk and is hashed the same way. Finding the longest stored tail takes at most 15 lookups, and at most 15
-tokens of a stored sequence need to be recomputed.
+A node of the chain is a full chunk or a tail, which covers the first tokens after the last full chunk and is hashed the
+same way. Their lengths belong to the model (`Chunking`). On the native engine, a chunk has 256 tokens and a tail has
+16, 32, ... or 240, so finding the longest stored tail takes at most 15 lookups.
 
-Frozen (stored caches depend on it): both formulas, `CHUNK_TOKENS` and `TAIL_TOKENS`. The sizes are independent of the
-engine's page size.
+Frozen (stored caches depend on it): both formulas, `CHUNK_TOKENS`, `TAIL_TOKENS` and `Chunking.of_pages`.
 """
 
 from collections.abc import Iterator
@@ -23,96 +22,116 @@ from segue.continuation.hashing import Tokens, derive, pack_tokens, to_raw
 CHUNK_TOKENS = 256
 TAIL_TOKENS = 16
 _TOKEN_BYTES = 4
-_CHUNK_BYTES = CHUNK_TOKENS * _TOKEN_BYTES
+
+
+@dataclass(frozen=True, slots=True)
+class Chunking:
+    """How a model's token sequences are cut into nodes. The default is that of the native engine.
+
+    Attributes:
+        chunk_tokens: The length of a full chunk.
+        tail_tokens: A tail's length is a multiple of this. If it equals `chunk_tokens`, there are no tails.
+    """
+
+    chunk_tokens: int = CHUNK_TOKENS
+    tail_tokens: int = TAIL_TOKENS
+
+    @classmethod
+    def of_pages(cls, page_tokens: int, *, tails: bool = True) -> "Chunking":
+        """Return the chunking for pages that cannot be cut: a chunk is the fewest pages that hold 256 tokens."""
+        chunk_tokens = -(-CHUNK_TOKENS // page_tokens) * page_tokens
+        return cls(chunk_tokens, page_tokens if tails else chunk_tokens)
+
+    def check_start(self, start: int) -> None:
+        """Raise `IdentityError` unless a node may begin at token `start`."""
+        if start < 0 or start % self.chunk_tokens:
+            raise IdentityError(f"invalid start position {start}: chunks begin at multiples of {self.chunk_tokens}")
+
+    def check_length(self, count: int) -> None:
+        """Raise `IdentityError` unless a node may hold `count` tokens."""
+        if not 0 < count <= self.chunk_tokens or count % self.tail_tokens:
+            raise IdentityError(
+                f"invalid length of {count} tokens: a chunk has {self.chunk_tokens}, "
+                f"and a tail has a multiple of {self.tail_tokens} below that"
+            )
+
+
+NATIVE_CHUNKING = Chunking()
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A chunk or tail that covers token positions [start, end). `hash` and `parent` are hex digests."""
+    """A chunk or tail that covers token positions [start, end). `hash` and `parent` are hex digests.
+
+    A tail is shorter than a full chunk and never has children.
+    """
 
     hash: str
     parent: str
     start: int
     end: int
-
-    @property
-    def is_tail(self) -> bool:
-        """Whether the node is shorter than a full chunk. A tail never has children."""
-        return self.end - self.start < CHUNK_TOKENS
+    is_tail: bool = False
 
 
-def root(fingerprint: str, salt: str) -> str:
+def root(fingerprint: str, salt: str, chunking: Chunking = NATIVE_CHUNKING) -> str:
     """Return the parent hash of the first chunk, for one model and tenant."""
-    return derive("root", to_raw(fingerprint, "fingerprint"), CHUNK_TOKENS, to_raw(salt, "salt")).hex()
+    return derive("root", to_raw(fingerprint, "fingerprint"), chunking.chunk_tokens, to_raw(salt, "salt")).hex()
 
 
-def node_hash(parent: str, tokens: Tokens) -> str:
+def node_hash(parent: str, tokens: Tokens, chunking: Chunking = NATIVE_CHUNKING) -> str:
     """Return the hash of the chunk or tail that holds `tokens` and follows `parent`.
 
     Raises:
-        IdentityError: If the number of tokens is not a multiple of 16 from 16 to 256.
+        IdentityError: If neither a chunk nor a tail has that many tokens.
     """
-    check_length(len(tokens))
+    chunking.check_length(len(tokens))
     return derive("chunk", to_raw(parent, "parent"), pack_tokens(tokens)).hex()
 
 
-def check_length(count: int) -> None:
-    """Raises IdentityError unless a node may hold `count` tokens."""
-    if not 0 < count <= CHUNK_TOKENS or count % TAIL_TOKENS:
-        raise IdentityError(
-            f"invalid length of {count} tokens: a chunk has {CHUNK_TOKENS}, "
-            f"and a tail has a multiple of {TAIL_TOKENS} below that"
-        )
-
-
-def check_start(start: int) -> None:
-    """Raises IdentityError unless a node may begin at token `start`."""
-    if start < 0 or start % CHUNK_TOKENS:
-        raise IdentityError(f"invalid start position {start}: chunks begin at multiples of {CHUNK_TOKENS}")
-
-
-def chunks_after(parent: str, tokens: Tokens, start: int = 0) -> Iterator[Node]:
+def chunks_after(parent: str, tokens: Tokens, start: int = 0, chunking: Chunking = NATIVE_CHUNKING) -> Iterator[Node]:
     """Lazily yield the full chunks that follow a known node.
 
     Args:
         parent: The hash of the root, or of the full chunk that ends at `start`.
         tokens: Token ids from `start` on. Any after the last full chunk are ignored.
         start: The position of `tokens[0]` in the sequence.
+        chunking: The model's chunking.
 
     Raises:
         IdentityError: If an argument is invalid. It is raised by the call, before iteration begins.
     """
-    check_start(start)
+    chunking.check_start(start)
     to_raw(parent, "parent")
-    return _chunks(parent, memoryview(pack_tokens(tokens)), start)
+    return _chunks(parent, memoryview(pack_tokens(tokens)), start, chunking)
 
 
-def tails_after(parent: str, tokens: Tokens, start: int = 0) -> tuple[Node, ...]:
+def tails_after(parent: str, tokens: Tokens, start: int = 0, chunking: Chunking = NATIVE_CHUNKING) -> tuple[Node, ...]:
     """Return the possible tails that directly follow `parent`, shortest first. See `chunks_after` for the arguments.
 
     `tokens` may be longer than a chunk, because a tail may be cached even though the full chunk is not.
     """
-    check_start(start)
+    chunking.check_start(start)
     to_raw(parent, "parent")
-    return _tails(parent, memoryview(pack_tokens(tokens[:CHUNK_TOKENS])), start)
+    return _tails(parent, memoryview(pack_tokens(tokens[: chunking.chunk_tokens])), start, chunking)
 
 
-def _chunks(parent: str, packed: memoryview, start: int) -> Iterator[Node]:
-    for offset in range(0, len(packed) - _CHUNK_BYTES + 1, _CHUNK_BYTES):
-        node = _node(parent, packed[offset : offset + _CHUNK_BYTES], start)
+def _chunks(parent: str, packed: memoryview, start: int, chunking: Chunking) -> Iterator[Node]:
+    size = chunking.chunk_tokens * _TOKEN_BYTES
+    for offset in range(0, len(packed) - size + 1, size):
+        node = _node(parent, packed[offset : offset + size], start, is_tail=False)
         yield node
         parent, start = node.hash, node.end
 
 
-def _tails(parent: str, packed: memoryview, start: int) -> tuple[Node, ...]:
-    longest = min(len(packed) // _TOKEN_BYTES, CHUNK_TOKENS - 1)
-    counts = range(TAIL_TOKENS, longest + 1, TAIL_TOKENS)
-    return tuple(_node(parent, packed[: count * _TOKEN_BYTES], start) for count in counts)
+def _tails(parent: str, packed: memoryview, start: int, chunking: Chunking) -> tuple[Node, ...]:
+    longest = min(len(packed) // _TOKEN_BYTES, chunking.chunk_tokens - 1)
+    counts = range(chunking.tail_tokens, longest + 1, chunking.tail_tokens)
+    return tuple(_node(parent, packed[: count * _TOKEN_BYTES], start, is_tail=True) for count in counts)
 
 
-def _node(parent: str, packed: memoryview, start: int) -> Node:
+def _node(parent: str, packed: memoryview, start: int, *, is_tail: bool) -> Node:
     digest = derive("chunk", bytes.fromhex(parent), packed)
-    return Node(digest.hex(), parent, start, start + len(packed) // _TOKEN_BYTES)
+    return Node(digest.hex(), parent, start, start + len(packed) // _TOKEN_BYTES, is_tail)
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,23 +143,26 @@ class Chain:
         start: The position of the first token.
         chunks: The full chunks, in order.
         remainder: The token ids after the last full chunk, packed as u32.
+        chunking: The model's chunking.
     """
 
     base: str
     start: int = 0
     chunks: tuple[Node, ...] = ()
     remainder: bytes = b""
+    chunking: Chunking = NATIVE_CHUNKING
 
     def __post_init__(self) -> None:
-        check_start(self.start)
+        self.chunking.check_start(self.start)
         to_raw(self.base, "chain base")
 
     def extend(self, tokens: Tokens) -> "Chain":
         """Return a new chain with `tokens` appended."""
         packed = self.remainder + pack_tokens(tokens)
-        new_chunks = tuple(_chunks(self.head, memoryview(packed), self.full_end))
+        new_chunks = tuple(_chunks(self.head, memoryview(packed), self.full_end, self.chunking))
         chunks = self.chunks + new_chunks if new_chunks else self.chunks
-        return Chain(self.base, self.start, chunks, packed[len(new_chunks) * _CHUNK_BYTES :])
+        remainder = packed[len(new_chunks) * self.chunking.chunk_tokens * _TOKEN_BYTES :]
+        return Chain(self.base, self.start, chunks, remainder, self.chunking)
 
     @property
     def head(self) -> str:
@@ -159,13 +181,14 @@ class Chain:
 
     def tails(self) -> tuple[Node, ...]:
         """Every possible tail after the last full chunk, shortest first."""
-        return _tails(self.head, memoryview(self.remainder), self.full_end)
+        return _tails(self.head, memoryview(self.remainder), self.full_end, self.chunking)
 
     @property
     def tail(self) -> Node | None:
-        """The longest possible tail, which is the one to store, or None if fewer than 16 tokens remain."""
-        length = len(self.remainder) // _TOKEN_BYTES // TAIL_TOKENS * TAIL_TOKENS
-        return _node(self.head, memoryview(self.remainder)[: length * _TOKEN_BYTES], self.full_end) if length else None
+        """The longest possible tail, which is the one to store, or None if too few tokens remain."""
+        step = self.chunking.tail_tokens * _TOKEN_BYTES
+        packed = memoryview(self.remainder)[: len(self.remainder) // step * step]
+        return _node(self.head, packed, self.full_end, is_tail=True) if packed else None
 
     @property
     def nodes(self) -> tuple[Node, ...]:
@@ -174,6 +197,6 @@ class Chain:
         return self.chunks if tail is None else (*self.chunks, tail)
 
 
-def plan(root_hash: str, tokens: Tokens) -> Chain:
+def plan(root_hash: str, tokens: Tokens, chunking: Chunking = NATIVE_CHUNKING) -> Chain:
     """Return the chain of a token sequence that starts at position 0."""
-    return Chain(root_hash).extend(tokens)
+    return Chain(root_hash, chunking=chunking).extend(tokens)

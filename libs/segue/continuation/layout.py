@@ -1,10 +1,12 @@
 """The KV cache layout of a model, and the positions needed to restore a prefix.
 
-Layers with the same KV shape, dtype and attention window form a group. A chunk is stored as one object per group.
+A chunk is stored as one object per layer group. The native engine groups layers by KV shape, dtype and attention window
+(`LayerGroup`). The vLLM engine stores its pages as they are, and groups layers only by window (`OpaqueGroup`).
 
 The boundary is the number of prefix tokens to restore. For boundary P, a full-attention group needs positions [0, P),
 and a group with sliding window w needs only [max(0, P - w), P). Keeping w positions works whether or not a model counts
 the query in its window. A chunk without its sliding-window objects is therefore still useful for much later boundaries.
+The state of a recurrent layer sums up all earlier tokens, so it counts as a window of one token.
 
 The boundary may fall inside a chunk, for example because the last prompt token must be recomputed for its logits. The
 whole chunk is then fetched and its extra rows are ignored.
@@ -15,13 +17,18 @@ Frozen (stored caches depend on it): the group names and `Layout.json`, which ar
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar, Generic, TypeVar
 
 from segue.continuation.canonical import canonical_json
+from segue.continuation.chain import NATIVE_CHUNKING, Chunking
 from segue.continuation.errors import IdentityError
 
 # Maps a dtype to its safetensors name and its size in bytes.
 DTYPES: dict[str, tuple[str, int]] = {"float32": ("F32", 4), "float16": ("F16", 2), "bfloat16": ("BF16", 2)}
 
+STATE_WINDOW = 1
+
+_OPAQUE_NAME = re.compile(r"(?:full|(state)|w([1-9][0-9]*))-raw-p([1-9][0-9]*)-b([1-9][0-9]*)")
 _GROUP_NAME = re.compile(r"(?:full|w([1-9][0-9]*))-kv([1-9][0-9]*)-d([1-9][0-9]*)-([a-z0-9]+)")
 
 
@@ -45,6 +52,8 @@ class LayerGroup:
     head_dim: int
     dtype: str
     layers: tuple[int, ...]
+    recurrent: ClassVar[bool] = False
+    chunking: ClassVar[Chunking] = NATIVE_CHUNKING
 
     def __post_init__(self) -> None:
         if self.dtype not in DTYPES:
@@ -74,17 +83,86 @@ class LayerGroup:
         """Bytes of all layers' keys and values for one token."""
         return 2 * len(self.layers) * self.tensor_bytes_per_token
 
+    def stored_bytes(self, tokens: int) -> int:
+        """Return the KV cache bytes in an object of `tokens` tokens."""
+        return tokens * self.bytes_per_token
+
     def first_needed(self, boundary: int) -> int:
         """Return the first position that this group needs to continue after `boundary` tokens."""
         return 0 if self.window is None else max(0, boundary - self.window)
 
 
-def parse_group_name(name: str, layers: tuple[int, ...]) -> LayerGroup:
+@dataclass(frozen=True, slots=True)
+class OpaqueGroup:
+    """Layers whose KV cache is stored as whole pages of bytes, which only the engine can interpret.
+
+    A page is never cut, because any of its bytes may depend on its last token.
+
+    Attributes:
+        window: The sliding window in tokens, `STATE_WINDOW` for recurrent state, or None for full attention.
+        page_tokens: Tokens per page.
+        page_bytes: The size of one page, over all the group's layers and all ranks.
+    """
+
+    window: int | None
+    page_tokens: int
+    page_bytes: int
+    layers: ClassVar[tuple[int, ...]] = ()
+
+    def __post_init__(self) -> None:
+        if (self.window is not None and self.window < 1) or self.page_tokens < 1 or self.page_bytes < 1:
+            raise IdentityError(f"layer group {self.name} has a size below 1: check the engine's cache groups")
+
+    @property
+    def recurrent(self) -> bool:
+        """Whether a page is the state after its last token. Only some chunks have one, and they store just the last."""
+        return self.window == STATE_WINDOW
+
+    @property
+    def name(self) -> str:
+        """The name used in object keys, such as `full-raw-p784-b51380224` or `state-raw-p784-b153944064`."""
+        scope = "full" if self.window is None else "state" if self.recurrent else f"w{self.window}"
+        return f"{scope}-raw-p{self.page_tokens}-b{self.page_bytes}"
+
+    @property
+    def chunking(self) -> Chunking:
+        """The lengths that the group's objects may have. A state in a tail would be lost with the tail."""
+        return Chunking.of_pages(self.page_tokens, tails=not self.recurrent)
+
+    @property
+    def bytes_per_token(self) -> int:
+        """Bytes that each token adds, rounded up. Recurrent state does not grow."""
+        return 0 if self.recurrent else -(-self.page_bytes // self.page_tokens)
+
+    def stored_bytes(self, tokens: int) -> int:
+        """Return the KV cache bytes in an object of `tokens` tokens."""
+        return self.page_bytes * (1 if self.recurrent else tokens // self.page_tokens)
+
+    def first_needed(self, boundary: int) -> int:
+        """Return the start of the first page that this group needs to continue after `boundary` tokens."""
+        return 0 if self.window is None else max(0, boundary - self.window) // self.page_tokens * self.page_tokens
+
+
+Group = LayerGroup | OpaqueGroup
+if TYPE_CHECKING:
+    import typing_extensions
+
+    GroupT_co = typing_extensions.TypeVar("GroupT_co", bound=Group, default=Group, covariant=True)
+else:
+    GroupT_co = TypeVar("GroupT_co", covariant=True)
+
+
+def parse_group_name(name: str, layers: tuple[int, ...]) -> Group:
     """Rebuild a group from its name and its layer indices.
 
     Raises:
         IdentityError: If the name is malformed.
     """
+    if match := _OPAQUE_NAME.fullmatch(name):
+        state, window, page_tokens, page_bytes = match.groups()
+        return OpaqueGroup(
+            STATE_WINDOW if state else int(window) if window else None, int(page_tokens), int(page_bytes)
+        )
     match = _GROUP_NAME.fullmatch(name)
     if match is None:
         raise IdentityError(
@@ -92,6 +170,11 @@ def parse_group_name(name: str, layers: tuple[int, ...]) -> LayerGroup:
         )
     window, kv_heads, head_dim, dtype = match.groups()
     return LayerGroup(int(window) if window else None, int(kv_heads), int(head_dim), dtype, layers)
+
+
+def group_chunking(name: str) -> Chunking:
+    """Return the lengths that objects of the group with this name may have."""
+    return parse_group_name(name, ()).chunking if _OPAQUE_NAME.fullmatch(name) else NATIVE_CHUNKING
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,28 +187,36 @@ class GroupRange:
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class Layout(Generic[GroupT_co]):
     """The layer groups of a model, ordered by first layer; every layer is in exactly one."""
 
-    groups: tuple[LayerGroup, ...]
+    groups: tuple[GroupT_co, ...]
 
     def __post_init__(self) -> None:
         layers = [layer for group in self.groups for layer in group.layers]
-        if not layers or len(set(layers)) != len(layers):
+        if not self.groups or len(set(layers)) != len(layers):
             raise IdentityError(f"layout has layers {sorted(layers)}: expected each layer once, and at least one")
-        first_layers = [group.layers[0] for group in self.groups]
+        first_layers = [group.layers[:1] for group in self.groups]
         if first_layers != sorted(first_layers) or len({group.name for group in self.groups}) != len(self.groups):
             raise IdentityError(
                 "layout's groups must be distinct and ordered by first layer: build it with from_layers"
             )
+        if len({group.chunking.chunk_tokens for group in self.groups}) > 1:
+            names = [group.name for group in self.groups]
+            raise IdentityError(f"layer groups {names} have chunks of different lengths: give them one page size")
 
-    @classmethod
-    def from_layers(cls, layers: Iterable[LayerSpec]) -> "Layout":
+    @staticmethod
+    def from_layers(layers: Iterable[LayerSpec]) -> "Layout[LayerGroup]":
         """Group layers by window, KV heads, head dimension and dtype."""
         members: dict[tuple[int | None, int, int, str], list[int]] = {}
         for layer in sorted(layers, key=lambda layer: layer.index):
             members.setdefault((layer.window, layer.kv_heads, layer.head_dim, layer.dtype), []).append(layer.index)
-        return cls(tuple(LayerGroup(*shape, tuple(indices)) for shape, indices in members.items()))
+        return Layout(tuple(LayerGroup(*shape, tuple(indices)) for shape, indices in members.items()))
+
+    @property
+    def chunking(self) -> Chunking:
+        """The lengths of the model's chunks and tails: those that every group allows."""
+        return max((group.chunking for group in self.groups), key=lambda chunking: chunking.tail_tokens)
 
     @property
     def json(self) -> str:
@@ -137,7 +228,7 @@ class Layout:
         """KV cache bytes for a token that is still inside every window."""
         return sum(group.bytes_per_token for group in self.groups)
 
-    def group(self, name: str) -> LayerGroup:
+    def group(self, name: str) -> GroupT_co:
         """Return the group with this name, or raise `IdentityError`."""
         for group in self.groups:
             if group.name == name:
@@ -154,4 +245,4 @@ class Layout:
 
     def restore_bytes(self, boundary: int) -> int:
         """Return the KV cache bytes copied to the device when restoring the first `boundary` tokens."""
-        return sum(group.bytes_per_token * (boundary - group.first_needed(boundary)) for group in self.groups)
+        return sum(group.stored_bytes(boundary - group.first_needed(boundary)) for group in self.groups)

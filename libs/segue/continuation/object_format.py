@@ -4,6 +4,7 @@ An object is a safetensors file: a little-endian u64 header length, a JSON heade
 bytes, and the tensors without gaps. It holds one chunk of one layer group:
 
 - `k.<layer>` and `v.<layer>`: C-order [tokens, kv_heads, head_dim]. Keys are stored after the rotary embedding.
+- `pages`, in place of those for an `OpaqueGroup`: uint8 [pages, page_bytes]. Recurrent state has only the last page.
 - `tokens`: int32 [tokens].
 
 `__metadata__` has the single key `segue`. The safetensors library orders multiple keys differently in each process,
@@ -11,8 +12,8 @@ which would change the content id. The header depends only on the metadata and t
 rebuilding it and comparing bytes. This module builds the header itself so that writing need not copy the tensors.
 
 Frozen (stored caches depend on it): the metadata is the canonical JSON of `ObjectMetadata` plus `"v": 1`. Tensors
-follow the safetensors library's order: float32, int32, then 16-bit types, and within a dtype by name as text ("k.10"
-precedes "k.2").
+follow the safetensors library's order: float32, int32, 16-bit types, then bytes, and within a dtype by name as text
+("k.10" precedes "k.2").
 """
 
 import json
@@ -21,10 +22,10 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING
 
 from segue.continuation.canonical import canonical_json
-from segue.continuation.chain import CHUNK_TOKENS, check_length, check_start
+from segue.continuation.chain import Chunking
 from segue.continuation.errors import IdentityError, MalformedObjectError, TruncatedObjectError
 from segue.continuation.hashing import to_raw
-from segue.continuation.layout import DTYPES, LayerGroup, parse_group_name
+from segue.continuation.layout import DTYPES, Group, OpaqueGroup, group_chunking, parse_group_name
 from segue.continuation.tenancy import OWNER_BYTES
 
 if TYPE_CHECKING:
@@ -33,9 +34,11 @@ if TYPE_CHECKING:
 OBJECT_VERSION = 1
 METADATA_KEY = "segue"
 TOKENS_TENSOR = "tokens"
+PAGES_TENSOR = "pages"
 _LENGTH_BYTES = 8
 _MAX_HEADER_BYTES = 1 << 20  # Enough for 4,000 layers. A larger length prefix indicates corruption.
-_STORED_ORDER = ("F32", "I32", "F16", "BF16")
+_STORED_ORDER = ("F32", "I32", "F16", "BF16", "U8")
+_OTHER_DTYPES = {"int32": "I32", "uint8": "U8"}
 _LAYER_TENSOR = re.compile(r"[kv]\.(0|[1-9][0-9]{0,5})")
 
 
@@ -69,18 +72,23 @@ class ObjectMetadata:
         to_raw(self.parent, "parent")
         to_raw(self.hash, "hash")
         to_raw(self.owner, "owner", OWNER_BYTES)
-        check_start(self.start)
-        check_length(self.end - self.start)
+        self.chunking.check_start(self.start)
+        self.chunking.check_length(self.end - self.start)
+
+    @property
+    def chunking(self) -> Chunking:
+        """The lengths that objects of this group may have."""
+        return group_chunking(self.group)
 
     @property
     def tokens(self) -> int:
-        """The number of tokens: 256, or fewer for a tail."""
+        """The number of tokens: those of a full chunk, or fewer for a tail."""
         return self.end - self.start
 
     @property
     def is_tail(self) -> bool:
         """Whether this is a partial chunk, which the full chunk supersedes once it exists."""
-        return self.tokens < CHUNK_TOKENS
+        return self.tokens < self.chunking.chunk_tokens
 
     @property
     def json(self) -> str:
@@ -110,7 +118,7 @@ class ObjectFormat:
     size: int
 
 
-def object_format(metadata: ObjectMetadata, group: LayerGroup) -> ObjectFormat:
+def object_format(metadata: ObjectMetadata, group: Group) -> ObjectFormat:
     """Compute the canonical format for an object with this metadata and these layers.
 
     Raises:
@@ -118,15 +126,15 @@ def object_format(metadata: ObjectMetadata, group: LayerGroup) -> ObjectFormat:
     """
     if metadata.group != group.name:
         raise IdentityError(f"metadata is for group {metadata.group!r}, but the layers are {group.name!r}")
-    shape = (metadata.tokens, group.kv_heads, group.head_dim)
     tensors: list[tuple[str, str, tuple[int, ...], int]] = [
         (TOKENS_TENSOR, "int32", (metadata.tokens,), 4 * metadata.tokens)
     ]
-    for kind in "kv":
-        tensors += (
-            (f"{kind}.{layer}", group.dtype, shape, metadata.tokens * group.tensor_bytes_per_token)
-            for layer in group.layers
-        )
+    if isinstance(group, OpaqueGroup):
+        size = group.stored_bytes(metadata.tokens)
+        tensors.append((PAGES_TENSOR, "uint8", (size // group.page_bytes, group.page_bytes), size))
+    else:
+        shape, size = (metadata.tokens, group.kv_heads, group.head_dim), metadata.tokens * group.tensor_bytes_per_token
+        tensors += ((f"{kind}.{layer}", group.dtype, shape, size) for kind in "kv" for layer in group.layers)
     tensors.sort(key=lambda tensor: (_STORED_ORDER.index(_stored_dtype(tensor[1])), tensor[0]))
 
     entries: dict[str, object] = {"__metadata__": {METADATA_KEY: metadata.json}}
@@ -148,10 +156,10 @@ def object_format(metadata: ObjectMetadata, group: LayerGroup) -> ObjectFormat:
 
 
 def _stored_dtype(dtype: str) -> str:
-    return "I32" if dtype == "int32" else DTYPES[dtype][0]
+    return _OTHER_DTYPES.get(dtype) or DTYPES[dtype][0]
 
 
-def read_format(data: "Buffer") -> tuple[ObjectMetadata, LayerGroup, ObjectFormat]:
+def read_format(data: "Buffer") -> tuple[ObjectMetadata, Group, ObjectFormat]:
     """Parse and validate the header of a complete object, without reading the tensors.
 
     Raises:
@@ -165,7 +173,7 @@ def read_format(data: "Buffer") -> tuple[ObjectMetadata, LayerGroup, ObjectForma
         view.release()
 
 
-def _read_format(view: memoryview) -> tuple[ObjectMetadata, LayerGroup, ObjectFormat]:
+def _read_format(view: memoryview) -> tuple[ObjectMetadata, Group, ObjectFormat]:
     if len(view) < _LENGTH_BYTES:
         raise TruncatedObjectError(f"object has {len(view)} bytes, too few for a header length: fetch it again")
     header_end = header_size(view)
@@ -186,7 +194,7 @@ def header_size(start: "Buffer") -> int:
     return header_end
 
 
-def read_header(header: bytes, size: int) -> tuple[ObjectMetadata, LayerGroup, ObjectFormat]:
+def read_header(header: bytes, size: int) -> tuple[ObjectMetadata, Group, ObjectFormat]:
     """Like `read_format`, but given only the header bytes and the object's total size."""
     try:
         entries = json.loads(header[_LENGTH_BYTES:].decode("ascii"))

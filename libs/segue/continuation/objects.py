@@ -25,8 +25,9 @@ from segue.continuation.errors import (
 )
 from segue.continuation.hashing import Tokens, content_id, pack_tokens
 from segue.continuation.keys import ObjectKey
-from segue.continuation.layout import LayerGroup
+from segue.continuation.layout import Group, LayerGroup, OpaqueGroup
 from segue.continuation.object_format import (
+    PAGES_TENSOR,
     TOKENS_TENSOR,
     ObjectFormat,
     ObjectMetadata,
@@ -38,9 +39,9 @@ from segue.continuation.object_format import (
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
-_NUMPY_DTYPES = {"float32": "<f4", "float16": "<f2", "bfloat16": "<u2", "int32": "<i4"}
+_NUMPY_DTYPES = {"float32": "<f4", "float16": "<f2", "bfloat16": "<u2", "int32": "<i4", "uint8": "u1"}
 # Accepted buffer format codes per dtype. Integer codes carry raw bits, for array libraries that lack the dtype.
-_ACCEPTED_FORMATS = {"float32": "fBb", "float16": "eBbHh", "bfloat16": "BbHh"}
+_ACCEPTED_FORMATS = {"float32": "fBb", "float16": "eBbHh", "bfloat16": "BbHh", "uint8": "B"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,21 +91,28 @@ def encode_object(
     Raises:
         IdentityError: If the tensors do not match the group, or the tokens do not produce `metadata.hash`.
     """
+    if set(keys) != set(group.layers) or set(values) != set(group.layers):
+        raise IdentityError(f"tensors for layers {sorted(keys)} and {sorted(values)}: {group.name} has {group.layers}")
+    tensors = {f"k.{layer}": keys[layer] for layer in keys} | {f"v.{layer}": values[layer] for layer in values}
+    return _encode(metadata, group, tokens, tensors)
+
+
+def encode_pages(metadata: ObjectMetadata, group: OpaqueGroup, tokens: Tokens, pages: "Buffer") -> EncodedObject:
+    """Like `encode_object`, for an opaque group. `pages` is `group.stored_bytes(len(tokens))` contiguous bytes."""
+    return _encode(metadata, group, tokens, {PAGES_TENSOR: pages})
+
+
+def _encode(metadata: ObjectMetadata, group: Group, tokens: Tokens, tensors: "Mapping[str, Buffer]") -> EncodedObject:
     file_format = object_format(metadata, group)
-    chunk_hash = node_hash(metadata.parent, tokens)
+    chunk_hash = node_hash(metadata.parent, tokens, group.chunking)
     if len(tokens) != metadata.tokens or chunk_hash != metadata.hash:
         raise IdentityError(
             f"{len(tokens)} tokens hash to {chunk_hash}, expected {metadata.hash}: pass the chunk's tokens"
         )
-    if set(keys) != set(group.layers) or set(values) != set(group.layers):
-        raise IdentityError(f"tensors for layers {sorted(keys)} and {sorted(values)}: {group.name} has {group.layers}")
     parts = [memoryview(file_format.header)]
     for slot in file_format.slots:
-        if slot.name == TOKENS_TENSOR:
-            parts.append(memoryview(pack_tokens(tokens)))
-        else:
-            source = keys if slot.name[0] == "k" else values
-            parts.append(_raw_bytes(source[int(slot.name[2:])], slot))
+        is_tokens = slot.name == TOKENS_TENSOR
+        parts.append(memoryview(pack_tokens(tokens)) if is_tokens else _raw_bytes(tensors[slot.name], slot))
     return EncodedObject(metadata, tuple(parts), file_format.size, content_id(*parts))
 
 
@@ -128,7 +136,7 @@ class ObjectView:
     """Zero-copy access to an object's tensors. The underlying buffer must stay open and unchanged until `release`."""
 
     metadata: ObjectMetadata
-    group: LayerGroup
+    group: Group
     format: ObjectFormat
     data: memoryview
     _slots: Mapping[str, TensorSlot] = field(repr=False)
@@ -176,9 +184,7 @@ def view_object(data: "Buffer") -> ObjectView:
     return ObjectView(metadata, group, file_format, memoryview(data).cast("B"), slots)
 
 
-def open_object(
-    data: "Buffer", *, metadata: ObjectMetadata, group: LayerGroup, content: str, tokens: Tokens
-) -> ObjectView:
+def open_object(data: "Buffer", *, metadata: ObjectMetadata, group: Group, content: str, tokens: Tokens) -> ObjectView:
     """Open an object and fully verify it for a restore.
 
     Args:
@@ -238,7 +244,7 @@ def open_by_key(data: "Buffer", key: ObjectKey) -> ObjectView:
 
 def _check_chunk_hash(view: ObjectView) -> None:
     try:
-        chunk_hash = node_hash(view.metadata.parent, view.token_ids())
+        chunk_hash = node_hash(view.metadata.parent, view.token_ids(), view.group.chunking)
     except IdentityError as error:
         raise TokenMismatchError(f"object {view.metadata.hash}: {error}; discard it and recompute") from error
     if chunk_hash != view.metadata.hash:

@@ -24,14 +24,19 @@ class ReplicaState(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class LayerGroup:
-    """Attention layers that share a KV cache layout. `window` is in tokens; 0 means full attention."""
+    """Layers that are stored together, as tensors of a known shape or as opaque pages (see registration.proto).
+
+    `window` is in tokens; 0 means full attention.
+    """
 
     name: str
     layers: tuple[int, ...]
     window: int
-    kv_heads: int
-    head_dim: int
-    dtype: str
+    kv_heads: int = 0
+    head_dim: int = 0
+    dtype: str = ""
+    page_tokens: int = 0
+    page_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,9 +20,10 @@ class CheckpointRange:
         hash: This chunk's hash, which covers `parent` and `tokens`.
         start: Position of the first token.
         end: Position after the last token.
-        tail: Whether this is a final, partial chunk. Its length is then a multiple of 16.
+        tail: Whether this is a final, partial chunk.
         tokens: Token ids at positions [start, end).
         traceparent: The request's W3C trace context, or empty. The request may end before its checkpoint starts.
+        with_state: Whether to store the recurrent state after the last token too. Few chunks have one.
     """
 
     sequence_id: int
@@ -36,3 +37,4 @@ class CheckpointRange:
     tail: bool
     tokens: tuple[int, ...] = field(repr=False)
     traceparent: str = field(default="", compare=False)
+    with_state: bool = False

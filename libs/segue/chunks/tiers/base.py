@@ -22,7 +22,7 @@ from segue.chunks.cost import CostMeter
 from segue.continuation.errors import ObjectError
 from segue.continuation.hashing import Tokens
 from segue.continuation.keys import ObjectKey
-from segue.continuation.layout import LayerGroup
+from segue.continuation.layout import Group
 from segue.continuation.object_format import ObjectMetadata, object_format
 from segue.continuation.objects import object_key
 
@@ -66,7 +66,7 @@ class ExpectedObject:
     """
 
     metadata: ObjectMetadata
-    group: LayerGroup
+    group: Group
     content: str
     tokens: Tokens = field(repr=False)
 

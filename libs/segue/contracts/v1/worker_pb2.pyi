@@ -31,7 +31,7 @@ class TunnelMessage(_message.Message):
     def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., offer_reply: _Optional[_Union[OfferReply, _Mapping]] = ..., delta: _Optional[_Union[Delta, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., elect: _Optional[_Union[ElectTunnel, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
-    __slots__ = ("assignment", "epoch", "request", "fingerprint", "candidate", "chain", "tenant_weight", "suspect")
+    __slots__ = ("assignment", "epoch", "request", "fingerprint", "candidate", "chain", "tenant_weight", "suspect", "shared_tokens")
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
@@ -40,6 +40,7 @@ class Offer(_message.Message):
     CHAIN_FIELD_NUMBER: _ClassVar[int]
     TENANT_WEIGHT_FIELD_NUMBER: _ClassVar[int]
     SUSPECT_FIELD_NUMBER: _ClassVar[int]
+    SHARED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     assignment: _common_pb2.AssignmentId
     epoch: int
     request: _common_pb2.GenerationRequest
@@ -48,7 +49,8 @@ class Offer(_message.Message):
     chain: _containers.RepeatedCompositeFieldContainer[_chunks_pb2.ChunkEntry]
     tenant_weight: float
     suspect: int
-    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_chunks_pb2.ChunkEntry, _Mapping]]] = ..., tenant_weight: _Optional[float] = ..., suspect: _Optional[int] = ...) -> None: ...
+    shared_tokens: int
+    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_chunks_pb2.ChunkEntry, _Mapping]]] = ..., tenant_weight: _Optional[float] = ..., suspect: _Optional[int] = ..., shared_tokens: _Optional[int] = ...) -> None: ...
 
 class Cancel(_message.Message):
     __slots__ = ("assignment", "epoch")

@@ -279,7 +279,11 @@ class Interpreter:
         try:
             with trace.reserving():
                 reservation = self._engine.reserve(
-                    assignment, offer.request, min_cached_tokens=_expected_cached_tokens(offer), chain=offer.chain
+                    assignment,
+                    offer.request,
+                    min_cached_tokens=_expected_cached_tokens(offer),
+                    chain=offer.chain,
+                    shared_tokens=offer.shared_tokens,
                 )
         except AdmissionError as error:
             return ReservationRefused(assignment, error.reason, str(error), queue_ms, self._page_counts())

@@ -41,7 +41,7 @@ from pathlib import Path
 from typing import Protocol
 
 from segue.chunks.cost import CostMeter
-from segue.continuation.layout import GroupRange, Layout
+from segue.continuation.layout import GroupRange, Layout, OpaqueGroup
 from segue.continuation.objects import ObjectView
 from segue.controller.catalog_facts import ChunkEntry, LayerGroup, Model
 from segue.controller.protocol import (
@@ -91,7 +91,9 @@ class EngineInfo:
 def catalog_groups(layout: Layout) -> tuple[LayerGroup, ...]:
     """Convert a KV cache layout to the form used in `Model.groups`."""
     return tuple(
-        LayerGroup(group.name, group.layers, group.window or 0, group.kv_heads, group.head_dim, group.dtype)
+        LayerGroup(group.name, (), group.window or 0, page_tokens=group.page_tokens, page_bytes=group.page_bytes)
+        if isinstance(group, OpaqueGroup)
+        else LayerGroup(group.name, group.layers, group.window or 0, group.kv_heads, group.head_dim, group.dtype)
         for group in layout.groups
     )
 
@@ -226,7 +228,10 @@ class TokensGenerated:
 
 @dataclass(frozen=True, slots=True)
 class RangeCompleted:
-    """A full chunk of KV cache, from prefill or decode, is final and can be captured. Chunks arrive in order."""
+    """A full chunk of KV cache, from prefill or decode, is final and can be captured.
+
+    Chunks arrive in order, but a chunk is announced again if its recurrent state turns out to be worth storing.
+    """
 
     assignment: AssignmentId
     range: CheckpointRange
@@ -284,6 +289,10 @@ class GroupKV:
     values: Mapping[int, memoryview]
 
 
+CapturedKV = GroupKV | memoryview
+"""One layer group of a chunk in host memory: tensors for a `LayerGroup`, and the pages' bytes for an `OpaqueGroup`."""
+
+
 class KVConnector(Protocol):
     """The part of an engine that `kv_transfer` uses to copy KV cache to and from the device."""
 
@@ -317,7 +326,9 @@ class KVConnector(Protocol):
         """
         ...
 
-    def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> Mapping[str, GroupKV] | None:
+    def capture(
+        self, token_range: CheckpointRange, skip_groups: Collection[str] = ()
+    ) -> Mapping[str, CapturedKV] | None:
         """Copy an announced, unsettled range to host memory.
 
         The checkpointer calls this on its capture thread, one call at a time, while decode continues. A waiting
@@ -325,7 +336,7 @@ class KVConnector(Protocol):
 
         Returns:
             KV cache by layer group name, without `skip_groups` and groups whose sliding window has left the range.
-            None if the range is gone.
+            Recurrent state is included only if the range is `with_state`. None if the range is gone.
         """
         ...
 
@@ -388,6 +399,7 @@ class Engine(KVConnector, Protocol):
         *,
         min_cached_tokens: int = 0,
         chain: Sequence[ChunkEntry] = (),
+        shared_tokens: int = 0,
     ) -> Reservation:
         """Reserve KV cache for the prompt and all `max_new_tokens`, so that the request never runs out of it.
 
@@ -397,6 +409,8 @@ class Engine(KVConnector, Protocol):
                 as output for sampling. Prefixes may be shared only between requests with the same `tenant_salt`.
             min_cached_tokens: Prefix length that the router expects to be cached, or being computed, on the device.
             chain: Stored chunks that could extend that prefix. They are ignored unless they match the prompt.
+            shared_tokens: Prefix length that earlier requests have computed anywhere, whether or not it is usable. A
+                model with recurrent state stores its state there, for the next request with that prefix.
 
         Raises:
             AdmissionError: If the request does not fit or the expected prefix is gone. Nothing changes in that case.

@@ -20,6 +20,7 @@ import numpy.typing as npt
 import torch
 
 from segue.chunks.cost import CostMeter, ReadCost
+from segue.continuation.layout import LayerGroup
 from segue.continuation.objects import ObjectView
 from segue.paging.tables import GroupPages
 from segue.supervision import run_to_completion
@@ -61,6 +62,7 @@ def split_object(view: ObjectView, target: GroupPages, page_size: int, max_bytes
             f"range [{target.start}, {target.end}) does not fit {len(target.pages)} pages of {page_size} tokens "
             f"and an object that starts at {view.metadata.start}"
         )
+    assert isinstance(view.group, LayerGroup)  # The restorer has checked the object against this engine's layout.
     token_bytes = view.group.tensor_bytes_per_token
     tensors = [
         (name, np.frombuffer(view.raw(name), np.uint8).reshape(-1, token_bytes)) for name in tensor_names(view.group)

@@ -154,6 +154,7 @@ class PagedEngine(Engine):
         *,
         min_cached_tokens: int = 0,
         chain: Sequence[ChunkEntry] = (),
+        shared_tokens: int = 0,
     ) -> Reservation:
         fingerprint, salt = self._info.model.fingerprint, request.tenant_salt
         namespace = Namespace(fingerprint, root(fingerprint, salt), owner(salt))

@@ -173,6 +173,7 @@ class VllmEngine(Engine):
         *,
         min_cached_tokens: int = 0,
         chain: Sequence[ChunkEntry] = (),
+        shared_tokens: int = 0,
     ) -> Reservation:
         root_hash = root(self._info.model.fingerprint, request.tenant_salt)
         root_key = hmac.digest(self._key_secret, root_hash.encode(), "sha256")

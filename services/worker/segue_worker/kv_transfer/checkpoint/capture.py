@@ -8,10 +8,10 @@ from dataclasses import dataclass
 import numpy as np
 
 from segue.continuation.keys import ObjectKey
-from segue.continuation.layout import LayerGroup, Layout
+from segue.continuation.layout import Group, LayerGroup, Layout, OpaqueGroup
 from segue.continuation.object_format import ObjectMetadata
-from segue.continuation.objects import encode_object
-from segue_worker.engines.base import CheckpointRange, GroupKV, KVConnector
+from segue.continuation.objects import encode_object, encode_pages
+from segue_worker.engines.base import CapturedKV, CheckpointRange, GroupKV, KVConnector
 from segue_worker.kv_transfer.tiers.local_cache import LocalCache
 from segue_worker.kv_transfer.tiers.tier_set import TOKEN_ID_BYTES
 
@@ -29,7 +29,7 @@ def total_bytes(objects: Collection[StagedObject]) -> int:
     return sum(staged.data.nbytes for staged in objects)
 
 
-def max_header_bytes(group: LayerGroup) -> int:
+def max_header_bytes(group: Group) -> int:
     """Return an upper bound on the safetensors header of a layer group's objects."""
     return 1_024 + 256 * len(group.layers)
 
@@ -37,7 +37,7 @@ def max_header_bytes(group: LayerGroup) -> int:
 def max_encoded_bytes(layout: Layout, tokens: int, skip_groups: Collection[str] = ()) -> int:
     """Return an upper bound on the total size of a chunk's objects, for reserving memory before its capture."""
     return sum(
-        tokens * (group.bytes_per_token + TOKEN_ID_BYTES) + max_header_bytes(group)
+        group.stored_bytes(tokens) + tokens * TOKEN_ID_BYTES + max_header_bytes(group)
         for group in layout.groups
         if group.name not in skip_groups
     )
@@ -75,7 +75,7 @@ class Capturer:
         return objects or None
 
 
-def _encode(token_range: CheckpointRange, group: LayerGroup, kv: GroupKV) -> StagedObject:
+def _encode(token_range: CheckpointRange, group: Group, kv: CapturedKV) -> StagedObject:
     metadata = ObjectMetadata(
         token_range.fingerprint,
         token_range.parent,
@@ -85,7 +85,13 @@ def _encode(token_range: CheckpointRange, group: LayerGroup, kv: GroupKV) -> Sta
         token_range.start,
         token_range.end,
     )
-    encoded = encode_object(metadata, group, token_range.tokens, kv.keys, kv.values)
+    match group, kv:
+        case LayerGroup(), GroupKV():
+            encoded = encode_object(metadata, group, token_range.tokens, kv.keys, kv.values)
+        case OpaqueGroup(), memoryview():
+            encoded = encode_pages(metadata, group, token_range.tokens, kv)
+        case _:
+            raise TypeError(f"the engine captured a {type(kv).__name__} for the layer group {group.name}")
     # The RAM tier keeps this buffer and engines build tensors on it, so it must be aligned and writable.
     data = np.empty(encoded.size, np.uint8).data
     offset = 0

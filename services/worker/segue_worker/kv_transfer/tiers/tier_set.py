@@ -24,7 +24,7 @@ from segue.chunks.tiers.base import ExpectedObject, Source, TierKind
 from segue.chunks.tiers.metrics import Occupancy, TierCounts
 from segue.chunks.tiers.object_store import ObjectStoreTier
 from segue.chunks.tiers.peer import PeerClient
-from segue.continuation.layout import LayerGroup, Layout
+from segue.continuation.layout import Group, Layout
 from segue.continuation.object_format import ObjectMetadata
 from segue.controller.catalog_facts import Replica
 from segue.controller.protocol import Tier
@@ -67,7 +67,7 @@ class ObjectRequest:
     """
 
     metadata: ObjectMetadata
-    group: LayerGroup
+    group: Group
     tokens: tuple[int, ...] = field(repr=False)
     s3_content_id: str
     replicas: tuple[Replica, ...] = ()
@@ -79,7 +79,7 @@ class ObjectRequest:
     @property
     def size(self) -> int:
         """The object's size in bytes, without its small header."""
-        return self.metadata.tokens * (self.group.bytes_per_token + TOKEN_ID_BYTES)
+        return self.group.stored_bytes(self.metadata.tokens) + self.metadata.tokens * TOKEN_ID_BYTES
 
     def expect(self, content_id: str) -> ExpectedObject:
         """Describe the copy that has this content id."""

@@ -32,7 +32,7 @@ HostTensors = dict[str, npt.NDArray[np.uint8]]
 
 
 def split_budget(
-    layout: Layout, kv_cache_bytes: int, page_size: int, *, sequence_tokens: int, window_slack: int
+    layout: Layout[LayerGroup], kv_cache_bytes: int, page_size: int, *, sequence_tokens: int, window_slack: int
 ) -> dict[str, int]:
     """Divide the KV cache between layer groups so that they run out of pages at the same time.
 
@@ -71,7 +71,9 @@ class KVCache:
     first page. They return once the device has finished.
     """
 
-    def __init__(self, layout: Layout, pages: Mapping[str, int], page_size: int, device: torch.device) -> None:
+    def __init__(
+        self, layout: Layout[LayerGroup], pages: Mapping[str, int], page_size: int, device: torch.device
+    ) -> None:
         self.layout = layout
         self.page_size = page_size
         self.device = device

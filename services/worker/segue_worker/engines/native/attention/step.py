@@ -87,7 +87,7 @@ class PageTables:
 
     def __init__(
         self,
-        layout: Layout,
+        layout: Layout[LayerGroup],
         windows: Sequence[int | None],
         lanes: int,
         max_context: int,

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from segue.continuation.canonical import JsonValue
-from segue.continuation.layout import LayerSpec, Layout
+from segue.continuation.layout import LayerGroup, LayerSpec, Layout
 from segue.models.errors import UnsupportedArchitectureError
 from segue_worker.engines.native.model.families import FAMILIES, Family, check_attention, check_rope, require_family
 
@@ -88,7 +88,7 @@ class Descriptor:
             **self.extras,
         }
 
-    def layout(self, dtype: str) -> Layout:
+    def layout(self, dtype: str) -> Layout[LayerGroup]:
         """Return the KV cache's layer groups for a dtype name such as "bfloat16".
 
         A chunk can be stored only after its parent, and sliding-window pages may be recycled before their checkpoint.

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from segue.continuation import fingerprint as identities
 from segue.continuation.fingerprint import NumericVariant
-from segue.continuation.layout import Layout
+from segue.continuation.layout import LayerGroup, Layout
 from segue_worker.engines.native.model.descriptor import Descriptor
 from segue_worker.models.content import weights_identity
 
@@ -18,7 +18,7 @@ class ModelIdentity:
 
     weights: str
     descriptor: Descriptor
-    layout: Layout
+    layout: Layout[LayerGroup]
     variant: NumericVariant
     fingerprint: str
 
