@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from pathlib import Path
 from typing import Any
 
@@ -26,10 +27,38 @@ _CONFIG = {
     "eos_token_id": 1,
     "bos_token_id": 2,
 }
-SLIDING_WINDOW_MODEL = {
+
+# Arguments for `write_random_model`, one set for each kind of KV cache. Each can be split over two ranks.
+FULL_ATTENTION_MODEL: dict[str, Any] = {"model_type": "qwen3"}
+SLIDING_WINDOW_MODEL: dict[str, Any] = {
     "model_type": "gemma3_text",
     "sliding_window": 300,
     "layer_types": ["sliding_attention", "full_attention", "sliding_attention"],
+}
+MLA_MODEL: dict[str, Any] = {
+    "model_type": "deepseek_v3",
+    "num_hidden_layers": 2,
+    "first_k_dense_replace": 2,  # No layer has experts.
+    "num_key_value_heads": 4,
+    "q_lora_rank": 64,
+    # vLLM's MLA kernels exist only for DeepSeek's own sizes.
+    "kv_lora_rank": 512,
+    "qk_rope_head_dim": 64,
+    "qk_nope_head_dim": 128,
+    "v_head_dim": 128,
+    "head_dim": 64,
+    "initializer_range": 0.08,
+}
+GATED_DELTA_MODEL: dict[str, Any] = {
+    "model_type": "qwen3_5_text",
+    # As in real hybrids, recurrent layers outnumber attention layers, so vLLM puts them in several cache groups.
+    "layer_types": ["linear_attention", "full_attention", "linear_attention"],
+    # One layer's state is as large as its attention KV for 274 tokens. vLLM rounds that up to get its block size,
+    # which is therefore larger than 256 and not a multiple of it.
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 2,
+    "linear_key_head_dim": 128,
+    "linear_value_head_dim": 128,
 }
 
 
@@ -40,6 +69,9 @@ def write_random_model(folder: Path, model_type: str = "llama", **config: Any) -
         torch.manual_seed(0)
         model = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, **_CONFIG | config))
     model.get_input_embeddings().weight.data *= 0.25  # Otherwise a tied head would repeat its input.
+    for name, parameter in model.named_parameters():
+        if name.endswith(".A_log"):  # With the initial decay rates, a recurrent state is forgotten within a few tokens.
+            parameter.data.fill_(math.log(0.003))
     model.save_pretrained(folder)
     return folder
 
