@@ -1,4 +1,4 @@
-"""Sampling parameters mean the same on both of vLLM's model runners as on the native engine, also after a resume."""
+"""Sampling parameters apply in vLLM's order on both of its model runners, also after a resume."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import torch
 from llguidance import LLMatcher
 
 from segue.controller.protocol import FinishReason, Sampling
+from segue_worker.engines.base import MIN_LOGPROB
 from segue_worker.engines.grammar import load_grammar_tokenizer
 from segue_worker.engines.native.runtime.sampling import Sampler
 from segue_worker.engines.vllm.factory import host_environment, vllm_arguments
@@ -94,14 +95,16 @@ def host(request: pytest.FixtureRequest, folder: Path, tmp_path_factory: pytest.
         yield host
 
 
-def test_penalties_and_bias_choose_the_tokens_of_the_native_sampler(host: Host, logits: Logits) -> None:
-    sampling = replace(PENALIZED, logit_bias=((7, 60.0), (8, 58.0), (9, -math.inf), (PROMPT[0], 66.0)))
+def test_penalties_apply_to_the_biased_logits(host: Host, logits: Logits) -> None:
+    bias = {7: 60.0, 8: 58.0, 9: -math.inf, PROMPT[0]: 66.0}
+    sampling = replace(PENALIZED, logit_bias=tuple(bias.items()))
     output = submit(host, sampling, 12).tokens
     resumed = submit(host, sampling, 5, output[:7])
     sequence = PROMPT + output
     rows = logits(sequence)
+    rows[:, list(bias)] += torch.tensor(list(bias.values()))
     positions = range(len(PROMPT), len(PROMPT) + 12)
-    assert output == tuple(Sampler(sampling, sequence[:at], len(PROMPT)).sample(rows[at - 1], at) for at in positions)
+    assert output == tuple(Sampler(PENALIZED, sequence[:at], len(PROMPT)).sample(rows[at - 1], at) for at in positions)
     assert resumed.tokens == output[7:]
 
 
@@ -111,18 +114,17 @@ def test_penalties_and_bias_choose_the_tokens_of_the_native_sampler(host: Host, 
         (Sampling(1.0, top_k=2**32 - 1), {10, 11, 12}),
         (Sampling(1.0, top_k=2), {10, 11}),
         (Sampling(1.0, min_p=0.7), {10, 11}),
-        (Sampling(1.0, top_p=0.5, min_p=0.7), {10, 11}),  # With min-p first, only token 10 would remain.
+        (Sampling(1.0, top_p=0.5, min_p=0.7), {10}),  # With top-p first, token 11 would remain too.
         (Sampling(1.0, top_p=1e-6), {10}),
         (Sampling(1e-40), {10}),
     ],
 )
-def test_truncation_keeps_the_same_tokens(host: Host, logits: Logits, sampling: Sampling, expected: set[int]) -> None:
+def test_truncation_keeps_these_tokens(host: Host, logits: Logits, sampling: Sampling, expected: set[int]) -> None:
     raw, shares = logits(PROMPT[:1])[0], {10: 0.4, 11: 0.35, 12: 0.25}
     bias = tuple((token, 80 + math.log(share) - float(raw[token])) for token, share in shares.items())
     sampling = replace(sampling, logit_bias=bias)
     jobs = [submit(host, sampling, 1, tokens=PROMPT[:1], output_start=1, choice_index=index) for index in range(12)]
     assert {job.tokens[0] for job in jobs} == expected
-    assert {Sampler(sampling, choice=index).sample(raw, 1) for index in range(50)} == expected
 
 
 def test_each_seed_and_choice_has_its_own_repeatable_stream(host: Host) -> None:
@@ -161,7 +163,7 @@ def test_min_tokens_yields_to_a_complete_grammar(host: Host) -> None:
     assert [job.tokens for job in jobs] == [(10, 4), (10, 10, 4), (10, 10, 10, 4)]
 
 
-def test_logprobs_come_from_the_raw_logits(host: Host, logits: Logits) -> None:
+def test_logprobs_follow_the_grammars_mask_and_precede_all_other_stages(host: Host, logits: Logits) -> None:
     sampling = replace(PENALIZED, temperature=0.5, top_k=2, logit_bias=((11, 5.0),), grammar="start: <[10-19]>{9}")
     jobs = {
         width: submit(host, replace(sampling, logprobs=width, prompt_logprobs=width), 3, stop_token_ids=(EOS,))
@@ -169,7 +171,9 @@ def test_logprobs_come_from_the_raw_logits(host: Host, logits: Logits) -> None:
     }
     for width, job in jobs.items():
         sequence = PROMPT + job.tokens
-        rows = logits(sequence[:-1]).log_softmax(1)
+        rows = logits(sequence[:-1])
+        rows[len(PROMPT) - 1 :, :10] = rows[len(PROMPT) - 1 :, 20:] = -math.inf
+        rows = rows.log_softmax(1).clamp(min=MIN_LOGPROB)
         scores, entries = job.outputs[0].prompt_logprobs, [output.logprobs[0] for output in job.outputs]
         chosen = [*scores.logprobs, *(entry.logprob for entry in entries)]
         assert chosen == pytest.approx(rows[range(len(rows)), sequence[1:]].tolist(), abs=2e-3)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -13,9 +12,9 @@ from vllm.exceptions import VLLMValidationError
 from vllm.sampling_params import SamplingParams, StructuredOutputsParams
 from vllm.v1.engine import FinishReason as VllmFinishReason
 from vllm.v1.request import Request, RequestStatus
-from vllm.v1.sample.ops.topk_topp_sampler import apply_top_k_top_p
 
 from segue.controller.protocol import FinishReason, GenerationRequest
+from segue_worker.engines.vllm.host.internals.versions import uses_v1_runner
 from segue_worker.engines.vllm.host.masks import JobMasks
 
 # The sizes of the buffers in vllm.v1.worker.gpu.sample.logit_bias, which must not be imported before a rank starts.
@@ -80,72 +79,37 @@ def eos_token_ids(config: Any) -> list[int]:
 
 
 def prepare_sampling(config: Any, core: Any) -> None:
-    """Make a started engine core accept `JobRequest`s, and sample as the native engine does.
-
-    vLLM's kernels stay, but three pairs of stages swap places: logprobs now precede the grammar's mask, penalties
-    precede the logit bias, and top-p precedes min-p.
-    """
+    """Make a started engine core accept `JobRequest`s."""
     shape = (config.scheduler_config.max_num_seqs, math.ceil(config.model_config.get_vocab_size() / 32))
     core.structured_output_manager._grammar_bitmask = torch.zeros(shape, dtype=torch.int32, device="cpu")
-    core.collective_rpc(_adapt_v2_sampler if config.use_v2_model_runner else _adapt_v1_sampler)
+    if uses_v1_runner(config):
+        core.collective_rpc(_make_v1_resumable)
 
 
-def _adapt_v2_sampler(worker: Any) -> None:
-    sampler, masker = worker.model_runner.sampler, worker.model_runner.structured_outputs_worker
-    sample, draw = sampler.sample, sampler._sample_random
-    apply_mask, apply_min_p = masker.apply_grammar_bitmask, sampler.sampling_states.apply_min_p
-    deferred_mask: list[Any] = []
+def _make_v1_resumable(worker: Any) -> None:
+    """Adapt the older model runner, to which vLLM 0.32 falls back without Triton, as on most CPUs.
 
-    def mask_and_sample(logits: Any, *args: Any, return_logprobs: bool = False) -> Any:
-        if deferred_mask:
-            logits = logits.clone() if return_logprobs else logits
-            apply_mask(logits, *deferred_mask.pop())
-        return sample(logits, *args, return_logprobs=return_logprobs)
-
-    def truncate_and_draw(logits: Any, rows: Any, rows_np: Any, position: Any, top_k: Any, top_p: Any, _: bool) -> Any:
-        logits = apply_top_k_top_p(logits, top_k, top_p)
-        apply_min_p(logits, rows, rows_np)
-        return draw(logits, rows, rows_np, position, None, None, False)
-
-    masker.apply_grammar_bitmask = lambda _logits, *args: deferred_mask.append(args)
-    sampler.sampling_states.apply_min_p = lambda *_: None
-    sampler.sample, sampler._sample_random = mask_and_sample, truncate_and_draw
-    sampler.logits_processors.sort(key=lambda processor: processor is not sampler.penalties_state)
-
-
-def _adapt_v1_sampler(worker: Any) -> None:
-    """Adapt the older model runner, to which vLLM falls back without Triton, as on most CPUs."""
+    It assumes that a new request has no output, and gives it a generator that depends on all earlier draws.
+    """
     from vllm.v1.sample import sampler as sampler_module
     from vllm.v1.worker import gpu_model_runner
 
-    runner, sampler = worker.model_runner, worker.model_runner.sampler
-    process, draw = sampler.apply_logits_processors, sampler.sample
-    apply_mask, request_state = gpu_model_runner.apply_grammar_bitmask, gpu_model_runner.CachedRequestState
-    deferred_mask: list[Any] = []
+    runner, request_state = worker.model_runner, gpu_model_runner.CachedRequestState
+    draw = runner.sampler.sample
 
     def resumed_state(**fields: Any) -> Any:
-        # V1 assumes that a new request has no output, and gives it a generator that depends on all earlier draws.
         output = list(fields["sampling_params"].extra_args["earlier_output"])
         return request_state(**fields | {"output_token_ids": output, "generator": None})
 
-    def mask_and_process(logits: Any, metadata: Any, *args: Any) -> Any:
-        if deferred_mask:
-            apply_mask(*deferred_mask.pop(), logits)
-        logits = sampler.apply_penalties(logits, metadata, metadata.output_token_ids)
-        return process(logits, replace(metadata, no_penalties=True), *args)
-
-    def truncate_and_draw(logits: Any, metadata: Any) -> Any:
+    def draw_by_position(logits: Any, metadata: Any) -> Any:
         generators = {
             row: torch.Generator(logits.device).manual_seed(state.sampling_params.seed + state.num_tokens)
             for row, state in enumerate(map(runner.requests.__getitem__, runner.input_batch.req_ids))
             if state.sampling_params.temperature
         }
-        truncate = SimpleNamespace(apply=lambda scaled: apply_top_k_top_p(scaled, metadata.top_k, metadata.top_p))
-        stages = SimpleNamespace(argmax_invariant=[truncate, *metadata.logitsprocs.argmax_invariant])
-        return draw(logits, replace(metadata, generators=generators, logitsprocs=stages, top_k=None, top_p=None))
+        return draw(logits, replace(metadata, generators=generators))
 
     gpu_model_runner.CachedRequestState = resumed_state
-    gpu_model_runner.apply_grammar_bitmask = lambda *args: deferred_mask.append(args[:-1])
-    sampler.apply_logits_processors, sampler.sample = mask_and_process, truncate_and_draw
+    runner.sampler.sample = draw_by_position
     # Otherwise the first request for logprobs stops every job while a C++ compiler runs.
     sampler_module.batched_count_greater_than = sampler_module.batched_count_greater_than.__wrapped__
