@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from segue_cli.__main__ import app
-from segue_worker.engines.vllm.host.protocol import VLLM_VERSION
+from segue_worker.engines.vllm.host.protocol import VLLM_CPU_VERSION, VLLM_VERSION, VLLM_VERSIONS
 from tests.support.paths import REPO_ROOT
 
 
@@ -38,10 +38,17 @@ def make(*arguments: str, gpu: bool = False) -> subprocess.CompletedProcess[str]
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
 
 
-@pytest.mark.parametrize("path", ["services/worker/vllm.Dockerfile", "tests/support/vllm-cpu.lock", "docs/vllm.md"])
-def test_only_the_supported_version_is_named(path: str) -> None:
+@pytest.mark.parametrize(
+    ("path", "expected"),
+    [
+        ("services/worker/vllm.Dockerfile", {VLLM_VERSION}),
+        ("tests/support/vllm-cpu.lock", {VLLM_CPU_VERSION}),
+        ("docs/vllm.md", set(VLLM_VERSIONS)),
+    ],
+)
+def test_only_the_supported_versions_are_named(path: str, expected: set[str]) -> None:
     versions = re.findall(r"vllm[a-z-]*(?:==|:v| )(\d+\.\d+\.\d+)", (REPO_ROOT / path).read_text(), re.IGNORECASE)
-    assert set(versions) == {VLLM_VERSION}
+    assert set(versions) == expected
 
 
 def test_the_test_environment_is_pinned_and_separate() -> None:

@@ -17,7 +17,7 @@ from segue_cli.embedded.polling import poll
 from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
 from tests.support.api_cases import CASES, MODEL, check_case
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
-from tests.support.engines import VLLM_BLOCK_SIZE, vllm_python_with_runner
+from tests.support.engines import VLLM_032_V2, VLLM_BLOCK_SIZE
 from tests.support.processes import alive, descendants
 from tests.support.random_models import take_out_tokenizer, write_random_model
 from tests.support.streams import RecordedStream, record_stream
@@ -100,7 +100,7 @@ class TestV2Runner:
         """A cluster whose model also depends on the operator's tokenizer, for vLLM's start and for grammars."""
         folder = write_random_model(tmp_path_factory.mktemp("model"))
         tokenizer = str(take_out_tokenizer(folder))
-        python = vllm_python_with_runner("v2", tmp_path_factory.mktemp("runner"))
+        python = VLLM_032_V2.python
         limits = {"lanes": "2", "max_context": "512", "max_num_batched_tokens": "256", "kv_cache_bytes": "64MiB"}
         async with deploy_vllm(str(folder), vllm_python=python, tokenizer=tokenizer, **limits) as deployment:
             name = registration_pb2.ResolveNameRequest(name=deployment.model)

@@ -1,9 +1,18 @@
-"""The device and the vLLM interpreter that tests use. `make test-gpu` changes both through the environment."""
+"""The device and the builds of vLLM that tests use. `make test-gpu` changes both through the environment.
+
+On a CPU there are three builds:
+
+    VLLM_035     the makers' wheel with the shim in `vllm_shim`; it is fast enough only for tiny models
+    VLLM_032_V1  a third party's compiled CPU build, which runs real weights
+    VLLM_032_V2  that build with the shim, which gives it the V2 model runner and async scheduling
+
+On CUDA, all three names stand for the makers' wheel without the shim.
+"""
 
 from __future__ import annotations
 
 import os
-import shlex
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
@@ -13,7 +22,41 @@ DEVICE = os.environ.get("SEGUE_TEST_DEVICE", "cpu")
 """`cpu` or `cuda`. Tests run in float32 on both, because they compare tokens exactly."""
 
 VLLM_PYTHON = os.environ.get("SEGUE_TEST_VLLM_PYTHON", str(REPO_ROOT / f".venv-vllm-{DEVICE}/bin/python"))
-"""The interpreter that has vLLM. Tests marked `vllm` are reported as unsupported if the default one does not exist."""
+"""The interpreter of the compiled build. Tests marked `vllm` are unsupported if the default one does not exist."""
+
+
+@dataclass(frozen=True, slots=True)
+class VllmBuild:
+    """A way to run vLLM. `python` is an executable that needs no further environment to select it."""
+
+    version: Literal["0.32", "0.35"]
+    runner: Literal["v1", "v2"]
+    python: str
+
+    def __str__(self) -> str:
+        """Return a test id, as in `parametrize("build", VLLM_BUILDS, ids=str)`."""
+        return f"{self.version}-{self.runner}"
+
+    def serve_command(self, model: Path | str, *arguments: str) -> list[str]:
+        """Return the command of a plain `vllm serve` on loopback. Run it in `plain_vllm_environment()`."""
+        return [self.python, "-m", "vllm.entrypoints.cli.main", "serve", str(model), "--host=127.0.0.1", *arguments]
+
+
+if DEVICE == "cuda":
+    VLLM_035 = VLLM_032_V1 = VLLM_032_V2 = VllmBuild("0.35", "v2", VLLM_PYTHON)
+else:
+    _SHIM = Path(__file__).with_name("vllm_shim")
+    VLLM_035 = VllmBuild("0.35", "v2", str(_SHIM / "python-0.35"))
+    VLLM_032_V1 = VllmBuild("0.32", "v1", VLLM_PYTHON)
+    VLLM_032_V2 = VllmBuild("0.32", "v2", str(_SHIM / "python-0.32"))
+
+
+def distinct(*builds: VllmBuild) -> list[VllmBuild]:
+    """Return the builds without repeats, so that a test that is parametrized with them runs once on CUDA."""
+    return list(dict.fromkeys(builds))
+
+
+VLLM_BUILDS = distinct(VLLM_035, VLLM_032_V1, VLLM_032_V2)
 
 VLLM_BLOCK_SIZE = 32
 """The smallest block size that vLLM supports on both devices."""
@@ -22,7 +65,7 @@ SLOW_GPU_PREFILL = {"lanes": "1", "max_num_batched_tokens": "4"} if DEVICE == "c
 """Worker settings under which a restore beats prefill, although a GPU runs small models faster than a disk reads."""
 
 
-def vllm_settings(arguments: str = "", *, compiled: bool = False) -> dict[str, str]:
+def vllm_settings(arguments: str = "", *, build: VllmBuild = VLLM_032_V1, compiled: bool = False) -> dict[str, str]:
     """Return the worker settings for a small vLLM engine, with further vLLM `arguments`.
 
     On a CPU the model runs eagerly unless `compiled` is set, because compiling takes minutes. On a GPU it is always
@@ -31,7 +74,7 @@ def vllm_settings(arguments: str = "", *, compiled: bool = False) -> dict[str, s
     eager = "--enforce-eager" if DEVICE == "cpu" and not compiled else ""
     return {
         "engine": "vllm",
-        "vllm_python": VLLM_PYTHON,
+        "vllm_python": build.python,
         "vllm_args": f"{eager} {arguments}".strip(),
         "engine_timeout_s": "900",  # A long prefill on a busy machine must not count as a hang.
         "device": DEVICE,
@@ -43,12 +86,12 @@ def vllm_settings(arguments: str = "", *, compiled: bool = False) -> dict[str, s
     }
 
 
-def vllm_python_with_runner(runner: Literal["v1", "v2"], folder: Path) -> str:
-    """Write a script into `folder` that stands in for `VLLM_PYTHON` and selects a model runner. GPUs default to V2."""
-    command = ["env", f"VLLM_USE_V2_MODEL_RUNNER={int(runner == 'v2')}"]
-    if (runner, DEVICE) == ("v2", "cpu"):
-        command.append(f"PYTHONPATH={Path(__file__).with_name('vllm_v2')}")
-    script = folder / "python"
-    script.write_text(f'#!/bin/sh\nexec {shlex.join([*command, VLLM_PYTHON])} "$@"\n')
-    script.chmod(0o755)
-    return str(script)
+def plain_vllm_environment() -> dict[str, str]:
+    """Return the environment for `vllm serve` or a script that imports vLLM: one thread, and ports on loopback."""
+    return os.environ | {
+        "OMP_NUM_THREADS": "1",
+        "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+        "VLLM_HOST_IP": "127.0.0.1",
+        "GLOO_SOCKET_IFNAME": "lo",
+        "VLLM_NO_USAGE_STATS": "1",
+    }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from segue_worker.engines.vllm.host.protocol import VLLM_VERSION
+from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, VLLM_VERSIONS
 
 _PRINT_VERSION = "import importlib.metadata as m; print(m.version('vllm'))"
 _TIMEOUT_S = 60.0
@@ -21,7 +21,7 @@ def interpreter_problem(python: str) -> str | None:
         problem = f"did not answer within {_TIMEOUT_S:g} s"
     else:
         version = result.stdout.strip().rpartition("\n")[2]
-        if version.partition("+")[0] == VLLM_VERSION:
+        if version.partition("+")[0] in VLLM_VERSIONS:
             return None
         problem = f"has vLLM {version}" if version else "has no vLLM"
     return (

@@ -34,7 +34,7 @@ from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, TIMEOUT_S, ModelWorker, Turn, serve
 from tests.services.worker.harness import until
 from tests.services.worker.kv_transfer.support.faults import RawBucket, corrupt
-from tests.support.engines import DEVICE, VLLM_BLOCK_SIZE, VLLM_PYTHON, vllm_settings
+from tests.support.engines import DEVICE, VLLM_BLOCK_SIZE, VLLM_PYTHON, plain_vllm_environment, vllm_settings
 from tests.support.processes import run_command
 from tests.support.prompts import PromptGenerator
 from tests.support.random_models import quantize_to_int8, write_random_model
@@ -160,14 +160,7 @@ async def conversation(model: Path, tmp_path_factory: pytest.TempPathFactory) ->
         "gpu_memory_utilization": GPU_SHARE,
     }
     file.write_text(json.dumps({"options": options, "messages": messages, "new_tokens": NEW_TOKENS}))
-    environment = os.environ | {
-        "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
-        "VLLM_CPU_OMP_THREADS_BIND": "nobind",
-        "OMP_NUM_THREADS": "1",
-        "VLLM_HOST_IP": "127.0.0.1",
-        "GLOO_SOCKET_IFNAME": "lo",
-        "VLLM_NO_USAGE_STATS": "1",
-    }
+    environment = plain_vllm_environment() | {"VLLM_ENABLE_V1_MULTIPROCESSING": "0"}
     script = Path(__file__).with_name("plain_vllm.py")
     result = await run_command([VLLM_PYTHON, str(script), str(file)], TIMEOUT_S, env=environment)
     assert result.code == 0, result.output

@@ -18,7 +18,7 @@ from typing import Any
 from segue.continuation.canonical import JsonValue
 from segue.continuation.fingerprint import NumericVariant
 from segue.continuation.layout import DTYPES, LayerSpec, Layout
-from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, HostStartError, ModelDescription
+from segue_worker.engines.vllm.host.protocol import HostStartError, ModelDescription
 
 _REVISION = 1  # Raise this when a change in Segue alters the bytes that are stored for the same vLLM.
 _SAFETENSORS_LOADERS = ("auto", "hf", "safetensors", "fastsafetensors", "instanttensor", "mistral", "runai_streamer")
@@ -59,6 +59,7 @@ class ModelFacts:
     head_dtype: str
     kv_dtype: str
     quantization: str | None
+    vllm_version: str
     runner: str
     ranks: int
     kv_heads: int | None
@@ -171,9 +172,9 @@ def _architecture(model: ModelFacts) -> dict[str, JsonValue]:
 
 
 def _variant(model: ModelFacts, layers: Sequence[LayerFacts]) -> NumericVariant:
-    """Return a variant such as `cuda.bfloat16.awq.vllm-0_32_0-v2-flash_attn-tp2.bfloat16.1`."""
+    """Return a variant such as `cuda.bfloat16.awq.vllm-0_35_0-v2-flash_attn-tp2.bfloat16.1`."""
     backends = sorted({layer.backend for layer in layers})
-    engine = "-".join(("vllm", VLLM_VERSION, model.runner, *backends, f"tp{model.ranks}"))
+    engine = "-".join(("vllm", model.vllm_version, model.runner, *backends, f"tp{model.ranks}"))
     quantization, engine = (re.sub(r"[^a-z0-9-]", "_", part.lower()) for part in (model.quantization or "none", engine))
     return NumericVariant(model.device, model.dtype, quantization, engine, model.head_dtype, _REVISION)
 

@@ -24,7 +24,7 @@ from multiprocessing import resource_tracker
 from pathlib import Path
 from typing import NoReturn
 
-from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, Channel, HostStartError, StartFailed
+from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, VLLM_VERSIONS, Channel, HostStartError, StartFailed
 
 _REQUIRED_ENVIRONMENT = {
     # All ranks are on this machine, and the ports that they open have no authentication.
@@ -62,14 +62,17 @@ def main(socket_fd: int, staging_fd: int) -> NoReturn:
 
 
 def check_version() -> None:
-    """Raise `HostStartError` unless this interpreter has the supported version of vLLM."""
+    """Raise `HostStartError` unless this interpreter has a supported version of vLLM."""
     remedy = f"set --vllm-python to the interpreter of an environment with vllm=={VLLM_VERSION}"
     try:
         version = importlib.metadata.version("vllm")
     except importlib.metadata.PackageNotFoundError:
         raise HostStartError(f"vLLM is not installed for {sys.executable}: {remedy}") from None
-    if version.partition("+")[0] != VLLM_VERSION:
-        raise HostStartError(f"{sys.executable} has vLLM {version}, but Segue supports only {VLLM_VERSION}: {remedy}")
+    if version.partition("+")[0] not in VLLM_VERSIONS:
+        raise HostStartError(
+            f"{sys.executable} has vLLM {version}, but Segue supports only {' and '.join(VLLM_VERSIONS)}: {remedy}, "
+            "or put --engine remote in front of this version's `vllm serve`"
+        )
 
 
 def _prepare_environment(directory: Path) -> None:

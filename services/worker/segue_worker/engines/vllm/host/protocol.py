@@ -40,7 +40,9 @@ from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason, PromptLo
 if TYPE_CHECKING:  # It needs numpy, and the host must be able to report an interpreter that has no packages.
     from segue.continuation.fingerprint import NumericVariant
 
-VLLM_VERSION = "0.32.0"
+VLLM_VERSION = "0.35.0"
+VLLM_CPU_VERSION = "0.32.0"  # The last version that has a compiled CPU build.
+VLLM_VERSIONS = (VLLM_VERSION, VLLM_CPU_VERSION)
 SLOT_TOKENS = 256  # A staging slot holds one chunk.
 # A job keeps this much of a shorter sliding window, so that a chunk is still whole for a while after its last token.
 MIN_WINDOW_TOKENS = 2 * SLOT_TOKENS

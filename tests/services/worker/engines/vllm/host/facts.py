@@ -21,6 +21,7 @@ MODEL = ModelFacts(
     head_dtype="bfloat16",
     kv_dtype="auto",
     quantization=None,
+    vllm_version="0.35.0",
     runner="v2",
     ranks=1,
     kv_heads=4,

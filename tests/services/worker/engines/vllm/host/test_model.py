@@ -72,7 +72,7 @@ def test_every_rank_is_stored_if_replication_is_unknown() -> None:
 
 def test_the_variant_names_the_version_runner_backend_and_ranks() -> None:
     variant = describe_model(replace(MODEL, ranks=2, quantization="awq"), [layer()]).variant
-    assert variant.text == "cuda.bfloat16.awq.vllm-0_32_0-v2-flash_attn-tp2.bfloat16.1"
+    assert variant.text == "cuda.bfloat16.awq.vllm-0_35_0-v2-flash_attn-tp2.bfloat16.1"
 
 
 def test_whatever_changes_the_kv_cache_changes_the_fingerprint(folder: Path, tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from segue_worker.engines.vllm.host import protocol
 from segue_worker.models.tiny import VOCAB
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.vllm.host.driver import Host, running_host
-from tests.support.engines import VLLM_BLOCK_SIZE, vllm_python_with_runner, vllm_settings
+from tests.support.engines import VLLM_032_V1, VLLM_032_V2, VLLM_BLOCK_SIZE, vllm_settings
 from tests.support.random_models import write_random_model
 
 pytestmark = pytest.mark.vllm
@@ -84,14 +84,13 @@ def logits(folder: Path) -> Logits:
     return lambda tokens: model(torch.tensor([tokens])).logits[0].detach()
 
 
-@pytest.fixture(scope="module", params=["v2", pytest.param("v1", marks=pytest.mark.slow)])
-def host(request: pytest.FixtureRequest, folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
+@pytest.fixture(scope="module", params=[VLLM_032_V2, pytest.param(VLLM_032_V1, marks=pytest.mark.slow)], ids=str)
+def host(request: pytest.FixtureRequest, folder: Path) -> Iterator[Host]:
     limits = {"max_context": CONTEXT, "lanes": LANES, "max_num_batched_tokens": STEP_TOKENS, "kv_cache_bytes": "64MiB"}
     settings = WorkerSettings(**vllm_settings() | limits, threads=1)
-    python = vllm_python_with_runner(request.param, tmp_path_factory.mktemp("runner"))
-    with running_host(python, host_environment(settings, os.environ)) as host:
+    with running_host(request.param.python, host_environment(settings, os.environ)) as host:
         assert isinstance(host.start(folder, " ".join(vllm_arguments(settings))), protocol.Ready), host.ready
-        assert f"-{request.param}-" in host.ready.model.variant.text
+        assert f"-{request.param.runner}-" in host.ready.model.variant.text
         yield host
 
 

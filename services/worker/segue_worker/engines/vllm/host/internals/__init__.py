@@ -4,4 +4,6 @@
 - `core`: the engine core, its scheduler and its block pool.
 - `requests`: requests, outputs and samplers.
 - `cache`: the model's facts and each rank's KV cache tensors.
+- `versions`: every difference between the supported versions.
+- `names`: checks that make a missing name an error at start-up.
 """

@@ -13,6 +13,7 @@ from vllm.transformers_utils.config import iter_rope_parameters
 from vllm.v1 import kv_cache_interface as cache_specs
 
 from segue.continuation.layout import DTYPES, LayerSpec
+from segue_worker.engines.vllm.host.internals import versions
 from segue_worker.engines.vllm.host.model import LayerFacts, ModelFacts, check_model, unstorable
 from segue_worker.engines.vllm.host.rank import Layer, RankCache
 
@@ -50,7 +51,8 @@ def model_facts(config: Any) -> ModelFacts:
         head_dtype=_dtype_name(model.head_dtype),
         kv_dtype=config.cache_config.cache_dtype,
         quantization=model.quantization,
-        runner="v2" if config.use_v2_model_runner else "v1",
+        vllm_version=versions.VERSION,
+        runner="v1" if versions.uses_v1_runner(config) else "v2",
         ranks=config.parallel_config.tensor_parallel_size,
         # For a model with a separate config for each block, vLLM reports only the first block's heads.
         kv_heads=None if hasattr(text_config, "block_configs") else model.get_total_num_kv_heads(),

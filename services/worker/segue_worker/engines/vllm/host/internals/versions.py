@@ -6,7 +6,8 @@ from typing import Any
 
 import vllm
 
-_IS_0_32 = vllm.__version__.startswith("0.32.")
+VERSION: str = vllm.__version__.partition("+")[0]
+_IS_0_32 = VERSION.startswith("0.32.")
 
 
 def uses_v1_runner(config: Any) -> bool:

@@ -1,0 +1,96 @@
+"""Run vLLM on a CPU as it runs on a GPU: with the V2 model runner, async scheduling and Triton's kernels.
+
+The scripts `python-0.35` and `python-0.32` start an interpreter with this folder on its path, so every process of vLLM
+imports this file first. Triton's kernels run in its interpreter, which is fast enough for a tiny model. The 0.32
+environment has compiled CPU kernels for everything else. The makers' wheel has none, so it needs `shim_wheel` as well.
+docs/vllm.md says what this leaves untested.
+
+A test can add a `sitecustomize` of its own to PYTHONPATH. It runs after this one, and can use `shim_hooks`.
+"""
+
+import os
+import runpy
+import sys
+from importlib import metadata
+from importlib.machinery import PathFinder
+from pathlib import Path
+
+from shim_hooks import after_import
+
+_VERSION = metadata.version("vllm")
+
+os.environ["TRITON_INTERPRET"] = "1"
+
+
+@after_import("triton.runtime.interpreter")
+def _keep_comparisons_boolean(module):
+    """The interpreter gives a comparison the type of its operands, and then rejects it as a mask."""
+    binary_op = module.InterpreterBuilder.binary_op
+
+    def typed_binary_op(*args):
+        result = binary_op(*args)
+        return module.TensorHandle(result.data, module.tl.int1) if result.data.dtype == bool else result
+
+    module.InterpreterBuilder.binary_op = typed_binary_op
+
+
+@after_import("triton.runtime.interpreter")
+def _patch_language_once_per_launch(module):
+    """The interpreter patches the language again at every call of a helper, which takes most of its time."""
+    patch_language, launch, patched = module._patch_lang, module.GridExecutor.__call__, set()
+
+    def patch_once(function):
+        if function.__module__ in patched:
+            return None
+        patched.add(function.__module__)
+        return patch_language(function)
+
+    def launch_unpatched(*args, **kwargs):
+        patched.clear()
+        return launch(*args, **kwargs)
+
+    module._patch_lang, module.GridExecutor.__call__ = patch_once, launch_unpatched
+
+
+@after_import("vllm.v1.sample.ops.topk_topp_sampler")
+def _truncate_in_pytorch(module):
+    """Top-k and top-p are the one sampling kernel that the interpreter cannot run."""
+    module.apply_top_k_top_p_triton = lambda logits, k, p, **_: module.apply_top_k_top_p_pytorch(logits, k, p)
+
+
+@after_import("vllm.platforms.cpu")
+def _schedule_as_on_a_gpu(module):
+    """The CPU platform turns async scheduling off, and for some models also chunked prefill and the prefix cache."""
+    update = module.CpuPlatform.check_and_update_config
+
+    def update_other_fields(config):
+        scheduler, cache = config.scheduler_config, config.cache_config
+        kept = scheduler.async_scheduling, scheduler.enable_chunked_prefill, cache.enable_prefix_caching
+        update(config)
+        scheduler.async_scheduling, scheduler.enable_chunked_prefill, cache.enable_prefix_caching = kept
+
+    module.CpuPlatform.check_and_update_config = staticmethod(update_other_fields)
+
+
+if _VERSION.endswith("+cpu"):
+    os.environ["VLLM_USE_V2_MODEL_RUNNER"] = "1"
+
+    @after_import("triton.backends")
+    def _declare_cpu_backend(module):
+        """vLLM looks for a backend of this name. The interpreter never uses it."""
+        module.backends["cpu"] = module.backends["nvidia"]
+
+else:
+    import shim_wheel  # noqa: F401
+
+if os.environ.get("VLLM_SHIM_ANY_VERSION"):
+
+    @after_import("segue_worker.engines.vllm.host.protocol")
+    def _accept_installed_version(module):
+        """The weekly workflow tries the newest release, which the host would refuse."""
+        module.VLLM_VERSIONS += (_VERSION,)
+
+
+_other_folders = [folder for folder in sys.path if Path(folder) != Path(__file__).parent]
+if _next := PathFinder.find_spec("sitecustomize", _other_folders):
+    runpy.run_path(_next.origin)
