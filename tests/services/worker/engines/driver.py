@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from segue.continuation.object_format import ObjectMetadata
-from segue.continuation.objects import encode_object, view_object
+from segue.continuation.objects import encode_object, encode_pages, view_object
 from segue.controller.protocol import (
     AssignmentId,
     DeclineReason,
@@ -106,7 +106,9 @@ class Driver:
                 metadata = ObjectMetadata(
                     chunk.fingerprint, chunk.parent, chunk.hash, chunk.owner, group, chunk.start, chunk.end
                 )
-                encoded = encode_object(metadata, self.info.layout.group(group), chunk.tokens, kv.keys, kv.values)
+                identity = metadata, self.info.layout.group(group), chunk.tokens
+                opaque = isinstance(kv, memoryview)
+                encoded = encode_pages(*identity, kv) if opaque else encode_object(*identity, kv.keys, kv.values)
                 objects[chunk.hash, group] = encoded.to_bytes()
             self.engine.settle_checkpoint(chunk, durable=True)
         return objects

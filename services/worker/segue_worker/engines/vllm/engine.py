@@ -44,7 +44,6 @@ from segue_worker.engines.base import (
     EngineInfo,
     EngineStats,
     EventSink,
-    GroupKV,
     JobEnded,
     JobStarted,
     PendingCall,
@@ -362,7 +361,9 @@ class VllmEngine(Engine):
 
     # --- Checkpoint ---
 
-    def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> Mapping[str, GroupKV] | None:
+    def capture(
+        self, token_range: CheckpointRange, skip_groups: Collection[str] = ()
+    ) -> Mapping[str, memoryview] | None:
         keys = self._prefixes.keys_of(token_range)
         if not keys or self._host.closed:
             return None

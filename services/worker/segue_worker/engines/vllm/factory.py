@@ -9,7 +9,6 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from segue.continuation.chain import CHUNK_TOKENS, TAIL_TOKENS
 from segue.controller.catalog_facts import Model
 from segue.models.errors import ModelError
 from segue.service.errors import StartError
@@ -117,13 +116,11 @@ def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready) -> 
             f"the device is {settings.device}, but this build of vLLM runs on {device}",
             remedy="use --device auto, or set --vllm-python to a build for that device",
         )
-    if ready.block_size % TAIL_TOKENS:
-        raise StartError(f"vLLM's block size is {ready.block_size}", remedy=f"use a multiple of {TAIL_TOKENS}")
     identity, layout = identify(folder, ready.model), ready.model.layout
     model = Model(
         identity.fingerprint,
         catalog_groups(layout),
-        CHUNK_TOKENS,
+        layout.chunking.chunk_tokens,
         identity.weights,
         identity.variant.text,
         min(ready.max_model_len, BlockLedger(ready).max_sequence_tokens()),

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import mmap
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 import numpy.typing as npt
 
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation.layout import GroupRange
+from segue.continuation.object_format import PAGES_TENSOR
 from segue.continuation.objects import ObjectView
 from segue.supervision import run_to_completion
-from segue_worker.engines.base import GroupKV
 from segue_worker.engines.vllm.connection import HostConnection
 from segue_worker.engines.vllm.host import protocol
 
 SLOTS = 4
 _CAPTURE_SLOT = 0  # Captures come one at a time. Concurrent restores share the other slots.
 _INITIAL_COST = ReadCost(latency_ms=1.0, bytes_per_ms=2_000_000)
+
+_Bytes = npt.NDArray[np.generic]
 
 
 class StagingSlots:
@@ -28,8 +30,7 @@ class StagingSlots:
     def __init__(self, memory: mmap.mmap, ready: protocol.Ready, host: HostConnection) -> None:
         self.meter = CostMeter(_INITIAL_COST)
         self._memory = memory
-        self._layout = ready.model.layout
-        self._page_size = ready.block_size
+        self._model = ready.model
         self._host = host
         self._event_loop = asyncio.get_running_loop()
         self._load_slots: asyncio.Queue[int] = asyncio.Queue(SLOTS)
@@ -51,34 +52,35 @@ class StagingSlots:
             self._load_slots.put_nowait(slot)
         return bool(copied)
 
-    def capture(self, pages: protocol.PageKeys) -> dict[str, GroupKV]:
+    def capture(self, pages: protocol.PageKeys) -> dict[str, memoryview]:
         """Return the layer groups that still have all their `pages`. This blocks, so call it off the event loop."""
         copy = self._host.copy(protocol.Capture(_CAPTURE_SLOT, pages))
         groups = asyncio.run_coroutine_threadsafe(copy, self._event_loop).result()  # The watchdog bounds this wait.
-        return {group: self._read(group, len(pages[group]) * self._page_size) for group in groups}
+        return {group: self._read(group, len(pages[group])) for group in groups}
 
     def _write(self, slot: int, parts: Sequence[tuple[GroupRange, ObjectView]]) -> int:
         size = 0
         for part, stored in parts:
-            target = self._array(slot, part.group)[:, :, : part.end - part.start]
-            rows = slice(part.start - stored.metadata.start, part.end - stored.metadata.start)
-            for layer, (keys, values) in zip(stored.group.layers, target, strict=True):
-                keys[:] = stored.array(f"k.{layer}")[rows].view(target.dtype)
-                values[:] = stored.array(f"v.{layer}")[rows].view(target.dtype)
-            size += target.nbytes
+            group, pages = self._model.layout.group(part.group), stored.array(PAGES_TENSOR)
+            first = stored.metadata.end // group.page_tokens - len(pages)  # Recurrent state has only the last page.
+            start, end = part.start // group.page_tokens - first, part.end // group.page_tokens - first
+            if not 0 <= start < end <= len(pages):
+                raise ValueError(f"the object that ends at {stored.metadata.end} lacks {part}")
+            for staged, section in self._sections(slot, part.group, pages[start:end]):
+                staged[:] = section
+                size += staged.nbytes
         return size
 
-    def _read(self, group: str, tokens: int) -> GroupKV:
-        kv = self._array(_CAPTURE_SLOT, group)[:, :, :tokens].copy()
-        layers = self._layout.group(group).layers
-        return GroupKV(
-            keys={layer: kv[index, 0].data for index, layer in enumerate(layers)},
-            values={layer: kv[index, 1].data for index, layer in enumerate(layers)},
-        )
+    def _read(self, group: str, count: int) -> memoryview:
+        pages = np.empty((count, self._model.layout.group(group).page_bytes), np.uint8)
+        for staged, section in self._sections(_CAPTURE_SLOT, group, pages):
+            section[:] = staged
+        return pages.reshape(-1).data
 
-    def _array(self, slot: int, name: str) -> npt.NDArray[np.generic]:
-        """Return one layer group of a slot as `[layers, 2, tokens, kv_heads, head_dim]`."""
-        group = self._layout.group(name)
-        shape = (len(group.layers), 2, protocol.SLOT_TOKENS, group.kv_heads, group.head_dim)
-        dtype = np.dtype("uint16" if group.dtype == "bfloat16" else group.dtype)
-        return np.ndarray(shape, dtype, self._memory, protocol.staging_offset(self._layout, slot, name))
+    def _sections(self, slot: int, group: str, pages: _Bytes) -> Iterator[tuple[_Bytes, _Bytes]]:
+        """Yield each section as `[pages, bytes]`, both in the slot and in `pages`."""
+        memory, column = np.frombuffer(self._memory, np.uint8), 0
+        for place in protocol.staged_sections(self._model, slot, group, len(pages)):
+            staged = memory[place].reshape(len(pages), -1)
+            yield staged, pages[:, column : column + staged.shape[1]]
+            column += staged.shape[1]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import mmap
 
-from segue.continuation.layout import LayerSpec, Layout
+from segue.continuation.layout import Layout, OpaqueGroup
 from segue.controller.catalog_facts import Model
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.vllm.host import protocol
@@ -18,10 +18,10 @@ CONTEXT = 4_096
 
 
 def make_ready(windows: tuple[int | None, ...] = (None,), blocks: int = 100) -> protocol.Ready:
-    """Describe a model with one layer per window. As in Gemma, a sliding-window page takes several blocks."""
-    layout = Layout.from_layers(LayerSpec(index, window, 1, 4, "bfloat16") for index, window in enumerate(windows))
+    """Describe a model with one layer group per window. As in Gemma, a sliding-window page takes several blocks."""
+    layout = Layout(tuple(OpaqueGroup(window, PAGE, 16 * PAGE) for window in windows))
     return protocol.Ready(
-        protocol.ModelDescription(layout, {}, {}, None),
+        protocol.ModelDescription(layout, {}, {}, None, {group.name: (group.page_bytes,) for group in layout.groups}),
         block_size=PAGE,
         total_blocks=blocks,
         blocks_per_page={group.name: 2 if group.window else 1 for group in layout.groups},

@@ -17,6 +17,7 @@ from typing import Any
 
 from segue_worker.engines.vllm.host.internals.cache import rank_cache
 from segue_worker.engines.vllm.host.internals.core import KVTransferConfig, PassiveConnector
+from segue_worker.engines.vllm.host.model import unstorable
 from segue_worker.engines.vllm.host.pages import Copy
 from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, ModelDescription, StartFailed, slot_bytes
 from segue_worker.engines.vllm.host.rank import RankCache
@@ -91,7 +92,10 @@ class Ranks:
         """Size the staging memory and share it with the `count` ranks. Raise `HostStartError` if one refuses."""
         with self._listener:
             self._channels = [Channel(self._listener.accept()[0]) for _ in range(count)]
-        description: ModelDescription = self._receive_from_all()[0]
+        descriptions: list[ModelDescription] = self._receive_from_all()
+        description = descriptions[0]
+        if any(other.sections != description.sections for other in descriptions):
+            raise unstorable("blocks of different sizes on different ranks", "use another --tensor-parallel-size")
         os.ftruncate(staging_fd, slots * slot_bytes(description.layout))
         for channel in self._channels:
             socket.send_fds(channel.socket, [b"\0"], [staging_fd])

@@ -1,26 +1,29 @@
 """Decide whether a model's KV cache can be stored, and describe it for the stored format and the fingerprint.
 
 vLLM splits the layers into *cache groups* of equal size, so that all can draw on one pool of blocks. Five
-sliding-window layers and one full-attention layer make six cache groups, but only two of Segue's layer groups.
+sliding-window layers and one full-attention layer make six cache groups, but only two of Segue's layer groups, which
+has one for each rule of retention: full attention, each window, and recurrent state.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import enum
 import hashlib
 import math
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from segue.continuation.canonical import JsonValue
 from segue.continuation.fingerprint import NumericVariant
-from segue.continuation.layout import DTYPES, LayerSpec, Layout
+from segue.continuation.layout import STATE_WINDOW, Layout, OpaqueGroup
 from segue_worker.engines.vllm.host.protocol import HostStartError, ModelDescription
 
-_REVISION = 1  # Raise this when a change in Segue alters the bytes that are stored for the same vLLM.
+_REVISION = 2  # Raise this when a change in Segue alters the bytes that are stored for the same vLLM.
 _SAFETENSORS_LOADERS = ("auto", "hf", "safetensors", "fastsafetensors", "instanttensor", "mistral", "runai_streamer")
 _PROVENANCE_FIELDS = ("_name_or_path", "name_or_path", "_commit_hash", "transformers_version")
 
@@ -32,7 +35,7 @@ class ModelFacts:
     Attributes:
         config: The transformers config, after `--hf-overrides` and vLLM's own changes.
         options: Other engine arguments that change what the model computes.
-        unstorable: The names of the model's features whose KV cache cannot be stored, such as MLA.
+        unstorable: The names of the model's features whose KV cache cannot be stored, such as cross-attention.
         ropes: The RoPE parameters of each layer type.
         trained_positions: The config's `max_position_embeddings`.
         auto_max_model_len: Whether vLLM may lower `max_model_len` after it has built the model.
@@ -40,7 +43,6 @@ class ModelFacts:
         remote_code: Whether Python files in `folder` may be run.
         head_dtype: The dtype in which the LM head computes.
         runner: The model runner, "v1" or "v2".
-        kv_heads: The most KV heads in any layer, before they are split across ranks. None if that is unknown.
     """
 
     folder: Path
@@ -57,52 +59,82 @@ class ModelFacts:
     device: str
     dtype: str
     head_dtype: str
-    kv_dtype: str
     quantization: str | None
     vllm_version: str
     runner: str
     ranks: int
-    kv_heads: int | None
-
-    @property
-    def head_replicas(self) -> int:
-        """How many consecutive ranks hold the same KV head. It exceeds 1 if there are more ranks than heads."""
-        return self.ranks // self.kv_heads if self.kv_heads and self.ranks % self.kv_heads == 0 else 1
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LayerFacts:
     """One layer that has a KV cache of its own.
 
     Attributes:
-        spec: Its shape on one rank. The index counts only such layers.
-        cache_group: The index of its vLLM cache group.
-        block_size: Tokens per block in that group.
         backend: vLLM's name of its attention backend.
+        format: Whatever else decides the meaning of its bytes, such as dtypes, shapes and strides within a block.
+        runs: The lengths of the runs of contiguous bytes that make up one block on one rank.
+        replicas: How many consecutive ranks hold the same bytes.
     """
 
-    spec: LayerSpec
-    cache_group: int
-    block_size: int
+    name: str
     backend: str
+    format: Mapping[str, Any]
+    runs: tuple[int, ...]
+    replicas: int = 1
 
 
-def unstorable(
-    feature: str, remedy: str = "choose a text model with full or sliding-window attention"
-) -> HostStartError:
+@dataclass(frozen=True, slots=True)
+class CacheGroupFacts:
+    """One of vLLM's cache groups.
+
+    Attributes:
+        window: As in `OpaqueGroup`.
+        block_size: Tokens per block.
+        layers: The layers to store. A group that vLLM does not prefix-cache has none.
+    """
+
+    window: int | None
+    block_size: int
+    layers: Sequence[LayerFacts]
+
+
+class Section(NamedTuple):
+    """A page's `runs` runs of `run_bytes` each. It is stored in `shards` versions, one for every `replicas` ranks."""
+
+    run_bytes: int
+    runs: int
+    replicas: int
+    shards: int
+
+    @property
+    def shard_bytes(self) -> int:
+        return self.runs * self.run_bytes
+
+
+class PageContents(NamedTuple):
+    """What a layer group's page consists of: a number of blocks from each cache group, stored as these sections."""
+
+    blocks_per_page: Mapping[int, int]
+    sections: Sequence[Section]
+
+    @property
+    def shard_bytes(self) -> tuple[int, ...]:
+        """The size of each shard of each section, in the order in which they are stored."""
+        return tuple(section.shard_bytes for section in self.sections for _ in range(section.shards))
+
+
+def unstorable(feature: str, remedy: str = "choose another model") -> HostStartError:
     """Return the error that refuses a model because of `feature`."""
-    return HostStartError(f"Segue cannot store the KV cache of a model with {feature}: {remedy}")
+    return HostStartError(
+        f"Segue cannot store the KV cache of a model with {feature}: {remedy}, "
+        "or put --engine remote in front of `vllm serve`"
+    )
 
 
 def check_model(model: ModelFacts) -> None:
     """Raise `HostStartError` if the configuration rules out storing the KV cache. This needs no weights."""
     if model.unstorable:
         raise unstorable(" and ".join(model.unstorable))
-    if model.kv_dtype not in ("auto", *DTYPES):
-        raise HostStartError(
-            f"Segue cannot store a quantized KV cache ({model.kv_dtype}): remove --kv-cache-dtype from --vllm-args, "
-            "or set it to the model's dtype if the checkpoint itself asks for one"
-        )
     if model.load_format not in _SAFETENSORS_LOADERS:
         raise HostStartError(
             f"remove --load-format {model.load_format} from --vllm-args: "
@@ -122,26 +154,46 @@ def check_model(model: ModelFacts) -> None:
                 )
 
 
-def describe_model(model: ModelFacts, layers: Sequence[LayerFacts]) -> ModelDescription:
+def layer_groups(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> dict[OpaqueGroup, PageContents]:
+    """Join the cache groups that have the same window. Full attention comes first, and recurrent state last."""
+    page_tokens = math.lcm(*(group.block_size for group in groups))
+    windows = {group.window for group in groups if group.layers}
+    if STATE_WINDOW in windows and None not in windows:
+        raise unstorable("recurrent layers but no full attention")
+    if not windows:
+        raise unstorable("no attention layers")
+    joined = {}
+    for window in sorted(windows, key=lambda window: -(window or math.inf)):
+        counts = {
+            index: 1 if window == STATE_WINDOW else page_tokens // group.block_size
+            for index, group in enumerate(groups)
+            if group.layers and group.window == window
+        }
+        runs: Counter[tuple[int, int]] = Counter()
+        for index, count in counts.items():
+            runs.update((length, layer.replicas) for layer in groups[index].layers for length in layer.runs * count)
+        sections = [
+            Section(length, count, replicas, model.ranks // replicas) for (length, replicas), count in runs.items()
+        ]
+        contents = PageContents(counts, sections)
+        joined[OpaqueGroup(window, page_tokens, sum(contents.shard_bytes))] = contents
+    return joined
+
+
+def describe_model(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> ModelDescription:
     """Describe a loaded model. The result is the same on every rank, and does not depend on the model's path.
 
     Raises:
-        HostStartError: If the layers cannot be stored.
+        HostStartError: If the cache groups cannot be stored.
     """
-    shards = model.ranks // model.head_replicas
-    layout = Layout.from_layers(
-        dataclasses.replace(layer.spec, kv_heads=layer.spec.kv_heads * shards) for layer in layers
+    joined = layer_groups(model, groups)
+    return ModelDescription(
+        Layout(tuple(joined)),
+        {group.name: tuple(contents.blocks_per_page) for group, contents in joined.items()},
+        _architecture(model) | {"cache_groups": _to_json(groups, model.folder)},
+        _variant(model, [layer for group in groups for layer in group.layers]),
+        {group.name: contents.shard_bytes for group, contents in joined.items()},
     )
-    cache_groups = {
-        group.name: tuple(sorted({layers[index].cache_group for index in group.layers})) for group in layout.groups
-    }
-    if sum(map(len, cache_groups.values())) > len({layer.cache_group for layer in layers}):
-        # Layer groups are loaded and evicted separately, so they cannot share a block.
-        raise unstorable(
-            f"layers of different shapes in the same blocks ({', '.join(cache_groups)})",
-            "remove --disable-hybrid-kv-cache-manager from --vllm-args if it is there, or choose another model",
-        )
-    return ModelDescription(layout, cache_groups, _architecture(model), _variant(model, layers))
 
 
 def _rope_limits(model: ModelFacts) -> list[tuple[str, int]]:
@@ -172,7 +224,7 @@ def _architecture(model: ModelFacts) -> dict[str, JsonValue]:
 
 
 def _variant(model: ModelFacts, layers: Sequence[LayerFacts]) -> NumericVariant:
-    """Return a variant such as `cuda.bfloat16.awq.vllm-0_35_0-v2-flash_attn-tp2.bfloat16.1`."""
+    """Return a variant such as `cuda.bfloat16.awq.vllm-0_35_0-v2-flash_attn-tp2.bfloat16.2`."""
     backends = sorted({layer.backend for layer in layers})
     engine = "-".join(("vllm", model.vllm_version, model.runner, *backends, f"tp{model.ranks}"))
     quantization, engine = (re.sub(r"[^a-z0-9-]", "_", part.lower()) for part in (model.quantization or "none", engine))
@@ -189,6 +241,8 @@ def _to_json(value: object, folder: Path) -> JsonValue:
         value = sorted(value, key=str)
     if isinstance(value, list | tuple):
         return [_to_json(item, folder) for item in value]
+    if isinstance(value, enum.Enum):
+        return value.name
     if value is None or isinstance(value, int) or (isinstance(value, float) and math.isfinite(value)):
         return value
     return re.sub(r" at 0x[0-9a-f]+", "", str(value).replace(str(folder), "."))

@@ -1,14 +1,11 @@
-"""Copy one rank's KV cache between vLLM's blocks and the staging memory, which is in Segue's stored format.
+"""Copy one rank's KV cache between vLLM's blocks and the staging memory, as bytes that Segue never interprets.
 
-vLLM gives every layer a tensor `[kernel blocks, heads, tokens, 2 * head_dim]`. One of the scheduler's blocks may be
-several kernel blocks, and the strides vary. The attention backend decides what the last two axes really hold:
+A block of a layer is whatever the layer's own tensors address for it. That is one or more *runs* of contiguous bytes:
+several if heads lie outside blocks, if padding separates kernel blocks, or if a recurrent layer has several states.
+Padding is in no run. It must not be stored, because cache groups overlay each other and leave their bytes in it.
 
-    FlashAttention, FlashInfer, Triton    each token's key, then its value
-    CPU                                   all keys as [head_dim, tokens], then all values as [tokens, head_dim]
-
-vLLM promises none of this, so a self-test compares these copies with the backend's own writes at every start.
-
-Below, *rows* are an array `[layers, 2, tokens, heads, head_dim]` of one layer group, with only this rank's heads.
+A *section* has all of a layer group's runs of one length, whichever layers and cache groups they belong to, so that one
+call gathers them. Every PyTorch call has to win the GIL back from the thread that runs the steps.
 """
 
 from __future__ import annotations
@@ -16,40 +13,72 @@ from __future__ import annotations
 import math
 import mmap
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
 from itertools import islice
+from typing import NamedTuple
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from segue_worker.engines.vllm.host.model import LayerFacts, ModelFacts, describe_model
-from segue_worker.engines.vllm.host.protocol import SLOT_TOKENS, HostStartError, staging_offset
+from segue_worker.engines.vllm.host.model import (
+    CacheGroupFacts,
+    LayerFacts,
+    ModelFacts,
+    Section,
+    describe_model,
+    layer_groups,
+    unstorable,
+)
+from segue_worker.engines.vllm.host.protocol import HostStartError, staged_sections
 
 Blocks = Mapping[int, Sequence[int]]
-"""Block ids by cache group. Each list covers the same consecutive tokens."""
+"""Block ids by cache group. Each list covers the same consecutive pages."""
 
-_CPU_BACKEND = "CPU_ATTN"
+# vLLM has given nearly all of a GPU's memory to its cache, so larger copies pass through this buffer in pieces.
+_DEVICE_BUFFER_BYTES = 64 << 20
+_WORDS = {8: torch.int64, 4: torch.int32, 2: torch.int16, 1: torch.int8}
+_NEIGHBOUR_BYTE = 0x5A
 
 
-@dataclass(frozen=True, slots=True)
-class Layer:
-    """One layer's KV cache on this rank.
+def by_block(tensor: Tensor, blocks: int, block_stride: int) -> Tensor:
+    """View a layer's tensor `[kernel blocks, ...]` as bytes `[blocks, kernel blocks per block, ...]`.
 
-    Attributes:
-        cache: vLLM's tensor.
-        update: The backend's own write. It takes keys and values `[tokens, heads, head_dim]`, the cache, and each
-            token's position in it (block id * block size + offset).
+    Args:
+        tensor: It may have entries that belong to no block, where other layers lie between this layer's blocks.
+        blocks: The number of the scheduler's blocks.
+        block_stride: The distance between two of those, in bytes.
+
+    Raises:
+        ValueError: If the tensor does not consist of such blocks.
     """
+    if tensor.dim() < 2 or tensor.stride(0) == 0:
+        raise ValueError(f"a tensor of shape {list(tensor.shape)} has no blocks")
+    raw = tensor.unsqueeze(-1).view(torch.uint8)
+    step, rest = divmod(block_stride, raw.stride(0))
+    count = len(raw) - (blocks - 1) * step
+    if rest or not 0 < count <= step:
+        raise ValueError(f"a tensor of shape {list(tensor.shape)} is not {blocks} blocks, {block_stride} bytes apart")
+    return raw.as_strided((blocks, count, *raw.shape[1:]), (block_stride, *raw.stride()))
 
-    facts: LayerFacts
-    cache: Tensor
-    update: Callable[[Tensor, Tensor, Tensor, Tensor], None]
 
-    @property
-    def blocks(self) -> Tensor:
-        """A view `[blocks, kernel blocks per block, heads, tokens, 2 * head_dim]`."""
-        return self.cache.view(-1, self.facts.block_size // self.cache.shape[2], *self.cache.shape[1:])
+def runs_of(view: Tensor) -> list[tuple[int, int]]:
+    """Return the offset and length of each run in a block of a `by_block` view, in ascending order."""
+    offsets, length = [0], 1
+    for stride, size in sorted(zip(view.stride()[1:], view.shape[1:], strict=True)):
+        if stride == length and len(offsets) == 1:
+            length *= size
+        else:
+            offsets = [index * stride + offset for index in range(size) for offset in offsets]
+    return [(offset, length) for offset in offsets]
+
+
+class _Run(NamedTuple):
+    """A run of each page, at `address + block id * stride`. `column` is its block's position among the page's."""
+
+    column: int
+    address: int
+    stride: int
 
 
 class RankCache:
@@ -58,13 +87,18 @@ class RankCache:
     Copies run during steps. The caller must not pass a block that a step in flight writes, or load one that it reads.
     """
 
-    def __init__(self, model: ModelFacts, layers: Sequence[Layer], rank: int) -> None:
-        """Raise `HostStartError` if the layers cannot be stored."""
-        self.description = describe_model(model, [layer.facts for layer in layers])
-        self._shard, self._replica = divmod(rank, model.head_replicas)
-        self._device = layers[0].cache.device
-        self._layers = {group.name: [layers[i] for i in group.layers] for group in self.description.layout.groups}
-        self._stacks = {name: _stack_layers(members) for name, members in self._layers.items()}
+    def __init__(
+        self, model: ModelFacts, groups: Sequence[CacheGroupFacts], views: Mapping[str, Sequence[Tensor]], rank: int
+    ) -> None:
+        """Take the `by_block` views of each stored layer, by name. Raise `HostStartError` if they cannot be stored."""
+        self.description = describe_model(model, groups)
+        self._groups, self._views, self._rank = groups, views, rank
+        self._members = {group.name: members for group, members in layer_groups(model, groups).items()}
+        self._memory = _AddressSpace([view for of_layer in views.values() for view in of_layer])
+        self._sections = {
+            name: [_SectionCopier(section, self._runs(name, section), self._memory) for section in members.sections]
+            for name, members in self._members.items()
+        }
 
     def attach(self, staging: mmap.mmap) -> None:
         """Prepare the calling thread for copies and run the self-test. No block may be in use yet.
@@ -75,202 +109,214 @@ class RankCache:
         # A second team of OpenMP threads would compete with the model's, which keeps its size. On a CPU, vLLM
         # replaces `torch.set_num_threads` with a warning.
         torch._C.set_num_threads(1)
-        self._staging = torch.frombuffer(staging, dtype=torch.uint8)
-        self._link = CudaLink(self._device, self._staging) if self._device.type == "cuda" else DirectLink()
-        for group in self._layers:
+        self._staging = np.frombuffer(staging, np.uint8)
+        device = self._memory.device
+        longest = max(copier.section.run_bytes for copiers in self._sections.values() for copier in copiers)
+        self._link = CudaLink(device, self._staging, longest) if device.type == "cuda" else DirectLink()
+        for group in self._sections:
             self._self_test(group)
 
     def load(self, slot: int, group: str, blocks: Blocks) -> None:
-        """Copy this rank's heads from the start of a staging slot into blocks."""
-        self._write(group, blocks, self._staged_rows(slot, group, blocks))
+        """Copy this rank's share of the pages in a staging slot into blocks."""
+        self._copy(self._link.scatter, group, blocks, self._staged(slot, group, blocks))
 
     def capture(self, slot: int, group: str, blocks: Blocks) -> None:
-        """Copy blocks to this rank's heads at the start of a staging slot."""
-        if self._replica == 0:
-            self._read(group, blocks, self._staged_rows(slot, group, blocks))
+        """Copy blocks to this rank's share of a staging slot. Of ranks that hold the same bytes, the first does it."""
+        parts = self._staged(slot, group, blocks)
+        first = {copier: part for copier, part in parts.items() if self._rank % copier.section.replicas == 0}
+        self._copy(self._link.gather, group, blocks, first)
 
-    def _staged_rows(self, slot: int, name: str, blocks: Blocks) -> Tensor:
-        layout, layer = self.description.layout, self._layers[name][0]
-        group, heads = layout.group(name), layer.facts.spec.kv_heads
-        raw = self._staging.narrow(0, staging_offset(layout, slot, name), SLOT_TOKENS * group.bytes_per_token)
-        array = raw.view(layer.cache.dtype).view(-1, 2, SLOT_TOKENS, group.kv_heads, group.head_dim)
-        tokens = len(blocks[layer.facts.cache_group]) * layer.facts.block_size
-        return array.narrow(2, 0, tokens).narrow(3, self._shard * heads, heads)
+    def _runs(self, group: str, section: Section) -> list[_Run]:
+        columns = [index for index, count in self._members[group].blocks_per_page.items() for _ in range(count)]
+        return [
+            _Run(column, view.data_ptr() + offset, view.stride(0))
+            for column, index in enumerate(columns)
+            for layer in self._groups[index].layers
+            if layer.replicas == section.replicas
+            for view in self._views[layer.name]
+            for offset, length in runs_of(view)
+            if length == section.run_bytes
+        ]
+
+    def _staged(self, slot: int, group: str, blocks: Blocks) -> dict[_SectionCopier, npt.NDArray[np.uint8]]:
+        """Return this rank's shard of each section in a slot."""
+        index, count = next(iter(self._members[group].blocks_per_page.items()))
+        places = iter(staged_sections(self.description, slot, group, len(blocks[index]) // count))
+        parts = {}
+        for copier in self._sections[group]:
+            place = list(islice(places, copier.section.shards))[self._rank // copier.section.replicas]
+            if place.stop > len(self._staging):
+                raise IndexError(f"there is no staging slot {slot}")
+            parts[copier] = self._staging[place]
+        return parts
 
     @torch.inference_mode()
-    def _write(self, group: str, blocks: Blocks, source: Tensor) -> None:
-        with self._link.to_device(source) as rows:
-            for stack in self._stacks[group]:
-                for cache, ids, part in stack.match(blocks, rows):
-                    cache[:, ids] = part
-
-    @torch.inference_mode()
-    def _read(self, group: str, blocks: Blocks, target: Tensor) -> None:
-        with self._link.to_host(target) as rows:
-            for stack in self._stacks[group]:
-                for cache, ids, part in stack.match(blocks, rows):
-                    part.copy_(cache[:, ids])
+    def _copy(
+        self, transfer: _Transfer, group: str, blocks: Blocks, parts: Mapping[_SectionCopier, npt.NDArray[np.uint8]]
+    ) -> None:
+        counts = self._members[group].blocks_per_page
+        ids = np.hstack([np.array(blocks[index], np.int64).reshape(-1, count) for index, count in counts.items()])
+        if ids.min() < 0 or ids.max() >= self._memory.blocks:  # On a GPU, it would address some other tensor.
+            raise IndexError(f"blocks {blocks} are not all among the cache's {self._memory.blocks}")
+        try:
+            for copier, part in parts.items():
+                index = copier.index(ids)
+                transfer(copier.rows, index, part.view(f"i{self._memory.word}").reshape(len(index), -1))
+        finally:
+            self._link.wait()  # Also after an error, because the caller then frees the blocks.
 
     @torch.inference_mode()
     def _self_test(self, group: str) -> None:
-        """Check that a capture returns what the backend wrote. Loads use the same views, so they then agree too."""
-        layers = self._layers[group]
-        tokens, blocks = _test_blocks(layers)
-        spec = layers[0].facts.spec
-        shape = (len(layers), 2, tokens, spec.kv_heads, spec.head_dim)
-        written = torch.rand(shape, generator=torch.Generator().manual_seed(0)).to(layers[0].cache.dtype)
-        for layer, (keys, values) in zip(layers, written.to(self._device), strict=True):
-            size = layer.facts.block_size
-            positions = [block * size + offset for block in blocks[layer.facts.cache_group] for offset in range(size)]
-            layer.update(keys, values, layer.cache, torch.tensor(positions, device=self._device))
-        captured = torch.zeros_like(written)
-        self._read(group, blocks, captured)
-        self._write(group, blocks, torch.zeros_like(written))
-        for layer, expected, actual in zip(layers, written, captured, strict=True):
-            if not torch.equal(expected, actual) or layer.blocks[blocks[layer.facts.cache_group]].any():
-                raise _unknown_layout(layer)
+        """Copy a page to other blocks by way of the host, and check the result through the layers' own tensors."""
+        counts = self._members[group].blocks_per_page
+        needed, total = 2 * sum(counts.values()) + 1, self._memory.blocks
+        if needed > total:
+            raise HostStartError(
+                f"the KV cache has {total} blocks, and two pages need {needed}: give it more memory, "
+                "with --kv-cache-bytes or --gpu-memory-utilization"
+            )
+        # The last blocks have the offsets that could overflow. Cache groups overlay each other, so each needs its own.
+        tested = range(max(0, total - needed - 1), total)
+        unused = iter(tested[::-1])
+        source = {index: list(islice(unused, count)) for index, count in counts.items()}
+        between = next(unused)
+        target = {index: list(islice(unused, count)) for index, count in counts.items()}
+        everything = [view[tested.start :] for of_layer in self._views.values() for view in of_layer]
+        views = [
+            (index, layer, view)
+            for index in counts
+            for layer in self._groups[index].layers
+            for view in self._views[layer.name]
+        ]
+        random = torch.Generator(self._memory.device)
+
+        def pattern(position: int, view: Tensor, nth: int) -> Tensor:
+            random.manual_seed(position * total + nth)
+            return torch.randint(256, view.shape[1:], generator=random, dtype=torch.uint8, device=view.device)
+
+        for view in everything:
+            view.fill_(_NEIGHBOUR_BYTE)
+        for position, (index, _, view) in enumerate(views):
+            for nth, block in enumerate(source[index]):
+                view[block] = pattern(position, view, nth)
+        parts = {copier: np.zeros(copier.section.shard_bytes, np.uint8) for copier in self._sections[group]}
+        self._copy(self._link.gather, group, source, parts)
+        self._copy(self._link.scatter, group, target, parts)
+        overlaps = any((view[between] != _NEIGHBOUR_BYTE).any() for _, _, view in views)
+        for position, (index, layer, view) in enumerate(views):
+            for nth, block in (*enumerate(source[index]), *enumerate(target[index])):
+                if not torch.equal(view[block], pattern(position, view, nth)):
+                    raise self_test_failed(f"a block of {_named(layer)} did not survive a capture and a load")
+                view[block] = _NEIGHBOUR_BYTE
+        if overlaps or any((view != _NEIGHBOUR_BYTE).any() for view in everything):
+            raise self_test_failed(f"loading a page of {group} changed other blocks")
+        for view in everything:
+            view.zero_()  # Some kernels multiply what they mask by zero, so random NaNs would reach the output.
+        self._link.wait()
 
 
-def _test_blocks(layers: Sequence[Layer]) -> tuple[int, dict[int, list[int]]]:
-    """Choose two pages if they fit, in descending order from the end of the cache, where an offset would overflow."""
-    sizes = {layer.facts.cache_group: layer.facts.block_size for layer in layers}
-    page, total = math.lcm(*sizes.values()), len(layers[0].blocks)
-    tokens = page * min(2, total // sum(page // size for size in sizes.values()))
-    unused = reversed(range(total))  # Cache groups overlay each other, so each needs its own blocks.
-    return tokens, {cache_group: list(islice(unused, tokens // size)) for cache_group, size in sizes.items()}
+def _named(layer: LayerFacts) -> str:
+    return f"{layer.name} ({layer.backend})"
 
 
-def _unknown_layout(layer: Layer) -> HostStartError:
-    facts = layer.facts
-    remedy = (
-        "use --dtype float32"  # Some processors interleave 16-bit values for their matrix instructions.
-        if facts.backend == _CPU_BACKEND
-        else "add --attention-backend with FLASH_ATTN, FLASHINFER or TRITON_ATTN to --vllm-args"
+def self_test_failed(problem: str) -> HostStartError:
+    """Return the error that refuses a KV cache whose bytes are not where Segue expects them."""
+    return unstorable(
+        f"a layout that fails the self-test ({problem})", "try another --attention-backend in --vllm-args"
     )
-    return HostStartError(
-        f"the KV cache self-test failed, because {facts.backend} arranges layer {facts.spec.index} "
-        f"({facts.spec.dtype}, shape {list(layer.cache.shape)}) in a way that Segue does not know: {remedy}"
-    )
 
 
-# --- Views of vLLM's tensors ---
+# --- Addressing runs ---
 
 
-class _Stack:
-    """Evenly spaced layers of one cache group, viewed as one tensor.
+class _AddressSpace:
+    """The memory from the lowest to the highest address of the views, as one tensor of `word`-byte integers.
 
-    Every PyTorch call has to win the GIL back from the thread that runs the steps, so one call per layer would be slow.
+    A growable cache gives each layer a storage of its own. The gaps may be unmapped, and are never accessed.
     """
 
-    def __init__(self, layers: Sequence[Layer], rows: Sequence[int]) -> None:
-        first = layers[rows[0]]
-        row_step, stride = _spacing(layers, rows[0], rows[1]) if len(rows) > 1 else (1, 1)
-        self._rows = slice(rows[0], rows[-1] + 1, row_step)
-        self._cache_group = first.facts.cache_group
-        self._views = [
-            view.as_strided((len(rows), *view.shape), (stride, *view.stride())) for view in _keys_and_values(first)
+    def __init__(self, views: Sequence[Tensor]) -> None:
+        self.device, self.blocks = views[0].device, len(views[0])
+        self.start = min(view.data_ptr() for view in views)
+        runs = [
+            (view.data_ptr() + offset, length, view.stride(0)) for view in views for offset, length in runs_of(view)
         ]
+        self.word = math.gcd(max(_WORDS), *(number for run in runs for number in run))
+        size = max(address + (self.blocks - 1) * stride + length for address, length, stride in runs) - self.start
+        storage = torch._C._construct_storage_from_data_pointer(self.start, self.device, size)
+        self._words = torch.empty(0, dtype=_WORDS[self.word], device=self.device).set_(storage)
 
-    def match(self, blocks: Blocks, rows: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-        """Yield `(cache, ids, part)` for keys and for values. `part` is the view of `rows` for `cache[:, ids]`."""
-        ids = torch.tensor(blocks[self._cache_group], device=rows.device)
-        for cache, part in zip(self._views, rows[self._rows].unbind(1), strict=True):
-            yield cache, ids, part.view(len(cache), len(ids), *cache.shape[2:])
-
-
-def _keys_and_values(layer: Layer) -> tuple[Tensor, Tensor]:
-    """Return two views `[blocks, kernel blocks per block, tokens, heads, head_dim]`."""
-    spec, shape = layer.facts.spec, layer.cache.shape
-    if len(shape) != 4 or shape[1::2] != (spec.kv_heads, 2 * spec.head_dim) or layer.facts.block_size % shape[2]:
-        raise _unknown_layout(layer)
-    if layer.facts.backend == _CPU_BACKEND:
-        outer = layer.blocks.shape[:3]
-        keys = layer.blocks.view(*outer, 2, spec.head_dim, -1).select(3, 0).transpose(3, 4)
-        values = layer.blocks.view(*outer, 2, -1, spec.head_dim).select(3, 1)
-    else:
-        keys, values = layer.blocks.chunk(2, dim=4)
-    return keys.transpose(2, 3), values.transpose(2, 3)
+    def rows(self, length: int) -> Tensor:
+        """Return a view whose row i is the `length` bytes that begin at word i."""
+        return self._words.unfold(0, length // self.word, 1)
 
 
-def _stack_layers(layers: Sequence[Layer]) -> list[_Stack]:
-    """Split a layer group into stacks. vLLM's allocator normally makes each cache group a single one."""
-    runs_by_kind: dict[object, list[list[int]]] = {}
-    for row, layer in enumerate(layers):
-        facts, cache = layer.facts, layer.cache
-        kind = (facts.cache_group, facts.backend, cache.untyped_storage().data_ptr(), cache.shape, cache.stride())
-        runs = runs_by_kind.setdefault(kind, [])
-        if runs and _continues(layers, runs[-1], row):
-            runs[-1].append(row)
-        else:
-            runs.append([row])
-    return [_Stack(layers, run) for runs in runs_by_kind.values() for run in runs]
+class _SectionCopier:
+    """Finds a section's runs among `rows`."""
 
+    def __init__(self, section: Section, runs: Sequence[_Run], memory: _AddressSpace) -> None:
+        self.section = section
+        self.rows = memory.rows(section.run_bytes)
+        self._columns = np.array([run.column for run in runs])
+        self._starts = np.array([(run.address - memory.start) // memory.word for run in runs], np.int64)
+        self._strides = np.array([run.stride // memory.word for run in runs], np.int64)
 
-def _continues(layers: Sequence[Layer], run: Sequence[int], row: int) -> bool:
-    spacing = _spacing(layers, run[-1], row)
-    return min(spacing) > 0 and (len(run) == 1 or spacing == _spacing(layers, run[0], run[1]))
-
-
-def _spacing(layers: Sequence[Layer], first: int, second: int) -> tuple[int, int]:
-    """Return the distance between two layers in their layer group, and in elements of vLLM's allocation."""
-    return second - first, int(layers[second].cache.storage_offset() - layers[first].cache.storage_offset())
+    def index(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+        """Return the row of each run of each page, given block ids `[pages, blocks per page]`."""
+        return (self._starts + ids[:, self._columns] * self._strides).ravel()
 
 
 # --- Moving rows between host memory and the device ---
 
+_Transfer = Callable[[Tensor, npt.NDArray[np.int64], npt.NDArray[np.integer]], None]
+
 
 class DirectLink:
-    """Uses the rows where they are, because a CPU's KV cache is in host memory."""
+    """Copies without a buffer, because a CPU's KV cache is in host memory."""
 
-    @contextmanager
-    def to_device(self, rows: Tensor) -> Iterator[Tensor]:
-        yield rows
+    def gather(self, rows: Tensor, index: npt.NDArray[np.int64], host: npt.NDArray[np.integer]) -> None:
+        torch.index_select(rows, 0, torch.from_numpy(index), out=torch.from_numpy(host))
 
-    to_host = to_device
+    def scatter(self, rows: Tensor, index: npt.NDArray[np.int64], host: npt.NDArray[np.integer]) -> None:
+        rows.index_copy_(0, torch.from_numpy(index), torch.from_numpy(host))
+
+    def wait(self) -> None:
+        pass
 
 
 class CudaLink:
-    """Moves rows in one DMA transfer, on a stream that belongs to the thread that created the link.
+    """Moves rows by DMA through a buffer on the device, on a stream of the thread that created the link."""
 
-    DMA needs contiguous pinned memory. A whole chunk on a single rank is that already. A tail, or one rank's share of
-    the heads, goes through a buffer from PyTorch's pinned-memory cache.
-    """
-
-    def __init__(self, device: torch.device, staging: Tensor) -> None:
-        self._device = device
+    def __init__(self, device: torch.device, staging: npt.NDArray[np.uint8], longest_run: int) -> None:
         torch.cuda.set_device(device)
         torch.cuda.synchronize(device)  # vLLM's warm-up may still be writing to blocks.
         self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
         torch.cuda.set_stream(self._stream)
+        self._buffer = torch.empty(max(_DEVICE_BUFFER_BYTES, longest_run), dtype=torch.uint8, device=device)
         runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
-        if error := runtime.cudaHostRegister(staging.data_ptr(), staging.nbytes, 0).value:
+        if error := runtime.cudaHostRegister(staging.ctypes.data, staging.nbytes, 0).value:
             raise HostStartError(
                 f"cannot pin {staging.nbytes >> 20} MiB of staging memory (CUDA error {error}): "
                 "raise the worker's limits on memory and locked memory"
             )
 
-    @contextmanager
-    def to_device(self, rows: Tensor) -> Iterator[Tensor]:
-        """Yield a copy of `rows` on the device, then wait for the work that used it."""
-        pinned = self._contiguous(rows).copy_(rows)  # Copying a tensor to itself does nothing.
-        try:
-            yield torch.empty_like(pinned, device=self._device).copy_(pinned, non_blocking=True)
-        finally:
-            self._stream.synchronize()  # Also after an error, because the caller then frees the blocks.
+    def gather(self, rows: Tensor, index: npt.NDArray[np.int64], host: npt.NDArray[np.integer]) -> None:
+        for ids, buffer, piece in self._pieces(rows, index, host):
+            piece.copy_(torch.index_select(rows, 0, ids, out=buffer), non_blocking=True)
 
-    @contextmanager
-    def to_host(self, rows: Tensor) -> Iterator[Tensor]:
-        """Yield a buffer on the device to fill, then copy it to `rows`."""
-        pinned = self._contiguous(rows)
-        buffer = torch.empty_like(pinned, device=self._device)
-        try:
-            yield buffer
-            pinned.copy_(buffer, non_blocking=True)
-        finally:
-            self._stream.synchronize()
-        rows.copy_(pinned)
+    def scatter(self, rows: Tensor, index: npt.NDArray[np.int64], host: npt.NDArray[np.integer]) -> None:
+        for ids, buffer, piece in self._pieces(rows, index, host):
+            rows.index_copy_(0, ids, buffer.copy_(piece, non_blocking=True))
 
-    def _contiguous(self, rows: Tensor) -> Tensor:
-        if rows.is_contiguous():
-            return rows
-        return torch.empty(rows.shape, dtype=rows.dtype, pin_memory=self._device.type == "cuda")
+    def wait(self) -> None:
+        self._stream.synchronize()
+
+    def _pieces(
+        self, rows: Tensor, index: npt.NDArray[np.int64], host: npt.NDArray[np.integer]
+    ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+        """Yield as many rows at a time as the buffer holds. The stream orders the buffer's uses."""
+        step = self._buffer.nbytes // host[0].nbytes
+        for start in range(0, len(index), step):
+            piece = torch.from_numpy(host[start : start + step])
+            buffer = self._buffer[: piece.nbytes].view(rows.dtype).view(piece.shape)
+            yield torch.from_numpy(index[start : start + step]).to(rows.device, non_blocking=True), buffer, piece

@@ -65,13 +65,7 @@ def _start_core(start: protocol.Start, ranks: Ranks) -> Core:
     check_model(model_facts(config))
     prepare_process(config)
     _start_thread(watch_ranks)
-    core = Core(config)
-    if protocol.SLOT_TOKENS % core.page_size:
-        raise protocol.HostStartError(
-            f"vLLM's block size of {core.page_size} does not divide a chunk of {protocol.SLOT_TOKENS} tokens: "
-            "set --page-size to a smaller power of two"
-        )
-    return core
+    return Core(config)
 
 
 class Server:

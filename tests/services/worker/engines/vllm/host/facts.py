@@ -19,10 +19,8 @@ MODEL = ModelFacts(
     device="cuda",
     dtype="bfloat16",
     head_dtype="bfloat16",
-    kv_dtype="auto",
     quantization=None,
     vllm_version="0.35.0",
     runner="v2",
     ranks=1,
-    kv_heads=4,
 )

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from segue.continuation.layout import LayerSpec
-from segue_worker.engines.vllm.host.model import LayerFacts, check_model, describe_model
+from segue.continuation.layout import STATE_WINDOW
+from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts, check_model, describe_model
 from segue_worker.engines.vllm.host.protocol import HostStartError
 from segue_worker.engines.vllm.identity import identify
 from tests.services.worker.engines.vllm.host.facts import MODEL
@@ -17,8 +17,9 @@ from tests.services.worker.engines.vllm.host.facts import MODEL
 LONG_ROPE = [{"rope_type": "longrope", "original_max_position_embeddings": 4096}]
 
 
-def layer(index=0, window=None, cache_group=0, heads=4, backend="FLASH_ATTN") -> LayerFacts:
-    return LayerFacts(LayerSpec(index, window, heads, 64, "bfloat16"), cache_group, 16, backend)
+def group(window=None, block_size=16, names=("a",), **changes) -> CacheGroupFacts:
+    facts = {"backend": "FLASH_ATTN", "format": {"dtype": "bfloat16"}, "runs": (1024,)} | changes
+    return CacheGroupFacts(window, block_size, [LayerFacts(name=name, **facts) for name in names])
 
 
 def write_weights(folder: Path, packed: int = 7, scale: float = 0.5) -> Path:
@@ -33,17 +34,16 @@ def folder(tmp_path: Path) -> Path:
     return write_weights(tmp_path / "model")
 
 
-def fingerprint(folder: Path, backend: str = "FLASH_ATTN", **changes) -> str:
+def fingerprint(folder: Path, *groups: CacheGroupFacts, **changes) -> str:
     model = replace(MODEL, folder=folder, **changes)
     check_model(model)
-    return identify(folder, describe_model(model, [layer(heads=4 // model.ranks, backend=backend)])).fingerprint
+    return identify(folder, describe_model(model, groups or [group()])).fingerprint
 
 
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"unstorable": ["MLA"]}, "a model with MLA"),
-        ({"kv_dtype": "fp8_e4m3"}, r"quantized KV cache \(fp8_e4m3\)"),
+        ({"unstorable": ["diffusion decoding"]}, "a model with diffusion decoding.*--engine remote"),
         ({"load_format": "dummy"}, "--load-format dummy"),
         ({"config": {"quantization_config_file": "ao.json"}}, "quantization_config_file"),
         ({"in_transformers": True, "ropes": LONG_ROPE, "max_model_len": 4097}, "longrope.*at most 4096"),
@@ -56,23 +56,32 @@ def test_refusals_name_their_cause(changes: dict, message: str) -> None:
 
 
 def test_six_cache_groups_become_two_layer_groups() -> None:
-    description = describe_model(MODEL, [layer(i, None if i % 6 == 5 else 512, i % 6) for i in range(12)])
-    assert description.cache_groups == {"w512-kv4-d64-bfloat16": (0, 1, 2, 3, 4), "full-kv4-d64-bfloat16": (5,)}
-    assert description.layout.groups[1].layers == (5, 11)
+    description = describe_model(MODEL, [group(512)] * 5 + [group()])
+    assert description.cache_groups == {"full-raw-p16-b1024": (5,), "w512-raw-p16-b5120": (0, 1, 2, 3, 4)}
 
 
-def test_two_layer_groups_cannot_share_blocks() -> None:
-    with pytest.raises(HostStartError, match="different shapes"):
-        describe_model(MODEL, [layer(0), layer(1, heads=2)])
+def test_a_page_spans_the_blocks_of_all_groups_including_those_that_are_not_stored() -> None:
+    description = describe_model(MODEL, [group(128, 64), group(None, 96, names=()), group(None, 32)])
+    assert description.cache_groups == {"full-raw-p192-b6144": (2,), "w128-raw-p192-b3072": (0,)}
+    assert description.layout.chunking.chunk_tokens == 384
 
 
-def test_every_rank_is_stored_if_replication_is_unknown() -> None:
-    assert describe_model(replace(MODEL, ranks=8, kv_heads=None), [layer(heads=1)]).layout.groups[0].kv_heads == 8
+def test_a_replicated_latent_is_stored_once_and_a_sharded_state_for_each_rank() -> None:
+    groups = [group(STATE_WINDOW, 784, runs=(24, 1000))] * 3 + [group(None, 784, replicas=8)]
+    assert describe_model(replace(MODEL, ranks=8), groups).sections == {
+        "full-raw-p784-b1024": (1024,),
+        "state-raw-p784-b24576": (72,) * 8 + (3000,) * 8,
+    }
+
+
+def test_recurrent_state_needs_full_attention() -> None:
+    with pytest.raises(HostStartError, match="recurrent layers but no full attention"):
+        describe_model(MODEL, [group(STATE_WINDOW), group(512)])
 
 
 def test_the_variant_names_the_version_runner_backend_and_ranks() -> None:
-    variant = describe_model(replace(MODEL, ranks=2, quantization="awq"), [layer()]).variant
-    assert variant.text == "cuda.bfloat16.awq.vllm-0_35_0-v2-flash_attn-tp2.bfloat16.1"
+    variant = describe_model(replace(MODEL, ranks=2, quantization="awq"), [group()]).variant
+    assert variant.text == "cuda.bfloat16.awq.vllm-0_35_0-v2-flash_attn-tp2.bfloat16.2"
 
 
 def test_whatever_changes_the_kv_cache_changes_the_fingerprint(folder: Path, tmp_path: Path) -> None:
@@ -85,7 +94,14 @@ def test_whatever_changes_the_kv_cache_changes_the_fingerprint(folder: Path, tmp
         fingerprint(folder, options={"disable_sliding_window": True}),
         fingerprint(folder, quantization="fp8"),
         fingerprint(folder, runner="v1"),
-        fingerprint(folder, backend="FLASHINFER"),
+        fingerprint(folder, group(backend="FLASHINFER")),
+        fingerprint(folder, group(format={"dtype": "float16"})),
+        fingerprint(folder, group(block_size=32)),
+        fingerprint(folder, group(runs=(512, 512))),
+        fingerprint(folder, group(names="ab")),
+        fingerprint(folder, group(names="ba")),
+        fingerprint(folder, group(names="a"), group(names="b")),
+        fingerprint(folder, group(replicas=2), ranks=2),
         fingerprint(folder, ranks=2),
         fingerprint(folder, ropes=LONG_ROPE),
         fingerprint(folder, ropes=LONG_ROPE, in_transformers=True),

@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import partial
+import math
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from torch import Tensor
 from vllm import envs
 from vllm.distributed import get_tensor_model_parallel_rank
 from vllm.transformers_utils.config import iter_rope_parameters
-from vllm.v1 import kv_cache_interface as cache_specs
+from vllm.v1.kv_cache_interface import MambaSpec
 
-from segue.continuation.layout import DTYPES, LayerSpec
+from segue.continuation.layout import STATE_WINDOW
 from segue_worker.engines.vllm.host.internals import versions
-from segue_worker.engines.vllm.host.model import LayerFacts, ModelFacts, check_model, unstorable
-from segue_worker.engines.vllm.host.rank import Layer, RankCache
+from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts, ModelFacts, check_model, unstorable
+from segue_worker.engines.vllm.host.rank import RankCache, by_block, runs_of, self_test_failed
 
 
 def model_facts(config: Any) -> ModelFacts:
     """Extract what affects the KV cache from a `VllmConfig`. Building the model may still change it."""
     model, text_config = config.model_config, config.model_config.hf_text_config
     features = {
-        "multi-head latent attention (MLA)": model.use_mla,
-        "Mamba or linear-attention layers": model.is_hybrid or model.is_attention_free,
+        "recurrent layers but no full attention": model.is_attention_free,
         "an encoder and cross-attention": model.is_encoder_decoder,
         "diffusion decoding": model.is_diffusion,
         "bidirectional attention": config.attention_config.use_non_causal
@@ -37,7 +37,8 @@ def model_facts(config: Any) -> ModelFacts:
     return ModelFacts(
         folder=Path(model.model),
         config=model.hf_config.to_dict(),
-        options={name: getattr(model, name) for name in options} | {"batch_invariant": envs.VLLM_BATCH_INVARIANT},
+        options={name: getattr(model, name) for name in options}
+        | {"batch_invariant": envs.VLLM_BATCH_INVARIANT, "kv_dtype": config.cache_config.cache_dtype},
         unstorable=[name for name, present in features.items() if present],
         ropes=list(iter_rope_parameters(text_config)),
         trained_positions=getattr(text_config, "max_position_embeddings", 0),
@@ -49,57 +50,111 @@ def model_facts(config: Any) -> ModelFacts:
         device=config.device_config.device_type,
         dtype=_dtype_name(model.dtype),
         head_dtype=_dtype_name(model.head_dtype),
-        kv_dtype=config.cache_config.cache_dtype,
         quantization=model.quantization,
         vllm_version=versions.VERSION,
         runner="v1" if versions.uses_v1_runner(config) else "v2",
         ranks=config.parallel_config.tensor_parallel_size,
-        # For a model with a separate config for each block, vLLM reports only the first block's heads.
-        kv_heads=None if hasattr(text_config, "block_configs") else model.get_total_num_kv_heads(),
     )
 
 
 def rank_cache(config: Any, cache_config: Any, caches: Mapping[str, Any]) -> RankCache:
     """Wrap the tensors that vLLM registers with a rank's connector. Raise `HostStartError` if they cannot be stored."""
     model = model_facts(config)
-    check_model(model)  # A checkpoint can turn on KV cache quantization while it loads.
-    groups = cache_config.kv_cache_groups
-    group_of = {name: index for index, group in enumerate(groups) for name in group.layer_names}
-    modules = config.compilation_config.static_forward_context  # In the order in which the model built them.
+    check_model(model)  # Building the model can change the configuration.
+    if config.cache_config.use_replayssm:
+        raise unstorable("ReplaySSM, which keeps state outside its blocks", "remove --use-replayssm from --vllm-args")
+    modules = config.compilation_config.static_forward_context
+    groups, views = read_cache(cache_config, caches, modules, model.ranks)
+    return RankCache(model, groups, views, get_tensor_model_parallel_rank())
+
+
+def read_cache(
+    cache_config: Any, caches: Mapping[str, Any], modules: Mapping[str, Any], ranks: int
+) -> tuple[list[CacheGroupFacts], dict[str, list[Tensor]]]:
+    """Return the cache groups, and the `by_block` views of each layer to store.
+
+    Args:
+        cache_config: vLLM's `KVCacheConfig`.
+        caches: The tensors that vLLM registers with connectors, by layer name.
+        modules: The layers, which hold the tensors that their kernels use.
+        ranks: The tensor-parallel size.
+
+    Raises:
+        HostStartError: If a cache group or a layer cannot be stored.
+    """
     # This leaves out layers that read another layer's KV cache.
     owners = {name for tensor in cache_config.kv_cache_tensors for name in tensor.layers}
-    if unknown := owners - modules.keys():
-        raise unstorable(f"state outside its attention layers ({min(unknown)})")
-    layers = []
-    for index, name in enumerate(name for name in modules if name in owners):
-        module, spec = modules[name], groups[group_of[name]].kv_cache_spec
-        if isinstance(spec, cache_specs.UniformTypeKVCacheSpecs):
-            spec = spec.kv_cache_specs[name]
-        facts = LayerFacts(
-            layer_spec(index, spec), group_of[name], spec.block_size, module.get_attn_backend().get_name()
-        )
-        if not hasattr(getattr(module, "impl", None), "do_kv_cache_update"):
-            raise unstorable(f"the attention backend {facts.backend}", "set another --attention-backend in --vllm-args")
-        layers.append(Layer(facts, caches[name], partial(module.impl.do_kv_cache_update, module)))
-    return RankCache(model, layers, get_tensor_model_parallel_rank())
+    groups, views = [], {}
+    for group in map(versions.cache_group, cache_config.kv_cache_groups):
+        window, layers = _window(group), []
+        for name, spec in group.specs.items():
+            if name in owners and group.prefix_cacheable:
+                if name not in modules:
+                    raise unstorable(f"state outside its layers ({name})")
+                views[name] = _views(name, modules[name], spec, caches[name], cache_config.num_blocks)
+                layers.append(_layer_facts(name, modules[name], spec, views[name], ranks))
+        groups.append(CacheGroupFacts(window, group.block_size, layers))
+    return groups, views
 
 
-def layer_spec(index: int, spec: Any) -> LayerSpec:
-    """Convert a layer's `KVCacheSpec`, or raise `HostStartError`. Subclasses have other rules and are refused."""
-    if type(spec) is cache_specs.ChunkedLocalAttentionSpec:
-        raise unstorable("chunked local attention", "add --disable-hybrid-kv-cache-manager to --vllm-args")
-    if type(spec) not in (cache_specs.FullAttentionSpec, cache_specs.SlidingWindowSpec):
-        raise unstorable(f"{type(spec).__name__.removesuffix('Spec')} layers")
-    dtype = _dtype_name(spec.dtype)
-    if spec.kv_quant_mode or dtype not in DTYPES or spec.tokens_per_state != 1:
-        raise unstorable(f"quantized or compressed keys and values ({dtype})")
-    if spec.head_size != spec.head_size_v:
-        raise unstorable(f"keys and values of different sizes ({spec.head_size} and {spec.head_size_v})")
-    if getattr(spec, "non_causal", False):
-        raise unstorable("bidirectional attention")
-    # A FullAttentionSpec may have a window too, but vLLM then keeps all its blocks and needs them for a cache hit.
-    window = spec.sliding_window if type(spec) is cache_specs.SlidingWindowSpec else None
-    return LayerSpec(index, window, spec.num_kv_heads, spec.head_size, dtype)
+def _window(group: versions.CacheGroup) -> int | None:
+    """Return a cache group's window. Only these managers have rules that admission knows; their subclasses differ."""
+    match group.manager.removesuffix("Manager"):
+        case "FullAttention" | "CircularBuffer":
+            return None  # The layers may have a window, but vLLM then keeps all blocks and needs them for a cache hit.
+        case "SlidingWindow" if group.prefix_cacheable and group.sliding_window:
+            return max(group.sliding_window, STATE_WINDOW + 1)
+        case "SlidingWindow":
+            raise unstorable("a window that vLLM replays after a hit", "add --no-swa-bounded-replay to --vllm-args")
+        case "Mamba":  # With prefix caching, vLLM always aligns states with blocks.
+            return STATE_WINDOW
+        case "ChunkedLocalAttention":
+            raise unstorable("chunked local attention", "add --disable-hybrid-kv-cache-manager to --vllm-args")
+        case other:
+            raise unstorable(f"{other} layers")
+
+
+def _views(name: str, module: Any, spec: Any, registered: Tensor, blocks: int) -> list[Tensor]:
+    """Return the layer's own tensors by block, and check them against the size and place that vLLM has allocated.
+
+    The registered tensor is not enough: it includes the gaps between states, and where a layer spreads its kernel
+    blocks over a padded page, it has the wrong bytes.
+    """
+    tensors = module.kv_cache if isinstance(spec, MambaSpec) else [module.kv_cache]
+    block_stride = len(registered) // blocks * registered.stride(0) * registered.element_size()
+    try:
+        views = [by_block(tensor, blocks, block_stride) for tensor in tensors]
+    except ValueError as error:
+        raise self_test_failed(f"in {name}, {error}") from error
+    if isinstance(spec, MambaSpec):
+        sizes = [math.prod(shape) * dtype.itemsize for shape, dtype in zip(spec.shapes, spec.dtypes, strict=True)]
+    else:
+        sizes = [spec.unpadded_page_size_bytes]
+    if (actual := [view[0].numel() for view in views]) != sizes:
+        raise self_test_failed(f"{name} uses {actual} bytes of each block, but declares {sizes}")
+    if views[0].data_ptr() != registered.data_ptr():
+        raise self_test_failed(f"{name} does not use the memory that vLLM has allocated for it")
+    return views
+
+
+def _layer_facts(name: str, module: Any, spec: Any, views: Sequence[Tensor], ranks: int) -> LayerFacts:
+    # A model's config does not tell for certain which layers replicate their KV heads, so only a declaration counts.
+    shards = (1 if spec.tp_replicated else ranks) if isinstance(spec, MambaSpec) else spec.max_tp_shards or ranks
+    return LayerFacts(
+        name=name,
+        backend=module.get_attn_backend().get_name(),
+        format={"kind": type(spec).__name__, "spec": spec, "axes": [_axes(view) for view in views]},
+        runs=tuple(length for view in views for _, length in runs_of(view)),
+        replicas=1 if ranks % shards else ranks // shards,
+    )
+
+
+def _axes(view: Tensor) -> list[tuple[int, int]]:
+    """Return the position and size of a block's axes in memory order. Strides could depend on the cache's size."""
+    return sorted(
+        ((axis, size) for axis, size in enumerate(view.shape) if axis and size > 1),
+        key=lambda item: view.stride(item[0]),
+    )
 
 
 def _dtype_name(dtype: object) -> str:

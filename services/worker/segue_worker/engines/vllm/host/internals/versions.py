@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import vllm
 
@@ -13,3 +14,31 @@ _IS_0_32 = VERSION.startswith("0.32.")
 def uses_v1_runner(config: Any) -> bool:
     """Return whether the ranks use the older model runner, which only 0.32 has."""
     return _IS_0_32 and not config.use_v2_model_runner
+
+
+class CacheGroup(NamedTuple):
+    """A KV cache group. `manager` is the name of its manager's class, and `specs` has each layer's `KVCacheSpec`."""
+
+    manager: str
+    block_size: int
+    sliding_window: int | None
+    prefix_cacheable: bool
+    specs: Mapping[str, Any]
+
+
+def cache_group(group: Any) -> CacheGroup:
+    """Read an entry of `KVCacheConfig.kv_cache_groups`. In 0.32, the class of a layer's spec selects the manager."""
+    if not _IS_0_32:
+        manager, parameters = group.manager_cls.__name__, group.manager_config.params
+        window = parameters.sliding_window if manager == "SlidingWindowManager" else None
+        return CacheGroup(manager, group.block_size, window, group.prefix_cacheable, group.kv_cache_specs)
+    from vllm.v1.kv_cache_interface import UniformTypeKVCacheSpecs
+    from vllm.v1.kv_cache_spec_registry import KVCacheSpecRegistry
+
+    shared = group.kv_cache_spec
+    uniform = isinstance(shared, UniformTypeKVCacheSpecs)
+    specs = shared.kv_cache_specs if uniform else dict.fromkeys(group.layer_names, shared)
+    first = next(iter(specs.values()))
+    manager = KVCacheSpecRegistry.get_manager_class(first, group.role).__name__
+    window = first.sliding_window if manager == "SlidingWindowManager" else None
+    return CacheGroup(manager, shared.block_size, window, shared.prefix_cacheable, specs)
