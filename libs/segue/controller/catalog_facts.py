@@ -12,6 +12,8 @@ from enum import IntEnum
 MAX_CRASH_REPORTS = 256
 """The catalog and each router keep this many crash reports, and forget the oldest first."""
 MAX_PROMPTS_PER_CRASH = 1_024
+REMOTE_DEVICE = "remote"
+"""The first part of `Model.variant` if the model runs in a server whose KV cache Segue cannot reach."""
 
 
 class ReplicaState(IntEnum):
@@ -68,6 +70,7 @@ class Endpoint:
     tokenizer: str = ""
     names: tuple[str, ...] = ()
     aliases: tuple[str, ...] = ()
+    unresumable: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

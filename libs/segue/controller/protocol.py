@@ -11,13 +11,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from hashlib import blake2b
 
 from segue.controller.catalog_facts import ChunkEntry
 
 MAX_PROMPT_LOGPROBS = 1 << 19
 """Limit on prompt tokens times `Sampling.prompt_logprobs`. At up to 7 bytes each, the values fit one tunnel frame."""
+
+_PREDICTED_SLICE_TOKENS = 1_024
 
 
 class Tier(IntEnum):
@@ -88,6 +90,14 @@ class StatusCode(IntEnum):
     UNAVAILABLE = 14
 
 
+class SamplingFeature(StrEnum):
+    """A sampling feature that carries state from token to token, which an engine may be unable to resume."""
+
+    GRAMMAR = "grammar"
+    PENALTIES = "penalties"  # Presence and frequency. The repetition penalty treats prompt and output alike.
+    SEED = "seed"  # One that the client chose, and so expects to determine the answer.
+
+
 @dataclass(frozen=True, slots=True)
 class Sampling:
     """Sampling parameters. Zero disables a parameter. Ingress always sets `seed`, so a resume is reproducible."""
@@ -139,6 +149,7 @@ class GenerationRequest:
     preferred_worker: str = ""
     interrupted: bool = False
     tokenizer: str = ""
+    unresumable: bool = False
 
     def suits_tokenizer(self, tokenizer: str) -> bool:
         """Return whether a worker whose tokenizer has this digest may run the request."""
@@ -148,6 +159,11 @@ class GenerationRequest:
     def resumed(self) -> bool:
         """Whether the input ends with the output of earlier attempts."""
         return len(self.tokens) > self.output_start
+
+    @property
+    def predicted_limit(self) -> int:
+        """`max_new_tokens` for predicting waits. An unsliced answer's limit is often the whole context, and unused."""
+        return min(self.max_new_tokens, _PREDICTED_SLICE_TOKENS) if self.unresumable else self.max_new_tokens
 
     @property
     def tenant_tag(self) -> str:

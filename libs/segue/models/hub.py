@@ -63,6 +63,7 @@ def fetch(
     progress: Progress,
     check_model_type: Callable[[str], object],
     needs_tokenizer: bool,
+    needs_weights: bool = True,
 ) -> Path:
     """Return the local folder of a hub model, downloading it unless it is cached.
 
@@ -72,6 +73,7 @@ def fetch(
         progress: Called with the fraction of the weights downloaded so far.
         check_model_type: Called with the config's `model_type` before any weights are downloaded.
         needs_tokenizer: Whether the repository must have a tokenizer.json.
+        needs_weights: Whether to download the weights.
 
     Raises:
         ModelMissingError: If the model does not exist, or is private or gated.
@@ -81,8 +83,10 @@ def fetch(
     link = cache_dir / _link_name(model)
     required = ("config.json", TOKENIZER) if needs_tokenizer else ("config.json",)
     with _explained_errors(model):
-        if not _is_complete(link, required):
-            _publish(link, _cached_snapshot(model, required) or _download(model, required, progress, check_model_type))
+        # The link is published last, so it never leads to only some of the small files.
+        if not _has_files(link, (*required, *(_weight_files(link) if needs_weights else ()))):
+            snapshot = _cached_snapshot(model, required)
+            _publish(link, snapshot or _download(model, required, progress, check_model_type, needs_weights))
     return link
 
 
@@ -111,25 +115,30 @@ def _weight_files(folder: Path) -> list[str]:
     return sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
 
 
-def _is_complete(folder: Path, required: tuple[str, ...]) -> bool:
-    # Weights are downloaded last, so the optional files need no check.
-    return all((folder / name).is_file() for name in (*required, *_weight_files(folder)))
+def _has_files(folder: Path, names: tuple[str, ...]) -> bool:
+    return all((folder / name).is_file() for name in names)
 
 
 def _cached_snapshot(model: HubModel, required: tuple[str, ...]) -> Path | None:
     """Find a complete copy that another program, such as `hf download`, left in the hub cache."""
     config = try_to_load_from_cache(model.repository, "config.json", revision=model.revision)
-    if isinstance(config, str) and _is_complete(Path(config).parent, required):
-        return Path(config).parent
-    return None
+    if not isinstance(config, str):
+        return None
+    folder = Path(config).parent
+    # Weights are downloaded last, so the optional files need no check.
+    return folder if _has_files(folder, (*required, *_weight_files(folder))) else None
 
 
 def _download(
-    model: HubModel, required: tuple[str, ...], progress: Progress, check_model_type: Callable[[str], object]
+    model: HubModel,
+    required: tuple[str, ...],
+    progress: Progress,
+    check_model_type: Callable[[str], object],
+    needs_weights: bool,
 ) -> Path:
     progress(f"looking up {model} on the Hugging Face Hub", 0.0)
     commit, available = _look_up(model)
-    needed = (*required, _WEIGHTS_INDEX if _WEIGHTS_INDEX in available else _WEIGHTS)
+    needed = (*required, _WEIGHTS_INDEX if _WEIGHTS_INDEX in available else _WEIGHTS) if needs_weights else required
     missing = [name for name in needed if name not in available]
     if missing == [TOKENIZER]:
         raise NoTokenizerError(str(model))
@@ -148,7 +157,7 @@ def _download(
         get(name)
     label = f"downloading {model}"
     progress(label, 0.0)
-    shards = _weight_files(config.parent)
+    shards = _weight_files(config.parent) if needs_weights else []
     for index, name in enumerate(shards):
         get(name, _reporting_bar(progress, label, index, len(shards)))
     progress(label, 1.0)

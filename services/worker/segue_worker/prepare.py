@@ -35,6 +35,7 @@ def main() -> int:
             lambda stage, fraction: _print_event(stage=stage, fraction=fraction),
             require_family if args.engine == "native" else lambda _: None,
             args.tokenizer,
+            needs_weights=args.engine != "remote",
         )
     except ModelError as error:
         _print_event(error=str(error))

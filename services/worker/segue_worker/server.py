@@ -49,7 +49,7 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     catalog = open_channel(settings.catalog, service.transport, Role.CATALOG)
     service.on_close("catalog channel", partial(catalog.close, None))
     engine = await _create_engine(settings, service)
-    if settings.engine == "vllm" and "max_requests" not in settings.model_fields_set:
+    if settings.runs_vllm and "max_requests" not in settings.model_fields_set:
         # vLLM chooses its batch size by the GPU, and the default limit would leave most of a batch empty.
         settings = settings.model_copy(update={"max_requests": max(settings.max_requests, 2 * engine.describe().lanes)})
     bundle = await asyncio.to_thread(_read_bundle, settings, engine.describe().folder)
@@ -104,6 +104,12 @@ async def _create_engine(settings: WorkerSettings, service: Service) -> Engine:
         engine = await load_vllm_engine(settings)
         service.on_close("vLLM", engine.aclose)  # Startup may fail before the worker takes over the engine.
         return engine
+    if settings.engine == "remote":
+        from segue_worker.engines.remote.factory import load_remote_engine
+
+        remote = await load_remote_engine(settings)
+        service.on_close("vLLM server's client", remote.aclose)
+        return remote
     # Imported here so that other engines run without PyTorch.
     from segue_worker.engines.native.factory import load_native_engine
 
@@ -132,9 +138,9 @@ def _read_bundle(settings: WorkerSettings, folder: Path | None) -> Bundle:
 async def _open_storage(
     settings: WorkerSettings, service: Service, engine: Engine, catalog: grpc.aio.Channel
 ) -> KVStorage:
-    if settings.engine == "echo":
+    if settings.engine in ("echo", "remote"):
         return NullStorage(engine)
-    # Imported here so that an echo worker runs without the S3 client.
+    # Imported here so that those engines run without the S3 client.
     from segue_worker.kv_transfer.storage import open_storage, storage_settings
 
     storage = await open_storage(

@@ -7,6 +7,7 @@ import shlex
 from datetime import date
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal, Self
+from urllib.parse import urlsplit
 
 from pydantic import ByteSize, Field, FilePath, SecretStr, field_validator, model_validator
 
@@ -16,6 +17,7 @@ from segue.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, Serv
 
 MODEL = Group("Model")
 VLLM = Group("vLLM engine")
+REMOTE = Group("Remote engine")
 BATCHING = Group("Batching and admission")
 KV_CACHE = Group("KV cache on the device")
 LOCAL_TIERS = Group("RAM and SSD tiers")
@@ -35,9 +37,10 @@ class WorkerSettings(ServiceSettings):
     zone: str = Field("", description="Failure domain, such as a cloud zone")
     catalog: Address = Field("127.0.0.1:7004", description="HOST:PORT of the catalog")
 
-    engine: Annotated[Literal["native", "vllm", "echo"], MODEL] = Field(
+    engine: Annotated[Literal["native", "vllm", "remote", "echo"], MODEL] = Field(
         "native",
-        description="Inference engine: native (built in, on PyTorch), vllm, or echo, which only repeats the prompt",
+        description="Inference engine: native (built in, on PyTorch), vllm, remote (a running `vllm serve`), "
+        "or echo, which only repeats the prompt",
     )
     model: Annotated[str, MODEL] = Field(
         "HuggingFaceTB/SmolLM2-360M-Instruct",
@@ -92,11 +95,21 @@ class WorkerSettings(ServiceSettings):
         "", description="Engine arguments of `vllm serve`, as in --vllm-args='--tensor-parallel-size 2'"
     )
 
+    engine_url: Annotated[str, REMOTE] = Field("", description="URL of the vLLM server, such as http://127.0.0.1:8000")
+    engine_model: Annotated[str, REMOTE] = Field(
+        "", description="The model's name on the vLLM server; unset: the one that matches model or served_model_name"
+    )
+    engine_api_key: Annotated[SecretStr, REMOTE] = Field(SecretStr(""), description="The vLLM server's API key")
+    engine_ca_file: Annotated[FilePath | None, REMOTE] = Field(
+        None, description="PEM file of the vLLM server's private CA"
+    )
+
     lanes: Annotated[int, BATCHING] = Field(
         8,
         ge=1,
         le=1_024,
-        description="Maximum sequences in a batch (vLLM's max_num_seqs); 1 runs requests one after another",
+        description="Maximum sequences in a batch (vLLM's max_num_seqs); 1 runs requests one after another; "
+        "the remote engine's default is 256",
     )
     max_num_batched_tokens: Annotated[int, BATCHING] = Field(
         512, ge=2, le=65_536, description="Maximum tokens in one step, over all lanes"
@@ -210,9 +223,14 @@ class WorkerSettings(ServiceSettings):
         return self.served_model_name or Path(self.model).name.removesuffix(".gguf").partition("@")[0]
 
     @property
+    def runs_vllm(self) -> bool:
+        """Whether the model runs in vLLM, whose limits replace the defaults that suit the native engine."""
+        return self.engine in ("vllm", "remote")
+
+    @property
     def effective_engine_timeout_s(self) -> float:
         """`engine_timeout_s`, or the engine's default."""
-        return self.engine_timeout_s or (120.0 if self.engine == "vllm" else 30.0)
+        return self.engine_timeout_s or (120.0 if self.runs_vllm else 30.0)
 
     @field_validator("page_size", mode="before")
     @classmethod
@@ -234,6 +252,24 @@ class WorkerSettings(ServiceSettings):
         shlex.split(value)
         return value
 
+    @field_validator("engine_url")
+    @classmethod
+    def _check_engine_url(cls, value: str) -> str:
+        """Return the server's root. Clients are usually given its /v1 path, so that is accepted too."""
+        url = urlsplit(value)
+        is_plain = not (url.username or url.password or url.query or url.fragment)
+        if value and not (url.scheme in ("http", "https") and url.hostname and url.port != 0 and is_plain):
+            raise ValueError("expected http://HOST:PORT or https://HOST:PORT; an API key belongs in engine_api_key")
+        return value.rstrip("/").removesuffix("/v1")
+
+    @field_validator("engine_api_key")
+    @classmethod
+    def _check_engine_api_key(cls, value: SecretStr) -> SecretStr:
+        """The HTTP client would quote a key that is no valid header in its error."""
+        if not re.fullmatch(r"[!-~]*", key := value.get_secret_value().strip()):
+            raise ValueError("expected printable ASCII without spaces")
+        return SecretStr(key)
+
     @field_validator("advertise")
     @classmethod
     def _check_advertise(cls, value: str) -> str:
@@ -244,7 +280,7 @@ class WorkerSettings(ServiceSettings):
 
     @model_validator(mode="after")
     def _check_batch_size(self) -> Self:
-        if self.engine != "vllm" and self.lanes > 1 and self.max_num_batched_tokens <= self.lanes:
+        if not self.runs_vllm and self.lanes > 1 and self.max_num_batched_tokens <= self.lanes:
             raise ValueError(
                 f"max_num_batched_tokens is {self.max_num_batched_tokens} for {self.lanes} lanes; "
                 "set it higher than lanes"
@@ -255,6 +291,12 @@ class WorkerSettings(ServiceSettings):
     def _check_quantization(self) -> Self:
         if self.engine == "vllm" and self.quantization != "none":
             raise ValueError(f"quantization={self.quantization} is for the native engine; put vLLM's in vllm_args")
+        return self
+
+    @model_validator(mode="after")
+    def _check_remote(self) -> Self:
+        if (self.engine == "remote") != bool(self.engine_url):
+            raise ValueError("engine=remote and engine_url need each other; set both or neither")
         return self
 
     @model_validator(mode="after")

@@ -19,7 +19,8 @@ Under overload, freed capacity starts a wake round. Queued requests are planned 
 round, and a request that cannot use the slot passes it on. A new request is planned at once, so that an impossible one
 fails fast, but it then queues behind the requests that already wait, and so does the next slice of a long answer. A new
 request whose predicted wait is too long is shed (see `backlog`). A request that a worker pauses is resumed like one
-whose worker failed, except that nothing counts against it.
+whose worker failed, except that nothing counts against it. An `unresumable` request is retried only until its first
+token, and fails if it is interrupted later.
 
 Request ids can repeat, so each submission has its own number, its *origin*. Whatever workers and the network do, each
 submission gets:
@@ -503,7 +504,7 @@ class RouterMachine:
         elif self._begin_or_fence(state, Trigger.RESULT_COMPLETED, event):
             if reported < delivered:
                 self.fence.count(RouterFence.USAGE_MISMATCH, event)
-            if state.first_usage is None:
+            if state.first is None or state.first is attempt:  # Some engines learn their cache hits only at the end.
                 state.first_usage = result.usage
             self._store_result(attempt, result)
             # Predictions cover neither a prefix that is not advertised yet nor the work of prompt logprobs.
@@ -634,10 +635,16 @@ class RouterMachine:
     # --- Actions ---
 
     def _request_plan(self, state: RequestState, *, query_catalog: bool, skip_fast_path: bool = False) -> None:
-        """Request a new plan, or end the request if it is complete or out of retries."""
+        """Request a new plan, or end the request if it is complete, cannot be resumed or is out of retries."""
         finish_reason = state.finished_early()
         if finish_reason is not None:
             self._complete(state, finish_reason)
+        elif state.request.unresumable and state.delivered:
+            text = (
+                f"the answer was interrupted after {state.delivered} tokens ({state.last_failure or 'router lost'}), "
+                "and this model's engine cannot resume its grammar, penalties or seed; send the request again"
+            )
+            self._fail(state, StatusCode.UNAVAILABLE, text)
         elif state.failed_attempts >= self.knobs.max_attempts:
             text = f"{state.failed_attempts} attempts failed, the last one: {state.last_failure}; try again later"
             self._fail(state, StatusCode.UNAVAILABLE, text)
@@ -979,7 +986,7 @@ class RouterMachine:
 def _waiter(state: RequestState) -> Waiter:
     """Build the request's entry for a fair queue."""
     request = state.request
-    cost = float(len(request.tokens) + request.max_new_tokens)
+    cost = float(len(request.tokens) + request.predicted_limit)
     order = (not state.interrupted, -request.priority, state.arrival)
     return Waiter(*order, request.request_id, request.model, request.tenant, cost, state.admitted)
 

@@ -33,7 +33,7 @@ def estimate_demand(match: PrefixMatch, fleet: Fleet, best: Candidate | None) ->
     batch_size = view.heartbeat.lanes or 1
     if capacity := view.load.pages.total * view.heartbeat.page_tokens:
         batch_size = max(1, min(batch_size, capacity // match.total_tokens))
-    decode_ms = match.request.max_new_tokens * view.costs.decode_step_ms(batch_size) / batch_size
+    decode_ms = match.request.predicted_limit * view.costs.decode_step_ms(batch_size) / batch_size
 
     own = sum([len(view.assignments) for view in views]) + 1
     fraction = own / (own + sum([view.other_assignments for view in views]))

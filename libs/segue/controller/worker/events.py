@@ -130,10 +130,11 @@ class TokensSampled:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """Generation ended normally. `Quiesced` follows."""
+    """Generation ended normally. `Quiesced` follows. `cached_tokens`, if given, corrects `PrefillDone`."""
 
     assignment: AssignmentId
     finish_reason: FinishReason
+    cached_tokens: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

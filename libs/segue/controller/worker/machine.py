@@ -296,6 +296,9 @@ class WorkerMachine:
                     self._on_tokens(state, event)
             case Finished():
                 if state := self._state_for(event.assignment, Trigger.FINISHED, event):
+                    if event.cached_tokens is not None:
+                        state.cached_tokens = event.cached_tokens
+                        state.computed_tokens = len(state.offer.request.tokens) - event.cached_tokens
                     self._emit_result(state, ResultStatus.COMPLETED, event.finish_reason)
                     self._transition(state, Trigger.FINISHED, Phase.ENDING)
             case RunFailed():

@@ -10,6 +10,8 @@ out, a tenant may claim it from another under either of two rules:
    answer, whatever its size and the weights. Only a request without output may take the other's last assignment,
    and only after that has generated `MIN_RUN_TOKENS`, so two answers do not keep displacing each other.
 
+An `unresumable` answer is never paused once it has a token, so a claim may have to wait for it to end.
+
 Only the worker can decide this, because a tenant's requests reach it through several routers.
 """
 
@@ -188,10 +190,11 @@ class TenantShares:
             else:
                 has_run = any(last.generated_tokens >= MIN_RUN_TOKENS for last in holders)
                 may_pause = name == majority and has_run and not request.resumed
-            if not may_pause:
+            pausable = [one for one in holders if not (one.offer.request.unresumable and one.generated_tokens)]
+            if not (may_pause and pausable):
                 del donors[name]
                 continue
-            victims.append(max(holders, key=_pause_order))
+            victims.append(max(pausable, key=_pause_order))
             before = donor.held(resource)
             donor.remove(victims[-1])
             shortfall -= before - donor.held(resource)

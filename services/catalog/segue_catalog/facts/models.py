@@ -67,7 +67,11 @@ def name_value(name: str, fingerprints: Sequence[str], stored: KeyValue | None) 
 def bundle_value(endpoint: registration_pb2.Endpoint) -> bytes:
     """Return the etcd value that keeps a worker's bundle for the time when its name has no worker."""
     kept = registration_pb2.Endpoint(
-        models=endpoint.models, bundle=endpoint.bundle, tokenizer=endpoint.tokenizer, aliases=endpoint.aliases
+        models=endpoint.models,
+        bundle=endpoint.bundle,
+        tokenizer=endpoint.tokenizer,
+        aliases=endpoint.aliases,
+        unresumable=endpoint.unresumable,
     )
     return encode_proto(kept)
 
@@ -167,6 +171,7 @@ class ModelRegistry:
             # A name that SetName has given to another name's variants has no workers of its own.
             served = response.names.add(name=name, fingerprints=fingerprints, bundles=_rank_bundles(own or able))
             served.has_workers = bool(able)
+            served.unresumable.extend(sorted({feature for worker in able or own for feature in worker.unresumable}))
             for borrowed in () if own else served.bundles:
                 borrowed.ClearField("aliases")  # They belong to the other name.
         response.models.extend(registration_pb2.Model.FromString(kv.value) for kv in models)

@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Sequence
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
+from segue.controller.protocol import SamplingFeature
 from segue_ingress.errors import bad_request, context_exceeded
 from segue_ingress.inference.prompts import check_token_ids
 from segue_ingress.inference.request import InferenceRequest
@@ -36,6 +37,7 @@ def build_router_request(
         raise bad_request("The prompt is empty.", request.input_param, "invalid_value")
     check_token_ids(request.logit_bias, model, "logit_bias")
     check_token_ids(request.stop_token_ids, model, "stop_token_ids")
+    sampling = _sampling(request, grammar, model)
     return GenerationRequest(
         tenant=tenant.id,
         tenant_salt=tenant.salt,
@@ -44,11 +46,21 @@ def build_router_request(
         tokens=prompt_ids,
         output_start=len(prompt_ids),
         max_new_tokens=_max_new_tokens(request, len(prompt_ids), model),
-        sampling=_sampling(request, grammar, model),
+        sampling=sampling,
         stop_token_ids=_stop_token_ids(request, grammar, model),
         deadline_ms=int(settings.request_deadline_s * 1_000),
         priority=max(-_MAX_INT32, min(-request.priority, _MAX_INT32)),  # Routers serve higher values first.
+        unresumable=_is_unresumable(request, sampling, model),
     )
+
+
+def _is_unresumable(request: InferenceRequest, sampling: Sampling, model: ServedModel) -> bool:
+    used = {
+        SamplingFeature.GRAMMAR: bool(sampling.grammar),
+        SamplingFeature.PENALTIES: bool(sampling.presence_penalty or sampling.frequency_penalty),
+        SamplingFeature.SEED: request.seed is not None and sampling.temperature > 0,
+    }
+    return any(is_used and feature in model.unresumable for feature, is_used in used.items())
 
 
 def _sampling(request: InferenceRequest, grammar: str, model: ServedModel) -> Sampling:

@@ -7,6 +7,7 @@ whole context.
 Output is generated in slices, and a slice starts only if the bucket holds more than the running slices may still use.
 Any number of requests and choices therefore overdraw the bucket by at most one slice, plus the prompts that were
 admitted while slices ran. An answer without allowance waits between two slices, where it holds nothing on a worker.
+An unresumable answer is a single slice, however long it may become.
 """
 
 from __future__ import annotations

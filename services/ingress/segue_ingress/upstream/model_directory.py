@@ -41,6 +41,8 @@ class ListedModel:
     """In order of preference. There are several while a rollout changes the tokenizer or the chat template."""
     aliases: tuple[str, ...]
     """Those of all its bundles, so that an alias works from the first worker that has it to the last."""
+    unresumable: frozenset[str]
+    """The `SamplingFeature`s with which one of its workers cannot resume an answer."""
     first_seen_s: int
     """The Unix time at which this ingress first saw the model."""
 
@@ -169,6 +171,7 @@ class ModelDirectory:
                 fingerprints=tuple(model.fingerprint for model in variants),
                 bundles=tuple(name.bundles),
                 aliases=tuple(sorted({alias for bundle in name.bundles for alias in bundle.aliases})),
+                unresumable=frozenset(name.unresumable),
                 first_seen_s=previous.first_seen_s if previous is not None else int(time.time()),
             )
         without_workers = {name.name for name in response.names if not name.has_workers}

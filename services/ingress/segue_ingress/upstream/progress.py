@@ -2,6 +2,7 @@
 
 A request is resumed after the loss of its router, and after each *slice* of a long output. Workers reserve KV cache
 for all the tokens that a submission may generate, so slices keep one open-ended request from holding a whole context.
+An `unresumable` request is a single slice.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class Progress:
         self.attempts: list[AttemptReport] = []
         self.usage: Usage | None = None
         self.routers_used = 1
-        self._slice_tokens = slice_tokens
+        self._slice_tokens = request.max_new_tokens if request.unresumable else slice_tokens
         self._slice_start = 0
         self._last_attempt = 0  # The router's number for the last attempt of the previous slice.
         self._attempt_offset = 0  # Converts the current router's attempt numbers to those in `attempts`.

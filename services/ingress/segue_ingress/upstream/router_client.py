@@ -9,6 +9,7 @@ Every submission has a `generate` span, which links to the span of the submissio
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
@@ -44,6 +45,7 @@ SliceGate = Callable[[int], AbstractAsyncContextManager[object]]
 
 # The router enforces the deadline too. The slack lets its more specific error arrive first.
 _DEADLINE_SLACK_S = 0.5
+_MAX_DEADLINE_S = 86_400.0
 _MAX_ROUTER_LOSSES = 5  # Per request, so that one which crashes routers cannot keep doing so.
 _FULL_RETRY_RANGE_S = (0.05, 0.45)
 _REFUSED_RETRY_RANGE_S = (0.5, 1.5)
@@ -195,12 +197,23 @@ class RouterClient:
     async def _run_slice(
         self, progress: Progress, spans: _SubmissionSpans, on_tokens: TokenCallback, shared: SharedPrompt
     ) -> bool:
-        """Run the current slice within the deadline. Return False if `on_tokens` stopped the generation."""
-        timeout_s = progress.request.deadline_ms / 1_000
-        deadline = asyncio.get_running_loop().time() + timeout_s
+        """Run the current slice within the deadline. Return False if `on_tokens` stopped the generation.
+
+        The single slice of an unresumable answer gets a new deadline wherever another slice would have begun.
+        """
+        timeout_s, now = progress.request.deadline_ms / 1_000, asyncio.get_running_loop().time
+        deadlines = math.ceil(progress.slice_remaining / self._slice_tokens)
+        last_deadline = now() + min(deadlines * timeout_s, _MAX_DEADLINE_S)
+
+        async def on_batch(batch: TokenBatch) -> bool:
+            passed_boundary = len(progress.delivered) % self._slice_tokens < len(batch.tokens)
+            if deadlines > 1 and passed_boundary and not timeout.expired():
+                timeout.reschedule(now() + timeout_s + _DEADLINE_SLACK_S)
+            return await on_tokens(batch)
+
         try:
-            async with asyncio.timeout_at(deadline + _DEADLINE_SLACK_S) as timeout:
-                return await self._run_with_failover(progress, spans, on_tokens, shared, deadline)
+            async with asyncio.timeout(timeout_s + _DEADLINE_SLACK_S) as timeout:
+                return await self._run_with_failover(progress, spans, on_batch, shared, last_deadline)
         except TimeoutError:
             if timeout.expired():
                 raise errors.deadline_exceeded(timeout_s) from None

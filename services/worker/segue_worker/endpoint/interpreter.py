@@ -228,7 +228,7 @@ class Interpreter:
         if event.error:
             self._inbox.feed(RunFailed(assignment, event.error, event.invalid))
         elif not event.cancelled:
-            self._inbox.feed(Finished(assignment, event.finish_reason))
+            self._inbox.feed(Finished(assignment, event.finish_reason, event.cached_tokens))
         elif self.machine.phase(assignment) is not Phase.FENCED:  # The machine did not ask for this cancellation.
             self._inbox.feed(RunFailed(assignment, "the engine shut down"))
         self._inbox.feed(Quiesced(assignment))

@@ -64,6 +64,7 @@ class Observer:
             bundle=self._bundle.digest if self._bundle else "",
             tokenizer=self._machine.tokenizer,
             aliases=self._bundle.aliases if self._bundle else (),
+            unresumable=tuple(feature.value for feature in self.info.unresumable),
         )
 
     def load(self) -> Load:

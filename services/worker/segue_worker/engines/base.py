@@ -22,7 +22,8 @@ Checkpoints outlive their assignment. The engine announces each completed token 
 
 An engine honours every field of `Sampling` (see common.proto) or ends the job as invalid. In particular:
 
-- A request that is `resumed` counts its earlier output for penalties, `min_tokens` and the grammar.
+- A request that is `resumed` counts its earlier output for penalties, `min_tokens` and the grammar. An engine that
+  cannot do so lists the feature in `EngineInfo.unresumable`, and the ingress then marks such requests `unresumable`.
 - A grammar is compiled and evaluated without stalling the event loop or other jobs. The request's stop tokens are
   allowed wherever it may end, even before `min_tokens` if nothing else is.
 - A request that `scores_prompt` reuses no KV cache, but leaves its own for others.
@@ -55,6 +56,7 @@ from segue.controller.protocol import (
     PrefillCost,
     PromptLogprobs,
     Resident,
+    SamplingFeature,
     TierCost,
     TokenLogprobs,
 )
@@ -77,6 +79,7 @@ class EngineInfo:
         lanes: Maximum sequences in one batch.
         max_num_batched_tokens: Maximum tokens in one step.
         folder: The model's files, or None if the engine reads none.
+        unresumable: The features for which the engine cannot honour a `resumed` request.
     """
 
     model: Model
@@ -86,6 +89,7 @@ class EngineInfo:
     lanes: int
     max_num_batched_tokens: int
     folder: Path | None = None
+    unresumable: tuple[SamplingFeature, ...] = ()
 
 
 def catalog_groups(layout: Layout) -> tuple[LayerGroup, ...]:
@@ -242,7 +246,8 @@ class JobEnded:
     """A job's last event: the device no longer touches its memory.
 
     Exactly one of `finish_reason`, `error` and `cancelled` is set. `invalid` marks an error as the request's own fault,
-    which reaches the client as a 400 and is not retried.
+    which reaches the client as a 400 and is not retried. An engine that learns of its cache hits only now reports none
+    in `PrefillFinished`, and sets `cached_tokens` together with `finish_reason`.
     """
 
     assignment: AssignmentId
@@ -250,6 +255,7 @@ class JobEnded:
     error: str = ""
     cancelled: bool = False
     invalid: bool = False
+    cached_tokens: int | None = None
 
     @classmethod
     def from_error(cls, assignment: AssignmentId, error: Exception) -> JobEnded:

@@ -1,4 +1,4 @@
-"""A `KVStorage` that stores nothing, for the echo engine and for tests."""
+"""A `KVStorage` that stores nothing, for the echo and remote engines and for tests."""
 
 from __future__ import annotations
 

@@ -33,6 +33,8 @@ def resolve(
     progress: Progress,
     check_model_type: Callable[[str], object] = lambda _: None,
     tokenizer: Path | None = None,
+    *,
+    needs_weights: bool = True,
 ) -> Path:
     """Return a model's folder, downloading, converting or generating it on first use.
 
@@ -43,6 +45,7 @@ def resolve(
         check_model_type: Receives a hub model's `model_type`. An engine raises a `ModelError` from it to avoid
             downloading weights that it cannot run.
         tokenizer: The operator's tokenizer.json. It is checked first, and the model then needs none of its own.
+        needs_weights: If false, a folder may lack the weights, and none are downloaded.
 
     Raises:
         ModelError: If the model cannot be found, downloaded or converted.
@@ -53,14 +56,14 @@ def resolve(
         return _build_once(cache_dir, f"tiny-{_FORMAT_VERSION}", write_tiny, progress)
     path = Path(model).expanduser()
     if path.is_dir():
-        return _check_folder(path.resolve(), check_model_type, needs_tokenizer=tokenizer is None)
+        return _check_folder(path.resolve(), check_model_type, tokenizer is None, needs_weights)
     if path.is_file():
         return _from_gguf(path.resolve(), cache_dir, progress)
     looks_local = model.startswith((".", "/", "~")) or model.endswith(".gguf")
     if not looks_local and (hub_model := HubModel.parse(model)):
         from segue.models import hub
 
-        return hub.fetch(hub_model, cache_dir, progress, check_model_type, needs_tokenizer=tokenizer is None)
+        return hub.fetch(hub_model, cache_dir, progress, check_model_type, tokenizer is None, needs_weights)
     problem = "no such file or folder" if looks_local else "not a built-in model, a path or a hub id (owner/name)"
     raise ModelMissingError(
         f"model {model!r}: {problem}",
@@ -94,10 +97,12 @@ def _check_tokenizer(file: Path) -> None:
         ) from error
 
 
-def _check_folder(folder: Path, check_model_type: Callable[[str], object], needs_tokenizer: bool) -> Path:
+def _check_folder(
+    folder: Path, check_model_type: Callable[[str], object], needs_tokenizer: bool, needs_weights: bool
+) -> Path:
     if not (folder / "config.json").is_file():
         raise ModelFilesError(f"{folder} has no config.json", "Point --model at a Hugging Face model folder")
-    if not any(folder.glob("*.safetensors")):
+    if needs_weights and not any(folder.glob("*.safetensors")):
         raise ModelFilesError(
             f"{folder} has no .safetensors file", "Save the model with safetensors, or pass a .gguf file"
         )

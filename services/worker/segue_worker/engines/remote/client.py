@@ -1,0 +1,121 @@
+"""The HTTP client of one vLLM server."""
+
+from __future__ import annotations
+
+import json
+import re
+import ssl
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from typing import Any
+
+import httpx2
+
+from segue.service.errors import StartError
+from segue_worker.engines.base import InvalidJobError
+from segue_worker.engines.remote.completions import Json, ServerError
+from segue_worker.settings import WorkerSettings
+
+_CONNECT_TIMEOUT_S = 10.0
+_GET_TIMEOUT_S = 5.0
+_MAX_EVENT_BYTES = 128 << 20  # The first event repeats the prompt, and may have all its logprobs.
+_MAX_MESSAGE_CHARS = 300
+_INVALID_STATUSES = (400, 413, 422)
+
+
+class Client:
+    """Opens one connection per request, without a limit: the worker's lanes bound them.
+
+    Closing a stream's connection is how vLLM's API aborts a request. Idle connections are not kept either, because
+    reusing one races with the server's keep-alive timeout.
+
+    Raises:
+        StartError: If `engine_ca_file` is unusable.
+    """
+
+    def __init__(self, settings: WorkerSettings) -> None:
+        self.url = settings.engine_url
+        key = settings.engine_api_key.get_secret_value()
+        try:
+            tls = ssl.create_default_context(cafile=settings.engine_ca_file)
+        except OSError as error:
+            raise StartError(f"{settings.engine_ca_file} is unusable ({error})", remedy="give a PEM file") from None
+        self._http = httpx2.AsyncClient(
+            base_url=self.url,
+            headers={"Authorization": f"Bearer {key}"} if key else None,
+            verify=tls,
+            trust_env=False,  # A proxy that is meant for downloads must not see prompts.
+            limits=httpx2.Limits(max_connections=None, max_keepalive_connections=0),
+            timeout=httpx2.Timeout(None, connect=_CONNECT_TIMEOUT_S),  # The worker's watchdog times the streams.
+        )
+
+    async def aclose(self) -> None:
+        await self._http.aclose()
+
+    async def get(self, path: str) -> httpx2.Response:
+        """Return the response, whatever its status. Raises `ServerError` if there is none."""
+        try:
+            return await self._http.get(path, timeout=_GET_TIMEOUT_S)
+        except (httpx2.HTTPError, OSError) as error:
+            raise ServerError(f"no answer from the vLLM server ({_describe(error)})") from error
+
+    async def complete(self, body: Json) -> AsyncGenerator[Json, None]:
+        """Yield the events of a streamed completion. Closing the generator aborts the request.
+
+        Raises:
+            InvalidJobError: If the server refuses the request as invalid.
+            ServerError: If it fails the request, or the stream breaks off.
+        """
+        try:
+            async with self._http.stream("POST", "/v1/completions", json=body) as response:
+                if response.status_code != httpx2.codes.OK:
+                    raise _refusal(response.status_code, _parse(await response.aread()), body)
+                async for line in _lines(response.aiter_bytes()):
+                    if not line.startswith(b"data:"):
+                        continue
+                    if (data := line.removeprefix(b"data:").strip()) == b"[DONE]":
+                        return
+                    event = _parse(data)
+                    if isinstance(event.get("error"), dict):  # The engine's own checks run after the status is sent.
+                        raise _refusal(event["error"].get("code"), event, body)
+                    yield event
+        except (httpx2.HTTPError, OSError) as error:
+            raise ServerError(f"the connection to the vLLM server failed ({_describe(error)})") from error
+        raise ServerError("the vLLM server's stream ended early")
+
+
+async def _lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Split at line feeds only. The client's own splitter also takes the Unicode line breaks in generated text."""
+    partial = bytearray()
+    async for chunk in chunks:
+        *complete, rest = chunk.split(b"\n")
+        for line in complete:
+            yield bytes(partial) + line
+            partial.clear()
+        partial += rest
+        if len(partial) > _MAX_EVENT_BYTES:
+            raise ServerError(f"an event from the vLLM server exceeds {_MAX_EVENT_BYTES} bytes")
+
+
+def _parse(data: bytes) -> Json:
+    """Return a JSON object, or an empty one for anything else, such as a proxy's error page."""
+    try:
+        value = json.loads(data)
+    except ValueError:
+        return {}
+    return value if isinstance(value, dict) else {}
+
+
+def _refusal(status: object, answer: Mapping[str, Any], body: Json) -> Exception:
+    """Describe an error without tenant data, because the description reaches logs and traces."""
+    if status not in _INVALID_STATUSES:
+        return ServerError(f"the vLLM server answered with status {status}; see its log")
+    message = str(answer["error"].get("message", "")) if isinstance(answer.get("error"), dict) else ""
+    if "structured_outputs" in body and "grammar" in message.lower():
+        return InvalidJobError("the vLLM server cannot compile the grammar; simplify it")
+    # vLLM quotes a request's input only as an object or on further lines.
+    summary = re.split(r"[{\n]", message, maxsplit=1)[0][:_MAX_MESSAGE_CHARS].strip()
+    return InvalidJobError(f"the vLLM server refused the request: {summary or f'status {status}'}")
+
+
+def _describe(error: Exception) -> str:
+    return str(error) or type(error).__name__

@@ -1,0 +1,153 @@
+"""Translate a job into the body of a `/v1/completions` request, and the stream's events into tokens. No I/O.
+
+Every sampling parameter is sent, and the server's EOS is ignored, because the ingress has already applied the model's
+defaults. A resumed job's earlier output can only be sent as part of the prompt. That is faithful for the repetition
+penalty and `min_tokens`, but not for a grammar or for presence and frequency penalties.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import math
+import struct
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
+from segue_worker.engines.remote.lark import to_lark
+from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling
+
+Json = dict[str, Any]
+
+_MIN_TEMPERATURE = 0.01  # vLLM supports nothing between greedy decoding and this.
+_MAX_BIAS = 100.0  # vLLM's API clamps to this, and JSON has no infinity.
+_FINISH_REASONS = {None: FinishReason.UNSPECIFIED, "stop": FinishReason.STOP, "length": FinishReason.LENGTH}
+
+
+class ServerError(Exception):
+    """The server failed a request, or cannot be reached. Another server may succeed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One event of a stream. The last one has no tokens, and has `cached_tokens` if the server reports them."""
+
+    tokens: tuple[int, ...] = ()
+    logprobs: tuple[TokenLogprobs, ...] = ()
+    prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
+    finish_reason: FinishReason = FinishReason.UNSPECIFIED
+    cached_tokens: int | None = None
+
+
+def cache_salt(tenant_salt: str) -> str:
+    """Return the salt that keeps a tenant's prefixes apart in the server. The tenant's own cannot be derived from it."""
+    return hmac.new(tenant_salt.encode(), b"segue remote cache salt", "sha256").hexdigest()
+
+
+def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Json:
+    """Return the body of a job's request, without the model's name.
+
+    Args:
+        request: The job.
+        vocab: The size of the model's vocabulary.
+        seeded: Whether to send the seed.
+
+    Raises:
+        InvalidJobError: If no server could run the job.
+    """
+    _validate(request, vocab)
+    sampling, earlier_tokens = request.sampling, len(request.tokens) - request.output_start
+    stop_token_ids = [token for token in request.stop_token_ids if token < vocab]
+    body: Json = {
+        "prompt": request.tokens,
+        "max_tokens": request.max_new_tokens,
+        "min_tokens": min(max(0, sampling.min_tokens - earlier_tokens), request.max_new_tokens),
+        "temperature": 0.0 if sampling.temperature < _MIN_TEMPERATURE / 2 else max(sampling.temperature, _MIN_TEMPERATURE),
+        "top_p": sampling.top_p or 1.0,
+        "top_k": sampling.top_k if sampling.top_k < vocab else 0,
+        "min_p": sampling.min_p,
+        "repetition_penalty": sampling.repetition_penalty or 1.0,
+        "presence_penalty": sampling.presence_penalty,
+        "frequency_penalty": sampling.frequency_penalty,
+        "stop_token_ids": stop_token_ids,
+        "ignore_eos": True,
+        "cache_salt": cache_salt(request.tenant_salt),
+        "return_token_ids": True,
+        "stream": True,
+        "stream_options": {"include_usage": True},
+    }
+    if seeded:
+        body["seed"] = _choice_seed(sampling.seed, request.choice_index)
+    if sampling.logit_bias:
+        body["logit_bias"] = {token: min(max(bias, -_MAX_BIAS), _MAX_BIAS) for token, bias in sampling.logit_bias}
+    if sampling.grammar:
+        body["structured_outputs"] = {"grammar": to_lark(sampling.grammar, stop_token_ids)}
+    if width := max(sampling.logprobs, sampling.prompt_logprobs if request.scores_prompt else 0):
+        # A stream has the prompt's logprobs only as an echo, which is as wide as the output's.
+        body |= {"logprobs": width - 1, "echo": request.scores_prompt, "return_tokens_as_token_ids": True}
+    return body
+
+
+def read_event(event: Mapping[str, Any], request: GenerationRequest, *, first: bool) -> Step:
+    """Convert one event of a job's stream. `first` says that no earlier event had tokens.
+
+    Raises:
+        ServerError: If the server gave up on the request, or the event is malformed.
+    """
+    try:
+        if not event["choices"]:
+            cached = (event["usage"].get("prompt_tokens_details") or {}).get("cached_tokens")
+            return Step(cached_tokens=None if cached is None else min(max(int(cached), 0), len(request.tokens) - 1))
+        (choice,) = event["choices"]
+        if (reason := _FINISH_REASONS.get(choice.get("finish_reason"))) is None:
+            raise ServerError(f"the vLLM server ended the request with finish reason {choice['finish_reason']!r}")
+        tokens, sampling = tuple(choice["token_ids"]), request.sampling
+        if not all(type(token) is int and 0 <= token < 1 << 31 for token in tokens):
+            raise ValueError("invalid token id")
+        echoed = len(request.tokens) if first and tokens and request.scores_prompt else 0
+        rows = range(echoed, echoed + len(tokens)) if sampling.logprobs else ()
+        logprobs = tuple(_logprobs(choice["logprobs"], row, sampling.logprobs) for row in rows)
+        prompt = [_logprobs(choice["logprobs"], row, sampling.prompt_logprobs) for row in range(1, echoed)]
+    except (ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
+        raise ServerError(f"the server's answer is not in vLLM's format ({type(error).__name__})") from None
+    prompt_logprobs = PromptLogprobs(
+        tuple(entry.logprob for entry in prompt),
+        tuple(token for entry in prompt for token in entry.top_ids),
+        tuple(value for entry in prompt for value in entry.top_logprobs),
+    )
+    return Step(tokens, logprobs, prompt_logprobs, reason)
+
+
+def _validate(request: GenerationRequest, vocab: int) -> None:
+    for token in (min(request.tokens, default=0), max(request.tokens, default=0)):
+        if not 0 <= token < vocab:
+            raise InvalidJobError(f"token id {token} is outside the vocabulary of {vocab}")
+    sampling = request.sampling
+    validate_sampling(sampling, vocab)
+    validate_prompt_logprobs(request)
+    if request.resumed and (sampling.grammar or sampling.presence_penalty or sampling.frequency_penalty):
+        # The ingress sliced the answer before it learned that the model has such a worker.
+        raise ServerError("the remote engine cannot resume an answer with a grammar or penalties")
+
+
+def _choice_seed(seed: int, choice_index: int) -> int:
+    """Return a 63-bit seed, because vLLM's are signed and -1 means none. A sum would make adjacent seeds overlap."""
+    return int.from_bytes(hashlib.sha256(struct.pack("<QQ", seed, choice_index)).digest()[:8], "little") >> 1
+
+
+def _logprobs(table: Mapping[str, Any], row: int, width: int) -> TokenLogprobs:
+    """Read one position. The server lists the chosen token among the alternatives, even if it is not that likely."""
+    listed = [(int(key.removeprefix("token_id:")), _finite(value)) for key, value in table["top_logprobs"][row].items()]
+    top = sorted(listed, key=lambda entry: -entry[1])[: width - 1]
+    if len(top) < width - 1:
+        raise ValueError("too few alternatives")
+    chosen = _finite(table["token_logprobs"][row])
+    return TokenLogprobs(chosen, tuple(token for token, _ in top), tuple(value for _, value in top))
+
+
+def _finite(logprob: float | None) -> float:
+    """The server writes NaN as null."""
+    return MIN_LOGPROB if logprob is None or math.isnan(logprob) else max(float(logprob), MIN_LOGPROB)

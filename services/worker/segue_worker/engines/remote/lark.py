@@ -1,0 +1,49 @@
+"""Rewrite an llguidance grammar as the single text in Lark syntax that vLLM's API takes."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from segue_worker.engines.base import InvalidJobError
+
+# vLLM prefers XGrammar for any grammar that it can parse, and XGrammar ignores parts of a schema. It cannot parse this.
+_SELECT_LLGUIDANCE = "%llguidance {}"
+# Strings, regular expressions and comments come first, because an @ inside them is no reference.
+_REFERENCE = re.compile(r'"(?:[^"\\\n]|\\.)*"|(?://|#).*|/(?:[^/\\\n]|\\.)+/|@([\w-]+)')
+
+
+def to_lark(grammar: str, stop_token_ids: Sequence[int]) -> str:
+    """Return the grammar with its subgrammars inlined, followed by an optional stop token.
+
+    The server would otherwise end a grammar only with its tokenizer's EOS, which may not be the end of a chat turn.
+
+    Raises:
+        InvalidJobError: If the grammar is malformed.
+    """
+    try:
+        top, *others = _parts(grammar)
+        rules = {part["name"]: f"inlined_{index}" for index, part in enumerate(others)}
+        if "lark_grammar" in top:
+            lines = [_REFERENCE.sub(lambda found: rules[found[1]] if found[1] else found[0], top["lark_grammar"])]
+            lines += [f"{rules[part['name']]}: {_inline(part)}" for part in others]
+            top = {"lark_grammar": "\n".join(lines)}
+        answer = _inline(top)
+    except (ValueError, LookupError, TypeError):
+        raise InvalidJobError("the grammar is invalid; correct it") from None
+    stop = f"<[{','.join(map(str, stop_token_ids))}]>"
+    return f"{_SELECT_LLGUIDANCE}\nstart: answer {stop}?\nanswer: {answer}"
+
+
+def _parts(grammar: str) -> list[dict[str, Any]]:
+    if not grammar.lstrip().startswith("{"):
+        return [{"lark_grammar": grammar}]
+    return list(json.loads(grammar)["grammars"])
+
+
+def _inline(part: Mapping[str, Any]) -> str:
+    if "json_schema" in part:
+        return f"%json {json.dumps(part['json_schema'], ensure_ascii=False)}"
+    return f"%lark {{\n{part['lark_grammar']}\n}}"

@@ -1,0 +1,226 @@
+"""Find out at startup what a vLLM server serves and what it can do, by asking it and by running short requests."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import re
+import secrets
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import PurePosixPath
+
+import httpx2
+from tokenizers import Tokenizer
+
+from segue.controller.protocol import GenerationRequest, Sampling
+from segue.service.errors import StartError
+from segue.service.logs import get_logger
+from segue_worker.engines.base import InvalidJobError
+from segue_worker.engines.remote.client import Client
+from segue_worker.engines.remote.completions import ServerError, Step, read_event, request_body
+from segue_worker.settings import WorkerSettings
+
+GRAMMAR_FLAG = """--structured-outputs-config '{"backend": "guidance", "enable_in_reasoning": true}'"""
+
+_RETRY_S = 0.5
+_TEXT = "Seven wizards quickly judged 1984 boxes of frozen plums"
+_PROMPT_TOKENS = 8
+_DRAWS = 6
+
+log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class ServedModel:
+    """One entry of the server's model list. `root` is the hub id or the path from which it loaded the model."""
+
+    name: str
+    root: str
+    max_context: int
+
+
+@dataclass(frozen=True, slots=True)
+class Capabilities:
+    """What the probes found.
+
+    Attributes:
+        version: vLLM's version, or an empty string if the server does not tell.
+        cache_tokens: The size of its prefix cache, or None if it does not tell.
+        reports_cached_tokens: Whether its usage includes cache hits.
+        follows_grammars: Whether it enforces llguidance grammars from the first token.
+        draws_by_position: Whether a seeded draw depends only on the position, so that a resume repeats it.
+    """
+
+    version: str
+    cache_tokens: int | None
+    reports_cached_tokens: bool
+    follows_grammars: bool
+    draws_by_position: bool
+
+
+async def find_model(client: Client, settings: WorkerSettings) -> ServedModel:
+    """Wait up to `startup_wait_s` for the server, and return the model that the settings name, or else its first.
+
+    Raises:
+        StartError: If the server cannot be used, or does not serve that model.
+    """
+    models = await _list_models(client, settings.startup_wait_s)
+    if settings.engine_model:
+        wanted, matches = settings.engine_model, [model for model in models if model.name == settings.engine_model]
+    else:
+        wanted, matches = settings.served_model_name, [m for m in models if m.name == settings.served_model_name]
+        if "model" in settings.model_fields_set:
+            wanted, names = settings.model, {_last_part(settings.model), _last_part(settings.model_name)}
+            matches += [model for model in models if names & {_last_part(model.name), _last_part(model.root)}]
+        else:
+            matches += models
+    if not matches:
+        raise StartError(
+            f"the vLLM server at {client.url} serves {', '.join(model.name for model in models)}, not {wanted}",
+            remedy="if one of these is the same model, set engine_model (SEGUE_WORKER_ENGINE_MODEL) to that name",
+        )
+    return matches[0]
+
+
+def _last_part(model: str) -> str:
+    return PurePosixPath(model).name.partition("@")[0]
+
+
+async def _list_models(client: Client, wait_s: float) -> list[ServedModel]:
+    deadline, is_first = time.monotonic() + wait_s, True
+    while True:
+        try:
+            response = await client.get("/v1/models")
+            if not response.is_server_error:
+                break
+            problem = f"the vLLM server answered with status {response.status_code}"
+        except ServerError as error:
+            problem = str(error)
+        if time.monotonic() + _RETRY_S > deadline:
+            raise StartError(f"{client.url}: {problem}", remedy="start `vllm serve` there, or correct the URL")
+        if is_first:
+            log.warning("waiting for the vLLM server", url=client.url, error=problem)
+        is_first = False
+        await asyncio.sleep(_RETRY_S)
+    if response.status_code in (httpx2.codes.UNAUTHORIZED, httpx2.codes.FORBIDDEN):
+        raise StartError(
+            f"the vLLM server at {client.url} refuses access (status {response.status_code})",
+            remedy="put its API key in SEGUE_WORKER_ENGINE_API_KEY",
+        )
+    try:
+        # A LoRA adapter has a parent, and shares its context length.
+        cards = {card["id"]: card for card in response.json()["data"]}
+        bases = {name: cards[card.get("parent") or name] for name, card in cards.items()}
+        models = [ServedModel(name, str(base["root"]), int(base["max_model_len"])) for name, base in bases.items()]
+    except (ValueError, LookupError, TypeError, AttributeError):
+        models = []
+    if not models:
+        raise StartError(
+            f"{client.url}/v1/models does not answer as vLLM does (status {response.status_code})",
+            remedy="give the URL of a `vllm serve`, such as http://127.0.0.1:8000",
+        )
+    return models
+
+
+class Prober:
+    """Runs the probes on one model of a server. Their cache salt is random, so no tenant can reuse their KV cache."""
+
+    def __init__(self, client: Client, model: str, tokenizer: Tokenizer, vocab: int, timeout_s: float) -> None:
+        self._client = client
+        self._model = model
+        self._tokenizer = tokenizer
+        self._vocab = vocab
+        self._timeout_s = timeout_s
+        self._salt = secrets.token_hex(32)
+
+    async def probe(self) -> Capabilities:
+        """Run all probes. Each of their requests may take `timeout_s`.
+
+        Raises:
+            StartError: If the server cannot generate from token ids, or has another tokenizer.
+        """
+        try:
+            if not (health := await self._client.get("/health")).is_success:
+                raise ServerError(f"/health answers with status {health.status_code}")
+            await self._check_tokenizer()
+            greedy = await self._run(self._request(Sampling(), 1))
+            return Capabilities(
+                await self._version(),
+                await self._cache_tokens(),
+                greedy[-1].cached_tokens is not None,
+                await self._follows_grammars(),
+                await self._draws_by_position(),
+            )
+        except (ServerError, InvalidJobError, TimeoutError) as error:
+            problem = str(error) or f"no answer within {self._timeout_s:g} s"
+            raise StartError(
+                f"the vLLM server at {self._client.url} cannot run a test prompt ({problem})",
+                remedy="see its log; it must be vLLM 0.32 or later, without --tokens-only or --skip-tokenizer-init",
+            ) from error
+
+    def _request(self, sampling: Sampling, new_tokens: int) -> GenerationRequest:
+        # After random tokens, many continuations are likely.
+        tokens = tuple(random.Random(0).choices(range(self._vocab // 4, self._vocab // 2), k=_PROMPT_TOKENS))  # noqa: S311
+        return GenerationRequest("probe", "", tokens, len(tokens), new_tokens, tenant_salt=self._salt, sampling=sampling)
+
+    async def _run(self, request: GenerationRequest) -> list[Step]:
+        body = request_body(request, self._vocab, seeded=True) | {"model": self._model}
+        async with asyncio.timeout(self._timeout_s):
+            steps = [read_event(event, request, first=False) async for event in self._client.complete(body)]
+        if not _tokens(steps):
+            raise ServerError("it generated no token")
+        return steps
+
+    async def _check_tokenizer(self) -> None:
+        """Compare decoded text, because the server's tokenizer class may add tokens or a space of its own."""
+        body = request_body(self._request(Sampling(), 1), self._vocab, seeded=False)
+        body |= {"model": self._model, "prompt": _TEXT}
+        async with asyncio.timeout(self._timeout_s):
+            events = [event async for event in self._client.complete(body)]
+        try:
+            decoded = self._tokenizer.decode(events[0]["choices"][0]["prompt_token_ids"])
+        except (LookupError, TypeError, OverflowError):
+            raise ServerError("it returns no token ids") from None
+        if _TEXT.replace(" ", "").lower() not in decoded.replace(" ", "").lower():
+            raise StartError(
+                f"the model {self._model} at {self._client.url} has another tokenizer than the worker's model",
+                remedy="set `model` to the hub id or the folder of the server's model",
+            )
+
+    async def _follows_grammars(self) -> bool:
+        """A reasoning parser delays grammars, and on 0.32 an earlier request may have chosen another backend."""
+        start = self._vocab // 2
+        dictated = (start + 2, start, start + 1)
+        grammar = "start: " + " ".join(f"<[{token}]>" for token in dictated)
+        request = replace(self._request(Sampling(grammar=grammar), len(dictated)), stop_token_ids=(start + 3,))
+        try:
+            return _tokens(await self._run(request)) == dictated
+        except (ServerError, InvalidJobError):
+            return False
+
+    async def _draws_by_position(self) -> bool:
+        """Repeat each draw of one answer from its prefix. A majority decides, because 16 bits may change a draw."""
+        request = self._request(Sampling(temperature=2.0, seed=1), _DRAWS)
+        answer, repeated = _tokens(await self._run(request)), 0
+        for index in range(1, len(answer)):
+            resumed = replace(request, tokens=request.tokens + answer[:index], max_new_tokens=1)
+            repeated += _tokens(await self._run(resumed)) == (answer[index],)
+        return 2 * repeated >= _DRAWS
+
+    async def _version(self) -> str:
+        found = re.search(r'"version":\s*"([^"]*)"', (await self._client.get("/version")).text)
+        return found[1] if found else ""
+
+    async def _cache_tokens(self) -> int | None:
+        found = re.search(r"(?m)^vllm:cache_config_info\{(.*)\}", (await self._client.get("/metrics")).text)
+        config = dict(re.findall(r'(\w+)="([^"]*)"', found[1] if found else ""))
+        if config.get("enable_prefix_caching") == "False":
+            return 0
+        size = config.get("kv_cache_size_tokens", "")
+        return int(size) if size.isdecimal() else None
+
+
+def _tokens(steps: Sequence[Step]) -> tuple[int, ...]:
+    return tuple(token for step in steps for token in step.tokens)
