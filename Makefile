@@ -36,7 +36,7 @@ $(VENV)/.installed: $(VENV)/.runtime
 
 setup: $(VENV)/.installed  ## Install everything into .venv, including the linters and test tools.
 
-up: $(ENGINE_SETUP) $(VENV)/.runtime  ## Run a local cluster with a real model (ENGINE=vllm, ARGS="--workers 3 --port 8080").
+up: $(ENGINE_SETUP) $(VENV)/.runtime  ## Run a local cluster with a real model (ENGINE=vllm or remote, ARGS="--workers 3 --port 8080").
 	@$(BIN)/segue up $(ENGINE_ARGS) $(ARGS)
 
 demo: $(ENGINE_SETUP) $(VENV)/.runtime  ## Show a conversation surviving killed workers.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import shlex
@@ -13,6 +14,8 @@ from typing import Annotated, Literal
 
 import typer
 
+from segue.service.errors import StartError
+from segue.service.settings import SettingsError
 from segue_cli import up as up_command
 from segue_cli.cache.app import app as cache_commands
 from segue_cli.connection import ApiKey, ApiUrl, local_cluster
@@ -21,6 +24,7 @@ from segue_cli.decisions.app import app as decision_commands
 from segue_cli.discovery import DEFAULT_STATE
 from segue_cli.embedded.cluster import ClusterSpec, EngineName
 from segue_cli.embedded.models import DEFAULT_MODEL, DEMO_MODEL
+from segue_cli.embedded.remote import RemoteServer, find_server
 from segue_cli.embedded.vllm import interpreter_problem
 from segue_cli.keys.app import app as key_commands
 from segue_cli.secrets.command import secrets as secrets_command
@@ -47,7 +51,7 @@ Models = Annotated[
         "--model",
         metavar="MODEL",
         help="A Hugging Face model id, a model folder, a .gguf file, or tiny (random weights); may be repeated.",
-        show_default=DEFAULT_MODEL,
+        show_default=f"{DEFAULT_MODEL}, or the remote server's",
     ),
 ]
 Workers = Annotated[
@@ -112,6 +116,18 @@ def _choose_engine(
     return engine, {"vllm_python": python, "vllm_args": arguments}
 
 
+def _find_servers(engine: EngineName, urls: list[str], models: list[str], workers: int | None) -> list[RemoteServer]:
+    """Check the remote engine's options, and ask each server for its model."""
+    if (engine == "remote") != bool(urls):
+        raise typer.BadParameter("--engine remote and --engine-url need each other, and exclude --echo")
+    if urls and (workers or len(models) > 1):
+        raise typer.BadParameter("each --engine-url gets one worker: remove --workers, and give at most one --model")
+    try:
+        return [asyncio.run(find_server(url, models[0] if models else None)) for url in dict.fromkeys(urls)]
+    except (SettingsError, StartError) as error:
+        raise typer.BadParameter(str(error), param_hint="--engine-url") from None
+
+
 def _print_version(requested: bool) -> None:
     if requested:
         print(f"segue {metadata.version('segue')}")
@@ -131,7 +147,14 @@ def _global_options(
 def up(
     model: Models = None,
     workers: Workers = None,
-    engine: Engine = "native",
+    engine: Annotated[
+        Literal["native", "vllm", "remote"],
+        typer.Option(help="The built-in PyTorch engine, vLLM for GPUs and large models, or running vLLM servers."),
+    ] = "native",
+    engine_url: Annotated[
+        list[str] | None,
+        typer.Option(metavar="URL", help="A running `vllm serve`, for --engine remote; may be repeated."),
+    ] = None,
     vllm_python: VllmPython = None,
     vllm_args: VllmArgs = None,
     device: Device = "auto",
@@ -195,6 +218,7 @@ def up(
         threads=threads,
         port=up_command.default_port() if port is None else port,
         engine=engine_name,
+        servers=tuple(_find_servers(engine_name, engine_url or [], model or [], workers)),
         worker_settings=settings,
         model_options={
             "--alias": alias or (),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import tempfile
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +17,7 @@ from segue_cli.demo.api_client import ApiClient
 from segue_cli.embedded.children import Sink
 from segue_cli.embedded.cluster import Cluster, ClusterSpec, EngineName, run_cluster
 from segue_cli.embedded.models import DEMO_MODEL
+from segue_cli.embedded.remote import find_server
 from tests.support.engines import DEVICE, vllm_settings
 from tests.support.otlp import OtlpReceiver, otlp_receiver
 
@@ -89,6 +90,7 @@ async def deploy(
     *,
     state: Path | None = None,
     engine: EngineName = "native",
+    engine_urls: Sequence[str] = (),
     workers: int = 2,
     routers: int = 1,
     threads: int | None = None,
@@ -111,6 +113,7 @@ async def deploy(
                 device=DEVICE,
                 threads=threads,
                 engine=engine,
+                servers=tuple([await find_server(url, model) for url in engine_urls]),
                 otlp_endpoint=spans.endpoint,
                 worker_settings={**engine_settings, **(worker_settings or {})},
                 router_settings=router_settings or {},

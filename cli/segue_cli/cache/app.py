@@ -10,7 +10,7 @@ import typer
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_cli.cache import tables
-from segue_cli.cache.client import find_chunk, find_chunk_ids, follow_job, iter_chunks, read_chain
+from segue_cli.cache.client import find_chunk, find_chunk_ids, follow_job, iter_chunks, read_chain, remote_model_names
 from segue_cli.cache.inventory import OwnerSummary, chunk_to_json, fields_to_json, removals_to_json
 from segue_cli.connection import Json, connect, console, fail, run
 from segue_cli.output import bar, print_json
@@ -212,15 +212,23 @@ def purge(
     if not (dry_run or yes):
         typer.confirm(f"Permanently delete all chunks and responses of owner {owner}?", abort=True, err=True)
     request = maintenance_pb2.PurgeRequest(owner=owner, dry_run=dry_run, include_pinned=include_pinned)
+    unreachable = run(context.obj, remote_model_names)
     result = run(context.obj, lambda stub: follow_job(stub.Purge(request), maintenance_pb2.PurgeResponse(), as_json))
     if as_json:
-        print_json(removals_to_json(result, dry_run) | {"pinned": result.pinned, "volume_ids": list(result.volume_ids)})
+        kept = {"pinned": result.pinned, "volume_ids": list(result.volume_ids), "unreachable_models": unreachable}
+        print_json(removals_to_json(result, dry_run) | kept)
         return
     tables.print_removals(result.collected, dry_run)
     if result.pinned:
         console.print(f"{result.pinned} chunks are kept because of pins; use --include-pinned to delete them")
     if result.volume_ids:
         console.print(f"SSD volumes with copies to delete: {', '.join(result.volume_ids)}")
+    if unreachable:
+        console.print(
+            f"purge cannot reach vLLM's own cache in the remote servers of {', '.join(unreachable)}; "
+            "restart those servers to clear it",
+            markup=False,
+        )
 
 
 @app.command()

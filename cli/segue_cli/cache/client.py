@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from typing import Any, TypeVar
 
-from segue.contracts.v1 import chunks_pb2, maintenance_pb2
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2, registration_pb2
+from segue.controller.catalog_facts import REMOTE_DEVICE
 from segue_cli.connection import console, fail
 from segue_cli.output import bar
 
@@ -65,6 +66,13 @@ async def read_chain(stub: Any, listed: chunks_pb2.ListedChunk) -> list[chunks_p
             break
         chain.insert(0, page.chunks[0].chunk)
     return chain
+
+
+async def remote_model_names(stub: Any) -> list[str]:
+    """Return the served names that have a variant on the remote engine, whether or not a worker runs it now."""
+    listing = await stub.ListModels(registration_pb2.ListModelsRequest())
+    remote = {model.fingerprint for model in listing.models if model.variant.partition(".")[0] == REMOTE_DEVICE}
+    return [served.name for served in listing.names if remote.intersection(served.fingerprints)]
 
 
 async def follow_job(stream: AsyncIterator[JobMessage], result: JobMessage, silent: bool) -> JobMessage:

@@ -37,10 +37,11 @@ from segue_cli.embedded.models import (
 )
 from segue_cli.embedded.polling import WaitTimeoutError, poll
 from segue_cli.embedded.ports import NoFreePortError, PortTakenError, port_is_free
+from segue_cli.embedded.remote import RemoteServer
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from segue_cli.embedded.state import StateFolderError, load_tenant_secret, lock_state
 
-EngineName = Literal["native", "vllm", "echo"]
+EngineName = Literal["native", "vllm", "remote", "echo"]
 
 START_ERRORS = (
     BinaryNotFoundError,
@@ -73,6 +74,7 @@ class ClusterSpec:
         threads: Compute threads per worker. None divides the available cores equally.
         port: Port of the HTTP API. 0 chooses a free one.
         engine: The workers' engine. The echo engine needs no weights and ignores `models`.
+        servers: The remote engine's servers, which replace `models` and `workers`.
         model_cache: Folder for converted models.
         otlp_endpoint: URL of a trace collector.
         model_options: The NAME=VALUE arguments of each option that concerns only the model that is served as NAME.
@@ -91,6 +93,7 @@ class ClusterSpec:
     threads: int | None = None
     port: int = 0
     engine: EngineName = "native"
+    servers: tuple[RemoteServer, ...] = ()
     model_cache: Path = field(default_factory=default_cache)
     otlp_endpoint: str | None = None
     model_options: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -136,6 +139,8 @@ class Cluster:
         self.tenant_secret = load_tenant_secret(spec.state)
         # Echo workers publish the tiny model's tokenizer.
         self._models = {"echo": "tiny"} if spec.engine == "echo" else {served_name(m): m for m in spec.models}
+        if spec.engine == "remote":
+            self._models = {server.name: server.model for server in spec.servers}
         self._model_settings = settings_by_model(spec.model_options, self._models)
         self._supervisor = supervisor
         self._progress = progress
@@ -196,14 +201,13 @@ class Cluster:
             self.routers.append(self._spawn("router", address, settings, f"router-{index}" if index else "router"))
 
         self._progress("starting the ingress, loading the workers", 0.5)
-        for model in self.model_folders:
-            for _ in range(self.spec.workers):
-                name = f"worker-{len(self.workers)}"
-                self._spawn_worker(name, model)
-                if self.spec.engine == "vllm" and self.spec.device != "cpu":
-                    # vLLM sizes its KV cache by watching free GPU memory, which a second start would disturb.
-                    self._progress(f"{name} is starting vLLM, which can take minutes", 0.5)
-                    await self.workers[name].child.wait_started()
+        for model, settings in self._planned_workers():
+            name = f"worker-{len(self.workers)}"
+            self._spawn_worker(name, model, settings)
+            if self.spec.engine == "vllm" and self.spec.device != "cpu":
+                # vLLM sizes its KV cache by watching free GPU memory, which a second start would disturb.
+                self._progress(f"{name} is starting vLLM, which can take minutes", 0.5)
+                await self.workers[name].child.wait_started()
         self._spawn_ingress()
         for count, worker in enumerate(self.workers.values(), 1):
             await worker.child.wait_started()
@@ -245,7 +249,13 @@ class Cluster:
             for served in listing.names:
                 await catalog.SetName(registration_pb2.SetNameRequest(name=served.name), timeout=_CALL_TIMEOUT_S)
 
-    def _spawn_worker(self, name: str, model: str) -> None:
+    def _planned_workers(self) -> list[tuple[str, dict[str, str]]]:
+        """Return the served model of each worker, and the settings that only this worker has."""
+        if self.spec.engine == "remote":
+            return [(s.name, {"engine_url": s.url, "engine_model": s.engine_model}) for s in self.spec.servers]
+        return [(model, {}) for model in self.model_folders for _ in range(self.spec.workers)]
+
+    def _spawn_worker(self, name: str, model: str, own_settings: Mapping[str, str]) -> None:
         spec, address = self.spec, ServiceAddress.allocate()
         chunk_dir = spec.state / "workers" / name
         settings = {
@@ -257,8 +267,9 @@ class Cluster:
             "chunk_dir": str(chunk_dir),
             **self.s3_server.service_settings,
             **self._model_settings[model],
+            **own_settings,
         }
-        if spec.engine != "echo":
+        if spec.engine in ("native", "vllm"):
             num_workers = spec.workers * len(self.model_folders)
             gpu_share = os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or str(_GPU_SHARE / num_workers)
             settings |= {

@@ -109,6 +109,22 @@ async def test_a_name_that_is_set_to_other_variants_gets_their_bundle(catalog: R
     assert await listed(catalog, "a", "b") == [NEW.digest]
 
 
+async def test_a_name_is_as_unresumable_as_any_of_its_current_workers(catalog: RunningCatalog) -> None:
+    async def features(*workers: str) -> list[str]:
+        await catalog.wait_for_workers(*workers)
+        (served,) = (await catalog.stub.ListModels(registration_pb2.ListModelsRequest())).names
+        return list(served.unresumable)
+
+    bundle = {"bundle": OLD.digest, "tokenizer": OLD.tokenizer}
+    remote = registration("remote", make_model(), unresumable=["grammar"], **bundle)
+    await catalog.etcd.revoke_lease((await catalog.stub.Register(remote)).lease_id)
+    assert await features() == ["grammar"], "requests that wait for the worker's restart must not be sliced"
+    await catalog.stub.Register(registration("native", make_model(), **bundle))
+    assert await features("native") == []
+    await catalog.stub.Register(remote)
+    assert await features("native", "remote") == ["grammar"]
+
+
 async def test_aliases_outlive_their_workers_and_stay_with_their_name(catalog: RunningCatalog) -> None:
     async def names(*workers: str) -> dict[str, tuple[list[str], bool]]:
         await catalog.wait_for_workers(*workers)

@@ -34,11 +34,17 @@ class _TrackedAssignment:
     tunnel: int
     tenant: str
     suspect: int = 0  # Reset by the first token.
+    unresumable: bool = False
+    has_tokens: bool = False
     reserving: bool = False
     accepted: bool = False
     restoring: bool = False
     submitted: bool = False
     closed: bool = False  # Ended or cancelled, but not yet released.
+
+    @property
+    def pausable(self) -> bool:
+        return not (self.unresumable and self.has_tokens)
 
 
 class WorkerChecker:
@@ -85,6 +91,8 @@ class WorkerChecker:
                 raise self._violation(f"{event} did not stop {key}")
             if not state.accepted and not state.reserving:  # It was waiting for room, and had no pages.
                 del self.assignments[key]
+        if not all(before[key].pausable for key in _pauses(effects)):
+            raise Invariant.UNRESUMABLE.violated(f"{event} paused an unresumable answer among {_pauses(effects)}")
         self._check_shares({before[key].tenant for key in _pauses(effects)})
 
     def _check_shares(self, paused_tenants: set[str]) -> None:
@@ -92,9 +100,10 @@ class WorkerChecker:
         lanes = Counter(state.tenant for state in live if state.submitted)
         if lanes.total() > self._spec.lanes:
             raise Invariant.FAIRNESS.violated(f"{self._spec.name} submitted more requests than it has lanes: {lanes}")
+        most = max((lanes[state.tenant] for state in live if state.submitted and state.pausable), default=0)
         for state in live:
             waits = state.accepted and not state.restoring and not state.submitted
-            if waits and (lanes.total() < self._spec.lanes or lanes[state.tenant] + 1 < max(lanes.values())):
+            if waits and (lanes.total() < self._spec.lanes or lanes[state.tenant] + 1 < most):
                 raise Invariant.FAIRNESS.violated(f"{state.tenant} waits on {self._spec.name}, whose lanes are {lanes}")
         for tenant in paused_tenants:
             if all(state.tenant == tenant for state in live):
@@ -142,8 +151,10 @@ class WorkerChecker:
         claims = reasons[:1] == [DeclineReason.QUEUE_FULL] and not has_other_suspect and bool(_pauses(effects))
         match answers:
             case [] | [Reserve()] if claims or (answers and not reasons):
-                tenant = offer.request.tenant
-                self.assignments[offer.assignment] = _TrackedAssignment(event.tunnel, tenant, offer.suspect)
+                tracked = _TrackedAssignment(
+                    event.tunnel, offer.request.tenant, offer.suspect, offer.request.unresumable
+                )
+                self.assignments[offer.assignment] = tracked
                 return effects
             case [Reply(reply=reply) as decline] if reply.assignment == offer.assignment and not reply.accepted:
                 # An attempt that has already ended is a duplicate too, but this model does not remember those.
@@ -171,6 +182,7 @@ class WorkerChecker:
                 if not self._open_assignment(delta.assignment, effect).accepted:
                     raise self._violation(f"{delta.assignment} sent tokens before it was accepted")
                 self.assignments[delta.assignment].suspect = 0
+                self.assignments[delta.assignment].has_tokens = True
             case EmitResult(result=result):
                 state = self._open_assignment(result.assignment, effect)
                 if not state.accepted and result.status is not ResultStatus.CANCELLED:

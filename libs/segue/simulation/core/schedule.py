@@ -69,6 +69,7 @@ class RequestSpec:
         crashes_worker: Whether a worker crashes when it finishes the prefill (a "query of death").
         crashes_every: If not 0, a worker crashes when it has generated this many tokens for the request.
         crashes_at: If not 0, a worker crashes instead of generating the output token with this index.
+        unresumable: Whether the request must fail, rather than be resumed, after its first token.
     """
 
     name: str
@@ -86,6 +87,7 @@ class RequestSpec:
     crashes_worker: bool = False
     crashes_every: int = 0
     crashes_at: int = 0
+    unresumable: bool = False
 
     @property
     def prompt_tokens(self) -> int:

@@ -70,4 +70,5 @@ def build_request(spec: RequestSpec, delivered: tuple[int, ...], deadline_ms: in
         stop_token_ids=(STOP_TOKEN,),
         deadline_ms=max(1, deadline_ms),
         priority=spec.priority,
+        unresumable=spec.unresumable,
     )

@@ -142,6 +142,7 @@ def _requests(rng: random.Random, settings: Settings) -> tuple[RequestSpec, ...]
                 crashes_worker=(poison := rng.random()) < 0.03,
                 crashes_every=int(0.03 <= poison < 0.04),
                 crashes_at=2 * int(0.04 <= poison < 0.05),
+                unresumable=poison > 0.9,
             )
         )
     return tuple(requests)

@@ -122,6 +122,17 @@ def test_priority_orders_and_protects_only_within_a_tenant() -> None:
     assert device.started[3:] == [stream, urgent, later]
 
 
+def test_an_unresumable_answer_is_paused_only_before_its_first_token() -> None:
+    device = Device(lanes=4)
+    silent, *begun = device.fill("a", 4, unresumable=True)
+    for assignment in begun:
+        device.decode(assignment, MIN_RUN_TOKENS)
+    device.fill("b", 2)
+    assert device.paused == [silent] and device.lanes() == {"a": 3, "b": 1}
+    device.finish(begun[0])
+    assert device.lanes() == {"a": 2, "b": 2}
+
+
 def test_a_slice_does_not_overtake_a_waiting_request() -> None:
     device = Device(lanes=1)
     running, waiting = device.fill("a", 2)

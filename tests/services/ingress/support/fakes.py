@@ -229,6 +229,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
 
     def __init__(self, bundle: Bundle, max_context: int) -> None:
         self.bundles = {"m": [bundle]}
+        self.unresumable: list[str] = []
         self.fetched: list[str] = []
         self.call_count = 0
         self.responses: dict[tuple[str, str], bytes] = {}
@@ -247,7 +248,8 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
             references = [
                 registration_pb2.BundleRef(digest=b.digest, tokenizer=b.tokenizer, aliases=b.aliases) for b in bundles
             ]
-            response.names.add(name=name, fingerprints=[model.fingerprint], bundles=references)
+            served = response.names.add(name=name, fingerprints=[model.fingerprint], bundles=references)
+            served.unresumable.extend(self.unresumable)
         return response
 
     async def GetBundle(self, request: Any, context: Any) -> AsyncIterator[registration_pb2.GetBundleResponse]:

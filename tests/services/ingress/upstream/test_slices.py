@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import grpc
@@ -11,7 +12,7 @@ from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, Tok
 from segue.contracts.v1.router_pb2 import AttemptReport, TokensDelivery
 from segue_ingress.upstream.progress import Progress
 from tests.services.ingress.support.fakes import RouterCall, generates
-from tests.services.ingress.support.harness import running
+from tests.services.ingress.support.harness import Harness, eventually, running
 from tests.services.ingress.support.models import byte_level
 
 TOKENS = byte_level(()).encode("the quick brown fox jumps over the lazy dog", add_special_tokens=False).ids
@@ -27,6 +28,47 @@ async def test_slices_look_like_one_attempt(folder: Path) -> None:
         assert harness.metric("upstream_resubmissions_total") == 0
         await harness.wait_idle()
         assert not any(call.cancelled.is_set() for call in harness.router.calls)
+
+
+async def list_as_unresumable(harness: Harness, *features: str) -> None:
+    harness.catalog.unresumable = list(features)
+    models = harness.ingress.api.models
+    await eventually(lambda: models.list_models()[0].unresumable == set(features), "the model list is refreshed")
+
+
+async def test_only_an_answer_that_the_engine_cannot_resume_is_one_slice(folder: Path) -> None:
+    async def is_sliced(**fields: object) -> bool:
+        harness.router.calls.clear()
+        assert (await harness.chat(max_tokens=20, **fields)).json()["usage"]["completion_tokens"] == 20
+        first = harness.router.calls[0].submit
+        assert first.request.unresumable != first.sliced == (len(harness.router.calls) == 3)
+        return first.sliced
+
+    async with running(folder, generates(TOKENS), output_slice_tokens=8) as harness:
+        await list_as_unresumable(harness, "grammar", "penalties")
+        assert await is_sliced(temperature=1, seed=1, min_tokens=9, repetition_penalty=1.5)
+        assert not await is_sliced(response_format={"type": "json_object"})
+        assert not await is_sliced(presence_penalty=0.5) and not await is_sliced(frequency_penalty=-0.5)
+        await list_as_unresumable(harness, "seed")
+        assert await is_sliced(temperature=1) and await is_sliced(temperature=0, seed=1)
+        assert not await is_sliced(temperature=1, seed=1)
+
+
+async def test_an_unsliced_answer_gets_a_deadline_for_each_slice_that_it_would_have_had(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reschedule(timeout: asyncio.Timeout, when: float | None) -> None:
+        if when is not None and 4_000 < when - asyncio.get_running_loop().time() < 5_001:
+            deadlines.append(when)
+        original(timeout, when)
+
+    deadlines: list[float] = []
+    original = asyncio.Timeout.reschedule
+    monkeypatch.setattr(asyncio.Timeout, "reschedule", reschedule)
+    async with running(folder, generates(TOKENS), output_slice_tokens=8, request_deadline_s=5_000) as harness:
+        await list_as_unresumable(harness, "penalties")
+        await harness.chat(max_tokens=20, presence_penalty=1)
+        assert len(deadlines) == 3 and 14_000_000 < harness.router.calls[0].submit.request.deadline_ms <= 15_000_000
 
 
 async def test_a_stop_string_at_the_end_of_a_slice_starts_no_other(folder: Path) -> None:

@@ -55,6 +55,14 @@ async def test_downloads_only_needed_files_and_reports_progress(hub: Hub) -> Non
     assert fractions[-1] == 1
 
 
+async def test_the_remote_engine_downloads_no_weights(hub: Hub) -> None:
+    for _ in range(2):
+        await prepare(MODEL, hub.root / "segue", lambda *_: None, "remote")
+    assert hub.requested.count("info") == 1 and "chat_template.jinja" in hub.requested
+    assert not [name for name in hub.requested if name.endswith(".safetensors")]
+    assert (await download(hub) / "two.safetensors").is_file()
+
+
 async def test_second_start_makes_no_request(hub: Hub) -> None:
     folder = await download(hub)
     hub.requested.clear()

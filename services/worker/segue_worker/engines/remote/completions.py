@@ -43,7 +43,7 @@ class Step:
 
 
 def cache_salt(tenant_salt: str) -> str:
-    """Return the salt that keeps a tenant's prefixes apart in the server. The tenant's own cannot be derived from it."""
+    """Return the salt that keeps a tenant's prefixes apart in the server. It does not reveal the tenant's own."""
     return hmac.new(tenant_salt.encode(), b"segue remote cache salt", "sha256").hexdigest()
 
 
@@ -65,7 +65,9 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
         "prompt": request.tokens,
         "max_tokens": request.max_new_tokens,
         "min_tokens": min(max(0, sampling.min_tokens - earlier_tokens), request.max_new_tokens),
-        "temperature": 0.0 if sampling.temperature < _MIN_TEMPERATURE / 2 else max(sampling.temperature, _MIN_TEMPERATURE),
+        "temperature": 0.0
+        if sampling.temperature < _MIN_TEMPERATURE / 2
+        else max(sampling.temperature, _MIN_TEMPERATURE),
         "top_p": sampling.top_p or 1.0,
         "top_k": sampling.top_k if sampling.top_k < vocab else 0,
         "min_p": sampling.min_p,

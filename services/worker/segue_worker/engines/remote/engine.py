@@ -155,7 +155,9 @@ class RemoteEngine:
                     first, *_, last = [time.monotonic() async for _ in self._client.complete(self._body(request))]
             except (ServerError, ValueError, TimeoutError) as error:
                 problem = str(error) or "no answer in time"
-                raise StartError(f"the vLLM server cannot run a test prompt ({problem})", remedy="see its log") from error
+                raise StartError(
+                    f"the vLLM server cannot run a test prompt ({problem})", remedy="see its log"
+                ) from error
             self._costs.record(1e3 * (last - first) / (WARMUP_NEW_TOKENS - 1), decodes=1)
             self._costs.record(1e3 * (first - started), prefill_tokens=length, context=length, first_token=True)
         self._costs.warming_up = False
@@ -381,7 +383,9 @@ class RemoteEngine:
         self._prefilled_tokens += length - cached_tokens
         # The time after a long hit is mostly that of sending the prompt, and says little about the prefill rate.
         if job.solo_prefill_ms is not None and 2 * cached_tokens < length and not job.request.scores_prompt:
-            self._costs.record(job.solo_prefill_ms, prefill_tokens=length - cached_tokens, context=length, first_token=True)
+            self._costs.record(
+                job.solo_prefill_ms, prefill_tokens=length - cached_tokens, context=length, first_token=True
+            )
 
     def _emit_tokens(self, job: _Job, step: Step) -> None:
         self._emit(TokensGenerated(job.assignment, step.tokens, step.logprobs, step.prompt_logprobs))

@@ -93,7 +93,9 @@ def _read_model(settings: WorkerSettings) -> tuple[Path, Tokenizer, int]:
         ) from error
 
 
-def _describe(settings: WorkerSettings, served: ServedModel, found: Capabilities, folder: Path, vocab: int) -> EngineInfo:
+def _describe(
+    settings: WorkerSettings, served: ServedModel, found: Capabilities, folder: Path, vocab: int
+) -> EngineInfo:
     """Describe the model. The weights are out of reach, so its name in the API stands for them in the fingerprint."""
     weights = derive("weights", "remote", settings.model_name, (folder / "config.json").read_bytes()).hex()
     version = re.sub(r"[^a-z0-9]", "_", found.version.lower()) or "unknown"

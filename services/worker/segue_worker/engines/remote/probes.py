@@ -163,7 +163,9 @@ class Prober:
     def _request(self, sampling: Sampling, new_tokens: int) -> GenerationRequest:
         # After random tokens, many continuations are likely.
         tokens = tuple(random.Random(0).choices(range(self._vocab // 4, self._vocab // 2), k=_PROMPT_TOKENS))  # noqa: S311
-        return GenerationRequest("probe", "", tokens, len(tokens), new_tokens, tenant_salt=self._salt, sampling=sampling)
+        return GenerationRequest(
+            "probe", "", tokens, len(tokens), new_tokens, tenant_salt=self._salt, sampling=sampling
+        )
 
     async def _run(self, request: GenerationRequest) -> list[Step]:
         body = request_body(request, self._vocab, seeded=True) | {"model": self._model}

@@ -1,0 +1,50 @@
+"""Ask running vLLM servers what they serve, before the local cluster downloads a file or starts a process."""
+
+from __future__ import annotations
+
+import os
+from contextlib import aclosing
+from dataclasses import dataclass
+
+from segue.service.settings import load
+from segue_cli.embedded.models import served_name
+from segue_worker.settings import WorkerSettings
+
+
+@dataclass(frozen=True)
+class RemoteServer:
+    """A `vllm serve` that gets one worker.
+
+    Attributes:
+        url: Its root.
+        engine_model: Its name for the model.
+        model: The hub id or folder that has the model's tokenizer and configuration.
+        name: The model's name in Segue's API.
+    """
+
+    url: str
+    engine_model: str
+    model: str
+    name: str
+
+
+async def find_server(url: str, model: str | None) -> RemoteServer:
+    """Find `model` on the server at `url`. Without one, take the server's own, and keep the name that its clients use.
+
+    Raises:
+        SettingsError: If the URL or one of the user's `SEGUE_WORKER_*` variables is invalid.
+        StartError: If the server cannot be reached, or does not serve the model.
+    """
+    # Importing the HTTP client would slow every other command down.
+    from segue_worker.engines.remote.client import Client
+    from segue_worker.engines.remote.probes import find_model
+
+    flags = ["--engine=remote", f"--engine-url={url}", "--startup-wait-s=0.1"]
+    if model:
+        flags += [f"--model={model}", f"--served-model-name={served_name(model)}"]
+    variables = {name: value for name, value in os.environ.items() if name.startswith("SEGUE_WORKER_ENGINE_")}
+    settings = load(WorkerSettings, flags, variables)
+    async with aclosing(Client(settings)) as client:
+        found = await find_model(client, settings)
+    name = served_name(model) if model else found.name
+    return RemoteServer(settings.engine_url, found.name, model or found.root, name)

@@ -1,0 +1,29 @@
+"""A model folder without weights, and a scripted server of that model."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from tokenizers import Tokenizer
+
+from segue_worker.engines.remote import client
+from segue_worker.models.tiny import write_tiny_without_weights
+from tests.services.worker.engines.remote.scripted_server import ScriptedServer, listening
+
+
+@pytest.fixture(scope="session")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("weightless")
+    write_tiny_without_weights(folder)
+    assert not list(folder.glob("*.safetensors"))
+    return folder
+
+
+@pytest.fixture
+async def server(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScriptedServer]:
+    monkeypatch.setattr(client, "_GET_TIMEOUT_S", 100.0)
+    monkeypatch.setattr(client, "_CONNECT_TIMEOUT_S", 100.0)
+    async with listening(ScriptedServer(Tokenizer.from_file(str(folder / "tokenizer.json")), str(folder))) as server:
+        yield server

@@ -1,0 +1,108 @@
+"""A stand-in for `vllm serve` on a real socket, for the faults that a real server cannot be made to show."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from tokenizers import Tokenizer
+
+
+@dataclass
+class Call:
+    """One completion request, which the test answers."""
+
+    body: dict[str, Any]
+    writer: asyncio.StreamWriter
+    closed: asyncio.Event = field(default_factory=asyncio.Event)
+    started: bool = False
+
+    def event(self, event: object) -> None:
+        if not self.started:
+            self.writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n")
+        self.started = True
+        data = event if isinstance(event, str) else json.dumps(event, ensure_ascii=False)
+        self.writer.write(f": keep-alive\n\ndata: {data}\n\n".encode())
+
+    def tokens(self, *tokens: int, finish_reason: str | None = None, **fields: object) -> None:
+        # U+2028 is a line break to `str.splitlines`, and vLLM does not escape it.
+        self.event({"choices": [{"text": "\u2028", "token_ids": tokens, "finish_reason": finish_reason, **fields}]})
+
+    def finish(self, *tokens: int, reason: str = "length", cached_tokens: int = 0, **fields: object) -> None:
+        self.tokens(*tokens, finish_reason=reason, **fields)
+        self.event({"choices": [], "usage": {"prompt_tokens_details": {"cached_tokens": cached_tokens}}})
+        self.event("[DONE]")
+        self.writer.close()
+
+    def respond(self, status: int, body: object) -> None:
+        text = body if isinstance(body, str) else json.dumps(body)
+        self.writer.write(f"HTTP/1.1 {status} X\r\nConnection: close\r\n\r\n{text}".encode())
+        self.writer.close()
+
+
+@dataclass
+class ScriptedServer:
+    """Answers completions by itself while `automatic` is set, as startup needs. Later ones arrive in `calls`."""
+
+    tokenizer: Tokenizer
+    root: str
+    url: str = ""
+    key: str = ""
+    healthy: bool = True
+    automatic: bool = True
+    follows_grammars: bool = True
+    draws_by_position: bool = True
+    calls: asyncio.Queue[Call] = field(default_factory=asyncio.Queue)
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(asyncio.IncompleteReadError, ConnectionError):
+            first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
+            headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in lines)}
+            call = Call(json.loads(await reader.readexactly(int(headers.get("content-length", 0))) or "{}"), writer)
+            self._route(first.split()[1], headers, call)
+            with suppress(ConnectionError):
+                await reader.read()
+            call.closed.set()
+        writer.close()
+
+    def _route(self, path: str, headers: dict[str, str], call: Call) -> None:
+        pages = {
+            "/v1/models": {"data": [{"id": "served", "root": self.root, "max_model_len": 200_000}]},
+            "/version": {"version": "0.35.0"},
+            "/metrics": 'vllm:cache_config_info{enable_prefix_caching="True",kv_cache_size_tokens="1024"} 1.0',
+        }
+        if self.key and headers.get("authorization") != f"Bearer {self.key}":
+            call.respond(401, "")
+        elif path == "/health":
+            call.respond(200 if self.healthy else 503, "")
+        elif path in pages:
+            call.respond(200, pages[path])
+        elif path != "/v1/completions":
+            call.respond(404, "")
+        elif self.automatic:
+            prompt = call.body["prompt"]
+            ids = self.tokenizer.encode(prompt).ids if isinstance(prompt, str) else prompt
+            call.finish(*self._answer(call.body, len(ids)), prompt_token_ids=ids)
+        else:
+            self.calls.put_nowait(call)
+
+    def _answer(self, body: dict[str, Any], position: int) -> Sequence[int]:
+        if "structured_outputs" in body and self.follows_grammars:
+            return [int(part.partition("]")[0]) for part in body["structured_outputs"]["grammar"].split("<[")[2:]]
+        start = position % 100 if self.draws_by_position else 0
+        return range(start, start + body["max_tokens"])
+
+
+@asynccontextmanager
+async def listening(server: ScriptedServer, tls: ssl.SSLContext | None = None) -> AsyncIterator[ScriptedServer]:
+    listener = await asyncio.start_server(server.serve, "127.0.0.1", 0, ssl=tls, backlog=1_024)
+    server.url = f"{'https' if tls else 'http'}://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+    try:
+        yield server
+    finally:
+        listener.close()

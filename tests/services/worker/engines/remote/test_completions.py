@@ -1,0 +1,84 @@
+"""Jobs become `/v1/completions` requests that leave nothing to the server's defaults, and events become tokens."""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import replace
+
+import pytest
+from llguidance import LLMatcher, LLTokenizer
+
+from segue.controller.protocol import GenerationRequest, PromptLogprobs, Sampling, TokenLogprobs
+from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
+from segue_worker.engines.remote.completions import Json, ServerError, read_event, request_body
+from segue_worker.engines.remote.lark import to_lark
+
+REQUEST = GenerationRequest("r", "m", (5, 6, 7), 3, 10, "tenant-name", "ab" * 32, stop_token_ids=(1, 9_999))
+
+
+def body_of(sampling: Sampling | None = None, **fields: object) -> Json:
+    return request_body(replace(REQUEST, sampling=sampling or Sampling(), **fields), 100, seeded=True)
+
+
+def test_the_servers_defaults_and_eos_do_not_apply() -> None:
+    neutral = {"temperature": 0, "top_p": 1, "top_k": 0, "min_p": 0, "repetition_penalty": 1, "presence_penalty": 0}
+    assert body_of().items() >= (neutral | {"frequency_penalty": 0, "ignore_eos": True}).items()
+    assert body_of()["stop_token_ids"] == [1]
+
+
+def test_each_tenant_has_a_salt_that_reveals_nothing() -> None:
+    text = json.dumps(body_of())
+    assert REQUEST.tenant not in text and REQUEST.tenant_salt not in text
+    assert body_of(request_id="next")["cache_salt"] == body_of()["cache_salt"]
+    assert body_of(tenant_salt="cd" * 32)["cache_salt"] != body_of()["cache_salt"]
+
+
+def test_values_stay_within_the_apis_ranges() -> None:
+    body = body_of(Sampling(temperature=1e-30, seed=2**64 - 1, logit_bias=((3, -math.inf),), min_tokens=50))
+    assert (body["temperature"], body["logit_bias"], body["min_tokens"]) == (0, {3: -100}, 10)
+    assert 0 <= body["seed"] < 2**63 and body_of(choice_index=1)["seed"] != body_of()["seed"]
+    with pytest.raises(InvalidJobError, match="outside the vocabulary"):
+        body_of(tokens=(5, 6, 100))
+
+
+def test_a_resumed_answer_counts_its_output_or_is_refused() -> None:
+    resumed = body_of(Sampling(min_tokens=5, repetition_penalty=1.5, prompt_logprobs=2), output_start=1)
+    assert resumed["min_tokens"] == 3 and "echo" not in resumed
+    for sampling in (Sampling(grammar='start: "a"'), Sampling(presence_penalty=1), Sampling(frequency_penalty=-1)):
+        with pytest.raises(ServerError, match="cannot resume"):
+            body_of(sampling, output_start=1)
+
+
+def test_an_echo_supplies_the_prompts_logprobs_at_their_own_width() -> None:
+    sampling = Sampling(logprobs=3, prompt_logprobs=2)
+    assert body_of(sampling).items() >= {"logprobs": 2, "echo": True}.items()
+    best = {"token_id:20": -0.5, "token_id:21": -1.0}
+    table = {
+        "token_logprobs": [None, -3.0, None, -4.0],
+        "top_logprobs": [None, {"token_id:6": -3.0} | best, {"token_id:7": None} | best, {"token_id:8": -4.0} | best],
+    }
+    event = {"choices": [{"token_ids": [8], "logprobs": table}]}
+    step = read_event(event, replace(REQUEST, sampling=sampling), first=True)
+    assert step.logprobs == (TokenLogprobs(-4.0, (20, 21), (-0.5, -1.0)),)
+    assert step.prompt_logprobs == PromptLogprobs((-3.0, MIN_LOGPROB), (20, 20), (-0.5, -0.5))
+
+
+def test_subgrammars_are_inlined_and_any_stop_token_may_follow() -> None:
+    parts = [
+        {"lark_grammar": 'start: "\\"@g1" /@g1\\/?/ (@g1 | @g10)'},
+        {"name": "g1", "json_schema": {"const": "@g10}"}},
+        {"name": "g10", "lark_grammar": 'start: answer\nanswer: "b"+ // comment'},
+    ]
+    lark, tokenizer = to_lark(json.dumps({"grammars": parts}), [0, 1]), LLTokenizer("byte")
+
+    def may_stop_after(text: str) -> bool:
+        matcher = LLMatcher(tokenizer, LLMatcher.grammar_from_lark(lark), log_level=0)
+        assert not matcher.get_error()
+        return matcher.consume_tokens(list(text.encode())) and all(matcher.compute_logit_bias()[:2])
+
+    assert may_stop_after('"@g1@g1"@g10}"') and may_stop_after('"@g1@g1/bb')
+    assert not may_stop_after('"@g1@g1') and not may_stop_after('"@g1@g1c')
+    for malformed in ("{", '{"grammars": []}', '{"grammars": [{"lark_grammar": "start: @other"}]}'):
+        with pytest.raises(InvalidJobError):
+            to_lark(malformed, [0])

@@ -1,0 +1,164 @@
+"""The remote engine streams, aborts and fails jobs, and stops its worker when the server is down."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+
+import pytest
+
+from segue.controller.protocol import FinishReason, Sampling
+from segue.supervision import handle_crashes
+from segue_worker.engines.base import JobEnded
+from segue_worker.engines.remote.factory import load_remote_engine
+from segue_worker.settings import WorkerSettings
+from tests.services.worker.engines.driver import Driver, Run, prompt
+from tests.services.worker.engines.remote.scripted_server import Call, ScriptedServer
+from tests.services.worker.harness import until
+
+GRAMMAR = {"sampling": Sampling(grammar="start: <[10]> <[11]>"), "stop_token_ids": (1,)}
+
+
+@asynccontextmanager
+async def driving(server: ScriptedServer, **settings: object) -> AsyncIterator[Driver]:
+    engine = await load_remote_engine(WorkerSettings(engine="remote", engine_url=server.url, **settings))
+    async with aclosing(engine):
+        driver = Driver(engine)
+        await engine.warm_up()
+        server.automatic = False
+        yield driver
+
+
+@pytest.fixture
+async def driver(server: ScriptedServer) -> AsyncIterator[Driver]:
+    async with driving(server) as driver:
+        yield driver
+
+
+async def start(driver: Driver, server: ScriptedServer, length: int = 10, **fields: object) -> tuple[Run, Call]:
+    return driver.submit(driver.reserve(prompt(length), **fields)), await server.calls.get()
+
+
+async def ending(driver: Driver, run: Run) -> JobEnded:
+    (event,) = (await driver.finish(run)).events_of(JobEnded)
+    return event
+
+
+async def test_a_long_prompt_streams_and_ends_with_the_servers_hits(driver: Driver, server: ScriptedServer) -> None:
+    run, call = await start(driver, server, 100_000)
+    call.tokens(7, 8, prompt_token_ids=call.body["prompt"])
+    await until(lambda: run.tokens == (7, 8))
+    call.finish(9, 10, cached_tokens=64)
+    assert await ending(driver, run) == JobEnded(run.assignment, FinishReason.LENGTH, cached_tokens=64)
+    assert (run.tokens, run.ranges, driver.engine.stats().largest_group.reserved) == ((7, 8, 9, 10), [], 0)
+
+
+async def test_every_lane_gets_a_connection_and_cancelling_closes_it(driver: Driver, server: ScriptedServer) -> None:
+    runs = [driver.submit(driver.reserve(prompt(10), 1_000)) for _ in range(driver.info.lanes)]
+    calls = [await server.calls.get() for _ in runs]
+    assert driver.engine.queue_ms() >= 1_000 * driver.engine.decode_costs()[0].step_ms > 0
+    for call in calls[::2]:
+        call.tokens(7)
+    await until(lambda: sum(len(run.tokens) for run in runs) == len(calls[::2]))
+    for run in runs:
+        driver.engine.cancel(run.assignment)
+    for run, call in zip(runs, calls, strict=True):
+        assert (await ending(driver, run)).cancelled
+        await call.closed.wait()
+
+
+@pytest.mark.parametrize("turns", range(0, 24, 2))
+async def test_a_job_can_be_cancelled_while_it_connects(driver: Driver, turns: int) -> None:
+    run = driver.submit(driver.reserve(prompt(10)))
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    driver.engine.cancel(run.assignment)
+    assert (await ending(driver, run)).cancelled
+
+
+async def test_closing_cancels_the_jobs(driver: Driver, server: ScriptedServer) -> None:
+    run, call = await start(driver, server)
+    await driver.engine.aclose()
+    assert run.events[-1] == JobEnded(run.assignment, cancelled=True)
+    await call.closed.wait()
+
+
+async def test_a_broken_stream_fails_only_its_job(driver: Driver, server: ScriptedServer) -> None:
+    faults = {
+        "ended early": lambda call: call.writer.close(),
+        "finish reason 'abort'": lambda call: call.finish(reason="abort"),
+        "status 500": lambda call: call.event({"error": {"code": 500, "message": "secret"}}),
+        "not in vLLM's format": lambda call: call.event("<html>"),
+        "more tokens than": lambda call: call.tokens(1, 2, 3, 4),
+    }
+    crashes: list[BaseException] = []
+    with handle_crashes(lambda _, error: crashes.append(error)):
+        for expected, fault in faults.items():
+            run, call = await start(driver, server)
+            call.tokens(7)
+            fault(call)
+            ended = await ending(driver, run)
+            assert expected in ended.error and "secret" not in ended.error
+            assert (run.tokens, ended.invalid, crashes) == ((7,), False, [])
+
+
+async def test_a_refusal_is_invalid_and_quotes_no_input(driver: Driver, server: ScriptedServer) -> None:
+    for fields, message in (({}, "temperature is too high {'input': 'secret'}"), (GRAMMAR, "Grammar error: secret")):
+        run, call = await start(driver, server, **fields)
+        call.respond(400, {"error": {"message": message}})
+        ended = await ending(driver, run)
+        assert ended.invalid and message.split()[0].lower() in ended.error and "secret" not in ended.error
+
+
+async def test_an_idle_worker_stops_when_its_server_is_down(driver: Driver, server: ScriptedServer) -> None:
+    crashes: list[BaseException] = []
+    with handle_crashes(lambda _, error: crashes.append(error)):
+        server.healthy = False
+        await until(lambda: crashes)
+        await driver.engine.aclose()
+    assert f"{server.url} is down" in str(crashes[0])
+
+
+@pytest.mark.parametrize(("answer", "valid"), [((10, 11, 1), True), ((10, 1), False), ((12, 11, 1), False)])
+async def test_an_answer_that_breaks_its_grammar_is_not_completed(
+    driver: Driver, server: ScriptedServer, answer: tuple[int, ...], valid: bool
+) -> None:
+    run, call = await start(driver, server, **GRAMMAR)
+    call.tokens(*answer[:-1])
+    call.finish(answer[-1], reason="stop")
+    ended = await ending(driver, run)
+    assert (run.tokens, "enable_in_reasoning" in ended.error) == (answer if valid else answer[:-1], not valid)
+
+
+async def test_a_server_that_ignores_grammars_gets_none(server: ScriptedServer) -> None:
+    server.follows_grammars = False
+    async with driving(server) as driver:
+        ended = await ending(driver, driver.submit(driver.reserve(prompt(10), **GRAMMAR)))
+    assert ended.invalid and "--structured-outputs-config" in ended.error and server.calls.empty()
+
+
+@pytest.mark.parametrize("by_position", [True, False])
+async def test_a_resumed_answer_never_repeats_its_first_draws(server: ScriptedServer, by_position: bool) -> None:
+    server.draws_by_position = by_position
+    async with driving(server) as driver:
+        (_, first), (_, resumed) = await start(driver, server), await start(driver, server, output_start=5)
+    assert resumed.body.get("seed") == (first.body["seed"] if by_position else None)
+
+
+async def test_routers_learn_recent_prefixes_up_to_the_size_of_the_cache(
+    driver: Driver, server: ScriptedServer
+) -> None:
+    async def generate(length: int, **fields: object) -> Run:
+        run, call = await start(driver, server, length, **fields)
+        call.finish(7, 8, 9, 10)
+        return await driver.finish(run)
+
+    await generate(766)
+    first = driver.engine.residency_since(None)
+    assert sorted(prefix.end for prefix in first.added) == [256, 512, 768], "the output completes the last chunk"
+    assert (await generate(600)).reservation.cached_tokens == 512
+    assert (await generate(600, tenant_salt="ee" * 32)).reservation.cached_tokens == 0
+    update = driver.engine.residency_since(first.version)
+    assert (len(update.added), update.snapshot) == (2, False)
+    assert list(update.removed) == [prefix.hash for prefix in first.added if prefix.end == 768]
