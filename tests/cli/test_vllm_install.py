@@ -97,6 +97,20 @@ def test_bad_engine_options_are_refused_before_anything_starts(command: str, fla
     assert message in str(result.exception)
 
 
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--engine remote", "need each other"),
+        ("--engine-url http://127.0.0.1:9", "need each other"),
+        ("--engine remote --engine-url http://127.0.0.1:9 --workers 2", "remove --workers"),
+        ("--engine remote --engine-url 127.0.0.1:9", "expected http://HOST:PORT"),
+        ("--engine remote --engine-url http://127.0.0.1:9", "start `vllm serve` there"),
+    ],
+)
+def test_bad_remote_options_are_refused_before_anything_starts(flags: str, message: str) -> None:
+    assert message in str(CliRunner().invoke(app, ["up", *flags.split()], standalone_mode=False).exception)
+
+
 def test_engine_options_reach_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     write_script("python", f"echo {VLLM_VERSION}+cu130")
     monkeypatch.setenv("SEGUE_WORKER_VLLM_PYTHON", "./python")

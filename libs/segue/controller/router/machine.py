@@ -504,7 +504,9 @@ class RouterMachine:
         elif self._begin_or_fence(state, Trigger.RESULT_COMPLETED, event):
             if reported < delivered:
                 self.fence.count(RouterFence.USAGE_MISMATCH, event)
-            if state.first is None or state.first is attempt:  # Some engines learn their cache hits only at the end.
+            # The remote engine learns its cache hits only at the end.
+            has_late_hits = state.first is attempt and result.usage.cached_tokens > attempt.usage.cached_tokens
+            if state.first_usage is None or has_late_hits:
                 state.first_usage = result.usage
             self._store_result(attempt, result)
             # Predictions cover neither a prefix that is not advertised yet nor the work of prompt logprobs.

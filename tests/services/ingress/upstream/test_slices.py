@@ -32,7 +32,7 @@ async def test_slices_look_like_one_attempt(folder: Path) -> None:
 
 async def list_as_unresumable(harness: Harness, *features: str) -> None:
     harness.catalog.unresumable = list(features)
-    models = harness.ingress.api.models
+    models = harness.ingress.api.directory
     await eventually(lambda: models.list_models()[0].unresumable == set(features), "the model list is refreshed")
 
 
