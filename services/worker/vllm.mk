@@ -32,13 +32,36 @@ endif
 		printf 'Metadata-Version: 2.1\nName: vllm\nVersion: $(VLLM_CPU_VERSION)+cpu\n' > vllm-$(VLLM_CPU_VERSION)+cpu.dist-info/METADATA
 	@touch $@
 
+# The two versions share all but a few dependencies. Seeing the other environment's saves minutes and gigabytes.
+.venv-vllm-shim/.installed: tests/support/vllm-shim.lock .venv-vllm-cpu/.installed
+	@echo "setting up $(@D) with vLLM $(VLLM_VERSION), for tests only (once; about a minute)"
+	@$(PYTHON) -m venv --clear $(@D)
+	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --requirement $<
+	@realpath .venv-vllm-cpu/lib/python*/site-packages > $$(echo $(@D)/lib/python*/site-packages)/vllm-cpu.pth
+	@touch $@
+
 # SEGUE_TEST_VLLM_PYTHON names an existing interpreter for the tests and benchmarks to use instead.
 VLLM_CPU := $(if $(SEGUE_TEST_VLLM_PYTHON),,.venv-vllm-cpu/.installed)
+VLLM_SHIM := $(if $(SEGUE_TEST_VLLM_PYTHON),,.venv-vllm-shim/.installed)
 VLLM_CUDA := $(if $(SEGUE_TEST_VLLM_PYTHON),,.venv-vllm-cuda/.installed-$(VLLM_VERSION))
 
 .PHONY: test-vllm test-gpu
-test-vllm: setup $(VLLM_CPU)  ## Test the vLLM engine on real vLLM, on the CPU.
+test-vllm: setup $(VLLM_CPU) $(VLLM_SHIM)  ## Test the vLLM engine on both supported versions of vLLM, on the CPU.
 	@$(PYTEST) -m vllm $(ARGS)
+
+# The shim needs none of these dependencies of vLLM, and keeps the CPU build of torch.
+GPU_PACKAGES := torch|nvidia|nvtx|pynv|flashinfer|tilelang|quack|tokenspeed|humming|fastsafetensors|instanttensor
+SHIM_PIP := .venv-vllm-shim/bin/python -m pip install --quiet --disable-pip-version-check
+
+# Without its stamp, the environment is rebuilt from the lock the next time.
+.PHONY: test-vllm-newest
+test-vllm-newest: setup .venv-vllm-shim/.installed  ## Try the newest release of vLLM, supported or not, on the CPU.
+	@rm .venv-vllm-shim/.installed
+	@$(SHIM_PIP) --no-deps --upgrade vllm
+	@.venv-vllm-shim/bin/python -c 'import importlib.metadata as m; print(*m.requires("vllm"), sep="\n")' \
+		| grep -viE '^($(GPU_PACKAGES))|extra ==' | $(SHIM_PIP) --no-warn-conflicts --requirement /dev/stdin
+	@.venv-vllm-shim/bin/python -c 'import importlib.metadata as m; print("testing vLLM", m.version("vllm"))'
+	@SHIM_ACCEPTS_ANY_VLLM=1 $(PYTEST) -m vllm -k "not 0.32" $(ARGS)
 
 # One test at a time, because they share the GPU. Triton would otherwise round float32 products to TF32.
 test-gpu:  ## Run the worker and end-to-end suites on CUDA, with both engines.

@@ -83,11 +83,11 @@ if _VERSION.endswith("+cpu"):
 else:
     import shim_wheel  # noqa: F401
 
-if os.environ.get("VLLM_SHIM_ANY_VERSION"):
+if os.environ.get("SHIM_ACCEPTS_ANY_VLLM"):
 
     @after_import("segue_worker.engines.vllm.host.protocol")
     def _accept_installed_version(module):
-        """The weekly workflow tries the newest release, which the host would refuse."""
+        """`make test-vllm-newest` tries the newest release, which the host would refuse."""
         module.VLLM_VERSIONS += (_VERSION,)
 
 
