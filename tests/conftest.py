@@ -13,7 +13,6 @@ import os
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 import gc
-import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
@@ -41,12 +40,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    from tests.support.engines import VLLM_PYTHON
+    from tests.support.engines import VLLM_INSTALLED
 
     for item in items:
         if item.get_closest_marker("vllm"):
             item.add_marker(pytest.mark.timeout(900))
-            if "SEGUE_TEST_VLLM_PYTHON" not in os.environ and not shutil.which(VLLM_PYTHON):
+            if not VLLM_INSTALLED:
                 item.add_marker(pytest.mark.skip("unsupported here: vLLM is not installed; run `make test-vllm`"))
         if config.getoption("--soak"):
             item.add_marker(pytest.mark.timeout(2 * 3_600), append=False)

@@ -21,6 +21,8 @@ COPY --from=build /venv /venv
 # /venv stays off PATH, so that python3 remains vLLM's interpreter.
 ENV SEGUE_WORKER_ENGINE=vllm SEGUE_WORKER_VLLM_PYTHON=python3
 ENV HOME=/tmp PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 PYTHONSAFEPATH=1
+# vLLM, Triton and torch keep their caches under HOME. FlashInfer would also write into its own, read-only package.
+ENV FLASHINFER_WORKSPACE_BASE=/tmp FLASHINFER_CUBIN_DIR=/tmp/.cache/flashinfer/cubins
 # Some libraries look up the user name, and this uid has no passwd entry.
 ENV LOGNAME=segue
 ENV SEGUE_WORKER_LISTEN=0.0.0.0:7000 SEGUE_WORKER_METRICS_LISTEN=0.0.0.0:9100 SEGUE_LOG_FORMAT=json

@@ -2,6 +2,7 @@
 
 from functools import cache
 from itertools import product
+from pathlib import Path
 
 import pytest
 from pydantic import ByteSize, TypeAdapter
@@ -12,6 +13,7 @@ from segue.service.access import SERVER_ROLES, Role
 from segue.service.settings import SERVICES, load
 from segue_worker.engines.vllm.factory import vllm_arguments
 from segue_worker.settings import WorkerSettings
+from tests.k8s.test_images import arguments_of
 
 OVERLAYS = ("embedded", "cuda", "production")
 WEIGHT_BYTES = 16 << 30
@@ -53,6 +55,26 @@ def test_cuda_worker_has_room_for_an_8b_model() -> None:
 
     (volume,) = pod.workload["spec"]["volumeClaimTemplates"]
     assert size(volume["spec"]["resources"]["requests"]["storage"]) * 0.9 >= settings.chunk_dir_cap + 2 * WEIGHT_BYTES
+
+
+@pytest.mark.parametrize("name", ["cuda", "production"])
+def test_vllms_kernel_caches_are_on_writable_volumes(name: str) -> None:
+    (pod,) = overlay(name).selected({"app.kubernetes.io/name": "segue-worker"})
+    (container,) = pod.containers
+    assert container["securityContext"]["readOnlyRootFilesystem"]
+    writable = [mount["mountPath"] for mount in container["volumeMounts"] if not mount.get("readOnly")]
+    image = dict(entry.split("=", 1) for line in arguments_of("vllm", "ENV") for entry in line.split())
+    in_pod = image | {variable["name"]: variable.get("value") for variable in container["env"]}
+    for variable in ("HOME", "FLASHINFER_WORKSPACE_BASE", "FLASHINFER_CUBIN_DIR"):
+        assert Path(image[variable]).is_relative_to("/tmp"), "the image must also work with only /tmp writable"
+    for variable in (
+        "HOME",
+        "FLASHINFER_WORKSPACE_BASE",
+        "FLASHINFER_CUBIN_DIR",
+        "TRITON_CACHE_DIR",
+        "VLLM_CACHE_ROOT",
+    ):
+        assert any(map(Path(in_pod[variable]).is_relative_to, writable)), variable
 
 
 def test_embedded_overlay_leaves_room_for_kubernetes_in_8_gib() -> None:

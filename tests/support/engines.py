@@ -6,7 +6,8 @@ On a CPU there are three builds:
     VLLM_032_V1  a third party's compiled CPU build, which runs real weights
     VLLM_032_V2  that build with the shim, which gives it the V2 model runner and async scheduling
 
-On CUDA, all three names stand for the makers' wheel without the shim.
+On CUDA, all three names stand for the makers' wheel without the shim. If SEGUE_TEST_VLLM_PYTHON names an interpreter
+with a compiled build of 0.35, they all stand for that.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ DEVICE = os.environ.get("SEGUE_TEST_DEVICE", "cpu")
 """`cpu` or `cuda`. Tests run in float32 on both, because they compare tokens exactly."""
 
 VLLM_PYTHON = os.environ.get("SEGUE_TEST_VLLM_PYTHON", str(REPO_ROOT / f".venv-vllm-{DEVICE}/bin/python"))
-"""The interpreter of the compiled build. Tests marked `vllm` are unsupported if the default one does not exist."""
+"""The interpreter of the compiled build."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +43,11 @@ class VllmBuild:
         return [self.python, "-m", "vllm.entrypoints.cli.main", "serve", str(model), "--host=127.0.0.1", *arguments]
 
 
-if DEVICE == "cuda":
+if DEVICE == "cuda" or "SEGUE_TEST_VLLM_PYTHON" in os.environ:
+    VLLM_INSTALLED = "SEGUE_TEST_VLLM_PYTHON" in os.environ or Path(VLLM_PYTHON).exists()
     VLLM_035 = VLLM_032_V1 = VLLM_032_V2 = VllmBuild("0.35", "v2", VLLM_PYTHON)
 else:
+    VLLM_INSTALLED = (REPO_ROOT / ".venv-vllm-shim").exists()  # That environment needs the compiled build's.
     _SHIM = Path(__file__).with_name("vllm_shim")
     VLLM_035 = VllmBuild("0.35", "v2", str(_SHIM / "python-0.35"))
     VLLM_032_V1 = VllmBuild("0.32", "v1", VLLM_PYTHON)

@@ -15,6 +15,12 @@ spec:
             # Compiled kernels stay on the worker's own volume, which shortens the next start.
             - name: VLLM_CACHE_ROOT
               value: /data/vllm
+            - name: TRITON_CACHE_DIR
+              value: /data/triton
+            - name: FLASHINFER_WORKSPACE_BASE
+              value: /data/flashinfer
+            - name: FLASHINFER_CUBIN_DIR
+              value: /data/flashinfer/cubins
           # The RAM tier, the transfer buffers and /dev/shm take up to 38 GiB. The rest is for vLLM and the worker.
           resources:
             requests:
@@ -34,7 +40,7 @@ spec:
           emptyDir:
             medium: Memory
             sizeLimit: 4Gi
-        # Triton, FlashInfer and the CUDA driver keep their caches in HOME, which is /tmp.
+        # The CUDA driver and other kernel libraries keep their caches in HOME, which is /tmp.
         - name: tmp
           emptyDir:
             sizeLimit: 10Gi

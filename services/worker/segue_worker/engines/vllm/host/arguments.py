@@ -12,6 +12,8 @@ REQUIRED: Mapping[str, Any] = {
     "prefix_cache_retention_interval": None,  # Cache every sliding-window block, so that it can be captured.
     "scheduling_policy": "priority",  # Resumed requests go first.
     "language_model_only": True,  # Requests have no images, so a vision encoder would only take memory.
+    # That cache would fill the GPU before the connector has allocated its buffers.
+    "enable_extensible_kv_cache": False,
 }
 
 # Arguments that must keep vLLM's default, by reason.
@@ -32,7 +34,13 @@ _REFUSED: Mapping[str, tuple[str, ...]] = {
         "watermark",
         "max_num_queued_reqs",
         "max_num_queued_tokens",
+        "async_scheduling_depth",
     ),
+    "restored blocks would lack these outputs, and count as misses": (
+        "enable_return_routed_experts",
+        "aux_output_config",
+    ),
+    "only vLLM's own server can take a snapshot of its process": ("checkpoint_prepare_on_startup",),
     "LoRA adapters are not supported": ("enable_lora",),
     "speculative decoding is not supported": ("speculative_config", "spec_method", "spec_model", "spec_tokens"),
     "a worker is one replica, so start more workers instead": ("data_parallel_size", "enable_elastic_ep"),
@@ -43,6 +51,7 @@ _REFUSED: Mapping[str, tuple[str, ...]] = {
         "nnodes",
     ),
 }
+REFUSED_NAMES = tuple(name for names in _REFUSED.values() for name in names)
 _LOCAL_EXECUTORS = ("uni", "mp")
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib.metadata
+import importlib.util
 import os
 import select
 import shutil
@@ -83,6 +84,26 @@ def _prepare_environment(directory: Path) -> None:
     # Temporary files go where the guardian removes them, except for compiled kernels, which speed up the next start.
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(directory.with_name(f"torchinductor_{os.getuid()}")))
     tempfile.tempdir = str(directory)
+    if cubin_folder := os.environ.get("FLASHINFER_CUBIN_DIR"):
+        link_packaged_cubins(Path(cubin_folder))
+
+
+def link_packaged_cubins(folder: Path) -> None:
+    """Link each file of the package `flashinfer_cubin`, if that is installed, into FlashInfer's cubin `folder`.
+
+    FlashInfer writes next to its precompiled kernels, so under a read-only root it needs a folder outside that package.
+    It then ignores the package, and without the links it would download every kernel again.
+    """
+    if importlib.util.find_spec("flashinfer_cubin") is None:
+        return
+    packaged = Path(importlib.import_module("flashinfer_cubin").get_cubin_dir())
+    for parent, _, names in os.walk(packaged):
+        links = folder / Path(parent).relative_to(packaged)
+        links.mkdir(parents=True, exist_ok=True)
+        for name in names:
+            if not name.endswith(".lock"):  # FlashInfer opens these for writing.
+                with contextlib.suppress(FileExistsError):
+                    (links / name).symlink_to(Path(parent, name))
 
 
 def start_guardian(socket_fd: int) -> Path:

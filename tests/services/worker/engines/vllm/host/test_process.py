@@ -39,6 +39,22 @@ def test_another_version_is_refused(tmp_path: Path) -> None:
         assert f"has vLLM 0.99.0, but Segue supports only {VLLM_VERSION}" in host.start(tmp_path).message
 
 
+def test_flashinfer_finds_its_packaged_kernels_in_a_writable_folder(tmp_path: Path) -> None:
+    environment = install_vllm(tmp_path, VLLM_VERSION) | {"FLASHINFER_CUBIN_DIR": str(tmp_path / "cache")}
+    for module in ("torch", "vllm"):
+        (tmp_path / f"{module}.py").write_text("raise ImportError('this is far enough')")
+    (tmp_path / "flashinfer_cubin.py").write_text(f"def get_cubin_dir(): return {str(tmp_path / 'package')!r}")
+    packaged, cached = tmp_path / "package/gemm", tmp_path / "cache/gemm"
+    packaged.mkdir(parents=True)
+    for name in ("a.cubin", "a.cubin.lock"):
+        (packaged / name).write_text("kernel")
+    for _ in range(2):  # A restarted worker finds the links on its volume.
+        with running_host(sys.executable, environment) as host:
+            assert "this is far enough" in host.start(tmp_path).message
+    assert [(file.name, file.read_text()) for file in cached.iterdir()] == [("a.cubin", "kernel")]
+    assert cached.resolve() == cached, "FlashInfer must be able to add files"
+
+
 @pytest.mark.parametrize("victim", ["worker", "host", "group"])
 def test_a_death_during_start_up_leaves_nothing(tmp_path: Path, victim: str) -> None:
     with running_host(sys.executable, install_vllm(tmp_path, f"{VLLM_VERSION}+cpu")) as host:

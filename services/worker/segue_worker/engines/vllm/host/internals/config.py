@@ -15,9 +15,10 @@ from vllm.transformers_utils.config import maybe_register_config_serialize_by_va
 from vllm.usage.usage_lib import UsageContext
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-from segue_worker.engines.vllm.host.protocol import (
-    HostStartError,
-)
+from segue_worker.engines.vllm.host.arguments import REFUSED_NAMES
+from segue_worker.engines.vllm.host.internals import versions
+from segue_worker.engines.vllm.host.internals.names import require
+from segue_worker.engines.vllm.host.protocol import HostStartError
 
 
 def parse_arguments(arguments: Sequence[str]) -> dict[str, Any]:
@@ -40,6 +41,9 @@ def create_config(arguments: Mapping[str, Any]) -> Any:
         # vLLM would choose bfloat16, which most CPUs only emulate, and fill most of the RAM with KV cache.
         arguments = {"dtype": "float32", "kv_cache_memory_bytes": 1 << 30, **arguments}
     engine_args = AsyncEngineArgs.from_cli_args(argparse.Namespace(**arguments))
+    # vLLM ignores a name that it does not know, and a refusal would miss an argument that has been renamed.
+    require(engine_args, *{*arguments, *REFUSED_NAMES} - versions.ABSENT_ARGUMENTS)
+    versions.keep_text_only()
     try:
         return engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
     except ValidationError as error:

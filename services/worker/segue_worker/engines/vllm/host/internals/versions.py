@@ -6,9 +6,23 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import vllm
+from vllm.config import VllmConfig
+
+from segue_worker.engines.vllm.host.internals.names import patch
 
 VERSION: str = vllm.__version__.partition("+")[0]
 _IS_0_32 = VERSION.startswith("0.32.")
+
+ABSENT_ARGUMENTS = frozenset(
+    ("async_scheduling_depth", "checkpoint_prepare_on_startup", "enable_extensible_kv_cache") if _IS_0_32 else ()
+)
+"""The engine arguments that Segue sets or refuses, but that this version does not have."""
+
+
+def keep_text_only() -> None:
+    """Stop 0.32 from undoing `--language-model-only` whenever a KV connector is loaded."""
+    if _IS_0_32:
+        patch(VllmConfig, "_resolve_mm_embedding_inputs", lambda _: None)
 
 
 def uses_v1_runner(config: Any) -> bool:
