@@ -88,7 +88,10 @@ def object_bytes(
     ]
     kv_tensors.sort()
     ids = [("tokens", "I32", [len(tokens)], packed(tokens))]
-    tensors = kv_tensors + ids if dtype == "float32" else ids + kv_tensors
+    return safetensors_file(metadata, kv_tensors + ids if dtype == "float32" else ids + kv_tensors)
+
+
+def safetensors_file(metadata: dict, tensors: list[tuple]) -> bytes:
     header, offset = '{"__metadata__":{"segue":' + json.dumps(compact({"v": 1, **metadata})) + "}", 0
     for name, stored_dtype, shape, data in tensors:
         header += f',"{name}":{{"dtype":"{stored_dtype}","shape":{compact(shape)},'
@@ -143,5 +146,33 @@ def vectors(inputs: dict) -> dict:
         "chunks": [chunk.hex() for chunk in chunks],
         "tails": [tail.hex() for tail in tails],
         "tokens_sha256": hashlib.sha256(packed(tokens)).hexdigest(),
+        "objects": objects,
+    }
+
+
+def opaque_vectors(ids: dict, spec: dict) -> dict:
+    """Compute the ids of a model with opaque groups, and the objects of its last node. `ids` gives the tenant."""
+    tokens = [(7919 * i + 13) % 262144 for i in range(spec["token_count"])]
+    page = spec["page_tokens"]
+    chunk = next(length for length in range(page, page + 256, page) if length >= 256)
+    sizes = {f"{scope}-raw-p{page}-b{size}": size for scope, size in spec["page_bytes"].items()}
+    step = chunk if "state" in spec["page_bytes"] else page
+    last = len(tokens) - len(tokens) % step
+    hashes = [derive("root", bytes.fromhex(ids["fingerprint"]), u64(chunk), bytes.fromhex(ids["salt"]))]
+    for start in range(0, last, chunk):
+        node = tokens[start : min(last, start + chunk)]
+        hashes.append(derive("chunk", hashes[-1], packed(node)))
+    objects = {}
+    for group, size in sizes.items():
+        metadata = {"fingerprint": ids["fingerprint"], "parent": hashes[-2].hex(), "hash": hashes[-1].hex()}
+        metadata |= {"owner": ids["owner"], "group": group, "start": start, "end": last}
+        count = 1 if group.startswith("state") else len(node) // page
+        pages = ("pages", "U8", [count, size], tensor_bytes(group, count * size))
+        data = safetensors_file(metadata, [("tokens", "I32", [len(node)], packed(node)), pages])
+        header = data[8 : 8 + int.from_bytes(data[:8], "little")].decode()
+        objects[group] = {"size": len(data), "header": header, "content_id": blake3(data).hexdigest()}
+    return {
+        "layout_json": compact([[group, []] for group in sizes]),
+        "hashes": [digest.hex() for digest in hashes],
         "objects": objects,
     }

@@ -72,6 +72,33 @@ def test_the_library_gives_the_golden_ids():
     assert library_vectors(INPUTS) == IDS
 
 
+@pytest.mark.parametrize("model", GOLDEN["opaque"])
+def test_the_library_and_the_reference_give_the_golden_ids_of_opaque_groups(model):
+    spec, expected = GOLDEN["opaque"][model]["inputs"], GOLDEN["opaque"][model]["ids"]
+    assert reference.opaque_vectors(IDS, spec) == expected
+
+    tokens = [(7919 * i + 13) % 262144 for i in range(spec["token_count"])]
+    windows = {"full": None, "w512": 512, "state": layout.STATE_WINDOW}
+    groups = layout.Layout(
+        tuple(
+            layout.OpaqueGroup(windows[scope], spec["page_tokens"], size) for scope, size in spec["page_bytes"].items()
+        )
+    )
+    root = chain.root(IDS["fingerprint"], IDS["salt"], groups.chunking)
+    nodes = chain.plan(root, tokens, groups.chunking).nodes
+    node, encoded = nodes[-1], {}
+    for group in groups.groups:
+        metadata = ObjectMetadata(
+            IDS["fingerprint"], node.parent, node.hash, IDS["owner"], group.name, node.start, node.end
+        )
+        pages = reference.tensor_bytes(group.name, group.stored_bytes(metadata.tokens))
+        item = objects.encode_pages(metadata, group, tokens[node.start : node.end], pages)
+        header = bytes(item.parts[0])[8:].decode()
+        encoded[group.name] = {"size": item.size, "header": header, "content_id": item.content_id}
+    hashes = [root, *(node.hash for node in nodes)]
+    assert {"layout_json": groups.json, "hashes": hashes, "objects": encoded} == expected
+
+
 @pytest.mark.parametrize("domain", ["weights", "fingerprint", "root", "chunk", "owner"])
 def test_every_domain_hashes_as_the_reference(domain):
     fields = ("", "é", 0, 2**64 - 1, bytes(32), memoryview(b"abc"))

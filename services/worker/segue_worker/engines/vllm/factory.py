@@ -47,7 +47,12 @@ async def load_vllm_engine(settings: WorkerSettings) -> VllmEngine:
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error
     blocks, context = process.ready.total_blocks, info.model.max_context
-    log.info("model loaded", model=settings.model_name, context=context, blocks=blocks, block_size=info.page_size)
+    sizes = {
+        "block_size": info.page_size,
+        "chunk_tokens": info.model.chunk_tokens,
+        "staging_bytes": len(process.staging),
+    }
+    log.info("model loaded", model=settings.model_name, context=context, blocks=blocks, **sizes)
     return VllmEngine(info, process)
 
 

@@ -24,6 +24,9 @@ class ModelIdentity:
 def identify(folder: Path, model: ModelDescription) -> ModelIdentity:
     """Fingerprint the model in `folder`. Raises `ModelFilesError` if its weights are missing or corrupt."""
     weights = weights_identity(folder)
+    architecture = dict(model.architecture)
+    if model.draft_folder:
+        architecture["draft_weights"] = weights_identity(Path(model.draft_folder))
     return ModelIdentity(
-        weights, model.layout, model.variant, fingerprint(weights, model.architecture, model.layout, model.variant)
+        weights, model.layout, model.variant, fingerprint(weights, architecture, model.layout, model.variant)
     )

@@ -1,7 +1,7 @@
 """The KV connector that vLLM loads in its scheduler and in each rank, and the host's connections to the ranks.
 
 vLLM's own channel to a rank carries one message per step, which would limit a restore to one chunk for every two steps.
-Instead, each rank has a copy thread with its own socket to the host, and the per-step hooks do nothing.
+Instead, each rank has a copy thread with its own socket to the host, and the per-step hooks copy nothing.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from segue_worker.engines.vllm.host.internals.core import KVTransferConfig, Pass
 from segue_worker.engines.vllm.host.model import unstorable
 from segue_worker.engines.vllm.host.pages import Copy
 from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, ModelDescription, StartFailed, slot_bytes
-from segue_worker.engines.vllm.host.rank import RankCache
+from segue_worker.engines.vllm.host.rank import RankCache, StepFence
 
 _CONNECT_TIMEOUT_S = 10.0  # The ranks have already connected when the host accepts them.
 
@@ -29,6 +29,7 @@ class SegueConnector(PassiveConnector):
     """Serves copies in a rank. In the scheduler, it makes vLLM wait for their blocks instead of preempting."""
 
     has_pending_block_frees: Callable[[], bool]  # The host sets this on the scheduler's instance.
+    _fence: StepFence | None = None
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         connection = socket.socket(socket.AF_UNIX)
@@ -39,7 +40,16 @@ class SegueConnector(PassiveConnector):
         except HostStartError as error:
             host.send(StartFailed(str(error)))  # vLLM would bury an exception's text in its own.
             return
+        self._fence = cache.fence
         threading.Thread(target=_serve_copies, args=(host, cache), name="kv-copy", daemon=True).start()
+
+    def finish_forward(self) -> None:
+        if self._fence:
+            self._fence.forward_queued()
+
+    def wait_for_save(self) -> None:  # vLLM calls this after it has queued the draft model.
+        if self._fence:
+            self._fence.step_queued()
 
 
 def _serve_copies(host: Channel, cache: RankCache) -> None:

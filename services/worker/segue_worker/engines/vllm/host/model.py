@@ -43,6 +43,7 @@ class ModelFacts:
         remote_code: Whether Python files in `folder` may be run.
         head_dtype: The dtype in which the LM head computes.
         runner: The model runner, "v1" or "v2".
+        draft: The draft model, whose layers share the blocks. For multi-token prediction it has the same folder.
     """
 
     folder: Path
@@ -63,6 +64,7 @@ class ModelFacts:
     vllm_version: str
     runner: str
     ranks: int
+    draft: ModelFacts | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,12 +140,18 @@ def check_model(model: ModelFacts) -> None:
     if model.load_format not in _SAFETENSORS_LOADERS:
         raise HostStartError(
             f"remove --load-format {model.load_format} from --vllm-args: "
-            "the fingerprint covers only weights that come from the model's safetensors files"
+            "the fingerprint covers only weights that come from the model's safetensors files. "
+            "For other weights, put --engine remote in front of `vllm serve`"
         )
     if "quantization_config_file" in model.config:
-        raise HostStartError(
-            "the fingerprint cannot cover the override quantization_config_file: pass quantization_config_dict_json"
+        raise unstorable(
+            "the override quantization_config_file, which the fingerprint cannot cover",
+            "pass quantization_config_dict_json",
         )
+    if model.draft:
+        check_model(model.draft)
+        if not any(model.draft.folder.glob("*.safetensors")):
+            raise unstorable(f"a draft model without safetensors files ({model.draft.folder})", "convert its weights")
     # vLLM's own RoPE fixes its frequencies at start-up. That of transformers follows the longest sequence in a batch.
     if model.in_transformers:
         for kind, limit in _rope_limits(model):
@@ -193,6 +201,7 @@ def describe_model(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> Mode
         _architecture(model) | {"cache_groups": _to_json(groups, model.folder)},
         _variant(model, [layer for group in groups for layer in group.layers]),
         {group.name: contents.shard_bytes for group, contents in joined.items()},
+        str(model.draft.folder) if model.draft and model.draft.folder != model.folder else "",
     )
 
 
@@ -216,6 +225,7 @@ def _architecture(model: ModelFacts) -> dict[str, JsonValue]:
         "options": _to_json(model.options, model.folder),
         "files": {file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in files},
         "in_transformers": model.in_transformers,
+        "draft": model.draft and [model.draft.dtype, model.draft.quantization, _architecture(model.draft)],
         # vLLM chooses LongRoPE's factors by the context limit. Otherwise workers with different limits share KV cache.
         "extended_rope": [
             "auto" if model.auto_max_model_len else model.max_model_len > limit for _, limit in _rope_limits(model)

@@ -98,6 +98,7 @@ class ModelDescription:
         architecture: The effective model config and related options, as JSON values, for the fingerprint.
         variant: How vLLM runs the model, also for the fingerprint.
         sections: By layer group, the sizes of the consecutive parts of a page that ranks copy separately.
+        draft_folder: The folder of a separate draft model, whose weights the fingerprint must cover.
     """
 
     layout: Layout[OpaqueGroup]
@@ -105,6 +106,7 @@ class ModelDescription:
     architecture: Mapping[str, Any]
     variant: NumericVariant
     sections: Mapping[str, tuple[int, ...]]
+    draft_folder: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import math
 import mmap
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -39,6 +40,7 @@ Blocks = Mapping[int, Sequence[int]]
 _DEVICE_BUFFER_BYTES = 64 << 20
 _WORDS = {8: torch.int64, 4: torch.int32, 2: torch.int16, 1: torch.int8}
 _NEIGHBOUR_BYTE = 0x5A
+_FENCED_STEPS = 8  # More than vLLM has in flight.
 
 
 def by_block(tensor: Tensor, blocks: int, block_stride: int) -> Tensor:
@@ -85,6 +87,9 @@ class RankCache:
     """One rank's share of the KV cache. All methods block, and must be called from the same thread.
 
     Copies run during steps. The caller must not pass a block that a step in flight writes, or load one that it reads.
+
+    Attributes:
+        fence: The thread that runs the model reports its steps to this.
     """
 
     def __init__(
@@ -95,6 +100,7 @@ class RankCache:
         self._groups, self._views, self._rank = groups, views, rank
         self._members = {group.name: members for group, members in layer_groups(model, groups).items()}
         self._memory = _AddressSpace([view for of_layer in views.values() for view in of_layer])
+        self.fence = StepFence(self._memory.device)
         self._sections = {
             name: [_SectionCopier(section, self._runs(name, section), self._memory) for section in members.sections]
             for name, members in self._members.items()
@@ -158,6 +164,7 @@ class RankCache:
         ids = np.hstack([np.array(blocks[index], np.int64).reshape(-1, count) for index, count in counts.items()])
         if ids.min() < 0 or ids.max() >= self._memory.blocks:  # On a GPU, it would address some other tensor.
             raise IndexError(f"blocks {blocks} are not all among the cache's {self._memory.blocks}")
+        self.fence.hold_current_stream()
         try:
             for copier, part in parts.items():
                 index = copier.index(ids)
@@ -269,6 +276,36 @@ class _SectionCopier:
 # --- Moving rows between host memory and the device ---
 
 _Transfer = Callable[[Tensor, npt.NDArray[np.int64], npt.NDArray[np.integer]], None]
+
+
+class StepFence:
+    """Makes copies wait for the end of steps whose output has been reported.
+
+    On a GPU, a step's tokens are ready before its draft model has written its KV cache, and before the recurrent state
+    of accepted tokens is in place. Waiting for all queued work instead would allow only one copy per step.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._enabled = device.type == "cuda"
+        self._forward: Any = None
+        self._steps: deque[tuple[Any, Any]] = deque(maxlen=_FENCED_STEPS)
+
+    def forward_queued(self) -> None:
+        """Mark the end of the model's forward pass on the caller's stream."""
+        if self._enabled:
+            self._forward = torch.cuda.current_stream().record_event()
+
+    def step_queued(self) -> None:
+        """Mark the end of the step. vLLM reports no step before this."""
+        if self._enabled:
+            self._steps.append((self._forward, torch.cuda.current_stream().record_event()))
+
+    def hold_current_stream(self) -> None:
+        """Make the caller's stream wait for the latest step that may have been reported. This does not block."""
+        for forward, end in reversed(self._steps.copy()):
+            if forward is None or forward.query():  # Only 0.32's older model runner marks no forward pass.
+                torch.cuda.current_stream().wait_event(end)
+                return
 
 
 class DirectLink:

@@ -43,15 +43,17 @@ def fingerprint(folder: Path, *groups: CacheGroupFacts, **changes) -> str:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"unstorable": ["diffusion decoding"]}, "a model with diffusion decoding.*--engine remote"),
+        ({"unstorable": ["diffusion decoding"]}, "a model with diffusion decoding"),
         ({"load_format": "dummy"}, "--load-format dummy"),
+        ({"draft": replace(MODEL, load_format="dummy")}, "--load-format dummy"),
+        ({"draft": MODEL}, "draft model without safetensors"),
         ({"config": {"quantization_config_file": "ao.json"}}, "quantization_config_file"),
         ({"in_transformers": True, "ropes": LONG_ROPE, "max_model_len": 4097}, "longrope.*at most 4096"),
         ({"in_transformers": True, "ropes": [{"rope_type": "dynamic"}], "max_model_len": 8193}, "sequence length"),
     ],
 )
 def test_refusals_name_their_cause(changes: dict, message: str) -> None:
-    with pytest.raises(HostStartError, match=message):
+    with pytest.raises(HostStartError, match=f"{message}.*--engine remote"):
         check_model(replace(MODEL, **changes))
 
 
@@ -113,6 +115,21 @@ def test_whatever_changes_the_kv_cache_changes_the_fingerprint(folder: Path, tmp
             (folder / name).write_text(content)
             fingerprints.append(fingerprint(folder, remote_code=True))
     assert len(set(fingerprints)) == len(fingerprints)
+
+
+def test_the_fingerprint_covers_a_draft_model_but_not_its_path(folder: Path, tmp_path: Path) -> None:
+    draft = replace(MODEL, folder=write_weights(tmp_path / "draft", packed=1))
+    drafts = [
+        None,
+        draft,
+        replace(draft, folder=folder),
+        replace(draft, folder=write_weights(tmp_path / "retrained", packed=2)),
+        replace(draft, config={"eagle_aux_hidden_state_layer_ids": [1, 5, 9]}),
+        replace(draft, quantization="fp8"),
+    ]
+    assert len({fingerprint(folder, draft=draft) for draft in drafts}) == len(drafts)
+    moved = replace(draft, folder=shutil.copytree(draft.folder, tmp_path / "moved"))
+    assert fingerprint(folder, draft=draft) == fingerprint(folder, draft=moved)
 
 
 def test_the_fingerprint_ignores_paths_addresses_and_the_context_limit(folder: Path, tmp_path: Path) -> None:

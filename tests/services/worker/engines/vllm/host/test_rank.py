@@ -2,7 +2,7 @@
 
 import mmap
 from dataclasses import dataclass, replace
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import numpy as np
 import pytest
@@ -13,7 +13,7 @@ from torch.overrides import TorchFunctionMode
 from segue_worker.engines.vllm.host import rank
 from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts
 from segue_worker.engines.vllm.host.protocol import HostStartError, slot_bytes
-from segue_worker.engines.vllm.host.rank import CudaLink, RankCache, by_block, runs_of
+from segue_worker.engines.vllm.host.rank import CudaLink, RankCache, StepFence, by_block, runs_of
 from tests.services.worker.engines.vllm.host.facts import MODEL
 
 BLOCKS, BLOCK, STALE = 14, 32, 255
@@ -239,3 +239,21 @@ def test_a_failed_cuda_copy_still_waits_for_its_stream(cuda: Mock, monkeypatch) 
     with pytest.raises(MemoryError):
         cache.capture(0, cache.description.layout.groups[0].name, WRITTEN)
     cuda.Stream().synchronize.assert_called_once()
+
+
+@pytest.mark.parametrize(("forwards_done", "awaited"), [(0, None), (1, 0), (2, 1), (3, 1)])
+def test_copies_wait_for_the_drafter_of_a_reported_step_but_not_for_a_later_step(
+    monkeypatch, forwards_done: int, awaited: int | None
+) -> None:
+    cache = round_trip([allocate()])
+    cache.fence = fence = StepFence(torch.device("cuda"))
+    forwards, ends = [Mock(**{"query.return_value": step < forwards_done}) for step in range(3)], [Mock(), Mock()]
+    stream = Mock(**{"record_event.side_effect": [forwards[0], ends[0], forwards[1], ends[1], forwards[2]]})
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda: stream)
+    for _ in ends:
+        fence.forward_queued()
+        fence.step_queued()
+    fence.forward_queued()
+    for copy in (cache.capture, cache.load):
+        copy(0, cache.description.layout.groups[0].name, WRITTEN)
+    assert stream.wait_event.call_args_list == ([] if awaited is None else [call(ends[awaited])] * 2)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import math
+import platform
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor
 from vllm import envs
 from vllm.distributed import get_tensor_model_parallel_rank
+from vllm.model_executor.model_loader.weight_utils import download_weights_from_hf
 from vllm.transformers_utils.config import iter_rope_parameters
 from vllm.v1.kv_cache_interface import MambaSpec
 
@@ -20,8 +24,26 @@ from segue_worker.engines.vllm.host.rank import RankCache, by_block, runs_of, se
 
 
 def model_facts(config: Any) -> ModelFacts:
-    """Extract what affects the KV cache from a `VllmConfig`. Building the model may still change it."""
-    model, text_config = config.model_config, config.model_config.hf_text_config
+    """Extract what affects the KV cache from a `VllmConfig`. Building the model may still change it.
+
+    A draft model that is given by its Hub id is downloaded, because the fingerprint needs its files.
+    """
+    facts = _facts_of(config, config.model_config, config.load_config, Path(config.model_config.model))
+    speculation = config.speculative_config
+    draft = speculation and speculation.draft_model_config
+    if draft is None or draft is config.model_config:  # Drafting from n-grams leaves attention's blocks as they are.
+        return facts
+    loading, folder = speculation.draft_load_config or config.load_config, draft.model
+    if not Path(folder).is_dir():
+        folder = download_weights_from_hf(draft.model, loading.download_dir, ["*.safetensors"], draft.revision)
+    drafting = _facts_of(config, draft, loading, Path(folder))
+    # These decide which inputs the draft layers' keys and values come from.
+    options = {name: getattr(speculation, name) for name in ("method", "num_speculative_tokens", "parallel_drafting")}
+    return replace(facts, draft=replace(drafting, options={**drafting.options, **options}, unstorable=()))
+
+
+def _facts_of(config: Any, model: Any, loading: Any, folder: Path) -> ModelFacts:
+    text_config = model.hf_text_config
     features = {
         "recurrent layers but no full attention": model.is_attention_free,
         "an encoder and cross-attention": model.is_encoder_decoder,
@@ -34,11 +56,11 @@ def model_facts(config: Any) -> ModelFacts:
         f"a {model.runner_type} runner, which generates no text": model.runner_type != "generate",
     }
     options = ("architecture", "disable_sliding_window", "model_class_overrides", "quantization_config")
+    engine_options = {"batch_invariant": envs.VLLM_BATCH_INVARIANT, "kv_dtype": config.cache_config.cache_dtype}
     return ModelFacts(
-        folder=Path(model.model),
+        folder=folder,
         config=model.hf_config.to_dict(),
-        options={name: getattr(model, name) for name in options}
-        | {"batch_invariant": envs.VLLM_BATCH_INVARIANT, "kv_dtype": config.cache_config.cache_dtype},
+        options={name: getattr(model, name) for name in options} | engine_options,
         unstorable=[name for name, present in features.items() if present],
         ropes=list(iter_rope_parameters(text_config)),
         trained_positions=getattr(text_config, "max_position_embeddings", 0),
@@ -46,7 +68,7 @@ def model_facts(config: Any) -> ModelFacts:
         auto_max_model_len=model.original_max_model_len == -1,
         in_transformers=model.using_transformers_backend(),
         remote_code=model.trust_remote_code,
-        load_format=config.load_config.load_format,
+        load_format=loading.load_format,
         device=config.device_config.device_type,
         dtype=_dtype_name(model.dtype),
         head_dtype=_dtype_name(model.head_dtype),
@@ -61,15 +83,13 @@ def rank_cache(config: Any, cache_config: Any, caches: Mapping[str, Any]) -> Ran
     """Wrap the tensors that vLLM registers with a rank's connector. Raise `HostStartError` if they cannot be stored."""
     model = model_facts(config)
     check_model(model)  # Building the model can change the configuration.
-    if config.cache_config.use_replayssm:
-        raise unstorable("ReplaySSM, which keeps state outside its blocks", "remove --use-replayssm from --vllm-args")
     modules = config.compilation_config.static_forward_context
-    groups, views = read_cache(cache_config, caches, modules, model.ranks)
+    groups, views = read_cache(cache_config, caches, modules, model.ranks, config.num_speculative_tokens)
     return RankCache(model, groups, views, get_tensor_model_parallel_rank())
 
 
 def read_cache(
-    cache_config: Any, caches: Mapping[str, Any], modules: Mapping[str, Any], ranks: int
+    cache_config: Any, caches: Mapping[str, Any], modules: Mapping[str, Any], ranks: int, draft_tokens: int
 ) -> tuple[list[CacheGroupFacts], dict[str, list[Tensor]]]:
     """Return the cache groups, and the `by_block` views of each layer to store.
 
@@ -78,6 +98,7 @@ def read_cache(
         caches: The tensors that vLLM registers with connectors, by layer name.
         modules: The layers, which hold the tensors that their kernels use.
         ranks: The tensor-parallel size.
+        draft_tokens: The most draft tokens that a step verifies for one request.
 
     Raises:
         HostStartError: If a cache group or a layer cannot be stored.
@@ -92,6 +113,8 @@ def read_cache(
                 if name not in modules:
                     raise unstorable(f"state outside its layers ({name})")
                 views[name] = _views(name, modules[name], spec, caches[name], cache_config.num_blocks)
+                if isinstance(spec, MambaSpec):
+                    views[name][0] = _without_drafts(views[name][0], modules[name], draft_tokens)
                 layers.append(_layer_facts(name, modules[name], spec, views[name], ranks))
         groups.append(CacheGroupFacts(window, group.block_size, layers))
     return groups, views
@@ -137,13 +160,23 @@ def _views(name: str, module: Any, spec: Any, registered: Tensor, blocks: int) -
     return views
 
 
+def _without_drafts(state: Tensor, module: Any, draft_tokens: int) -> Tensor:
+    """Drop the rows that a convolution state `[blocks, 1, rows, channels, bytes]` has for draft tokens.
+
+    A cached state is in the first rows. vLLM need not have written the others, which then hold another request's bytes.
+    """
+    widths = {weight.shape[-1] for name, weight in module.named_parameters() if name == "conv1d.weight"}
+    rows = state.shape[2] - draft_tokens
+    return state[:, :, :rows] if widths == {rows + 1} else state
+
+
 def _layer_facts(name: str, module: Any, spec: Any, views: Sequence[Tensor], ranks: int) -> LayerFacts:
     # A model's config does not tell for certain which layers replicate their KV heads, so only a declaration counts.
     shards = (1 if spec.tp_replicated else ranks) if isinstance(spec, MambaSpec) else spec.max_tp_shards or ranks
     return LayerFacts(
         name=name,
         backend=module.get_attn_backend().get_name(),
-        format={"kind": type(spec).__name__, "spec": spec, "axes": [_axes(view) for view in views]},
+        format={"spec": spec, "axes": [_axes(view) for view in views], "processor": _processor(spec, views[0].device)},
         runs=tuple(length for view in views for _, length in runs_of(view)),
         replicas=1 if ranks % shards else ranks // shards,
     )
@@ -151,10 +184,16 @@ def _layer_facts(name: str, module: Any, spec: Any, views: Sequence[Tensor], ran
 
 def _axes(view: Tensor) -> list[tuple[int, int]]:
     """Return the position and size of a block's axes in memory order. Strides could depend on the cache's size."""
-    return sorted(
-        ((axis, size) for axis, size in enumerate(view.shape) if axis and size > 1),
-        key=lambda item: view.stride(item[0]),
-    )
+    order = sorted(range(1, view.dim()), key=view.stride)
+    return [(axis, view.shape[axis]) for axis in order if view.shape[axis] > 1]
+
+
+def _processor(spec: Any, device: torch.device) -> object:
+    """Describe the hardware where a backend may choose its packing by it: on any CPU, and for quantized values."""
+    if device.type == "cpu":
+        return platform.machine(), torch.backends.cpu.get_cpu_capability(), torch.cpu._is_amx_tile_supported()
+    quantized = not isinstance(spec, MambaSpec) and spec.dtype.itemsize == 1
+    return torch.cuda.get_device_capability(device) if quantized else None
 
 
 def _dtype_name(dtype: object) -> str:
