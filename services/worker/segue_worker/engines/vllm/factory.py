@@ -121,6 +121,11 @@ def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready) -> 
             f"the device is {settings.device}, but this build of vLLM runs on {device}",
             remedy="use --device auto, or set --vllm-python to a build for that device",
         )
+    if (page_tokens := ready.model.layout.groups[0].page_tokens) != ready.block_size:
+        raise StartError(
+            f"vLLM schedules blocks of {ready.block_size} tokens, but its cache groups make pages of {page_tokens}",
+            remedy=f"set --page-size to {page_tokens}, or put --engine remote in front of `vllm serve`",
+        )
     identity, layout = identify(folder, ready.model), ready.model.layout
     model = Model(
         identity.fingerprint,

@@ -1,9 +1,6 @@
 """Checks against vLLM's own code that need no running engine. They use unittest, as vLLM's interpreter lacks pytest."""
 
-import ast
-import itertools
 import json
-import mmap
 import os
 import tempfile
 import threading
@@ -13,59 +10,25 @@ from pathlib import Path
 from unittest.mock import Mock, patch
 
 import torch
-import vllm
 from vllm.utils.torch_utils import set_torch_threads_for_runtime
 from vllm.v1 import kv_cache_interface as specs
-from vllm.v1.attention.backend import AttentionType
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
-from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.structured_output import StructuredOutputManager
 
 from segue.controller.protocol import GenerationRequest
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
-from segue_worker.engines.vllm.host.internals.cache import layer_spec, model_facts
+from segue_worker.engines.vllm.host.internals.cache import model_facts
 from segue_worker.engines.vllm.host.internals.config import create_config, parse_arguments, prepare_process
 from segue_worker.engines.vllm.host.internals.core import Core
 from segue_worker.engines.vllm.host.internals.requests import JobRequest
-from segue_worker.engines.vllm.host.model import LayerFacts, check_model, describe_model
+from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts, check_model, describe_model
 from segue_worker.engines.vllm.host.protocol import HostStartError
-from segue_worker.engines.vllm.host.rank import Layer, RankCache
-from tests.services.worker.engines.vllm.host.facts import MODEL
 
 SHAPE = {"block_size": 32, "num_kv_heads": 4, "head_size": 64, "dtype": torch.bfloat16}
 SPEC = specs.FullAttentionSpec(**SHAPE)
 LLAMA = {"model_type": "llama", "architectures": ["LlamaForCausalLM"]}
-
-
-def reshape_and_cache_flash(keys, values, key_cache, value_cache, positions, *_) -> None:
-    """Stand in for the GPU kernels, which take strided caches `[blocks, tokens, heads, head_dim]`."""
-    at = (positions // key_cache.shape[1], positions % key_cache.shape[1])
-    key_cache[at], value_cache[at] = keys, values
-
-
-def backend_update(backend: str):
-    """Return a GPU backend's `do_kv_cache_update`. It is compiled alone, because its module needs CUDA libraries."""
-    file = Path(vllm.__file__).parent / f"v1/attention/backends/{backend.lower()}.py"
-    (method,) = (n for n in ast.walk(ast.parse(file.read_text())) if getattr(n, "name", "") == "do_kv_cache_update")
-    scope = {
-        "torch": Mock(**{"ops._C_cache_ops.reshape_and_cache_flash": reshape_and_cache_flash}),
-        "reshape_and_cache_flash": reshape_and_cache_flash,
-        "triton_reshape_and_cache_flash": reshape_and_cache_flash,
-        "is_quantized_kv_cache": lambda _: False,
-        "AttentionType": AttentionType,
-        "AttentionLayer": object,
-    }
-    exec(ast.unparse(method), scope)
-    unused = ("kv_sharing_target_layer_name", "nvfp4_fa2", "is_kvcache_nvfp4", "_is_per_token_head_quant")
-    return partial(scope[method.name], Mock(head_size=SPEC.head_size, **dict.fromkeys(unused)), Mock())
-
-
-def allocate(layout: KVCacheLayout, kernel_block: int, layers: int = 3, blocks: int = 5) -> list[torch.Tensor]:
-    raw = torch.zeros(layers * blocks * SPEC.page_size_bytes, dtype=torch.int8)
-    strides = specs.compute_layout_strides(SPEC, blocks, layers, layout)
-    placement = specs.KVCacheTensor(len(raw), ["layer"] * layers, *strides[:2])
-    return specs.create_kv_cache_views(raw, SPEC, blocks, layout, placement, kernel_block)
+QWEN = {"model_type": "qwen3", "architectures": ["Qwen3ForCausalLM"]}
 
 
 def describe(config: dict, *arguments: str):
@@ -76,7 +39,9 @@ def describe(config: dict, *arguments: str):
         check_arguments(given, {})
         model = model_facts(create_config(given | {"model": folder}))
         check_model(model)
-        return describe_model(model, [LayerFacts(layer_spec(0, SPEC), 0, 32, "FLASH_ATTN")])
+        return describe_model(
+            model, [CacheGroupFacts(None, 32, [LayerFacts(name="a", backend="", format={}, runs=(8,))])]
+        )
 
 
 def core_without_a_model(blocks: int) -> Core:
@@ -96,35 +61,14 @@ def core_without_a_model(blocks: int) -> Core:
 
 
 class InternalsTest(unittest.TestCase):
-    def test_gpu_backends_pass_the_self_test_in_every_layout(self) -> None:
-        updates = {backend: backend_update(backend) for backend in ("FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")}
-        layouts = [*((layout, 32) for layout in KVCacheLayout), (KVCacheLayout.LBHNC, 16), (KVCacheLayout.LBNHC, 16)]
-        for backend, layout in itertools.product(updates, layouts):
-            with self.subTest(backend=backend, layout=layout):
-                layers = [
-                    Layer(LayerFacts(layer_spec(index, SPEC), 0, 32, backend), cache, updates[backend])
-                    for index, cache in enumerate(allocate(*layout))
-                ]
-                RankCache(MODEL, layers, 0).attach(mmap.mmap(-1, 1))
-
-    def test_layers_are_refused_by_name(self) -> None:
-        for name, spec in {
-            "MLA": specs.MLAAttentionSpec(**SHAPE),
-            "Mamba": specs.MambaSpec(32, ((4,),), (torch.float32,)),
-            "CrossAttention": specs.CrossAttentionSpec(**SHAPE),
-            "chunked local": specs.ChunkedLocalAttentionSpec(**SHAPE, attention_chunk_size=64),
-            "quantized": specs.FullAttentionSpec(**SHAPE | {"dtype": torch.uint8}),
-            "different sizes": specs.FullAttentionSpec(**SHAPE, head_size_v=32),
-            "bidirectional": specs.FullAttentionSpec(**SHAPE, non_causal=True),
-        }.items():
-            self.assert_refused(name, layer_spec, 0, spec)
-
     def test_configurations_are_refused_by_name(self) -> None:
         dynamic_rope = {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 1e4}}
         for name, arguments in {
-            "MLA": [{"model_type": "deepseek_v2", "architectures": ["DeepseekV2ForCausalLM"]}],
-            "Mamba": [{"model_type": "mamba", "architectures": ["MambaForCausalLM"]}, "--enable-prefix-caching"],
-            "fp8": [LLAMA, "--kv-cache-dtype=fp8"],
+            "no full attention": [
+                {"model_type": "mamba", "architectures": ["MambaForCausalLM"]},
+                "--enable-prefix-caching",
+            ],
+            "--calculate-kv-scales": [LLAMA, "--calculate-kv-scales"],  # Scales that are in no block and no weight.
             "LoRA": [LLAMA, "--enable-lora"],
             "speculative": [LLAMA, '--speculative-config={"method": "ngram"}'],
             "pipeline-parallel": [LLAMA, "-pp", "2"],
@@ -141,6 +85,21 @@ class InternalsTest(unittest.TestCase):
         assert plain != describe(
             LLAMA, '--hf-overrides={"rope_parameters": {"rope_type": "default", "rope_theta": 5e5}}'
         )
+
+    def test_the_description_covers_a_draft_model_but_not_drafting_from_ngrams(self) -> None:
+        def speculate(**fields):
+            return describe(QWEN, f"--speculative-config={json.dumps({'num_speculative_tokens': 2} | fields)}")
+
+        assert speculate(method="ngram") == describe(QWEN)
+        with tempfile.TemporaryDirectory() as first, tempfile.TemporaryDirectory() as second:
+            for folder in (first, second):
+                Path(folder, "config.json").write_text(json.dumps(QWEN | {"num_hidden_layers": 1}))
+            self.assert_refused("without safetensors", partial(speculate, method="draft_model", model=first))
+            for folder in (first, second):
+                Path(folder, "model.safetensors").touch()
+            here, there = (speculate(method="draft_model", model=folder) for folder in (first, second))
+        assert here.architecture == there.architecture != describe(QWEN).architecture
+        assert (here.draft_folder, there.draft_folder) == (first, second)
 
     def test_a_model_with_a_vision_encoder_runs_as_a_text_model(self) -> None:
         gemma = {"model_type": "paligemma", "architectures": ["PaliGemmaForConditionalGeneration"]}
