@@ -111,7 +111,8 @@ class Cache:
 
     def start(self, ranks: int = 1, draft_tokens: int = 0) -> RankCache:
         self.groups, self.views = read_cache(self.config, self.registered, self.modules, ranks, draft_tokens)
-        cache = RankCache(replace(MODEL, ranks=ranks), self.groups, self.views, 0)
+        self.model = replace(MODEL, ranks=ranks)
+        cache = RankCache(self.model, self.groups, self.views, 0)
         self.staging = mmap.mmap(-1, slot_bytes(cache.description.layout))
         cache.attach(self.staging)
         return cache
@@ -123,7 +124,7 @@ class CacheTest(unittest.TestCase):
         rank = cache.start(**options)
         assert [group.page_bytes for group in rank.description.layout.groups] == page_bytes, rank.description.layout
         for name, contents in zip(
-            rank.description.cache_groups, layer_groups(MODEL, cache.groups).values(), strict=True
+            rank.description.cache_groups, layer_groups(cache.model, cache.groups).values(), strict=True
         ):
             blocks = {}
             cache.memory.fill_(STALE)
@@ -163,6 +164,7 @@ class CacheTest(unittest.TestCase):
         ring = attention("CircularBuffer", HEADS | {"block_size": 8})
         self.assert_stored(Cache([*compressed, window, window, ring], "BLHNC"), [(64 + 2) * 584, 2 * 256 * 584])
 
+    @unittest.skipIf(OLD, "vLLM 0.32 cannot split a padded page")
     def test_kernel_blocks_that_a_layer_spreads_over_a_padded_page(self) -> None:
         shape = LATENT | {"block_size": 256, "tokens_per_state": 4, "head_size": 96, "page_size_padded": 8192}
         cache = Cache([attention(shape=shape)] * 2, "BLHNC", kernel_block=64)

@@ -1,18 +1,27 @@
-"""Run `internals_checks` under vLLM's interpreter."""
+"""Run `internals_checks` and `cache_checks` under vLLM's interpreter."""
 
 import os
 
 import pytest
 
-from tests.support.engines import VLLM_PYTHON
+from tests.support.engines import VLLM_032_V1, VLLM_035, VLLM_PYTHON, VllmBuild, distinct
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import run_command
 
+pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
-@pytest.mark.vllm
-@pytest.mark.slow
-async def test_layouts_refusals_and_overrides_against_vllm() -> None:
-    module = "tests.services.worker.engines.vllm.host.internals_checks"
+
+async def run_checks(python: str, module: str) -> None:
     env = os.environ | {"PYTHONPATH": os.pathsep.join(["libs", "services/worker"])}
-    result = await run_command([VLLM_PYTHON, "-m", module], 800, cwd=REPO_ROOT, env=env)
+    command = [python, "-m", f"tests.services.worker.engines.vllm.host.{module}"]
+    result = await run_command(command, 800, cwd=REPO_ROOT, env=env)
     assert result.code == 0, result.stderr
+
+
+async def test_refusals_and_overrides_against_vllm() -> None:
+    await run_checks(VLLM_PYTHON, "internals_checks")
+
+
+@pytest.mark.parametrize("build", distinct(VLLM_035, VLLM_032_V1), ids=str)
+async def test_copies_in_every_layout_of_vllms_allocator(build: VllmBuild) -> None:
+    await run_checks(build.python, "cache_checks")
