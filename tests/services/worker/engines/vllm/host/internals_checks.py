@@ -31,13 +31,13 @@ LLAMA = {"model_type": "llama", "architectures": ["LlamaForCausalLM"]}
 QWEN = {"model_type": "qwen3", "architectures": ["Qwen3ForCausalLM"]}
 
 
-def describe(config: dict, *arguments: str):
+def describe(config: dict, *arguments: str, **fields):
     """Take a model without weights through the host's checks."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "config.json").write_text(json.dumps(config))
         given = parse_arguments(["--skip-tokenizer-init", "--enforce-eager", *arguments])
         check_arguments(given, {})
-        model = model_facts(create_config(given | {"model": folder}))
+        model = model_facts(create_config(given | fields | {"model": folder}))
         check_model(model)
         return describe_model(
             model, [CacheGroupFacts(None, 32, [LayerFacts(name="a", backend="", format={}, runs=(8,))])]
@@ -88,7 +88,7 @@ class InternalsTest(unittest.TestCase):
 
     def test_the_description_covers_a_draft_model_but_not_drafting_from_ngrams(self) -> None:
         def speculate(**fields):
-            return describe(QWEN, f"--speculative-config={json.dumps({'num_speculative_tokens': 2} | fields)}")
+            return describe(QWEN, speculative_config={"num_speculative_tokens": 2} | fields)
 
         assert speculate(method="ngram") == describe(QWEN)
         with tempfile.TemporaryDirectory() as first, tempfile.TemporaryDirectory() as second:
