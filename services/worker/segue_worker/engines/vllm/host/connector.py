@@ -17,6 +17,7 @@ from typing import Any
 
 from segue_worker.engines.vllm.host.internals.cache import rank_cache
 from segue_worker.engines.vllm.host.internals.core import KVTransferConfig, PassiveConnector
+from segue_worker.engines.vllm.host.internals.names import overrides
 from segue_worker.engines.vllm.host.model import unstorable
 from segue_worker.engines.vllm.host.pages import Copy
 from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, ModelDescription, StartFailed, slot_bytes
@@ -25,6 +26,7 @@ from segue_worker.engines.vllm.host.rank import RankCache, StepFence
 _CONNECT_TIMEOUT_S = 10.0  # The ranks have already connected when the host accepts them.
 
 
+@overrides()
 class SegueConnector(PassiveConnector):
     """Serves copies in a rank. In the scheduler, it makes vLLM wait for their blocks instead of preempting."""
 

@@ -4,13 +4,14 @@ import json
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 from vllm.v1.core.sched.scheduler import Scheduler
 
 import segue_worker.engines.vllm.host.server  # noqa: F401 - importing it checks every name that the host imports
 from segue_worker.engines.vllm.host.arguments import REQUIRED
 from segue_worker.engines.vllm.host.connector import Ranks
-from segue_worker.engines.vllm.host.internals.config import create_config
+from segue_worker.engines.vllm.host.internals.config import check_assigned_names, create_config
 from segue_worker.engines.vllm.host.internals.names import overrides, patch
 from segue_worker.engines.vllm.host.protocol import HostStartError
 
@@ -33,6 +34,12 @@ class StartupTest(unittest.TestCase):
     def test_an_argument_that_vllm_lacks_is_an_error(self) -> None:
         with self.assertRaisesRegex(HostStartError, r"has no AsyncEngineArgs\.renamed.*--engine remote"):
             configure(renamed=True)
+
+    def test_a_request_attribute_that_vllm_lacks_is_an_error(self) -> None:
+        check_assigned_names()
+        with mock.patch(f"{create_config.__module__}.Request") as request:
+            del request.return_value.prefill_stats
+            self.assertRaisesRegex(HostStartError, "prefill_stats", check_assigned_names)
 
     def test_a_patch_of_a_missing_name_is_an_error(self) -> None:
         with self.assertRaisesRegex(HostStartError, r"has no Scheduler\.renamed"):

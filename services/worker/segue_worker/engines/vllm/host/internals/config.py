@@ -8,12 +8,15 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 from pydantic import ValidationError
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.logger import configure_logging_if_needed
 from vllm.platforms import current_platform
+from vllm.sampling_params import SamplingParams, StructuredOutputsParams
 from vllm.transformers_utils.config import maybe_register_config_serialize_by_value
 from vllm.usage.usage_lib import UsageContext
 from vllm.utils.argparse_utils import FlexibleArgumentParser
+from vllm.v1.request import Request
 
 from segue_worker.engines.vllm.host.arguments import REFUSED_NAMES
 from segue_worker.engines.vllm.host.internals import versions
@@ -51,8 +54,17 @@ def create_config(arguments: Mapping[str, Any]) -> Any:
         raise HostStartError("; ".join(map(": ".join, problems))) from None
 
 
+def check_assigned_names() -> None:
+    """Raise `HostStartError` unless vLLM has the attributes that the host sets on requests and the connector."""
+    request = Request("0", [0], SamplingParams(structured_outputs=StructuredOutputsParams(grammar="unused")), None)
+    require(request, "_block_hasher", "next_decode_eligible_step", "prefill_stats")
+    require(request.structured_output_request, "grammar")
+    require(KVConnectorBase_V1, "has_pending_block_frees")
+
+
 def prepare_process(config: Any) -> None:
     """Set up this process as `vllm serve` sets up that of its engine core."""
+    check_assigned_names()
     configure_logging_if_needed(config.logging_config)
     maybe_register_config_serialize_by_value()  # The ranks cannot import a config class from remote code.
     if config.device_config.device_type != "cpu":

@@ -16,6 +16,7 @@ from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor import Executor
 from vllm.v1.request import RequestStatus
 
+from segue_worker.engines.vllm.host.internals.names import overrides
 from segue_worker.engines.vllm.host.internals.requests import has_tokens
 from segue_worker.engines.vllm.host.protocol import (
     KEY_BYTES,
@@ -27,6 +28,7 @@ from segue_worker.engines.vllm.host.protocol import (
 )
 
 
+@overrides()
 class PassiveConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
     """A KV connector that takes no part in steps, and so works with full CUDA graphs."""
 
