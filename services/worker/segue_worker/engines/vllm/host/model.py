@@ -225,7 +225,7 @@ def _architecture(model: ModelFacts) -> dict[str, JsonValue]:
         "options": _to_json(model.options, model.folder),
         "files": {file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in files},
         "in_transformers": model.in_transformers,
-        "draft": model.draft and [model.draft.dtype, model.draft.quantization, _architecture(model.draft)],
+        "draft": [draft.dtype, draft.quantization, _architecture(draft)] if (draft := model.draft) else None,
         # vLLM chooses LongRoPE's factors by the context limit. Otherwise workers with different limits share KV cache.
         "extended_rope": [
             "auto" if model.auto_max_model_len else model.max_model_len > limit for _, limit in _rope_limits(model)

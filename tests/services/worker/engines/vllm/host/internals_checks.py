@@ -10,6 +10,7 @@ from pathlib import Path
 from unittest.mock import Mock, patch
 
 import torch
+from safetensors.torch import save_file
 from vllm.utils.torch_utils import set_torch_threads_for_runtime
 from vllm.v1 import kv_cache_interface as specs
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
@@ -96,7 +97,7 @@ class InternalsTest(unittest.TestCase):
                 Path(folder, "config.json").write_text(json.dumps(QWEN | {"num_hidden_layers": 1}))
             self.assert_refused("without safetensors", partial(speculate, method="draft_model", model=first))
             for folder in (first, second):
-                Path(folder, "model.safetensors").touch()
+                save_file({"weight": torch.zeros(1)}, Path(folder, "model.safetensors"))
             here, there = (speculate(method="draft_model", model=folder) for folder in (first, second))
         assert here.architecture == there.architecture != describe(QWEN).architecture
         assert (here.draft_folder, there.draft_folder) == (first, second)
