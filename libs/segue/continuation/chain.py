@@ -13,7 +13,7 @@ same way. Their lengths belong to the model (`Chunking`). On the native engine, 
 Frozen (stored caches depend on it): both formulas, `CHUNK_TOKENS`, `TAIL_TOKENS` and `Chunking.of_pages`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from segue.continuation.errors import IdentityError
@@ -57,6 +57,11 @@ class Chunking:
 
 
 NATIVE_CHUNKING = Chunking()
+
+
+def common_chunking(chunkings: Iterable[Chunking]) -> Chunking:
+    """Return a model's chunking, given those of its layer groups: a tail exists only if every group allows it."""
+    return max(chunkings, key=lambda chunking: chunking.tail_tokens, default=NATIVE_CHUNKING)
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Generic, TypeVar
 
 from segue.continuation.canonical import canonical_json
-from segue.continuation.chain import NATIVE_CHUNKING, Chunking
+from segue.continuation.chain import NATIVE_CHUNKING, Chunking, common_chunking
 from segue.continuation.errors import IdentityError
 
 # Maps a dtype to its safetensors name and its size in bytes.
@@ -216,7 +216,12 @@ class Layout(Generic[GroupT_co]):
     @property
     def chunking(self) -> Chunking:
         """The lengths of the model's chunks and tails: those that every group allows."""
-        return max((group.chunking for group in self.groups), key=lambda chunking: chunking.tail_tokens)
+        return common_chunking(group.chunking for group in self.groups)
+
+    @property
+    def state_groups(self) -> frozenset[str]:
+        """The names of the groups that hold recurrent state, which only some chunks have."""
+        return frozenset(group.name for group in self.groups if group.recurrent)
 
     @property
     def json(self) -> str:

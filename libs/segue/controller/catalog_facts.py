@@ -6,8 +6,12 @@ go, so `ChunkEntry` keeps the two apart.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
+
+from segue.continuation.chain import NATIVE_CHUNKING, Chunking, common_chunking
+from segue.continuation.layout import DTYPES, STATE_WINDOW, OpaqueGroup
 
 MAX_CRASH_REPORTS = 256
 """The catalog and each router keep this many crash reports, and forget the oldest first."""
@@ -40,6 +44,30 @@ class LayerGroup:
     page_tokens: int = 0
     page_bytes: int = 0
 
+    @property
+    def recurrent(self) -> bool:
+        """Whether the group holds recurrent state, which only some chunks have."""
+        return self.window == STATE_WINDOW and self.page_tokens > 0
+
+    @property
+    def chunking(self) -> Chunking:
+        """The lengths that the group's objects may have."""
+        return self._opaque().chunking if self.page_tokens else NATIVE_CHUNKING
+
+    @property
+    def bytes_per_token(self) -> int:
+        """Bytes that each token adds. Recurrent state does not grow."""
+        if self.page_tokens:
+            return self._opaque().bytes_per_token
+        return 2 * len(self.layers) * self.kv_heads * self.head_dim * DTYPES.get(self.dtype, DTYPES["float32"])[1]
+
+    def stored_bytes(self, tokens: int) -> int:
+        """Return the KV cache bytes in an object of `tokens` tokens."""
+        return self.page_bytes if self.recurrent else tokens * self.bytes_per_token
+
+    def _opaque(self) -> OpaqueGroup:
+        return OpaqueGroup(self.window or None, self.page_tokens, self.page_bytes)
+
 
 @dataclass(frozen=True, slots=True)
 class Model:
@@ -52,6 +80,16 @@ class Model:
     variant: str = ""
     max_context: int = 0
     vocab_size: int = 0
+
+    @property
+    def chunking(self) -> Chunking:
+        """The lengths of the model's chunks and tails. The catalog checks `chunk_tokens` against them."""
+        return common_chunking(group.chunking for group in self.groups)
+
+    @property
+    def state_groups(self) -> frozenset[str]:
+        """The names of the groups that hold recurrent state. A prefix is reusable only where its state was kept."""
+        return frozenset(group.name for group in self.groups if group.recurrent)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +149,10 @@ class Chunk:
     receipts: tuple[Receipt, ...] = ()
     created_ms: int = 0
     tail: bool = False
+
+    def has_groups(self, groups: Iterable[str]) -> bool:
+        """Return whether the object store has all of these layer groups."""
+        return {receipt.group for receipt in self.receipts}.issuperset(groups)
 
 
 @dataclass(frozen=True, slots=True)

@@ -278,10 +278,12 @@ class RankedCandidate:
 
     Attributes:
         chain: The chunks the worker would restore, starting with the first one that is not on its device.
+        shared_tokens: See `Offer`.
     """
 
     candidate: Candidate
     chain: tuple[ChunkEntry, ...] = ()
+    shared_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)

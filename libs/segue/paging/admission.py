@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
-from segue.continuation.chain import node_hash
+from segue.continuation.chain import NATIVE_CHUNKING, Chunking, node_hash
 from segue.continuation.errors import IdentityError
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import AssignmentId
@@ -336,7 +336,7 @@ def common_chunks(left: Sequence[str], right: Sequence[str]) -> int:
     return bisect_left(range(min(len(left), len(right))), True, key=lambda index: left[index] != right[index])
 
 
-def chain_matches(chain: Sequence[ChunkEntry], tokens: Sequence[int]) -> bool:
+def chain_matches(chain: Sequence[ChunkEntry], tokens: Sequence[int], chunking: Chunking = NATIVE_CHUNKING) -> bool:
     """Return whether the chunks are consecutive and their hashes match the prompt."""
     position, parent = chain[0].chunk.start, chain[0].chunk.parent
     for entry in chain:
@@ -344,7 +344,7 @@ def chain_matches(chain: Sequence[ChunkEntry], tokens: Sequence[int]) -> bool:
         if chunk.start != position or chunk.parent != parent:
             return False
         try:
-            if node_hash(parent, tokens[chunk.start : chunk.end]) != chunk.hash:
+            if node_hash(parent, tokens[chunk.start : chunk.end], chunking) != chunk.hash:
                 return False
         except IdentityError:  # The chain comes from the caller, and a malformed one must not crash the worker.
             return False

@@ -76,7 +76,7 @@ def create_servicer(
         endpoint_watcher=endpoint_watcher,
         models=models,
         bundles=BundleStore(store),
-        lookup=PrefixLookup(etcd, keys, metrics, claimed_volumes=claimed_volumes),
+        lookup=PrefixLookup(etcd, keys, models, metrics, claimed_volumes=claimed_volumes),
         publisher=Publisher(etcd, keys, store, models, metrics, now_ms=now_ms),
         removal_watcher=RemovalWatcher(etcd, keys),
         pins=Pins(etcd, keys, now_ms=now_ms),

@@ -725,7 +725,15 @@ class RouterMachine:
         self._windows.sent(process)
         weight, suspect = self._weights.get(request.tenant, 0.0), self._quarantine.suspect(state.crashes, self._now)
         offer = Offer(
-            assignment, candidate.epoch, request, candidate.fingerprint, candidate, option.chain, weight, suspect
+            assignment,
+            candidate.epoch,
+            request,
+            candidate.fingerprint,
+            candidate,
+            option.chain,
+            weight,
+            suspect,
+            option.shared_tokens,
         )
         self._quarantine.attempt_started(state.crashes, process)
         timer = TimerId(TimerKind.OFFER, request.request_id, assignment.attempt)

@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from segue.continuation.chain import CHUNK_TOKENS
 from segue.controller.feedback import Burst
 from segue.controller.protocol import Candidate, Heartbeat, Process, Tier
 from segue.controller.routing.calibration import RESTORE_TIERS
@@ -37,8 +36,8 @@ def initial_tiebreak(
     """Break ties by the first uncached chunk if the uncached chunks take at least `min_prefill_ms` to prefill."""
     if held is not None:
         return TieBreak(held.prefix)
-    chain, entries = match.variant.chain, match.variant.entries
-    cached = max([entries[-1].chunk.end if entries else 0, *match.local_tokens.values()])
+    chain = match.variant.chain
+    cached = max([match.stored_tokens, *match.local_tokens.values()])
     new_tokens = chain.full_end - cached
     if new_tokens <= 0 or new_tokens * prefill_ms_per_token < min_prefill_ms:
         return DEFAULT_TIEBREAK
@@ -118,7 +117,7 @@ class BurstPolicy:
         if self.held is not None:
             tokens = self.held.tokens
         elif len(burst.workers) > self.fleet.knobs.burst_min_requests:
-            tokens = best.cached_tokens // CHUNK_TOKENS * CHUNK_TOKENS
+            tokens = self._whole_chunks(best.cached_tokens)
         else:
             return None
         if best.cached_tokens < tokens or not self._is_long(tokens):
@@ -158,10 +157,14 @@ class BurstPolicy:
         chunk_hashes = {chunk.end: chunk.hash for chunk in self.match.variant.chain.chunks}
         for worker, prefix in self.match.gpu.items():
             # Peers fetch whole chunks, so a prefix that ends inside a chunk would never be reported as fetchable.
-            end = prefix.tokens // CHUNK_TOKENS * CHUNK_TOKENS
+            end = self._whole_chunks(prefix.tokens)
             if end > tokens and end in chunk_hashes:
                 longer.setdefault(worker, []).append(Prefix(end, chunk_hashes[end], self.now_ms))
         return longer
+
+    def _whole_chunks(self, tokens: int) -> int:
+        """Round a prefix length down to the end of a full chunk."""
+        return tokens - tokens % self.match.variant.chain.chunking.chunk_tokens
 
     def _is_fetchable(self, tokens: int) -> bool:
         """Return whether some worker can restore this prefix from RAM or a farther tier."""
@@ -175,7 +178,7 @@ class BurstPolicy:
             return False
         if not any(cost.tier in (Tier.RAM, Tier.SSD) for leader in leaders for cost in leader.tiers):
             return False
-        size = tokens * self.match.bytes_per_token
+        size = self.match.restore_bytes(tokens)
         fetch_ms = costs.transfer_ms(Tier.PEER, size) + costs.device_copy_ms(size)
         return self._is_long(tokens) and tokens * best.prefill_ms_per_token >= _MIN_FETCH_SPEEDUP * fetch_ms
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median, median_low
 from typing import TypeVar
 
-from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.chain import Chunking
 from segue.controller.protocol import Candidate, Heartbeat, Tier, Timings
 
 RESTORE_TIERS = (Tier.RAM, Tier.SSD, Tier.PEER, Tier.OBJECT)
@@ -92,7 +92,7 @@ class CostModel:
         self._device_ms_per_byte = self._ms_per_byte.get(Tier.GPU, DEFAULT_MS_PER_BYTE)
 
         self.break_even_tokens = {cost.tier: cost.break_even_tokens for cost in heartbeat.tiers}
-        chunk_bytes = max(1, heartbeat.bytes_per_token) * CHUNK_TOKENS
+        chunk_bytes = max(1, heartbeat.bytes_per_token) * Chunking.of_pages(heartbeat.page_tokens or 1).chunk_tokens
         self.source_tiers = sorted(RESTORE_TIERS, key=lambda tier: self.transfer_ms(tier, chunk_bytes))
         if Tier.PEER not in self.break_even_tokens:
             self.source_tiers.remove(Tier.PEER)  # A worker that can reach peers always reports their cost.

@@ -1,8 +1,11 @@
 """Prefix matching: find where the KV cache of one prompt already exists.
 
-A prompt is hashed into a chain of 256-token chunks, and each hash covers all tokens before it, so equal hashes mean
-equal prefixes. The prefix index supplies the matches in GPU pages, running prefills and RAM. The catalog's entries
-supply those on SSD and in the object store.
+A prompt is hashed into a chain of chunks, whose length depends on the model. Each hash covers all tokens before it, so
+equal hashes mean equal prefixes. The prefix index supplies the matches in GPU pages, running prefills and RAM. The
+catalog's entries supply those on SSD and in the object store.
+
+A model with recurrent state can continue only where that state was kept. Its other matches show how much of the prompt
+is shared with earlier requests, and so where a state is worth storing.
 """
 
 from __future__ import annotations
@@ -18,7 +21,6 @@ from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.prefix_index import PrefixIndex
 
 _NO_TENANT_SALT = "0" * 64
-_DTYPE_BYTES = {"float32": 4, "float16": 2, "bfloat16": 2}
 _MAX_TAIL_SEARCHES = 4  # Chunk-level matches that are extended page by page; each costs up to 15 hashes.
 _MAX_INFLIGHT_MATCHES = 4  # The longest in-flight prefixes that are considered per worker.
 
@@ -48,8 +50,9 @@ def make_variant(
     Raises:
         IdentityError: If the tenant salt or the fingerprint is malformed.
     """
-    root = chains.root(model.fingerprint, request.tenant_salt or _NO_TENANT_SALT)
-    return Variant(model, chains.plan(root, request.tokens[: request.processed]), tuple(entries), tail)
+    chunking = model.chunking
+    root = chains.root(model.fingerprint, request.tenant_salt or _NO_TENANT_SALT, chunking)
+    return Variant(model, chains.plan(root, request.tokens[: request.processed], chunking), tuple(entries), tail)
 
 
 class Prefix(NamedTuple):
@@ -81,6 +84,14 @@ class StoredChunk:
     entry: ChunkEntry
     copies: list[Copies]
 
+    @property
+    def lacks_state(self) -> bool:
+        """Whether the model has recurrent state, and no tier has it at the end of this chunk."""
+        return any(
+            copies.group.recurrent and not (copies.ram or copies.ssd or copies.in_object_store)
+            for copies in self.copies
+        )
+
 
 class PrefixMatch:
     """A request together with all cached copies of its prompt; the input to the filters and to scoring.
@@ -89,10 +100,13 @@ class PrefixMatch:
         prompt_tokens: Length of the input.
         total_tokens: Length of the input plus the longest possible output.
         bytes_per_token: KV cache size of one token over all layers.
-        stored: The prompt's chunks, up to the last one with a copy outside GPU pages.
+        state_bytes: Size of the recurrent state, which a restore reads once, or 0.
+        stored: The prompt's chunks, up to the last one with a copy outside GPU pages, including any recurrent state.
         gpu: Each worker's longest prefix in device pages.
         inflight: Each worker's longest prefixes in running prefills, longest first.
         local_tokens: The end of each worker's last chunk or page in its own GPU, RAM or SSD.
+        shared_tokens: For a model with recurrent state, the longest prefix that any worker has computed or is
+            computing, whether or not it can be reused. Otherwise 0.
         claimable: Workers that count as having room, because they may pause another tenant's answers.
     """
 
@@ -105,20 +119,37 @@ class PrefixMatch:
         self.fingerprint = variant.model.fingerprint
         self.prompt_tokens = len(request.tokens)
         self.total_tokens = self.prompt_tokens + request.max_new_tokens
-        self.bytes_per_token = sum(map(_bytes_per_token, variant.model.groups))
+        self.bytes_per_token = sum(group.bytes_per_token for group in variant.model.groups)
+        self.state_bytes = sum(group.page_bytes for group in variant.model.groups if group.recurrent)
         self.stored = _stored_chunks(variant, fleet)
         self.gpu: dict[str, Prefix] = {}
         self.inflight: dict[str, list[Prefix]] = {}
         self.local_tokens: dict[str, int] = {}
         self._match_device_pages(fleet.index)
+        self.shared_tokens = 0
+        if self.state_bytes:
+            on_devices = [*map(self.gpu_tokens, self.gpu), *map(self.inflight_tokens, self.inflight)]
+            self.shared_tokens = max([self.stored_tokens, *on_devices])
+            while self.stored and self.stored[-1].lacks_state:
+                self.stored.pop()
         for worker in fleet.stale_workers(request.request_id):
             self.gpu.pop(worker, None)
             self.inflight.pop(worker, None)
         for stored in self.stored:
             for copies in stored.copies:
-                self.local_tokens.update(dict.fromkeys([*copies.ram, *copies.ssd], stored.entry.chunk.end))
+                if copies.group.recurrent or not self.state_bytes:
+                    self.local_tokens.update(dict.fromkeys([*copies.ram, *copies.ssd], stored.entry.chunk.end))
         for worker, prefix in self.gpu.items():
             self.local_tokens[worker] = max(prefix.tokens, self.local_tokens.get(worker, 0))
+
+    @property
+    def stored_tokens(self) -> int:
+        """The end of the last stored chunk."""
+        return self.stored[-1].entry.chunk.end if self.stored else 0
+
+    def restore_bytes(self, tokens: int) -> int:
+        """Estimate the bytes that restoring this many tokens reads, as if no layer had a sliding window."""
+        return tokens * self.bytes_per_token + self.state_bytes
 
     def gpu_tokens(self, worker: str) -> int:
         """Return the length of the worker's longest prefix in device pages."""
@@ -137,7 +168,7 @@ class PrefixMatch:
         # A match may continue for some pages into the next chunk.
         longest = sorted(set(self.gpu.values()), reverse=True)[:_MAX_TAIL_SEARCHES]
         for parent in dict.fromkeys([Prefix(chain.full_end, chain.head), *longest, Prefix(0, chain.base)]):
-            for prefix in page_prefixes(self.request, parent, index):
+            for prefix in page_prefixes(self.request, parent, chain.chunking, index):
                 for worker in index.in_gpu(prefix.hash):
                     if self.gpu.get(worker, NO_PREFIX) < prefix:
                         self.gpu[worker] = prefix
@@ -151,13 +182,15 @@ class PrefixMatch:
             self.inflight.setdefault(worker, []).append(Prefix(prefix.tokens, prefix.hash, ready_ms))
 
 
-def page_prefixes(request: GenerationRequest, parent: Prefix, index: PrefixIndex) -> Iterator[Prefix]:
+def page_prefixes(
+    request: GenerationRequest, parent: Prefix, chunking: chains.Chunking, index: PrefixIndex
+) -> Iterator[Prefix]:
     """Yield the prefixes that end inside the chunk after `parent`, at lengths that some worker advertises."""
     start = parent.tokens
-    limit = min(request.processed, start + chains.CHUNK_TOKENS - 1)
-    for end in reversed(range(start + chains.TAIL_TOKENS, limit + 1, chains.TAIL_TOKENS)):
-        if end in index.tail_ends:
-            yield Prefix(end, chains.node_hash(parent.hash, request.tokens[start:end]))
+    limit = min(request.processed, start + chunking.chunk_tokens - 1)
+    for end in reversed(range(start + chunking.tail_tokens, limit + 1, chunking.tail_tokens)):
+        if end in index.ends:
+            yield Prefix(end, chains.node_hash(parent.hash, request.tokens[start:end], chunking))
 
 
 def _stored_chunks(variant: Variant, fleet: Fleet) -> list[StoredChunk]:
@@ -183,7 +216,7 @@ def _stored_chunks(variant: Variant, fleet: Fleet) -> list[StoredChunk]:
 def _copies(entry: ChunkEntry, group: LayerGroup, fleet: Fleet) -> Copies:
     chunk = entry.chunk
     object_sizes = {receipt.group: receipt.size for receipt in chunk.receipts}
-    size = object_sizes.get(group.name) or _bytes_per_token(group) * (chunk.end - chunk.start)
+    size = object_sizes.get(group.name) or group.stored_bytes(chunk.end - chunk.start)
     ssd = {
         owner
         for replica in entry.replicas
@@ -192,7 +225,3 @@ def _copies(entry: ChunkEntry, group: LayerGroup, fleet: Fleet) -> Copies:
         and (owner := fleet.volume_owner(replica.volume_id))
     }
     return Copies(group, size, fleet.index.in_ram(chunk.hash, group.name), ssd, group.name in object_sizes)
-
-
-def _bytes_per_token(group: LayerGroup) -> int:
-    return 2 * len(group.layers) * group.kv_heads * group.head_dim * _DTYPE_BYTES.get(group.dtype, 4)

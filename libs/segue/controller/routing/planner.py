@@ -12,9 +12,8 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from segue.continuation.chain import CHUNK_TOKENS, TAIL_TOKENS
 from segue.controller.feedback import PlannedPrompt
-from segue.controller.protocol import Candidate, GenerationRequest, Pruned, RankedCandidate, Tier
+from segue.controller.protocol import Candidate, GenerationRequest, Pruned, Tier
 from segue.controller.routing.bursts import BurstPolicy, initial_tiebreak
 from segue.controller.routing.demand import estimate_demand
 from segue.controller.routing.filters import FILTERS, filter_workers
@@ -127,12 +126,13 @@ def can_skip_lookup(
     request: GenerationRequest, variant: Variant, fleet: Fleet, now_ms: float, avoid: Collection[str] = ()
 ) -> bool:
     """Return whether an idle worker has all but part of a chunk in GPU pages, so the catalog could add little."""
+    chunking = variant.chain.chunking
     # Every worker soon holds the chat template's first pages; that must not hide a short conversation's stored tail.
-    min_tokens = max(TAIL_TOKENS, request.processed - CHUNK_TOKENS + 1, request.processed // 2)
+    min_tokens = max(chunking.tail_tokens, request.processed - chunking.chunk_tokens + 1, request.processed // 2)
     full_chunks = Prefix(variant.chain.full_end, variant.chain.head)
     holders = (
         fleet.views()[worker]
-        for prefix in (full_chunks, *page_prefixes(request, full_chunks, fleet.index))
+        for prefix in (full_chunks, *page_prefixes(request, full_chunks, chunking, fleet.index))
         if prefix.tokens >= min_tokens
         for worker in fleet.index.in_gpu(prefix.hash)
         if worker not in avoid
@@ -142,12 +142,12 @@ def can_skip_lookup(
 
 def gpu_only_plan(request: GenerationRequest, plan: Plan, avoid: Collection[str]) -> Plan | None:
     """Reduce a plan made without a catalog lookup to its GPU hits. Return None if that would change its choice."""
-    hits = [option.candidate for option in plan.ranked if option.candidate.tier is Tier.GPU]
+    hits = {option.candidate: option for option in plan.ranked if option.candidate.tier is Tier.GPU}
     # Removing candidates can move the edge of the near tie, so the hits are ranked again.
-    ranked = rank(request.request_id, hits, avoid, plan.tiebreak)
+    ranked = rank(request.request_id, list(hits), avoid, plan.tiebreak)
     if plan.hold is not None or not ranked or ranked[0] != plan.ranked[0].candidate:
         return None
-    return replace(plan, ranked=tuple(map(RankedCandidate, ranked)), is_fast_path=True, is_leader=False)
+    return replace(plan, ranked=tuple(hits[hit] for hit in ranked), is_fast_path=True, is_leader=False)
 
 
 def _plan_on_preferred_worker(

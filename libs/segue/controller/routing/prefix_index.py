@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from segue.continuation.chain import CHUNK_TOKENS
 from segue.controller.protocol import Gone, Heartbeat, Resident, Tier
 
 
@@ -19,12 +18,12 @@ class PrefixIndex:
     """Prefixes held by the live workers.
 
     Attributes:
-        tail_ends: How many advertised prefixes end at each position inside a chunk. A prompt is hashed only at these
-            positions when looking for a page-level match.
+        ends: How many advertised prefixes end at each position. A prompt is hashed only at these positions when
+            looking for a match inside a chunk.
     """
 
     def __init__(self) -> None:
-        self.tail_ends: Counter[int] = Counter()
+        self.ends: Counter[int] = Counter()
         # Each table maps prefix hash -> worker -> detail.
         self._gpu: dict[str, dict[str, None]] = {}
         self._ram: dict[str, dict[str, tuple[str, ...]]] = {}  # The layer groups held; empty means all.
@@ -71,14 +70,14 @@ class PrefixIndex:
         if not _discard(self._tables.get(gone.tier, {}), gone.hash, worker):
             return
         if not any(worker in table.get(gone.hash, ()) for table in self._tables.values()):
-            self._uncount_tail(self._lengths[worker].pop(gone.hash))
+            self._uncount_end(self._lengths[worker].pop(gone.hash))
 
     def forget(self, worker: str) -> None:
         """Remove every prefix that a worker has advertised."""
         for prefix, tokens in self._lengths.pop(worker, {}).items():
             for table in self._tables.values():
                 _discard(table, prefix, worker)
-            self._uncount_tail(tokens)
+            self._uncount_end(tokens)
 
     def assume(self, worker: str, arrivals: Mapping[str, float]) -> list[str]:
         """Mark prefixes as in flight before a heartbeat confirms it. Return the newly marked ones, for `unassume`."""
@@ -99,8 +98,7 @@ class PrefixIndex:
         lengths = self._lengths.setdefault(worker, {})
         if prefix not in lengths:
             lengths[prefix] = resident.end
-            if resident.end % CHUNK_TOKENS:
-                self.tail_ends[resident.end] += 1
+            self.ends[resident.end] += 1
         if resident.tier is Tier.GPU:
             self._gpu.setdefault(prefix, {})[worker] = None
             _discard(self._inflight, prefix, worker)
@@ -109,12 +107,11 @@ class PrefixIndex:
         else:
             self._inflight.setdefault(prefix, {})[worker] = now_ms + resident.arrival_ms
 
-    def _uncount_tail(self, tokens: int) -> None:
-        """Update `tail_ends` after a worker has lost a prefix from its last tier."""
-        if tokens % CHUNK_TOKENS:
-            self.tail_ends[tokens] -= 1
-            if not self.tail_ends[tokens]:
-                del self.tail_ends[tokens]
+    def _uncount_end(self, tokens: int) -> None:
+        """Update `ends` after a worker has lost a prefix from its last tier."""
+        self.ends[tokens] -= 1
+        if not self.ends[tokens]:
+            del self.ends[tokens]
 
 
 def _discard(table: dict[str, dict[str, Any]], prefix: str, worker: str) -> bool:

@@ -2,6 +2,7 @@
 
 Chunks are stored per layer group, and each group is read from the cheapest tier that has it. A prefix can be restored
 if every full-attention group has all its chunks and every sliding-window group has the chunks inside its window.
+Recurrent state is a window of one token, so only the last chunk needs it.
 """
 
 from __future__ import annotations
@@ -100,8 +101,7 @@ class OfferChains:
 
     def _entry(self, stored: StoredChunk, worker: str) -> ChunkEntry:
         entry, chunk = stored.entry, stored.entry.chunk
-        holders = self._fleet.index.in_ram(chunk.hash)
-        if not holders or worker in holders:
+        if all(worker in copies.ram or not copies.ram for copies in stored.copies):
             return entry
         if chunk.hash not in self._hinted:
             self._hinted[chunk.hash] = ChunkEntry(chunk, (*entry.replicas, *self._peer_hints(stored.copies)))

@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import nsmallest
 
+from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import Candidate, RankedCandidate, Tier, pages_needed
 from segue.controller.routing.calibration import RESTORE_TIERS, snap_to_median
 from segue.controller.routing.filters import can_allocate
@@ -114,7 +115,7 @@ def _estimate_ttfts_ms(
 
     A worker's own copies count as free, and it either prefills the rest or fetches all that is stored elsewhere.
     """
-    stored_tokens = match.stored[-1].entry.chunk.end if match.stored else 0
+    stored_tokens = match.stored_tokens
     remote_tiers = set()
     for copies in match.stored[-1].copies if match.stored else ():
         if copies.ram or copies.ssd:
@@ -129,7 +130,7 @@ def _estimate_ttfts_ms(
         best_ms = predict_ttft_ms(terms.queue_ms, 0.0, 0.0, match.prompt_tokens - cached, rate, view.first_step_ms)
         for tier in view.costs.source_tiers:
             if tier in remote_tiers and stored_tokens > cached:
-                size = (stored_tokens - cached) * match.bytes_per_token
+                size = match.restore_bytes(stored_tokens - cached)
                 load_ms, restore_ms = view.costs.transfer_ms(tier, size), view.costs.device_copy_ms(size)
                 uncached = match.prompt_tokens - stored_tokens
                 fetch_ms = predict_ttft_ms(terms.queue_ms, load_ms, restore_ms, uncached, rate, view.first_step_ms)
@@ -165,11 +166,12 @@ class Scorer:
         return candidates + restores
 
     def with_chain(self, candidate: Candidate) -> RankedCandidate:
-        """Attach the chunks that one of this scorer's candidates has to restore."""
-        if candidate.tier not in RESTORE_TIERS:
-            return RankedCandidate(candidate)
-        start = self._restore_starts[candidate.worker]
-        return RankedCandidate(candidate, self._chains.build(candidate.worker, start, candidate.cached_tokens))
+        """Attach the chunks that one of this scorer's candidates has to restore, and the shared prefix's end."""
+        chain: tuple[ChunkEntry, ...] = ()
+        if candidate.tier in RESTORE_TIERS:
+            start = self._restore_starts[candidate.worker]
+            chain = self._chains.build(candidate.worker, start, candidate.cached_tokens)
+        return RankedCandidate(candidate, chain, self.match.shared_tokens)
 
     def _inflight_candidates(self, terms: WorkerTerms, gpu_tokens: int) -> list[Candidate]:
         """Return the best way to reuse a prefill that is running on the worker, if there is one."""

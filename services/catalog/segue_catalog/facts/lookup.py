@@ -3,8 +3,8 @@
 Each chunk's hash covers its parent's hash and its own tokens, so the etcd keys to read can be computed from the
 tokens. A chunk is published after its parent and collected before it, so the search can stop at the first gap.
 
-1. Read the first 200 full chunks (51,200 tokens). While all of them exist, read twice as many more.
-2. Read the up to 15 tails (partial chunks) that could follow, and the SSD replicas of all candidates.
+1. Read the first 200 full chunks (at least 51,200 tokens). While all of them exist, read twice as many more.
+2. Read the tails (partial chunks) that could follow, usually at most 15, and the SSD replicas of all candidates.
 
 Most lookups therefore take two round trips to etcd. A record that disagrees with the caller's tokens ends the prefix
 and is counted as a conflict.
@@ -19,14 +19,15 @@ from itertools import islice
 import numpy as np
 from numpy.typing import NDArray
 
-from segue.continuation.chain import CHUNK_TOKENS, Node, chunks_after, root, tails_after
+from segue.continuation.chain import NATIVE_CHUNKING, Chunking, Node, chunks_after, root, tails_after
 from segue.continuation.errors import IdentityError
 from segue.continuation.hashing import pack_tokens
 from segue.contracts.v1 import chunks_pb2
 from segue.service.logs import get_logger
-from segue_catalog.errors import InvalidRequestError
+from segue_catalog.errors import InvalidRequestError, UnknownModelError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import MAX_OPERATIONS, Get, GetPrefix, KeyValue, Read
+from segue_catalog.facts.models import ModelRegistry
 from segue_catalog.facts.replicas import decode_replicas
 from segue_catalog.facts.schema import Keys
 from segue_catalog.facts.validation import check_at_most, check_hex
@@ -42,21 +43,33 @@ class PrefixLookup:
     """Implements Lookup. `claimed_volumes` returns the volumes of registered workers, whose replicas can be read."""
 
     def __init__(
-        self, etcd: EtcdClient, keys: Keys, metrics: CatalogMetrics, *, claimed_volumes: Callable[[], frozenset[str]]
+        self,
+        etcd: EtcdClient,
+        keys: Keys,
+        models: ModelRegistry,
+        metrics: CatalogMetrics,
+        *,
+        claimed_volumes: Callable[[], frozenset[str]],
     ) -> None:
         self._etcd = etcd
         self._keys = keys
+        self._models = models
         self._metrics = metrics
         self._claimed_volumes = claimed_volumes
 
     async def longest_prefix(self, request: chunks_pb2.LookupRequest) -> chunks_pb2.LookupResponse:
         """Return the stored chunks and tail, with the oldest etcd revision at which any of them was read."""
         keys, fingerprint, start = self._keys, request.fingerprint, request.start
-        parent = _checked_parent(request)
+        check_hex("fingerprint", fingerprint)
+        try:
+            chunking = (await self._models.model(fingerprint)).chunking
+        except UnknownModelError:  # It has no chunks, so any chunking finds nothing.
+            chunking = NATIVE_CHUNKING
+        parent = _checked_parent(request, chunking)
         try:
             # Converting the field in one step matters: iterating over it would cost more than all the hashing.
             tokens = np.frombuffer(pack_tokens(np.array(request.tokens, dtype=np.uint32)), dtype="<u4")
-            chain = chunks_after(parent, tokens, start)
+            chain = chunks_after(parent, tokens, start, chunking)
         except IdentityError as error:
             raise InvalidRequestError("tokens", f"{len(request.tokens)} ids", str(error)) from None
 
@@ -74,9 +87,9 @@ class PrefixLookup:
                 chunks.append(chunk)
             batch_size *= 2
 
-        covered = len(chunks) * CHUNK_TOKENS
+        covered = len(chunks) * chunking.chunk_tokens
         tail_parent = chunks[-1].hash if chunks else parent
-        tails = tails_after(tail_parent, tokens[covered : covered + CHUNK_TOKENS], start + covered)
+        tails = tails_after(tail_parent, tokens[covered:], start + covered, chunking)
         hashes = [chunk.hash for chunk in chunks] + [tail.hash for tail in tails]
         reads: list[Read] = [Get(keys.chunk(fingerprint, tail.hash)) for tail in tails]
         reads += [GetPrefix(keys.replicas(fingerprint, chunk_hash)) for chunk_hash in hashes]
@@ -119,22 +132,21 @@ class PrefixLookup:
                 entry.replicas.append(replica)
 
 
-def _checked_parent(request: chunks_pb2.LookupRequest) -> str:
+def _checked_parent(request: chunks_pb2.LookupRequest, chunking: Chunking) -> str:
     """Validate the request and return the hash of the root or chunk that precedes its tokens.
 
     The existence of `after` is not checked, because a wrong value only leads to an empty result.
     """
     after, start = request.after, request.start
-    check_hex("fingerprint", request.fingerprint)
     check_at_most("tokens", len(request.tokens), MAX_TOKENS)
-    if start % CHUNK_TOKENS:
-        raise InvalidRequestError("start", start, f"expected a multiple of {CHUNK_TOKENS}")
+    if start % chunking.chunk_tokens:
+        raise InvalidRequestError("start", start, f"expected a multiple of {chunking.chunk_tokens}")
     if after:
         check_hex("after", after)
         if not request.tenant_salt:
             return after
     check_hex("tenant_salt", request.tenant_salt)
-    chain_root = root(request.fingerprint, request.tenant_salt)
+    chain_root = root(request.fingerprint, request.tenant_salt, chunking)
     parent = after or chain_root
     if (start == 0) != (parent == chain_root):
         raise InvalidRequestError(

@@ -11,12 +11,15 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 from cachetools import LRUCache
 
 from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.layout import OpaqueGroup
 from segue.contracts.v1 import registration_pb2
+from segue.controller.catalog_facts import Model
+from segue.controller.wire.convert import from_proto
 from segue_catalog.errors import InvalidRequestError, ModelMismatchError, UnknownModelError, UnknownNameError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Delete, Exists, Get, GetPrefix, KeyValue, Put
@@ -32,11 +35,26 @@ _MAX_BUNDLES_PER_NAME = 4
 def check_model(model: registration_pb2.Model) -> None:
     """Raise `InvalidRequestError` if the model cannot be registered."""
     check_hex("fingerprint", model.fingerprint)
-    if model.chunk_tokens != CHUNK_TOKENS:
-        raise InvalidRequestError("chunk_tokens", model.chunk_tokens, f"expected {CHUNK_TOKENS}")
     names = [group.name for group in model.groups]
     if len(set(names)) != len(names) or not all(names):
         raise InvalidRequestError("groups", names, "expected distinct, non-empty group names")
+    for group in model.groups:
+        # Stored objects carry only the name, so it must imply the same pages as the fields do.
+        if (group.page_tokens or group.page_bytes) and not (
+            group.page_tokens
+            and group.page_bytes
+            and group.name == OpaqueGroup(group.window or None, group.page_tokens, group.page_bytes).name
+        ):
+            raise InvalidRequestError("groups", group.name, "expected the name to match the window and the page sizes")
+    lengths = {group.chunking.chunk_tokens for group in from_proto(Model, model).groups} or {CHUNK_TOKENS}
+    if len(lengths) > 1:
+        raise InvalidRequestError("groups", names, "expected groups with one chunk length")
+    if model.chunk_tokens not in lengths:
+        raise InvalidRequestError("chunk_tokens", model.chunk_tokens, f"expected {min(lengths)} for these groups")
+
+
+def decode_model(stored: KeyValue) -> Model:
+    return from_proto(Model, registration_pb2.Model.FromString(stored.value))
 
 
 def model_value(model: registration_pb2.Model, stored: KeyValue | None) -> bytes:
@@ -93,22 +111,20 @@ class ModelRegistry:
         self._etcd = etcd
         self._keys = keys
         # Layer groups are immutable, so this cache needs no invalidation.
-        self._groups: LRUCache[str, Mapping[str, registration_pb2.LayerGroup]] = LRUCache(_CACHED_MODELS)
+        self._models: LRUCache[str, Model] = LRUCache(_CACHED_MODELS)
 
-    async def layer_groups(self, fingerprint: str) -> Mapping[str, registration_pb2.LayerGroup]:
-        """Return a model's layer groups by name.
+    async def model(self, fingerprint: str) -> Model:
+        """Return a registered model. Its `max_context` may be out of date.
 
         Raises:
             UnknownModelError: If the model is not registered.
         """
-        if fingerprint not in self._groups:
+        if fingerprint not in self._models:
             stored = await self._etcd.get(self._keys.model(fingerprint))
             if stored is None:
                 raise UnknownModelError([fingerprint])
-            self._groups[fingerprint] = {
-                group.name: group for group in registration_pb2.Model.FromString(stored.value).groups
-            }
-        return self._groups[fingerprint]
+            self._models[fingerprint] = decode_model(stored)
+        return self._models[fingerprint]
 
     async def resolve_name(self, name: str) -> registration_pb2.ResolveNameResponse:
         """Return the models behind a served name.

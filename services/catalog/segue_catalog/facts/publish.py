@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from segue.continuation.chain import CHUNK_TOKENS, TAIL_TOKENS
+from segue.continuation.chain import Chunking
 from segue.continuation.errors import IdentityError
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import chunks_pb2
@@ -99,11 +99,12 @@ class Publisher:
         if request.volume_id:
             check_volume_id(request.volume_id)
         check_at_most("chunks", len(request.chunks), MAX_CHUNKS_PER_CALL)
-        groups = await self._models.layer_groups(request.fingerprint)
+        model = await self._models.model(request.fingerprint)
+        groups, chunking = [group.name for group in model.groups], model.chunking
         for chunk in request.chunks:
-            _check_chunk(chunk)
+            _check_chunk(chunk, chunking)
             _check_receipts(request.fingerprint, chunk, groups, self._store.config.bucket)
-        required_groups = frozenset(name for name, group in groups.items() if group.window == 0)
+        required_groups = frozenset(group.name for group in model.groups if group.window == 0)
         call = _PublishCall(self._etcd, self._keys, self._store, request, required_groups, self._now_ms)
         try:
             return await retry_on_conflict(f"publication of {len(request.chunks)} chunks", call.attempt)
@@ -378,19 +379,19 @@ def _remove_receipts(chunk: chunks_pb2.Chunk, object_keys: set[str]) -> None:
             del chunk.receipts[index]
 
 
-def _check_chunk(chunk: chunks_pb2.Chunk) -> None:
+def _check_chunk(chunk: chunks_pb2.Chunk, chunking: Chunking) -> None:
     check_hex("hash", chunk.hash)
     check_hex("parent", chunk.parent)
     check_hex("tokens_sha256", chunk.tokens_sha256)
     check_owner(chunk.owner)
-    length = chunk.end - chunk.start
-    if chunk.start % CHUNK_TOKENS or not 0 < length <= CHUNK_TOKENS or length % TAIL_TOKENS:
+    length, full, step = chunk.end - chunk.start, chunking.chunk_tokens, chunking.tail_tokens
+    if chunk.start % full or not 0 < length <= full or length % step:
         raise InvalidRequestError(
             "start, end",
             (chunk.start, chunk.end),
-            f"expected a start divisible by {CHUNK_TOKENS} and up to {CHUNK_TOKENS} tokens in steps of {TAIL_TOKENS}",
+            f"expected a start divisible by {full} and up to {full} tokens in steps of {step}",
         )
-    if chunk.tail != (length < CHUNK_TOKENS):
+    if chunk.tail != (length < full):
         raise InvalidRequestError("tail", chunk.tail, f"expected {not chunk.tail} for a chunk of {length} tokens")
 
 

@@ -140,7 +140,7 @@ class Rebuild:
             if len(token_bytes) < slot.nbytes:
                 token_bytes = await self._store.read(key.text, slot.offset, slot.nbytes) or b""
             tokens = np.frombuffer(token_bytes, dtype="<u4")
-            if len(tokens) != metadata.tokens or node_hash(metadata.parent, tokens) != metadata.hash:
+            if len(tokens) != metadata.tokens or node_hash(metadata.parent, tokens, metadata.chunking) != metadata.hash:
                 raise TokenMismatchError("its token ids do not match the chunk hash")
         except ObjectError as error:
             self._reject(key.text, error.reason, str(error))

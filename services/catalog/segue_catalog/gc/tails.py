@@ -16,8 +16,10 @@ from segue.continuation.chain import node_hash, tails_after
 from segue.continuation.errors import IdentityError
 from segue.continuation.layout import parse_group_name
 from segue.continuation.object_format import TOKENS_TENSOR, ObjectMetadata, object_format
-from segue.contracts.v1 import chunks_pb2, registration_pb2
+from segue.contracts.v1 import chunks_pb2
+from segue.controller.catalog_facts import Model
 from segue_catalog.etcd.transaction import Get
+from segue_catalog.facts.models import decode_model
 from segue_catalog.gc.marking import ChunkInfo
 from segue_catalog.gc.run import Run
 from segue_catalog.parallel import batched, gather
@@ -32,14 +34,15 @@ async def find_superseded_tails(run: Run, fingerprint: str, chunks: Sequence[Chu
     if not siblings:
         return set()
     stored_model = await run.etcd.get(run.keys.model(fingerprint))
-    groups = registration_pb2.Model.FromString(stored_model.value).groups if stored_model else ()
-    layers = {group.name: tuple(group.layers) for group in groups}
+    if stored_model is None:
+        return set()
+    model = decode_model(stored_model)
     superseded: set[bytes] = set()
     for batch in batched(siblings, _CONCURRENT_READS):
         run.check_lock()
         result = await run.etcd.read([Get(run.keys.chunk(fingerprint, raw_hash.hex())) for raw_hash in batch])
         records = [chunks_pb2.Chunk.FromString(kvs[0].value) for kvs in result.reads if kvs]
-        for covered in await gather(_covered_tails(run, fingerprint, chunk, layers) for chunk in records):
+        for covered in await gather(_covered_tails(run, model, chunk) for chunk in records):
             superseded |= covered & tails
     return superseded
 
@@ -51,10 +54,10 @@ def _tails_and_full_siblings(chunks: Sequence[ChunkInfo]) -> tuple[set[bytes], l
     return {tail.hash for tail in tails}, siblings
 
 
-async def _covered_tails(
-    run: Run, fingerprint: str, chunk: chunks_pb2.Chunk, layers: dict[str, tuple[int, ...]]
-) -> set[bytes]:
+async def _covered_tails(run: Run, model: Model, chunk: chunks_pb2.Chunk) -> set[bytes]:
     """Return the raw hashes of all tails that a full chunk covers, or none if its object is missing or corrupt."""
+    fingerprint, chunking = model.fingerprint, model.chunking
+    layers = {group.name: group.layers for group in model.groups}
     receipt = min(chunk.receipts, key=lambda receipt: (receipt.size, receipt.group))
     metadata = ObjectMetadata(fingerprint, chunk.parent, chunk.hash, chunk.owner, receipt.group, chunk.start, chunk.end)
     try:
@@ -64,8 +67,8 @@ async def _covered_tails(
         if body is None or len(body) != slot.nbytes:
             return set()
         tokens = np.frombuffer(body, dtype="<u4")
-        if node_hash(chunk.parent, tokens) != chunk.hash:
+        if node_hash(chunk.parent, tokens, chunking) != chunk.hash:
             return set()
-        return {bytes.fromhex(tail.hash) for tail in tails_after(chunk.parent, tokens, chunk.start)}
+        return {bytes.fromhex(tail.hash) for tail in tails_after(chunk.parent, tokens, chunk.start, chunking)}
     except IdentityError:
         return set()

@@ -3,6 +3,9 @@
 A prompt maps to a hash chain of full chunks, optionally followed by a shorter *tail* chunk. Chunks are immutable, so
 their catalog entries are cached and only the uncached suffix is fetched. Replica locations do change, so the whole
 chain is fetched again once an entry is stale. Concurrent requests with a common prefix share one fetch.
+
+A chunk can gain its recurrent state at any time. For a model with state, the suffix therefore begins after the last
+chunk that is known to have one.
 """
 
 from __future__ import annotations
@@ -12,11 +15,11 @@ from dataclasses import dataclass, field, replace
 
 import grpc
 
-from segue.continuation.chain import TAIL_TOKENS, tails_after
+from segue.continuation.chain import tails_after
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import GenerationRequest
-from segue.controller.routing.fact_cache import FactCache
+from segue.controller.routing.fact_cache import FactCache, KnownPrefix
 from segue.controller.routing.match import Variant
 from segue.controller.wire.convert import from_proto
 from segue.service.logs import get_logger
@@ -59,7 +62,7 @@ class ChunkLookup:
 
     def from_cache(self, variant: Variant, request: GenerationRequest) -> Variant:
         """Return `variant` with the prompt's cached chunk entries filled in."""
-        entries, _ = self._cached_chunks(variant)
+        entries = self._known(variant).entries
         return replace(variant, entries=entries, tail=self._cached_tail(variant, entries, request))
 
     async def lookup(
@@ -73,6 +76,8 @@ class ChunkLookup:
             budget_s: Maximum wait. A later response still fills the cache for the next request.
             force_refresh: Fetch the whole chain even if it is cached.
         """
+        if not variant.model.groups:  # Its engine stores no KV cache.
+            return LookupResult(variant)
         entries, stale = self._cached_chunks(variant)
         shared = None if force_refresh else self._fetches.get(_first_uncached_hash(variant, entries))
         if shared is not None:
@@ -81,7 +86,7 @@ class ChunkLookup:
             await asyncio.wait({shared.task}, timeout=budget_s)
             entries, stale = self._cached_chunks(variant)
             # If the catalog lacks the shared chunk, it cannot have any chunk that follows it.
-            if len(entries) <= cached_before or self._is_fully_cached(variant, entries, request):
+            if len(self._known(variant).entries) <= cached_before or self._is_fully_cached(variant, entries, request):
                 return LookupResult(self.from_cache(variant, request), shared.revision)
             budget_s = max(0.0, budget_s - (now_ms() - started_ms) / 1_000)
         refresh_all = force_refresh or stale
@@ -105,10 +110,15 @@ class ChunkLookup:
         return LookupResult(self.from_cache(variant, request), fetch.revision)
 
     def _cached_chunks(self, variant: Variant) -> tuple[tuple[ChunkEntry, ...], bool]:
-        """Return the cached entries of the leading full chunks, and whether any of them is stale."""
-        hashes = [node.hash for node in variant.chain.chunks]
-        cached = self.cache.known(variant.model.fingerprint, hashes, now_ms())
-        return cached.entries, cached.stale
+        """Return the cached entries that need no fetch unless one is stale, and whether one is."""
+        known, state_groups = self._known(variant), variant.model.state_groups
+        count = len(known.entries)
+        while count and not known.entries[count - 1].chunk.has_groups(state_groups):
+            count -= 1
+        return known.entries[:count], known.stale
+
+    def _known(self, variant: Variant) -> KnownPrefix:
+        return self.cache.known(variant.model.fingerprint, [node.hash for node in variant.chain.chunks], now_ms())
 
     def _cached_tail(
         self, variant: Variant, entries: tuple[ChunkEntry, ...], request: GenerationRequest
@@ -116,10 +126,10 @@ class ChunkLookup:
         """Return the longest cached tail chunk that follows `entries`."""
         end = entries[-1].chunk.end if entries else 0
         rest = request.tokens[end : request.processed]
-        if len(rest) < TAIL_TOKENS:
+        if len(rest) < variant.chain.chunking.tail_tokens:
             return None
         last = entries[-1].chunk.hash if entries else variant.chain.base
-        for tail in reversed(tails_after(last, rest, end)):
+        for tail in reversed(tails_after(last, rest, end, variant.chain.chunking)):
             entry = self.cache.entry(variant.model.fingerprint, tail.hash)
             if entry is not None:
                 return entry
@@ -129,7 +139,8 @@ class ChunkLookup:
         """Return whether every full chunk and the longest possible tail are cached."""
         if len(entries) < len(variant.chain.chunks):
             return False
-        longest = (request.processed - variant.chain.full_end) // TAIL_TOKENS * TAIL_TOKENS
+        step = variant.chain.chunking.tail_tokens
+        longest = (request.processed - variant.chain.full_end) // step * step
         if not longest:
             return True
         tail = self._cached_tail(variant, entries, request)

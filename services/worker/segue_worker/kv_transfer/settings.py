@@ -27,7 +27,7 @@ class RestoreSettings:
     Attributes:
         read_threads: Threads for reading local tiers. Remote tiers get the same number.
         fetch_bytes: Maximum bytes being fetched or waiting to be copied to the device.
-        fetch_timeout_s: Time limit for one object, over all its sources.
+        fetch_timeout_s: Time limit for one object, over all its sources. Above 32 MiB it grows with the size.
         cooldown_s: How long a source is skipped after it failed or stalled.
         max_hedges: Maximum reads beyond one per object, including cancelled reads that are still running.
         min_hedge_delay_ms: Minimum time before a slow read is also sent to the next source.

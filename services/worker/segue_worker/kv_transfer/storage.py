@@ -9,7 +9,6 @@ from contextlib import suppress
 import grpc
 
 from segue.chunks.errors import TierError
-from segue.continuation.chain import CHUNK_TOKENS
 from segue.continuation.layout import Layout
 from segue.controller.protocol import PrefillCost, TierCost
 from segue.s3.settings import to_s3_config
@@ -21,7 +20,7 @@ from segue_worker.kv_transfer.base import DiskUsage
 from segue_worker.kv_transfer.catalog.client import CatalogClient
 from segue_worker.kv_transfer.catalog.replicas import ReplicaReporter
 from segue_worker.kv_transfer.catalog.usage import UsageReporter
-from segue_worker.kv_transfer.checkpoint.capture import max_encoded_bytes
+from segue_worker.kv_transfer.checkpoint.capture import max_checkpoint_bytes, max_encoded_bytes
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.metrics import StorageCounts
 from segue_worker.kv_transfer.remover import ChunkRemover
@@ -132,7 +131,7 @@ async def open_storage(
     Raises:
         StorageError: If the bucket or the SSD directory is unusable, or the staging memory is less than two chunks.
     """
-    capture_bytes = 2 * max_encoded_bytes(layout, CHUNK_TOKENS)
+    capture_bytes = 2 * max_checkpoint_bytes(layout)
     if settings.checkpoint.staging_bytes < capture_bytes:
         raise StorageError(
             f"staging_bytes is {settings.checkpoint.staging_bytes}, too small to capture a chunk of this model",
@@ -151,13 +150,19 @@ async def open_storage(
 def storage_settings(settings: WorkerSettings, layout: Layout) -> StorageSettings:
     """Extract the storage configuration from the worker's settings, and size unset budgets for the model's chunks."""
 
-    def budget(configured: int | None, chunks: int) -> int:
-        default = max(_MIN_DEFAULT_BUDGET_BYTES, chunks * max_encoded_bytes(layout, CHUNK_TOKENS))
-        return default if configured is None else int(configured)
+    def budget(configured: int | None, needed: int) -> int:
+        return max(_MIN_DEFAULT_BUDGET_BYTES, needed) if configured is None else int(configured)
+
+    tokens = layout.chunking.chunk_tokens
+    chunk_bytes = max_encoded_bytes(layout, tokens, layout.state_groups)
 
     # In each direction, one more chunk is being copied to or from the device. A capture holds its chunk twice.
-    fetch_bytes = budget(settings.fetch_bytes, settings.fetch_concurrency + 1)
-    staging_bytes = budget(settings.staging_bytes, settings.upload_concurrency + CACHE_THREADS + 2)
+    # A restore reads one recurrent state, but all checkpoints in progress may be states.
+    fetch_bytes = budget(
+        settings.fetch_bytes, settings.fetch_concurrency * chunk_bytes + max_encoded_bytes(layout, tokens)
+    )
+    checkpoints = settings.upload_concurrency + CACHE_THREADS + 2
+    staging_bytes = budget(settings.staging_bytes, checkpoints * max_checkpoint_bytes(layout))
     ssd = None
     if settings.chunk_dir is not None:
         ssd = SsdSettings(settings.chunk_dir.expanduser(), int(settings.chunk_dir_cap), int(settings.chunk_dir_free))

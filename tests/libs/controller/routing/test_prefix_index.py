@@ -38,7 +38,7 @@ def test_the_index_agrees_with_a_plain_set(operations: list[tuple[str, str, str,
     actual = {(worker, prefix, tier) for prefix in PREFIXES for worker, tier in holders(index, prefix)}
     assert actual == expected
     assert index.count("a") == len({prefix for worker, prefix, _ in expected if worker == "a"})
-    assert set(index.tail_ends) == {PREFIXES[prefix] for _, prefix, _ in expected} - {256, 512}
+    assert set(index.ends) == {PREFIXES[prefix] for _, prefix, _ in expected}
 
 
 def test_a_prefix_can_be_evicted_and_return_within_one_heartbeat() -> None:

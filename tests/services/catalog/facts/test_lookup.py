@@ -129,6 +129,7 @@ async def test_long_prefix_takes_two_round_trips() -> None:
     cluster, tokens = MemoryCatalog(), make_tokens(range(128), extra=255)
     await cluster.checkpoint(TENANTS[0].chain(tokens))
     servicer = cluster.process()
+    await servicer.models.model(TENANTS[0].fingerprint)  # A process reads each model once.
     with patch.object(servicer.etcd, "read", wraps=servicer.etcd.read) as read:
         response = await servicer.lookup.longest_prefix(TENANTS[0].lookup(tokens))
     assert len(response.entries) == 128 and response.tail.chunk.end == 128 * CHUNK_TOKENS + 240

@@ -43,6 +43,13 @@ def max_encoded_bytes(layout: Layout, tokens: int, skip_groups: Collection[str] 
     )
 
 
+def max_checkpoint_bytes(layout: Layout) -> int:
+    """Return the most memory that one checkpoint needs: for a full chunk, or for a recurrent state if that is more."""
+    tokens = layout.chunking.chunk_tokens
+    chunk_bytes = max_encoded_bytes(layout, tokens, layout.state_groups)
+    return max(chunk_bytes, max_encoded_bytes(layout, tokens) - chunk_bytes)
+
+
 class Capturer:
     """Produces the objects of a chunk. It blocks, and `capture` runs on the checkpointer's single capture thread."""
 
@@ -59,6 +66,8 @@ class Capturer:
         kv_by_group = self._engine.capture(token_range, skip_groups)
         if kv_by_group is None:
             return self.read_from_cache(token_range, skip_groups)
+        if not kv_by_group:
+            return self.read_from_cache(token_range, skip_groups) or []
         return [_encode(token_range, self._layout.group(name), kv) for name, kv in kv_by_group.items()]
 
     def read_from_cache(self, token_range: CheckpointRange, skip_groups: Collection[str]) -> list[StagedObject] | None:

@@ -12,6 +12,9 @@ evicted before its capture. A dropped chunk has three more chances:
 - *Backfill:* when a gap in a stored prefix is found, the engine enqueues the sequence again from its start.
 - *Drain:* before shutdown, recently dropped chunks are retried, since no other worker may have them.
 
+A range `with_state` becomes two checkpoints, one for the chunk and one for its recurrent state. If the chunk is pending
+or durable already, only the state is added.
+
 The event loop only does bookkeeping. Copying, hashing and writing run on low-priority threads.
 """
 
@@ -27,7 +30,7 @@ from functools import partial
 from typing import TypeVar
 
 from segue.chunks.errors import TierError
-from segue.continuation.chain import CHUNK_TOKENS, plan, root
+from segue.continuation.chain import plan, root
 from segue.continuation.hashing import tokens_sha256
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import Layout
@@ -38,9 +41,22 @@ from segue.supervision import run_to_completion, spawn
 from segue_worker.engines.base import CheckpointRange, KVConnector
 from segue_worker.kv_transfer.base import CheckpointStatus, Outcome
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError, CatalogUnavailableError
-from segue_worker.kv_transfer.checkpoint.capture import Capturer, StagedObject, max_encoded_bytes, total_bytes
+from segue_worker.kv_transfer.checkpoint.capture import (
+    Capturer,
+    StagedObject,
+    max_checkpoint_bytes,
+    max_encoded_bytes,
+    total_bytes,
+)
 from segue_worker.kv_transfer.checkpoint.limits import Staging, UploadPacer
-from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Settlement, Stage
+from segue_worker.kv_transfer.checkpoint.queue import (
+    Checkpoint,
+    CheckpointQueue,
+    Settlement,
+    SettlementJoin,
+    Stage,
+    checkpoint_key,
+)
 from segue_worker.kv_transfer.checkpoint.tracing import CheckpointTracer
 from segue_worker.kv_transfer.metrics import CheckpointCounts
 from segue_worker.kv_transfer.retry import RetryDelay
@@ -84,22 +100,26 @@ class ChunkCheckpointer:
         self._catalog = catalog
         self._settings = settings
         self._counts = counts
-        self._queue = CheckpointQueue(settings.max_pending, [group.name for group in layout.groups])
+        self._queue = CheckpointQueue(
+            settings.max_pending, [group.name for group in layout.groups], layout.state_groups
+        )
+        self._join = SettlementJoin()
         self._capturer = Capturer(engine, layout, tiers.local)
         self._tracer = CheckpointTracer()
         self._capture_executor = background_executor(1, "capture")
         self._cache_executor = background_executor(CACHE_THREADS, "cache-write")
         # The chunk being captured exists twice until it is encoded, so one chunk is set aside for the engine's copy.
-        staging_bytes = settings.staging_bytes - max_encoded_bytes(layout, CHUNK_TOKENS)
+        staging_bytes = settings.staging_bytes - max_checkpoint_bytes(layout)
         self._max_uploads = _max_uploads(settings.upload_concurrency, staging_bytes, layout)
         self._uploads = 0
+        self._upload_awaits_memory = False
         self._upload_executor = background_executor(self._max_uploads, "upload")
         self._staging = Staging(staging_bytes, counts, can_spill=bool(tiers.local.tiers))
         self._pacer = UploadPacer(settings.upload_bytes_per_s)
         # Chunks that were already in S3. They are copied to RAM and SSD when nothing else awaits capture.
         # Their settlements wait for the copy, because an engine need not capture a settled range.
         self._cache_only: deque[Settlement] = deque()
-        self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()
+        self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()  # By checkpoint key.
         self._dropped_during_drain: set[str] | None = None
         self._changed = asyncio.Event()
         self._closed = False
@@ -114,22 +134,35 @@ class ChunkCheckpointer:
 
     def enqueue(self, token_range: CheckpointRange) -> None:
         """Queue a chunk without blocking. The engine learns the result through `settle_checkpoint`."""
-        self._counts.enqueued += 1
-        self._tracer.start(token_range)
-        if self._closed:
-            self._apply([Settlement(token_range, Outcome.CLOSED)])
-        else:
-            self._apply(self._queue.enqueue(token_range, time.monotonic()))
+        settlements: list[Settlement] = []
+        for is_state in (False, True) if token_range.with_state else (False,):
+            self._counts.enqueued += 1
+            self._tracer.start(token_range, is_state=is_state)
+            if self._closed:
+                settlements.append(Settlement(token_range, Outcome.CLOSED, is_state))
+            else:
+                settlements += self._queue.enqueue(token_range, time.monotonic(), is_state=is_state)
+        self._apply(settlements)
 
     def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: Sequence[int]) -> None:
         """Prefer the unsaved chunks that an admitted request reuses, and queue dropped ones again."""
         if self._queue.all_durable:
             return
-        hashes = [node.hash for node in plan(root(fingerprint, tenant_salt), tokens).nodes]
-        for chunk_hash in self._queue.mark_reused(hashes):
-            if (token_range := self._retryable.pop(chunk_hash, None)) is not None:
-                self._counts.retries["reuse"] += 1
-                self.enqueue(token_range)
+        chunking = self._layout.chunking
+        hashes = [node.hash for node in plan(root(fingerprint, tenant_salt, chunking), tokens, chunking).nodes]
+        for key in self._queue.mark_reused(hashes):
+            self._retry(key, "reuse")
+
+    def _retry(self, key: str, reason: str) -> None:
+        """Queue a dropped checkpoint again, if it is worth retrying."""
+        if (token_range := self._retryable.pop(key, None)) is not None:
+            self._enqueue_again(token_range, reason)
+
+    def _enqueue_again(self, token_range: CheckpointRange, reason: str) -> None:
+        self._counts.retries[reason] += 1
+        if token_range.with_state:
+            self._retryable.pop(checkpoint_key(token_range.hash, is_state=True), None)
+        self.enqueue(token_range)
 
     def begin_drain(self) -> None:
         """Lift the bandwidth limit for good, and give the backlog a new timeout."""
@@ -147,7 +180,7 @@ class ChunkCheckpointer:
         """Finish the pending checkpoints, retry dropped ones, and return how many chunks are still not durable."""
         self.begin_drain()
         # A full queue drops children before their parents, but parents must be enqueued first.
-        retries = deque(sorted(self._retryable.values(), key=lambda token_range: token_range.start))
+        retries = deque(sorted(dict.fromkeys(self._retryable.values()), key=lambda token_range: token_range.start))
         self._retryable.clear()
         unsaved = self._dropped_during_drain = set[str]()
         with suppress(TimeoutError):
@@ -155,11 +188,10 @@ class ChunkCheckpointer:
                 await self._wait_until_empty()
                 while retries:
                     for _ in range(min(len(retries), self._settings.max_pending)):
-                        self._counts.retries["drain"] += 1
-                        self.enqueue(retries.popleft())
+                        self._enqueue_again(retries.popleft(), "drain")
                     await self._wait_until_empty()
         self._dropped_during_drain = None
-        unsaved.update(checkpoint.range.hash for checkpoint in self._queue.pending())
+        unsaved.update(checkpoint.key for checkpoint in self._queue.pending())
         unsaved.update(token_range.hash for token_range in retries)
         return len(unsaved)
 
@@ -187,8 +219,9 @@ class ChunkCheckpointer:
             if not chain:
                 await self._wait_for_change()
                 continue
+            ranges = {checkpoint.range.hash: checkpoint.range for checkpoint in chain}  # A state repeats its chunk.
             try:
-                stored = await self._catalog.stored_groups([checkpoint.range for checkpoint in chain])
+                stored = await self._catalog.stored_groups(list(ranges.values()))
             except CatalogUnavailableError as error:
                 self._counts.errors["catalog"] += 1
                 self._queue.retry(chain)
@@ -200,9 +233,19 @@ class ChunkCheckpointer:
             retry.reset()
             for checkpoint in chain:
                 already_durable = self._queue.finish_lookup(checkpoint, stored.get(checkpoint.range.hash, ()))
-                if already_durable and self._cache.tiers and len(self._cache_only) < _MAX_CACHE_ONLY_RANGES:
+                if already_durable and self._needs_local_copy(checkpoint):
                     self._cache_only.append(already_durable.pop(0))
                 self._apply(already_durable)
+
+    def _needs_local_copy(self, checkpoint: Checkpoint) -> bool:
+        if not self._cache.tiers or len(self._cache_only) >= _MAX_CACHE_ONLY_RANGES:
+            return False
+        # A chunk that is announced again for the sake of its state is usually cached already.
+        token_range = checkpoint.range
+        return not token_range.with_state or not all(
+            self._cache.holds(token_range.fingerprint, token_range.owner, token_range.hash, group)
+            for group in checkpoint.stored_groups
+        )
 
     # --- Step 2: capture ---
 
@@ -212,16 +255,19 @@ class ChunkCheckpointer:
             self._start_uploads()  # Otherwise a steady flow of captures could take all the memory that becomes free.
             checkpoint = self._queue.next_to_capture()
             if checkpoint is not None:
-                if reserved := self._reserve_staging(checkpoint.range, checkpoint.stored_groups):
+                if reserved := self._reserve_staging(checkpoint.range, self._queue.groups_to_skip(checkpoint)):
                     await self._stage(checkpoint, reserved)
                     continue
                 if not checkpoint.deferred:
                     checkpoint.deferred = True
                     self._counts.deferred += 1
-            elif self._cache_only and (reserved := self._reserve_staging(self._cache_only[0].range)):
-                await self._cache_durable_chunk(self._cache_only[0].range, reserved)
-                self._apply([self._cache_only.popleft()])
-                continue
+            elif self._cache_only:
+                durable = self._cache_only[0]
+                skip_groups = self._queue.other_groups(durable.is_state)
+                if reserved := self._reserve_staging(durable.range, skip_groups):
+                    await self._cache_durable_chunk(durable.range, skip_groups, reserved)
+                    self._apply([self._cache_only.popleft()])
+                    continue
             await self._wait_for_change()
 
     async def _stage(self, checkpoint: Checkpoint, reserved_bytes: int) -> None:
@@ -229,19 +275,19 @@ class ChunkCheckpointer:
         checkpoint.stage = Stage.CAPTURING
         used_bytes = 0
         try:
-            objects = await self._capture(checkpoint.range, checkpoint.stored_groups)
+            objects = await self._capture(checkpoint.range, self._queue.groups_to_skip(checkpoint))
         except Exception as error:
             # For example, the device ran out of memory during the copy. Other chunks may still succeed.
             self._fail(checkpoint, error)
         else:
             if not objects:
-                # An empty list means that only sliding-window groups are missing, and the engine has freed them.
+                # An empty list means that only sliding windows or a state are missing, and the engine has freed them.
                 nothing_to_add = objects is not None and checkpoint.stored_groups
                 self._settle(checkpoint, Outcome.ALREADY_DURABLE if nothing_to_add else Outcome.NOT_RESIDENT)
             elif not checkpoint.settled:  # An ancestor may have been dropped during the capture.
                 used_bytes = checkpoint.size = total_bytes(objects)
                 self._counts.captured_bytes += used_bytes
-                self._tracer.record_capture(checkpoint.range, used_bytes)
+                self._tracer.record_capture(checkpoint)
                 checkpoint.stage = Stage.CACHING
                 self._spawn(self._cache_chunk(checkpoint, objects), f"cache {checkpoint.range.hash[:12]}")
         finally:
@@ -260,10 +306,12 @@ class ChunkCheckpointer:
                 self._staging.hold(checkpoint, objects)
             self._changed.set()
 
-    async def _cache_durable_chunk(self, token_range: CheckpointRange, reserved_bytes: int) -> None:
+    async def _cache_durable_chunk(
+        self, token_range: CheckpointRange, skip_groups: Collection[str], reserved_bytes: int
+    ) -> None:
         """Copy a chunk that needs no upload to RAM and SSD, so that its next restore is local."""
         try:
-            objects = await self._capture(token_range) or []
+            objects = await self._capture(token_range, skip_groups) or []
             for key in await _run_on(self._cache_executor, partial(self._store_locally, objects)):
                 self._cache.report_replica(key, chunks_pb2.REPLICA_STATE_READY)
         except Exception as error:
@@ -272,17 +320,17 @@ class ChunkCheckpointer:
         finally:
             self._release_staging(reserved_bytes)
 
-    async def _capture(
-        self, token_range: CheckpointRange, skip_groups: Collection[str] = ()
-    ) -> list[StagedObject] | None:
+    async def _capture(self, token_range: CheckpointRange, skip_groups: Collection[str]) -> list[StagedObject] | None:
         return await _run_on(self._capture_executor, partial(self._capturer.capture, token_range, skip_groups))
 
     def _store_locally(self, objects: Sequence[StagedObject]) -> tuple[ObjectKey, ...]:
         """Write objects to RAM and SSD, and return the keys that reached the SSD."""
         return tuple(staged.key for staged in objects if self._cache.store(staged.key, staged.data))
 
-    def _reserve_staging(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> int:
+    def _reserve_staging(self, token_range: CheckpointRange, skip_groups: Collection[str]) -> int:
         """Reserve memory for a chunk. Return the bytes reserved, or 0 if it does not fit now."""
+        if self._upload_awaits_memory:  # Small chunks would keep a large state, and all uploads behind it, waiting.
+            return 0
         size = max_encoded_bytes(self._layout, token_range.end - token_range.start, skip_groups)
         return size if self._staging.reserve(size) else 0
 
@@ -300,6 +348,7 @@ class ChunkCheckpointer:
 
     def _start_uploads(self) -> float | None:
         """Start the uploads that the limits allow. If bandwidth is the limit, return the seconds until the next."""
+        self._upload_awaits_memory = False
         while self._uploads < self._max_uploads:
             now = time.monotonic()
             if delay_s := self._pacer.delay_s(now):
@@ -308,6 +357,7 @@ class ChunkCheckpointer:
                 break
             objects = self._staging.take(checkpoint)
             if objects is None and not self._staging.reserve(checkpoint.size):
+                self._upload_awaits_memory = True
                 break
             self._pacer.charge(checkpoint.size, now)
             # The oldest chunk of a backlog is about to time out. Without a new timeout, every upload would be wasted.
@@ -351,11 +401,12 @@ class ChunkCheckpointer:
 
     async def _read_spilled(self, checkpoint: Checkpoint) -> list[StagedObject] | None:
         """Read a chunk back from RAM or SSD, or capture it again if they have evicted any of it."""
-        read = partial(self._capturer.read_from_cache, checkpoint.range, checkpoint.stored_groups)
+        skip_groups = self._queue.groups_to_skip(checkpoint)
+        read = partial(self._capturer.read_from_cache, checkpoint.range, skip_groups)
         objects = await _run_on(self._upload_executor, read)
         if objects and total_bytes(objects) >= checkpoint.size:
             return objects
-        return await self._capture(checkpoint.range, checkpoint.stored_groups)
+        return await self._capture(checkpoint.range, skip_groups)
 
     def _put(self, token_range: CheckpointRange, objects: Sequence[StagedObject]) -> Chunk:
         """Upload objects to S3 and return the chunk's catalog record. It is safe to repeat after a `TierError`."""
@@ -459,15 +510,18 @@ class ChunkCheckpointer:
             self._tracer.finish(settlement)
             self._count(settlement.outcome)
             self._track_for_retry(settlement)
-            self._engine.settle_checkpoint(settlement.range, durable=settlement.outcome.durable)
+            if (durable := self._join.add(settlement)) is not None:
+                self._engine.settle_checkpoint(settlement.range, durable=durable)
         # The first settlement is the cause; any others are its duplicates and descendants.
         if settlements and not settlements[0].outcome.durable:
             self._staging.discard_dropped()
-        if settlements and settlements[0].outcome in _BACKFILL_AFTER:
-            for settlement in settlements:
+        chunks = [settlement for settlement in settlements if not settlement.is_state]  # A lost state leaves no gap.
+        if chunks and chunks[0].outcome in _BACKFILL_AFTER:
+            for settlement in chunks:
                 for token_range in self._engine.backfill(settlement.range):
-                    self._counts.retries["backfill"] += 1
-                    self.enqueue(token_range)
+                    self._enqueue_again(token_range, "backfill")
+                    if not token_range.with_state:
+                        self._retry(checkpoint_key(token_range.hash, is_state=True), "backfill")
         self._counts.pending = len(self._queue) + len(self._cache_only)
         self._changed.set()
 
@@ -476,18 +530,18 @@ class ChunkCheckpointer:
         counts[outcome.name.lower()] += 1
 
     def _track_for_retry(self, settlement: Settlement) -> None:
-        chunk_hash, outcome = settlement.range.hash, settlement.outcome
+        key, outcome = settlement.key, settlement.outcome
         if outcome.durable:
-            self._retryable.pop(chunk_hash, None)
+            self._retryable.pop(key, None)
         elif outcome in _RETRYABLE:
-            self._retryable[chunk_hash] = settlement.range
+            self._retryable[key] = settlement.range
             if len(self._retryable) > _MAX_RETRYABLE:
                 self._retryable.popitem(last=False)
         if self._dropped_during_drain is not None:
             if outcome.durable:
-                self._dropped_during_drain.discard(chunk_hash)
+                self._dropped_during_drain.discard(key)
             else:
-                self._dropped_during_drain.add(chunk_hash)
+                self._dropped_during_drain.add(key)
 
     def _spawn(self, work: Coroutine[object, object, None], name: str) -> None:
         task = spawn(work, name=name)
@@ -506,7 +560,7 @@ class ChunkCheckpointer:
 
 def _max_uploads(concurrency: int, staging_bytes: int, layout: Layout) -> int:
     """Limit the concurrency so that stalled uploads leave staging memory for one capture."""
-    fitting = max(1, staging_bytes // max_encoded_bytes(layout, CHUNK_TOKENS) - 1)
+    fitting = max(1, staging_bytes // max_checkpoint_bytes(layout) - 1)
     if fitting < concurrency:
         log.warning("staging_bytes is too small for upload_concurrency; raise or unset it", concurrent_uploads=fitting)
     return min(fitting, concurrency)

@@ -9,12 +9,15 @@ A checkpoint is *settled* when its chunk is durable or dropped, which can happen
 - A chunk is published only after its parent, the preceding chunk of its prefix.
 - A chunk is useless without its parent, so dropping one also drops its descendants as *orphans*. That includes
   descendants enqueued later, until the dropped chunk itself is enqueued again.
+- A chunk's recurrent state is a checkpoint of its own, whose parent is the chunk and which has no children. It can
+  therefore be added at any time, and dropping it affects nothing else.
 
 The *write policy* matters when the object store cannot keep up. A chunk is *reused* if it appears in the prompt of a
 request that arrives after the chunk was first enqueued.
 
 - Tenants take turns to capture and to upload a chunk.
 - A tenant's reused chunks go first. Otherwise its oldest goes first, so parents precede their children.
+- A tenant's states are captured before all its chunks, because the engine evicts them sooner.
 - Reused chunks may wait several times as long before they time out.
 - A full queue makes room at the expense of the tenant with the longest backlog, by dropping the end of its oldest
   prefix that was not reused. To admit another tenant's chunk, it drops a reused one if it must.
@@ -23,10 +26,11 @@ request that arrives after the chunk was first enqueued.
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import count, islice
 from operator import attrgetter
+from typing import Any
 
 from cachetools import LRUCache
 
@@ -58,33 +62,45 @@ _BEFORE_CAPTURE = (Stage.ENQUEUED, Stage.LOOKING_UP, Stage.AWAITING_CAPTURE)
 _RETRY_STAGE = {Stage.LOOKING_UP: Stage.ENQUEUED, Stage.PUBLISHING: Stage.UPLOADED}
 
 
+def checkpoint_key(chunk_hash: str, is_state: bool) -> str:
+    """Return the identity of a chunk's checkpoint, or that of its recurrent state's."""
+    return f"{chunk_hash}/state" if is_state else chunk_hash
+
+
 @dataclass(frozen=True, slots=True)
 class Settlement:
-    """The final result of one enqueued range."""
+    """The final result of one enqueued range, for its chunk or for its recurrent state."""
 
     range: CheckpointRange
     outcome: Outcome
+    is_state: bool = False
+
+    @property
+    def key(self) -> str:
+        return checkpoint_key(self.range.hash, self.is_state)
 
 
 @dataclass(eq=False, slots=True)
 class Checkpoint:
-    """One chunk in the queue.
+    """One chunk, or the recurrent state at its end, in the queue.
 
     Attributes:
         ranges: Every range that was enqueued for this chunk. The first one is captured.
         waiting_since: When its timeout began, in seconds: with its first range, and again with its upload or a drain.
         reused: Whether the write policy prefers this chunk.
-        stored_groups: Layer groups that the lookup found in S3 already.
+        is_state: Whether it saves the recurrent state, rather than all other layer groups.
+        stored_groups: Those of its layer groups that the lookup found in S3 already.
         deferred: Whether the chunk has had to wait for staging memory.
         size: Total bytes of the captured objects.
         record: The catalog record to publish. Set after the upload.
         on_ssd: The uploaded objects that were also written to SSD.
-        children: Queued chunks that directly follow this one.
+        children: Queued chunks that directly follow this one, and its state.
     """
 
     ranges: list[CheckpointRange]
     waiting_since: float
     reused: bool = False
+    is_state: bool = False
     stage: Stage = Stage.ENQUEUED
     stored_groups: frozenset[str] = frozenset()
     deferred: bool = False
@@ -98,24 +114,36 @@ class Checkpoint:
         return self.ranges[0]
 
     @property
+    def key(self) -> str:
+        return checkpoint_key(self.range.hash, self.is_state)
+
+    @property
+    def parent_key(self) -> str:
+        return self.range.hash if self.is_state else self.range.parent
+
+    @property
     def settled(self) -> bool:
         return self.stage is Stage.SETTLED
 
 
 @dataclass(slots=True)
 class _Backlog:
-    """One tenant's checkpoints by hash, oldest first, and its place in the line for capture and for upload."""
+    """One tenant's checkpoints by key, oldest first, and its place in the line for capture and for upload."""
 
     turns: dict[Stage, int]
     checkpoints: dict[str, Checkpoint] = field(default_factory=dict)
 
 
 class CheckpointQueue:
-    """Up to `max_pending` checkpoints in order of arrival. `groups` names all layer groups of the model."""
+    """Up to `max_pending` checkpoints in order of arrival.
 
-    def __init__(self, max_pending: int, groups: Collection[str]) -> None:
+    `groups` names all layer groups of the model, and `state_groups` those among them that hold recurrent state.
+    """
+
+    def __init__(self, max_pending: int, groups: Collection[str], state_groups: Collection[str] = ()) -> None:
         self._max_pending = max_pending
         self._groups = frozenset(groups)
+        self._state_groups = frozenset(state_groups)
         self._pending: dict[str, Checkpoint] = {}
         self._backlogs: dict[str, _Backlog] = {}
         self._turns = count()
@@ -131,24 +159,34 @@ class CheckpointQueue:
         """Return all unsettled checkpoints."""
         return list(self._pending.values())
 
-    def enqueue(self, token_range: CheckpointRange, now: float) -> list[Settlement]:
-        """Queue a chunk, and return what was dropped: this chunk if it cannot be queued, or one that made room."""
-        if (existing := self._pending.get(token_range.hash)) is not None:
+    def other_groups(self, is_state: bool) -> frozenset[str]:
+        """Return the layer groups that a checkpoint of this kind leaves to the other kind."""
+        return self._groups - self._state_groups if is_state else self._state_groups
+
+    def groups_to_skip(self, checkpoint: Checkpoint) -> frozenset[str]:
+        """Return the layer groups that a checkpoint does not capture."""
+        return self.other_groups(checkpoint.is_state) | checkpoint.stored_groups
+
+    def enqueue(self, token_range: CheckpointRange, now: float, *, is_state: bool = False) -> list[Settlement]:
+        """Queue a chunk or its state, and return what was dropped: itself, or a checkpoint that made room for it."""
+        checkpoint = Checkpoint([token_range], now, is_state=is_state)
+        key = checkpoint.key
+        if (existing := self._pending.get(key)) is not None:
             existing.ranges.append(token_range)
             return []
-        parent = self._pending.get(token_range.parent)
-        is_orphan = parent is None and token_range.parent in self._dropped_hashes
-        reused = token_range.hash in self._reused_hashes
-        displaced = [] if is_orphan else self._make_room(token_range.owner, parent, for_reused=reused)
+        parent = self._pending.get(checkpoint.parent_key)
+        is_orphan = parent is None and checkpoint.parent_key in self._dropped_hashes
+        checkpoint.reused = key in self._reused_hashes
+        displaced = [] if is_orphan else self._make_room(token_range.owner, parent, for_reused=checkpoint.reused)
         if is_orphan or len(self._pending) >= self._max_pending:
-            self._mark_dropped(token_range.hash)
-            return [Settlement(token_range, Outcome.ORPHAN if is_orphan else Outcome.QUEUE_FULL)]
-        self._dropped_hashes.pop(token_range.hash, None)
-        checkpoint = self._pending[token_range.hash] = Checkpoint([token_range], now, reused)
+            self._mark_dropped(key)
+            return [Settlement(token_range, Outcome.ORPHAN if is_orphan else Outcome.QUEUE_FULL, is_state)]
+        self._dropped_hashes.pop(key, None)
+        self._pending[key] = checkpoint
         if token_range.owner not in self._backlogs:
             turns = dict.fromkeys((Stage.AWAITING_CAPTURE, Stage.AWAITING_UPLOAD), next(self._turns))
             self._backlogs[token_range.owner] = _Backlog(turns)
-        self._backlogs[token_range.owner].checkpoints[token_range.hash] = checkpoint
+        self._backlogs[token_range.owner].checkpoints[key] = checkpoint
         if parent is not None:
             parent.children.append(checkpoint)
         return displaced
@@ -174,21 +212,30 @@ class CheckpointQueue:
         return not self._pending and not self._dropped_hashes
 
     def mark_reused(self, prompt_hashes: Sequence[str]) -> list[str]:
-        """Mark a new prompt's chunks as reused, up to the last pending or dropped one. Return the dropped ones."""
+        """Mark a new prompt's chunks as reused, up to the last pending or dropped one. Return the dropped ones' keys.
+
+        Of the prompt's unsaved states, only the last counts, because a restore reads no other.
+        """
         prefix = list(prompt_hashes)
-        while prefix and prefix[-1] not in self._pending and prefix[-1] not in self._dropped_hashes:
+        while prefix and not self._is_unsaved(prefix[-1]):
             prefix.pop()
-        for chunk_hash in prefix:
-            self._reused_hashes[chunk_hash] = None
-            if (checkpoint := self._pending.get(chunk_hash)) is not None:
+        if self._state_groups:
+            states = (checkpoint_key(chunk_hash, is_state=True) for chunk_hash in reversed(prompt_hashes))
+            prefix += islice(filter(self._is_unsaved, states), 1)
+        for key in prefix:
+            self._reused_hashes[key] = None
+            if (checkpoint := self._pending.get(key)) is not None:
                 checkpoint.reused = True
-        return [chunk_hash for chunk_hash in prefix if chunk_hash in self._dropped_hashes]
+        return [key for key in prefix if key in self._dropped_hashes]
+
+    def _is_unsaved(self, key: str) -> bool:
+        return key in self._pending or key in self._dropped_hashes
 
     def start_lookup(self, max_chunks: int) -> list[Checkpoint]:
         """Take the oldest enqueued chunk and a chain of its descendants, which one catalog lookup can cover."""
         chain: list[Checkpoint] = []
         for checkpoint in self._in_stage(Stage.ENQUEUED):
-            if not chain or (checkpoint.range.parent == chain[-1].range.hash and not chain[-1].range.tail):
+            if not chain or (checkpoint.parent_key == chain[-1].range.hash and not chain[-1].range.tail):
                 checkpoint.stage = Stage.LOOKING_UP
                 chain.append(checkpoint)
                 if len(chain) == max_chunks:
@@ -199,28 +246,28 @@ class CheckpointQueue:
         """Record which layer groups are already stored, and settle the checkpoint if all of them are."""
         if checkpoint.settled:
             return []
-        checkpoint.stored_groups = frozenset(stored_groups)
-        if checkpoint.stored_groups >= self._groups:
+        checkpoint.stored_groups = frozenset(stored_groups) - self.other_groups(checkpoint.is_state)
+        if self.groups_to_skip(checkpoint) >= self._groups:
             return self.settle(checkpoint, Outcome.ALREADY_DURABLE)
         checkpoint.stage = Stage.AWAITING_CAPTURE
         return []
 
     def next_to_capture(self) -> Checkpoint | None:
         """Return the checkpoint to capture next. The caller advances its stage up to AWAITING_UPLOAD."""
-        return self._most_urgent(Stage.AWAITING_CAPTURE)
+        return self._most_urgent(Stage.AWAITING_CAPTURE, attrgetter("is_state", "reused"))
 
     def next_to_upload(self) -> Checkpoint | None:
         """Return the checkpoint to upload next. The caller advances its stage up to UPLOADED."""
-        return self._most_urgent(Stage.AWAITING_UPLOAD)
+        return self._most_urgent(Stage.AWAITING_UPLOAD, attrgetter("reused"))
 
-    def _most_urgent(self, stage: Stage) -> Checkpoint | None:
+    def _most_urgent(self, stage: Stage, urgency: Callable[[Checkpoint], Any]) -> Checkpoint | None:
         # The caller may lack the memory to start what it was offered. A turn ends only once the chunk has moved on.
         offered = self._offered.pop(stage, None)
         if offered and offered.stage is not stage and (served := self._backlogs.get(offered.range.owner)):
             served.turns[stage] = next(self._turns)
         for backlog in sorted(self._backlogs.values(), key=lambda backlog: backlog.turns[stage]):
             waiting = (checkpoint for checkpoint in backlog.checkpoints.values() if checkpoint.stage is stage)
-            if urgent := max(waiting, key=attrgetter("reused"), default=None):  # Ties go to the oldest.
+            if urgent := max(waiting, key=urgency, default=None):  # Ties go to the oldest.
                 self._offered[stage] = urgent
                 return urgent
         return None
@@ -231,12 +278,12 @@ class CheckpointQueue:
         fingerprint = ""
         for checkpoint in self._in_stage(Stage.UPLOADED):
             token_range = checkpoint.range
-            waits_for_parent = token_range.parent in self._pending and token_range.parent not in batch
+            waits_for_parent = checkpoint.parent_key in self._pending and checkpoint.parent_key not in batch
             if waits_for_parent or (batch and token_range.fingerprint != fingerprint):
                 continue
             fingerprint = token_range.fingerprint
             checkpoint.stage = Stage.PUBLISHING
-            batch[token_range.hash] = checkpoint
+            batch[checkpoint.key] = checkpoint
             if len(batch) == max_chunks:
                 break
         return list(batch.values())
@@ -257,8 +304,11 @@ class CheckpointQueue:
         ]
 
     def drop_evicted(self, token_range: CheckpointRange) -> list[Settlement]:
-        """Drop an evicted chunk, unless its capture has begun or will read another request's copy."""
-        checkpoint = self._pending.get(token_range.hash)
+        """Drop an evicted chunk, unless its capture has begun or will read another request's copy.
+
+        Of a range `with_state`, only the state is dropped, since the engine may still have the chunk.
+        """
+        checkpoint = self._pending.get(checkpoint_key(token_range.hash, token_range.with_state))
         if checkpoint is None or checkpoint.range != token_range or checkpoint.stage not in _BEFORE_CAPTURE:
             return []
         return self.settle(checkpoint, Outcome.EVICTED)
@@ -272,27 +322,48 @@ class CheckpointQueue:
             if checkpoint.settled:
                 continue
             checkpoint.stage = Stage.SETTLED
-            del self._pending[checkpoint.range.hash]
+            del self._pending[checkpoint.key]
             backlog = self._backlogs[checkpoint.range.owner]
-            del backlog.checkpoints[checkpoint.range.hash]
+            del backlog.checkpoints[checkpoint.key]
             if not backlog.checkpoints:
                 del self._backlogs[checkpoint.range.owner]
-            settlements += (Settlement(token_range, outcome) for token_range in checkpoint.ranges)
+            settlements += (Settlement(token_range, outcome, checkpoint.is_state) for token_range in checkpoint.ranges)
             if outcome.durable:
-                self._durable_hashes[checkpoint.range.hash] = None
+                self._durable_hashes[checkpoint.key] = None
             else:
-                self._mark_dropped(checkpoint.range.hash)
+                self._mark_dropped(checkpoint.key)
                 stack += ((child, Outcome.ORPHAN) for child in checkpoint.children)
             checkpoint.children = []
         return settlements
 
-    def _mark_dropped(self, chunk_hash: str) -> None:
+    def _mark_dropped(self, key: str) -> None:
         # Dropping a repeated range of a durable chunk must not orphan its later descendants.
-        if chunk_hash not in self._durable_hashes:
-            self._dropped_hashes[chunk_hash] = None
+        if key not in self._durable_hashes:
+            self._dropped_hashes[key] = None
 
     def _in_stage(self, stage: Stage) -> Iterator[Checkpoint]:
         return (checkpoint for checkpoint in self._pending.values() if checkpoint.stage is stage)
+
+
+class SettlementJoin:
+    """Combines the two settlements of a range `with_state`, because the engine expects one for each range."""
+
+    def __init__(self) -> None:
+        self._first_halves: dict[CheckpointRange, list[Settlement]] = {}
+
+    def add(self, settlement: Settlement) -> bool | None:
+        """Return whether all of the range is durable, or None while its other checkpoint is pending."""
+        token_range = settlement.range
+        if not token_range.with_state:
+            return settlement.outcome.durable
+        waiting = self._first_halves.setdefault(token_range, [])
+        if not waiting or waiting[0].is_state == settlement.is_state:  # A range may be enqueued several times.
+            waiting.append(settlement)
+            return None
+        other = waiting.pop(0)
+        if not waiting:
+            del self._first_halves[token_range]
+        return other.outcome.durable and settlement.outcome.durable
 
 
 def _prefix_ends(checkpoints: Iterable[Checkpoint], stages: Collection[Stage]) -> Iterator[Checkpoint]:

@@ -1,7 +1,7 @@
 """Records a `worker.checkpoint` span for each chunk, in the trace of the request that computed it.
 
 The span lasts from `enqueue` until the chunk is durable or dropped, so it may outlive the request. `segue.bytes` is 0
-if the chunk was already stored or was uploaded on behalf of another request.
+if the chunk was already stored or was uploaded on behalf of another request. A recurrent state has a span of its own.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from segue.service import telemetry
 from segue_worker.engines.base import CheckpointRange
-from segue_worker.kv_transfer.checkpoint.queue import Settlement
+from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, Settlement, checkpoint_key
 
 
 @dataclass(slots=True)
@@ -26,20 +26,20 @@ class CheckpointTracer:
     def __init__(self) -> None:
         self._open: dict[tuple[int, str], _OpenSpan] = {}
 
-    def start(self, token_range: CheckpointRange) -> None:
+    def start(self, token_range: CheckpointRange, *, is_state: bool) -> None:
         """Open the span of an enqueued range."""
         if token_range.traceparent:
-            self._open[token_range.sequence_id, token_range.hash] = _OpenSpan(time.time_ns())
+            self._open[token_range.sequence_id, checkpoint_key(token_range.hash, is_state)] = _OpenSpan(time.time_ns())
 
-    def record_capture(self, token_range: CheckpointRange, size: int) -> None:
-        """Note how many bytes were captured for a range."""
-        if (span := self._open.get((token_range.sequence_id, token_range.hash))) is not None:
-            span.captured_bytes = size
+    def record_capture(self, checkpoint: Checkpoint) -> None:
+        """Note how many bytes were captured for a checkpoint."""
+        if (span := self._open.get((checkpoint.range.sequence_id, checkpoint.key))) is not None:
+            span.captured_bytes = checkpoint.size
 
     def finish(self, settlement: Settlement) -> None:
         """Close and export the span of a settled range."""
         token_range = settlement.range
-        if (span := self._open.pop((token_range.sequence_id, token_range.hash), None)) is None:
+        if (span := self._open.pop((token_range.sequence_id, settlement.key), None)) is None:
             return
         attributes: telemetry.Attributes = {
             "segue.request_id": token_range.assignment.request_id,

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from segue.continuation.chain import CHUNK_TOKENS
 from segue.continuation.layout import Layout
 from segue.controller.protocol import PrefillCost, prefill_ms_per_token
 from segue_worker.kv_transfer.base import RestorePlan
@@ -24,15 +23,17 @@ from segue_worker.kv_transfer.settings import RestoreSettings
 
 _SLACK_FRACTION = 0.1
 """The slack is at least this fraction of the prefill time, because a longer restore varies more."""
+_RATE_STEP_TOKENS = 256
+"""The prefill rate depends on the position, and is looked up once for this many tokens."""
 
 
 def predict_prefill_ms(costs: Sequence[PrefillCost], start: int, end: int) -> float:
     """Predict the time to prefill positions [start, end), or return 0 if prefill has not been measured."""
     total_ms = 0.0
     while costs and start < end:
-        chunk_end = min(end, (start // CHUNK_TOKENS + 1) * CHUNK_TOKENS)
-        total_ms += (chunk_end - start) * prefill_ms_per_token(costs, chunk_end)
-        start = chunk_end
+        step_end = min(end, (start // _RATE_STEP_TOKENS + 1) * _RATE_STEP_TOKENS)
+        total_ms += (step_end - start) * prefill_ms_per_token(costs, step_end)
+        start = step_end
     return total_ms
 
 
@@ -40,7 +41,7 @@ def resumable_positions(plan: RestorePlan, layout: Layout) -> frozenset[int]:
     """Return the chunk ends from which prefill could resume if the plan stopped there.
 
     With full attention, that is every chunk end. Sliding-window layers are loaded only for the window before the plan's
-    end, so an earlier position usually lacks its own window.
+    end, so an earlier position usually lacks its own window. Recurrent state is loaded only for the plan's end.
     """
     first_loaded: dict[str, int] = {}
     for chunk in plan.chunks:

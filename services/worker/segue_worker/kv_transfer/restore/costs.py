@@ -16,7 +16,6 @@ from collections.abc import Callable, Mapping, Sequence
 from cachetools import TTLCache
 
 from segue.chunks.cost import CostMeter, ReadCost
-from segue.continuation.chain import TAIL_TOKENS
 from segue.continuation.layout import Layout
 from segue.controller.protocol import PrefillCost, Tier, TierCost, prefill_ms_per_token
 
@@ -94,10 +93,10 @@ def break_even_tokens(layout: Layout, read: ReadCost, load: ReadCost, prefill: S
     """
     if not prefill:
         return 0
-    tokens = TAIL_TOKENS
+    tokens = step = layout.chunking.tail_tokens
     while tokens < NEVER_BREAKS_EVEN:
         size = layout.restore_bytes(tokens)
         if read.predict_ms(size) + load.predict_ms(size) < tokens * prefill_ms_per_token(prefill, tokens):
             return tokens
-        tokens += max(1, tokens // 8 // TAIL_TOKENS) * TAIL_TOKENS
+        tokens += max(1, tokens // 8 // step) * step
     return NEVER_BREAKS_EVEN

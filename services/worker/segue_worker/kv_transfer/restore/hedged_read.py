@@ -40,6 +40,8 @@ from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate
 _HEDGE_POLL_S = 0.02
 # How long past the deadline a tier may take to report its own timeout.
 _TIMEOUT_GRACE_S = 0.2
+# The timeout applies to each of these many bytes of a larger object.
+_TIMEOUT_BYTES = 32 << 20
 # These errors return quickly and do not mean that the source is unhealthy.
 _NO_COOLDOWN_ERRORS = (AbortedError, BusyPeerError, StaleEpochError, TierClosedError)
 
@@ -136,7 +138,7 @@ class HedgedRead:
         self._counts = pool.counts
         self._request = request
         self._untried = deque(candidates)
-        self._deadline = time.monotonic() + pool.settings.fetch_timeout_s
+        self._deadline = time.monotonic() + pool.settings.fetch_timeout_s * max(1.0, request.size / _TIMEOUT_BYTES)
         self._attempts: dict[asyncio.Future[VerifiedObject], _Attempt] = {}
         self._hedge_slots = 0
         self._cancelled = False

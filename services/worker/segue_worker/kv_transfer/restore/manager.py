@@ -5,7 +5,7 @@ the engine computes whatever is missing.
 
 Sliding-window groups load only the chunks near the end of the prefix. When a restore stops early, the window of the
 shorter prefix is therefore still missing. The manager plans again for the position it reached, until a plan succeeds
-or no chunk is left.
+or no chunk is left. With recurrent state, it goes back to the last chunk that has a state.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from segue.continuation.tenancy import owner
@@ -59,9 +59,13 @@ class _Restore:
 
 
 class RestoreManager:
-    """Runs one task per restore. `engine` selects the chunks, and `restorer` fetches and loads one plan."""
+    """Runs one task per restore. `engine` selects the chunks, and `restorer` fetches and loads one plan.
 
-    def __init__(self, engine: KVConnector, restorer: Restorer) -> None:
+    `state_groups` names the model's layer groups of recurrent state.
+    """
+
+    def __init__(self, engine: KVConnector, restorer: Restorer, state_groups: Collection[str]) -> None:
+        self._state_groups = frozenset(state_groups)
         self._engine = engine
         self._restorer = restorer
         self._running: dict[AssignmentId, _Restore] = {}
@@ -115,7 +119,10 @@ class RestoreManager:
         while True:
             outcome = await self._attempt(restore, chunks)
             # Always dropping the last chunk guarantees that the loop ends.
-            chunks = tuple(entry for entry in chunks[:-1] if entry.chunk.end <= outcome.boundary)
+            reached = [entry for entry in chunks[:-1] if entry.chunk.end <= outcome.boundary]
+            while reached and not _listed_groups(reached[-1]) >= self._state_groups:
+                reached.pop()
+            chunks = tuple(reached)
             if outcome.end in (RestoreEnd.DONE, RestoreEnd.STOPPED) or not chunks:
                 return outcome
 
@@ -134,3 +141,8 @@ class RestoreManager:
         except Exception as error:
             log.error("restore failed; recomputing", request=offer.assignment.request_id, exc_info=error)
             return RestoreOutcome(RestoreEnd.UNAVAILABLE, chunks[0].chunk.start, str(error))
+
+
+def _listed_groups(entry: ChunkEntry) -> set[str]:
+    """Return the layer groups of which the offer lists a copy."""
+    return {receipt.group for receipt in entry.chunk.receipts} | {replica.group for replica in entry.replicas}

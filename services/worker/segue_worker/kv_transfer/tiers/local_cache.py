@@ -113,6 +113,10 @@ class LocalCache:
         """Return whether the SSD tier holds an object, without touching the disk."""
         return self.ssd is not None and key in self.ssd.find(key.fingerprint, key.owner, key.hash, key.group)
 
+    def holds(self, fingerprint: str, owner: str, chunk_hash: str, group: str) -> bool:
+        """Return whether every tier has a copy of an object, without touching the disk."""
+        return all(tier.find(fingerprint, owner, chunk_hash, group) for tier in self.tiers)
+
     # --- Blocking operations ---
 
     def store(self, key: ObjectKey, data: memoryview) -> bool:
