@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from segue.chunks.cost import CostMeter
-from segue.continuation.chain import CHUNK_TOKENS, root
+from segue.continuation.chain import root
 from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
 from segue.controller.catalog_facts import ChunkEntry
@@ -174,9 +174,12 @@ class VllmEngine(Engine):
         chain: Sequence[ChunkEntry] = (),
         shared_tokens: int = 0,
     ) -> Reservation:
-        root_hash = root(self._info.model.fingerprint, request.tenant_salt)
+        chunking = self._info.layout.chunking
+        root_hash = root(self._info.model.fingerprint, request.tenant_salt, chunking)
         root_key = hmac.digest(self._key_secret, root_hash.encode(), "sha256")
-        job = Job(next(self._job_ids), assignment, request, root_hash, root_key, self._info.page_size)
+        job = Job(
+            next(self._job_ids), assignment, request, root_hash, root_key, self._info.page_size, chunking, shared_tokens
+        )
         cached = job.computed = self._prefixes.cached_tokens(job.keys_between(0, job.reusable_tokens))
         job.start = max([cached, *(job.tokens_shared_with(other) for other in self._jobs.values() if other.active)])
         if job.start < min(job.page_start(min_cached_tokens), job.reusable_tokens):
@@ -214,7 +217,7 @@ class VllmEngine(Engine):
         if job.active:  # It was never submitted.
             self._free_blocks(job, None)
             self._start_followers()
-        return self._prefixes.announce_tail(job)
+        return self._prefixes.announce_end(job)
 
     def _awaits_restore(self, job: Job) -> bool:
         """Return whether another job is restoring more of this one's prefix. vLLM itself shares running prefills."""
@@ -261,7 +264,7 @@ class VllmEngine(Engine):
             case protocol.Prefilled():
                 yield from self._on_prefilled(self._jobs[event.job], event.end, new_pages)
             case protocol.Started():
-                yield self._on_started(self._jobs[event.job], event.cached_tokens)
+                yield self._on_started(self._jobs[event.job], event.cached_tokens, event.shared_tokens)
             case protocol.Ended():
                 job = self._jobs[event.job]
                 result = JobEnded(job.assignment, event.finish_reason, event.error, event.cancelled, event.invalid)
@@ -271,9 +274,10 @@ class VllmEngine(Engine):
             case protocol.Stepped():
                 self._step_started_s = time.monotonic()
 
-    def _on_started(self, job: Job, cached_tokens: int) -> JobStarted:
+    def _on_started(self, job: Job, cached_tokens: int, shared_tokens: int) -> JobStarted:
         job.advance(JobStage.PREFILLING)
         job.start = job.computed = cached_tokens
+        job.shared_tokens = max(shared_tokens, cached_tokens)
         self._ledger.start(job.id, job.keys_between(0, cached_tokens))
         self._step_started_s = time.monotonic()
         return JobStarted(job.assignment, cached_tokens)
@@ -298,7 +302,7 @@ class VllmEngine(Engine):
     def _on_output(self, job: Job, output: protocol.Output) -> Iterator[EngineEvent]:
         job.append(output.tokens)
         job.computed = len(job.tokens) - 1
-        self._ledger.decoded(job.id, job.generated)
+        self._ledger.decoded(job.id)
         yield TokensGenerated(job.assignment, output.tokens, output.logprobs, output.prompt_logprobs)
         yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
 
@@ -333,8 +337,8 @@ class VllmEngine(Engine):
         job = self._assignments[assignment]
         pages = {part.group: job.keys_between(part.start, part.end) for part in chunk.ranges}
         # The windows of abandoned plans stay pinned until the job starts.
-        limits = self.process.ready.max_job_pages
-        if any(len(job.loaded[group]) + len(keys) > limits[group] for group, keys in pages.items()):
+        needs = self.process.ready.needs.groups
+        if any(len(job.loaded[group]) + len(keys) > needs[group].prefill_pages for group, keys in pages.items()):
             raise RuntimeError("the restore was shortened too often for its sliding windows to fit the reservation")
         job.known_to_host = True
         if not await self._staging.load(job.id, pages, list(zip(chunk.ranges, objects, strict=True))):
@@ -367,12 +371,17 @@ class VllmEngine(Engine):
         keys = self._prefixes.keys_of(token_range)
         if not keys or self._host.closed:
             return None
-        groups = [group for group in self._info.layout.groups if group.name not in skip_groups]
-        captured = self._staging.capture({group.name: keys for group in groups}) if groups else {}
+        groups = [
+            group
+            for group in self._info.layout.groups
+            if group.name not in skip_groups and (token_range.with_state or not group.recurrent)
+        ]
+        pages = {group.name: keys[-1:] if group.recurrent else keys for group in groups}
+        captured = self._staging.capture(pages) if pages else {}
         return captured if all(group.window or group.name in captured for group in groups) else None
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
-        self._prefixes.settle(token_range)
+        self._prefixes.settle(token_range, durable=durable)
 
     def take_evicted(self) -> Sequence[CheckpointRange]:
         return self._prefixes.take_evicted()
@@ -410,10 +419,11 @@ class VllmEngine(Engine):
 
     def inflight_prefixes(self) -> Sequence[Resident]:
         prefixes: dict[str, Resident] = {}
+        size = self._info.layout.chunking.chunk_tokens
         # The job that has come furthest determines when a prefix arrives.
         for job in sorted((job for job in self._jobs.values() if job.active), key=lambda job: -job.computed):
-            for index in range(job.computed // CHUNK_TOKENS, len(job.chunk_hashes)):
-                digest, end = job.chunk_hashes[index], (index + 1) * CHUNK_TOKENS
+            for index in range(job.computed // size, len(job.chunk_hashes)):
+                digest, end = job.chunk_hashes[index], (index + 1) * size
                 if digest not in prefixes and not self._prefixes.has_chunk(digest):
                     arrival_ms = self._costs.prefill_ms(job.computed, end)
                     prefixes[digest] = Resident(digest, end, Tier.INFLIGHT, self._info.model.fingerprint, arrival_ms)
@@ -430,8 +440,8 @@ def _chunks_to_restore(job: Job, chain: Sequence[ChunkEntry]) -> tuple[ChunkEntr
         for entry in chain
         if max(job.computed, entry.chunk.start) < job.page_start(entry.chunk.end) <= job.reusable_tokens
     )
-    index = job.computed // CHUNK_TOKENS
+    index = job.computed // job.chunking.chunk_tokens
     parent = job.chunk_hashes[index - 1] if index else job.root_hash
-    if not chunks or (chunks[0].chunk.start, chunks[0].chunk.parent) != (index * CHUNK_TOKENS, parent):
+    if not chunks or (chunks[0].chunk.start, chunks[0].chunk.parent) != (index * job.chunking.chunk_tokens, parent):
         return ()
-    return chunks if chain_matches(chunks, job.request.tokens) else ()
+    return chunks if chain_matches(chunks, job.request.tokens, job.chunking) else ()

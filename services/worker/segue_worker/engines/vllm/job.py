@@ -7,7 +7,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from segue.continuation.chain import CHUNK_TOKENS, chunks_after
+from segue.continuation.chain import Chunking, chunks_after
 from segue.controller.protocol import AssignmentId, GenerationRequest
 from segue.paging.admission import common_chunks
 from segue_worker.engines.base import JobEnded
@@ -36,6 +36,8 @@ class Job:
         root_hash: The parent of its first chunk hash.
         root_key: The parent of its first page key.
         page_size: Tokens per page.
+        chunking: The lengths of the model's chunks and tails.
+        shared_tokens: The prefix of the input that earlier requests have computed too, on any worker.
         tokens: The input and the output so far.
         keys: The key of each full page of `tokens`.
         chunk_hashes: The hash of each full chunk of the input.
@@ -55,6 +57,8 @@ class Job:
     root_hash: str
     root_key: bytes
     page_size: int
+    chunking: Chunking
+    shared_tokens: int = 0
     tokens: list[int] = field(default_factory=list, repr=False)
     keys: list[bytes] = field(default_factory=list)
     chunk_hashes: list[str] = field(init=False)
@@ -70,7 +74,9 @@ class Job:
     result: JobEnded | None = None
 
     def __post_init__(self) -> None:
-        self.chunk_hashes = [chunk.hash for chunk in chunks_after(self.root_hash, self.request.tokens)]
+        self.chunk_hashes = [
+            chunk.hash for chunk in chunks_after(self.root_hash, self.request.tokens, 0, self.chunking)
+        ]
         self.append(self.request.tokens)
 
     @property
@@ -100,13 +106,23 @@ class Job:
         """Round a position down to a page boundary."""
         return position // self.page_size * self.page_size
 
+    def state_positions(self) -> tuple[int, int]:
+        """Return where a later request is likely to continue this input: at the end of its shared prefix, or its own.
+
+        The second serves a resumed stream, and a next turn whose history differs from the answer that was generated.
+        """
+        size, last = self.chunking.chunk_tokens, len(self.request.tokens) - 1
+        return min(self.shared_tokens, last) // size * size, last // size * size
+
     def keys_between(self, start: int, end: int) -> list[bytes]:
         """Return the keys of the pages that end after position `start` and no later than `end`."""
         return self.keys[start // self.page_size : end // self.page_size]
 
     def tokens_shared_with(self, other: Job) -> int:
         """Return the length of the reusable prefix that lies in chunks which both inputs have."""
-        return min(common_chunks(self.chunk_hashes, other.chunk_hashes) * CHUNK_TOKENS, self.reusable_tokens)
+        return min(
+            common_chunks(self.chunk_hashes, other.chunk_hashes) * self.chunking.chunk_tokens, self.reusable_tokens
+        )
 
     def submit_command(self) -> protocol.Submit:
         request = self.request
@@ -119,4 +135,5 @@ class Job:
             request.sampling,
             request.stop_token_ids,
             request.choice_index,
+            self.shared_tokens,
         )

@@ -9,6 +9,8 @@ that all groups share.
   even if another has the same tokens, because vLLM can end up with both copies.
 - A sliding window needs its own length plus the steps in flight. A cached window that is pinned for a waiting request
   counts in addition, since the request may start from a later one. Windows move, so they are never shared.
+- Recurrent state is a window of one page.
+- With speculation, a sequence is longer by its draft tokens, and each job has some scratch blocks.
 
 Loads fill pages that are already reserved. The engine calls `release` only when the host has confirmed that the
 request's job, loads and pins are gone.
@@ -26,15 +28,16 @@ from dataclasses import dataclass, field
 
 from segue.controller.protocol import DeclineReason, Pages
 from segue_worker.engines.base import AdmissionError
-from segue_worker.engines.vllm.host.protocol import MIN_WINDOW_TOKENS, Ready
+from segue_worker.engines.vllm.host.protocol import Ready
 
-_DECODE_TOKENS_IN_FLIGHT = 2  # vLLM schedules a step while the previous one runs.
+_STEPS_IN_FLIGHT = 2  # vLLM schedules a step while the previous one runs.
 
 
 @dataclass(slots=True)
 class _Account:
     pages: int
-    window_blocks: int
+    other_blocks: int  # For windows, state and scratch.
+    decode_steps: int = 0
     shared: list[bytes] = field(default_factory=list)
 
 
@@ -43,9 +46,10 @@ class BlockLedger:
 
     def __init__(self, ready: Ready) -> None:
         self._ready = ready
-        groups = ready.model.layout.groups
-        self._windows = {group.name: group.window for group in groups if group.window}
-        self._full_blocks = sum(ready.blocks_per_page[group.name] for group in groups if not group.window)
+        self._needs = ready.needs
+        groups = [(group, ready.needs.groups[group.name]) for group in ready.model.layout.groups]
+        self._windows = [(self._num_pages(group.window), needs) for group, needs in groups if group.window]
+        self._full_blocks = sum(needs.blocks_per_page for group, needs in groups if not group.window)
         self._accounts: dict[int, _Account] = {}
         self._sharers: Counter[bytes] = Counter()
         self._private_blocks = 0
@@ -59,9 +63,13 @@ class BlockLedger:
         """Return the length of the longest sequence that always fits an empty ledger."""
 
         def too_long(pages: int) -> bool:
-            return pages * self._full_blocks + self._window_blocks(pages, pages) > self._ready.total_blocks
+            windows = (
+                min(pages, window + needs.prefill_pages) * needs.blocks_per_page for window, needs in self._windows
+            )
+            return pages * self._full_blocks + sum(windows) + self._needs.scratch_blocks > self._ready.total_blocks
 
-        return bisect_left(range(1, self.pages(0).total + 1), True, key=too_long) * self._ready.block_size
+        pages = bisect_left(range(1, self.pages(0).total + 1), True, key=too_long)
+        return max(0, pages * self._ready.block_size - self._needs.lookahead_tokens)
 
     def reserve(self, job: int, tokens: int, cached: Sequence[bytes]) -> None:
         """Reserve a sequence of up to `tokens` tokens, whose first pages are cached under the keys `cached`.
@@ -69,9 +77,9 @@ class BlockLedger:
         Raises:
             AdmissionError: If it does not fit. Nothing changes in that case.
         """
-        pages = self._num_pages(tokens)
-        account = _Account(pages, self._window_blocks(pages, len(cached)))
-        blocks = pages * self._full_blocks + account.window_blocks
+        pages = self._num_pages(tokens + self._needs.lookahead_tokens)
+        account = _Account(pages, self._prefill_blocks(pages, len(cached)))
+        blocks = pages * self._full_blocks + account.other_blocks
         needed = blocks - sum(key in self._sharers for key in cached) * self._full_blocks
         if needed > self.available:
             raise AdmissionError(
@@ -94,28 +102,25 @@ class BlockLedger:
             self._sharers[key] += 1
             self._private_blocks -= self._full_blocks
 
-    def decoded(self, job: int, output_tokens: int) -> None:
-        """Record a job's output length. Once no prefill step can be in flight, its windows need no room for one."""
-        if output_tokens != _DECODE_TOKENS_IN_FLIGHT + 1:
-            return
-        account, blocks = self._accounts[job], 0
-        for name, window in self._windows.items():
-            peak = self._ready.max_job_pages[name]
-            if peak < self._num_pages(self._ready.max_model_len):  # Otherwise vLLM may be keeping every page.
-                peak = min(peak, self._num_pages(max(window, MIN_WINDOW_TOKENS) + _DECODE_TOKENS_IN_FLIGHT) + 1)
-            blocks += min(account.pages, peak) * self._ready.blocks_per_page[name]
-        self._private_blocks += blocks - account.window_blocks
-        account.window_blocks = blocks
+    def decoded(self, job: int) -> None:
+        """Record a step with output. Once no prefill step can be in flight, a job's windows need no room for one."""
+        account = self._accounts[job]
+        account.decode_steps += 1
+        if account.decode_steps == _STEPS_IN_FLIGHT + 1:
+            windows = (min(account.pages, needs.decode_pages) * needs.blocks_per_page for _, needs in self._windows)
+            blocks = min(sum(windows) + self._needs.scratch_blocks, account.other_blocks)
+            self._private_blocks += blocks - account.other_blocks
+            account.other_blocks = blocks
 
     def release(self, job: int) -> None:
         """End a reservation that no longer occupies any block."""
         account = self._accounts.pop(job)
         self._unshare(account)
-        self._private_blocks -= account.pages * self._full_blocks + account.window_blocks
+        self._private_blocks -= account.pages * self._full_blocks + account.other_blocks
 
     def pages(self, cached_pages: int) -> Pages:
         """Express the pool in full-attention pages, which routers convert to tokens, given how many are cached."""
-        unit = self._full_blocks or sum(self._ready.blocks_per_page.values())
+        unit = self._full_blocks or sum(needs.blocks_per_page for _, needs in self._windows)
         total, available = self._ready.total_blocks // unit, max(0, self.available) // unit
         shared = min(len(self._sharers), total - available)
         evictable = min(available, max(0, cached_pages - shared))
@@ -135,11 +140,11 @@ class BlockLedger:
         self._private_blocks += len(account.shared) * self._full_blocks
         account.shared.clear()
 
-    def _window_blocks(self, pages: int, cached_pages: int) -> int:
-        blocks = 0
-        for name, window in self._windows.items():
-            pinned = min(cached_pages, self._num_pages(window))
-            blocks += min(pages, pinned + self._ready.max_job_pages[name]) * self._ready.blocks_per_page[name]
+    def _prefill_blocks(self, pages: int, cached_pages: int) -> int:
+        blocks = self._needs.scratch_blocks
+        for window, needs in self._windows:
+            pinned = min(cached_pages, window)
+            blocks += (pinned + min(pages - cached_pages, needs.prefill_pages)) * needs.blocks_per_page
         return blocks
 
     def _num_pages(self, tokens: int) -> int:

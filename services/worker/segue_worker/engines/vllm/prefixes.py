@@ -2,7 +2,11 @@
 
 The host reports single pages by key, whereas routers and storage name whole prefixes by chunk hash. A tree of the pages
 that jobs have computed or restored connects the two. A prefix is *usable* if the full-attention groups have all of its
-pages and each sliding-window group has its last window. Usable prefixes are advertised to routers.
+pages and each sliding-window group has its last window. Recurrent state is a window of one page. Usable prefixes are
+advertised to routers.
+
+vLLM leaves a state at the end of each prefill step and of each decoded page, and a state is as large as the attention
+KV of thousands of tokens. Only those at `Job.state_positions` and at the last chunk of a turn are checkpointed.
 
 Evicting a full-attention page removes its whole subtree, so the tree is no larger than the cache. If a model has only
 sliding windows, a page stays until neither it nor a descendant is cached.
@@ -16,7 +20,7 @@ from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 
-from segue.continuation.chain import CHUNK_TOKENS, node_hash
+from segue.continuation.chain import node_hash
 from segue.continuation.tenancy import owner
 from segue.controller.protocol import AssignmentId, Resident, Tier
 from segue.paging.prefix_cache import MAX_ADVERTISED_PAGES, PrefixJournal
@@ -37,9 +41,12 @@ class _Page:
 
     Attributes:
         previous_chunk: The hash of the preceding full chunk, or the root hash.
+        ends_chunk: Whether a full chunk ends here.
         hash: The hash of that chunk or tail. A tail's is empty until it is advertised or announced.
         announced: Whether the chunk or tail was enqueued for checkpointing, or came from storage.
-        pending: Its checkpoint, until that is settled.
+        wants_state: Whether a request is likely to continue from here, so that its recurrent state is worth storing.
+        state_announced: Like `announced`, for that state. It is cleared if the state is dropped or evicted.
+        pending: Its latest checkpoint, until that is settled.
         may_backfill: Cleared by a backfill and set when a job uses the page, so a lasting failure cannot loop.
     """
 
@@ -48,15 +55,14 @@ class _Page:
     tokens: array[int]
     end: int
     previous_chunk: str
+    ends_chunk: bool
     hash: str = ""
     children: dict[bytes, _Page] = field(default_factory=dict)
     announced: bool = False
+    wants_state: bool = False
+    state_announced: bool = False
     pending: CheckpointRange | None = None
     may_backfill: bool = True
-
-    @property
-    def ends_chunk(self) -> bool:
-        return self.end % CHUNK_TOKENS == 0
 
     def chunk_pages(self) -> list[_Page]:
         """Return the pages of the chunk or tail that ends here, in order."""
@@ -89,6 +95,8 @@ class PrefixTree:
         self.evicted_pages = 0
         self._fingerprint = info.model.fingerprint
         self._page_size = info.page_size
+        self._chunking = info.layout.chunking
+        self._state_group = next((group.name for group in info.layout.groups if group.recurrent), None)
         # The window of each layer group in pages, or 0 for full attention.
         self._windows = {group.name: -(-(group.window or 0) // info.page_size) for group in info.layout.groups}
         self._cached: dict[str, set[bytes]] = {name: set() for name in self._windows}
@@ -152,18 +160,26 @@ class PrefixTree:
             return []
         while first and job.keys[first - 1] not in self._by_key:
             first -= 1
-        ranges = []
+        ranges, state_positions = [], job.state_positions()
         middle = range(_PROMPT_EDGE_TOKENS, job.request.output_start - _PROMPT_EDGE_TOKENS)
         for index, is_usable in self._scan(job.keys, first, stop):
             page = self._by_key.get(job.keys[index]) or self._add(job, index)
             page.may_backfill, job.indexed_pages = True, index + 1
-            if is_usable and (page.ends_chunk or page.end not in middle):
+            if is_usable and (page.ends_chunk or (self._can_end_tail(page) and page.end not in middle)):
                 self._advertise(page)
             if restored:
                 page.announced |= page.ends_chunk or page.end == job.computed
-            elif page.ends_chunk and not page.announced:
-                ranges.append(self._announce(page, job.id, job.assignment, owner(job.request.tenant_salt)))
+                if page.end == job.computed and self._has_state(page):
+                    page.wants_state = page.state_announced = True
+            elif page.ends_chunk:
+                ranges += self._announce_once(page, job, want_state=page.end in state_positions)
         return ranges
+
+    def _can_end_tail(self, page: _Page) -> bool:
+        return page.end % self._chunking.tail_tokens == 0
+
+    def _has_state(self, page: _Page) -> bool:
+        return self._state_group is not None and page.key in self._cached[self._state_group]
 
     def _add(self, job: Job, index: int) -> _Page:
         start, end = index * self._page_size, (index + 1) * self._page_size
@@ -171,7 +187,14 @@ class PrefixTree:
         if index:
             parent = self._by_key[job.keys[index - 1]]
             previous_chunk = parent.hash if parent.ends_chunk else parent.previous_chunk
-        page = _Page(job.keys[index], parent, array("I", job.tokens[start:end]), end, previous_chunk)
+        page = _Page(
+            job.keys[index],
+            parent,
+            array("I", job.tokens[start:end]),
+            end,
+            previous_chunk,
+            end % self._chunking.chunk_tokens == 0,
+        )
         self._by_key[page.key] = page
         if parent:
             parent.children[page.key] = page
@@ -181,7 +204,7 @@ class PrefixTree:
 
     def _ensure_hash(self, page: _Page) -> None:
         if not page.hash:
-            page.hash = node_hash(page.previous_chunk, page.chunk_tokens())
+            page.hash = node_hash(page.previous_chunk, page.chunk_tokens(), self._chunking)
             self._by_hash[page.hash] = page
 
     def _evict(self, group: str, key: bytes) -> None:
@@ -192,6 +215,7 @@ class PrefixTree:
         if not window:
             self._remove(page)
             return
+        page.state_announced &= group != self._state_group
         # The next missing page has a window of its own to withdraw, which reaches further.
         for dependent in page.subtree(self._cached[group], page.end + (window - 1) * self._page_size):
             self._withdraw(dependent)
@@ -227,20 +251,22 @@ class PrefixTree:
 
     # --- Checkpoints: see `KVConnector` ---
 
-    def announce_tail(self, job: Job) -> list[CheckpointRange]:
-        """Return the whole pages after an ended job's last full chunk, unless they need no checkpoint."""
-        page = self._by_key.get(job.keys[job.indexed_pages - 1]) if job.indexed_pages else None
-        if page is None or page.announced:
-            return []
-        return [self._announce(page, job.id, job.assignment, owner(job.request.tenant_salt))]
+    def announce_end(self, job: Job) -> list[CheckpointRange]:
+        """Return what the next turn after an ended job needs and has no checkpoint: its tail, or its last state."""
+        step = self._chunking.tail_tokens // self._page_size
+        pages = job.indexed_pages // step * step
+        page = self._by_key.get(job.keys[pages - 1]) if pages else None
+        return self._announce_once(page, job, want_state=True) if page else []
 
     def keys_of(self, token_range: CheckpointRange) -> list[bytes]:
         """Return a range's page keys, or none if it was evicted. It follows only links that never change."""
         page = self._by_hash.get(token_range.hash)
         return [part.key for part in page.chunk_pages()] if page else []
 
-    def settle(self, token_range: CheckpointRange) -> None:
+    def settle(self, token_range: CheckpointRange, *, durable: bool) -> None:
         page = self._by_hash.get(token_range.hash)
+        if page and token_range.with_state and not durable:
+            page.state_announced = False
         if page and page.pending == token_range:
             page.pending = None
 
@@ -259,10 +285,17 @@ class PrefixTree:
             page = self._by_hash.get(page.previous_chunk)
         return ranges[::-1]
 
+    def _announce_once(self, page: _Page, job: Job, *, want_state: bool) -> list[CheckpointRange]:
+        adds_state = want_state and self._has_state(page) and not page.state_announced
+        page.wants_state |= adds_state
+        if page.announced and not adds_state:
+            return []
+        return [self._announce(page, job.id, job.assignment, owner(job.request.tenant_salt))]
+
     def _announce(self, page: _Page, sequence_id: int, assignment: AssignmentId, tenant: str) -> CheckpointRange:
         self._ensure_hash(page)
         tokens = page.chunk_tokens()
-        page.announced = True
+        page.announced, page.state_announced = True, page.wants_state and self._has_state(page)
         page.pending = CheckpointRange(
             sequence_id=sequence_id,
             assignment=assignment,
@@ -274,5 +307,6 @@ class PrefixTree:
             end=page.end,
             tail=not page.ends_chunk,
             tokens=tokens,
+            with_state=page.state_announced,
         )
         return page.pending

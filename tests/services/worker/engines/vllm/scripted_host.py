@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import mmap
+from contextlib import asynccontextmanager
+from unittest.mock import patch
 
-from segue.continuation.layout import Layout, OpaqueGroup
+from segue.continuation.layout import STATE_WINDOW, Layout, OpaqueGroup
 from segue.controller.catalog_facts import Model
 from segue_worker.engines.base import EngineInfo, catalog_groups
+from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.staging import SLOTS
+from tests.services.worker.engines.driver import Driver
 from tests.services.worker.harness import until
 
 PAGE = 32
@@ -17,18 +21,26 @@ STEP_TOKENS = 128
 CONTEXT = 4_096
 
 
-def make_ready(windows: tuple[int | None, ...] = (None,), blocks: int = 100) -> protocol.Ready:
+def make_ready(
+    windows: tuple[int | None, ...] = (None,), blocks: int = 100, page: int = PAGE, drafts: int = 0
+) -> protocol.Ready:
     """Describe a model with one layer group per window. As in Gemma, a sliding-window page takes several blocks."""
-    layout = Layout(tuple(OpaqueGroup(window, PAGE, 16 * PAGE) for window in windows))
+    layout = Layout(tuple(OpaqueGroup(window, page, 16 * page) for window in windows))
+
+    def needs(group: OpaqueGroup) -> protocol.GroupNeeds:
+        if not group.window:
+            return protocol.GroupNeeds(1, CONTEXT // page, CONTEXT // page)
+        if group.recurrent:
+            return protocol.GroupNeeds(2, 3, 2)
+        prefill, decode = (-(-(group.window + tokens + drafts) // page) + 1 for tokens in (STEP_TOKENS - 1, 2))
+        return protocol.GroupNeeds(2, prefill, decode)
+
+    scratch_blocks = 2 * drafts * (STATE_WINDOW in windows)
     return protocol.Ready(
         protocol.ModelDescription(layout, {}, {}, None, {group.name: (group.page_bytes,) for group in layout.groups}),
-        block_size=PAGE,
+        block_size=page,
         total_blocks=blocks,
-        blocks_per_page={group.name: 2 if group.window else 1 for group in layout.groups},
-        max_job_pages={
-            group.name: -(-(group.window - 1 + STEP_TOKENS) // PAGE) + 1 if group.window else CONTEXT // PAGE
-            for group in layout.groups
-        },
+        needs=protocol.BlockNeeds({group.name: needs(group) for group in layout.groups}, scratch_blocks, drafts),
         max_model_len=CONTEXT,
         vocab_size=512,
         max_num_seqs=4,
@@ -37,8 +49,8 @@ def make_ready(windows: tuple[int | None, ...] = (None,), blocks: int = 100) -> 
 
 
 def make_info(ready: protocol.Ready) -> EngineInfo:
-    model = Model("ef" * 32, catalog_groups(ready.model.layout), 256)
-    return EngineInfo(model, "model", ready.model.layout, PAGE, ready.max_num_seqs, STEP_TOKENS)
+    model = Model("ef" * 32, catalog_groups(ready.model.layout), ready.model.layout.chunking.chunk_tokens)
+    return EngineInfo(model, "model", ready.model.layout, ready.block_size, ready.max_num_seqs, STEP_TOKENS)
 
 
 class ScriptedHost:
@@ -56,10 +68,10 @@ class ScriptedHost:
         await until(lambda: command_type in map(type, self.commands))
         return self.commands.pop([*map(type, self.commands)].index(command_type))
 
-    async def report(self, *events: protocol.Event, cached=(), preemptions: int = 0) -> None:
+    async def report(self, *events: protocol.Event, cached=(), evicted=None, preemptions: int = 0) -> None:
         """Send an update, and wait until the engine has handled it."""
         pages = {group.name: cached for group in self.ready.model.layout.groups}
-        self._updates.put_nowait(protocol.Update(events, pages, {}, 0, preemptions, 0))
+        self._updates.put_nowait(protocol.Update(events, pages, evicted or {}, 0, preemptions, 0))
         await until(self._updates.empty)
 
     def die(self) -> None:
@@ -80,3 +92,15 @@ class ScriptedHost:
 
     async def stop(self) -> None:
         pass
+
+
+@asynccontextmanager
+async def scripted(ready: protocol.Ready | None = None, ping_interval_s: float = 3_600):
+    """Run an engine on a scripted host. By default, no ping or pong comes between a test's own messages."""
+    with patch("segue_worker.engines.vllm.connection._PING_INTERVAL_S", ping_interval_s):
+        host = ScriptedHost(ready or make_ready())
+        driver = Driver(VllmEngine(make_info(host.ready), host))
+        try:
+            yield driver, host
+        finally:
+            await driver.engine.aclose()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
 from unittest.mock import patch
 
 import numpy as np
@@ -13,23 +12,10 @@ from segue.controller.protocol import FinishReason
 from segue.supervision import handle_crashes
 from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import AdmissionError, JobEnded, PrefillFinished
-from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.driver import Driver, Run, StoredObjects, prompt
-from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost, make_info, make_ready
+from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost, scripted
 from tests.services.worker.harness import assert_no_pages_in_use, stored_chain, until
-
-
-@asynccontextmanager
-async def scripted(ping_interval_s: float = 3_600):
-    """Run an engine on a scripted host. By default, no ping or pong comes between a test's own messages."""
-    with patch("segue_worker.engines.vllm.connection._PING_INTERVAL_S", ping_interval_s):
-        host = ScriptedHost(make_ready(blocks=100))
-        driver = Driver(VllmEngine(make_info(host.ready), host))
-        try:
-            yield driver, host
-        finally:
-            await driver.engine.aclose()
 
 
 async def prefill(driver: Driver, host: ScriptedHost, tokens, step_ms: float = 10) -> tuple[Run, int]:

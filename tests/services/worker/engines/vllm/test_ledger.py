@@ -9,11 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from segue.continuation.layout import STATE_WINDOW
 from segue_worker.engines.base import AdmissionError
 from segue_worker.engines.vllm.ledger import BlockLedger
 from tests.services.worker.engines.vllm.scripted_host import PAGE, STEP_TOKENS, make_ready
 
-WINDOWS = st.sampled_from([(None,), (None, 100), (64,), (None, 33, 200)])
+WINDOWS = st.sampled_from([(None,), (None, 100), (64,), (None, 33, 200), (None, STATE_WINDOW)])
 
 
 def keys(document: int, pages: int) -> list[bytes]:
@@ -72,7 +73,8 @@ class Allocator:
             if key not in self._cache and end > start:
                 self._cache[key] = block
                 self.ledger.share(request.id, [key] if end <= request.prompt else [])
-        self.ledger.decoded(request.id, end - request.prompt + 1)
+        if end >= request.prompt:
+            self.ledger.decoded(request.id)
 
     def release(self, request: Request) -> None:
         self.requests.remove(request)
@@ -90,6 +92,7 @@ class Allocator:
             (window, page)
             for window in filter(None, self._windows)
             for page in range(max(0, start - window) // PAGE, -(-end // PAGE))
+            if window != STATE_WINDOW or page in ((start - 1) // PAGE, (end - 1) // PAGE)
         }
 
 
@@ -115,9 +118,11 @@ def test_the_ledger_never_counts_fewer_blocks_than_are_used(windows, blocks: int
     assert pool.ledger.available == blocks
 
 
-@given(WINDOWS, st.integers(10, 300), st.floats(0, 1))
-def test_the_longest_sequence_fits_whatever_part_is_cached(windows, blocks: int, cached_fraction: float) -> None:
-    ledger = BlockLedger(make_ready(windows, blocks))
+@given(WINDOWS, st.integers(10, 300), st.floats(0, 1), st.sampled_from([0, 2]))
+def test_the_longest_sequence_fits_whatever_part_is_cached(
+    windows, blocks: int, cached_fraction: float, drafts: int
+) -> None:
+    ledger = BlockLedger(make_ready(windows, blocks, drafts=drafts))
     tokens = ledger.max_sequence_tokens()
     ledger.reserve(1, tokens, keys(0, int(tokens * cached_fraction) // PAGE))
     assert tokens > 0 and (windows != (None,) or ledger.available == 0)
@@ -145,5 +150,22 @@ def test_a_window_shrinks_after_prefill() -> None:
     ledger = BlockLedger(make_ready((512,), blocks=100))
     ledger.reserve(1, 3_000, [])
     assert ledger.available == 100 - 2 * 21
-    ledger.decoded(1, 3)
+    for _ in range(3):
+        ledger.decoded(1)
     assert ledger.available == 100 - 2 * 18
+
+
+def test_a_short_turn_after_a_long_prefix_needs_no_room_for_whole_prefill_steps() -> None:
+    ledger = BlockLedger(make_ready((512,), blocks=100))
+    ledger.reserve(1, 91 * PAGE, keys(0, 90))
+    assert ledger.available == 100 - 2 * (16 + 1)
+
+
+def test_recurrent_state_takes_a_few_blocks_whatever_the_length_and_more_with_draft_tokens() -> None:
+    for drafts, full_pages in ((0, 50), (3, 51)):
+        ledger = BlockLedger(make_ready((None, STATE_WINDOW), blocks=100, drafts=drafts))
+        ledger.reserve(1, 50 * PAGE, keys(0, 10))
+        assert ledger.available == 100 - full_pages - 2 * (1 + 3 + drafts)
+        for _ in range(3):
+            ledger.decoded(1)
+        assert ledger.available == 100 - full_pages - 2 * (2 + drafts)

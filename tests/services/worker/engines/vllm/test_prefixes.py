@@ -7,7 +7,7 @@ from unittest.mock import patch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from segue.continuation.chain import plan
+from segue.continuation.chain import Chunking, plan
 from segue.controller.protocol import AssignmentId, GenerationRequest
 from segue_worker.engines.vllm import prefixes
 from segue_worker.engines.vllm.job import Job
@@ -19,7 +19,7 @@ ROOT = "12" * 32
 
 def computed_job(tokens: list[int]) -> Job:
     request = GenerationRequest("r", "model", tuple(tokens), len(tokens), 1, tenant_salt=SALT)
-    return Job(1, AssignmentId("r", 1), request, ROOT, bytes(32), PAGE, computed=len(tokens))
+    return Job(1, AssignmentId("r", 1), request, ROOT, bytes(32), PAGE, Chunking.of_pages(PAGE), computed=len(tokens))
 
 
 @settings(max_examples=40, deadline=None)
@@ -87,7 +87,7 @@ def test_a_prefill_that_stops_in_the_middle_can_checkpoint_its_tail() -> None:
     job = computed_job(list(range(4_096)))
     job.computed = 2_048 + 2 * PAGE
     index, _ = indexed(job)
-    (tail,) = index.announce_tail(job)
+    (tail,) = index.announce_end(job)
     assert tail.hash == plan(ROOT, job.tokens[: job.computed]).nodes[-1].hash
     assert index.keys_of(tail) == job.keys_between(2_048, job.computed)
 

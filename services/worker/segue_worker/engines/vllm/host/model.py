@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from segue.continuation.canonical import JsonValue
 from segue.continuation.fingerprint import NumericVariant
 from segue.continuation.layout import STATE_WINDOW, Layout, OpaqueGroup
-from segue_worker.engines.vllm.host.protocol import HostStartError, ModelDescription
+from segue_worker.engines.vllm.host.protocol import HostStartError, ModelDescription, stored_blocks
 
 _REVISION = 2  # Raise this when a change in Segue alters the bytes that are stored for the same vLLM.
 _SAFETENSORS_LOADERS = ("auto", "hf", "safetensors", "fastsafetensors", "instanttensor", "mistral", "runai_streamer")
@@ -173,7 +173,7 @@ def layer_groups(model: ModelFacts, groups: Sequence[CacheGroupFacts]) -> dict[O
     joined = {}
     for window in sorted(windows, key=lambda window: -(window or math.inf)):
         counts = {
-            index: 1 if window == STATE_WINDOW else page_tokens // group.block_size
+            index: stored_blocks(window, page_tokens, group.block_size)
             for index, group in enumerate(groups)
             if group.layers and group.window == window
         }

@@ -1,13 +1,14 @@
 """vLLM's prefix cache seen as pages: pins, copies in progress, and the changes to report. It does no I/O.
 
-vLLM enters a block into its prefix cache when it schedules the step that will write it. Later steps may rely on such a
-block, so it can be pinned. Copies run beside the steps, so a block is captured or reported only once it is *written*.
+vLLM enters a block into its prefix cache when it schedules the step that will write it, or if that depends on draft
+tokens, when they have been accepted. Later steps may rely on such a block, so it can be pinned. Copies run beside the
+steps, so a block is captured or reported only once it is *written*.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -21,7 +22,7 @@ class BlockPool(Protocol):
     """vLLM's reference-counted blocks, by id."""
 
     def names(self, cache_group: int, key: bytes) -> list[BlockName]:
-        """Return the names of a page's blocks in one cache group, in token order."""
+        """Return the names of a page's stored blocks in one cache group, in token order."""
 
     def find(self, name: BlockName) -> int | None:
         """Return the block that a new request would reuse."""
@@ -68,6 +69,7 @@ class PageCache:
         self._pool = pool
         self._cache_groups = cache_groups
         self._written: set[int] = set()
+        self._unwritten: dict[int, BlockName] = {}  # Cached blocks that `take_unwritten` has not returned yet.
         self._held: defaultdict[int, list[int]] = defaultdict(list)
         self._copies: deque[_PendingCopy] = deque()
         self._changed: dict[BlockName, None] = {}  # An ordered set.
@@ -84,6 +86,12 @@ class PageCache:
 
     def release(self, holder: int) -> None:
         self._pool.unpin(self._held.pop(holder, []))
+
+    def release_others(self, holder: int, needed: Container[int]) -> None:
+        """Unpin those of a holder's blocks that are not `needed`."""
+        held = self._held[holder]
+        self._pool.unpin([block for block in held if block not in needed])
+        self._held[holder] = [block for block in held if block in needed]
 
     # --- Copies, which finish in the order in which they began ---
 
@@ -111,6 +119,7 @@ class PageCache:
                 if self._pool.find(name) is None:  # Otherwise share the block that another load or job has filled.
                     self._pool.insert(name, block)
                     self._written.add(block)
+                    del self._unwritten[block]
                 self._changed[name] = None
             self.pin(Pin(copy.command.holder, copy.command.pages))
         self._pool.unpin(list(copy.blocks.values()))
@@ -132,15 +141,26 @@ class PageCache:
 
     # --- Residency ---
 
-    def on_written(self, block: int) -> None:
-        """Record that a finished step has filled a block."""
-        self._written.add(block)
-        if (name := self._pool.name_of(block)) is None:
-            return
-        self._changed[name] = None
-        # vLLM reuses the oldest of equal blocks, but the worker expects later jobs to share the one that is in use.
-        if (oldest := self._pool.find(name)) is not None and oldest != block:
-            self._pool.evict_unused([oldest])
+    def on_cached(self, block: int) -> None:
+        """Record that a block has entered the prefix cache."""
+        if block not in self._written and (name := self._pool.name_of(block)) is not None:
+            self._unwritten[block] = name
+
+    def take_unwritten(self) -> dict[int, BlockName]:
+        """Return the blocks that vLLM has cached since the last call, for `on_written` once their step is done."""
+        blocks, self._unwritten = self._unwritten, {}
+        return blocks
+
+    def on_written(self, blocks: Mapping[int, BlockName]) -> None:
+        """Record that a finished step has filled these blocks."""
+        for block, name in blocks.items():
+            if self._pool.name_of(block) != name:
+                continue
+            self._written.add(block)
+            self._changed[name] = None
+            # vLLM reuses the oldest of equal blocks, but the worker expects later jobs to share the one that is in use.
+            if (oldest := self._pool.find(name)) is not None and oldest != block:
+                self._pool.evict_unused([oldest])
 
     def on_evicting(self, block: int) -> None:
         """Record that vLLM is about to discard a block's contents."""

@@ -17,8 +17,8 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -27,9 +27,9 @@ from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
 from segue_worker.engines.vllm.host.connector import Ranks
 from segue_worker.engines.vllm.host.internals.cache import model_facts
 from segue_worker.engines.vllm.host.internals.config import create_config, parse_arguments, prepare_process
-from segue_worker.engines.vllm.host.internals.core import Core, Rows, StepOutput, watch_ranks
+from segue_worker.engines.vllm.host.internals.core import Core, Rows, StepOutput, start_engine, watch_ranks
 from segue_worker.engines.vllm.host.model import check_model
-from segue_worker.engines.vllm.host.pages import Copy, PageCache
+from segue_worker.engines.vllm.host.pages import BlockName, Copy, PageCache
 from segue_worker.engines.vllm.host.sampling import ENGINE_ARGUMENTS, Translator
 
 _BLOCKED_RETRY_S = 0.002  # The pause between steps while every job waits for its grammar or for blocks.
@@ -47,14 +47,14 @@ class _Job:
 
 @dataclass(slots=True)
 class _Step:
-    """A scheduled step, and the blocks that are full once it has run."""
+    """A scheduled step, and the cached blocks that are written once it has run."""
 
     rows: Sequence[Rows]
     scheduled_at: float
-    filled_blocks: list[int] = field(default_factory=list)
+    blocks: Mapping[int, BlockName]
 
 
-def _start_core(start: protocol.Start, ranks: Ranks) -> Core:
+def _start_engine(start: protocol.Start, ranks: Ranks) -> Any:
     required = {**REQUIRED, **ENGINE_ARGUMENTS, "model": start.model, "kv_transfer_config": ranks.transfer_config}
     if start.tokenizer:
         # vLLM only sees token ids, but would load the model's own tokenizer, which may be missing or be code.
@@ -65,7 +65,7 @@ def _start_core(start: protocol.Start, ranks: Ranks) -> Core:
     check_model(model_facts(config))
     prepare_process(config)
     _start_thread(watch_ranks)
-    return Core(config)
+    return start_engine(config)
 
 
 class Server:
@@ -74,9 +74,11 @@ class Server:
     def __init__(self, worker: protocol.Channel, start: protocol.Start, staging_fd: int, directory: Path) -> None:
         self._worker = worker
         self._ranks = Ranks(directory)
-        self._core = core = _start_core(start, self._ranks)
-        model = self._ranks.attach(core.rank_count, staging_fd, start.staging_slots)
-        self._translator = Translator(core.config, core.engine, Path(start.tokenizer) if start.tokenizer else None)
+        engine = _start_engine(start, self._ranks)
+        config = engine.vllm_config
+        model = self._ranks.attach(config.parallel_config.world_size, staging_fd, start.staging_slots)
+        self._core = core = Core(engine, model)
+        self._translator = Translator(config, engine, Path(start.tokenizer) if start.tokenizer else None)
         self._pages = PageCache(core.pool, model.cache_groups)
         self._lock = threading.Lock()
         # The worker's admission bounds this queue.
@@ -89,9 +91,9 @@ class Server:
         self._events: list[protocol.Event] = []
         self._prefilled_rows = 0
         core.observe_steps(self._lock, self._on_scheduled, self._on_preempted, self._on_step_done)
-        core.pool.observe_evictions(self._pages.on_evicting)
+        core.pool.observe(self._pages.on_cached, self._pages.on_evicting)
         core.connector.has_pending_block_frees = self._pages.is_copying
-        worker.send(core.describe(model))
+        worker.send(core.describe())
 
     def run(self) -> None:
         """Serve until any thread fails, and then exit the process."""
@@ -137,7 +139,7 @@ class Server:
                 self._releasing.append(command.holder)
                 return None
             case protocol.Load():
-                copy = self._pages.begin_load(command, self._core.spare_blocks())
+                copy = self._pages.begin_load(command, self._core.budget.spare_blocks())
             case protocol.Capture():
                 copy = self._pages.begin_capture(command)
         if copy is None:
@@ -166,7 +168,9 @@ class Server:
     def _between_steps(self, item: _Job | protocol.Cancel | protocol.Ping) -> None:
         match item:
             case _Job():
-                self._core.add(item.request)
+                # A restore that failed before its window or state has pinned pages that the job must compute again.
+                self._pages.release_others(item.submit.job, self._core.reusable_blocks(item.request))
+                self._core.add(item.request, item.submit.shared_tokens)
             case protocol.Cancel():
                 if self._core.abort(item.job):
                     self._jobs[item.job].cancelled = True
@@ -177,20 +181,18 @@ class Server:
                 self._events.append(protocol.Pong())
 
     def _on_scheduled(self, rows: Sequence[Rows]) -> None:
-        step = _Step(rows, time.monotonic())
-        self._steps.append(step)
+        self._steps.append(_Step(rows, time.monotonic(), self._pages.take_unwritten()))
         page = self._core.page_size
         for job_id, start, end in rows:
             job = self._jobs[job_id]
             job.steps_in_flight += 1
             if not job.started:
                 job.started = True
-                self._events.append(protocol.Started(job_id, start))
+                self._events.append(protocol.Started(job_id, start, self._core.shared_tokens(job.request)))
                 self._pages.release(job_id)  # vLLM now holds the prefix that it reuses.
-                self._pages.hold(job_id, self._core.blocks(job_id, range(start // page), windowed=False))
+                self._pages.hold(job_id, self._core.full_attention_blocks(job_id, range(start // page)))
             if filled := range(start // page, end // page):
-                self._pages.hold(job_id, self._core.blocks(job_id, filled, windowed=False))
-                step.filled_blocks += self._core.blocks(job_id, filled, windowed=True)
+                self._pages.hold(job_id, self._core.full_attention_blocks(job_id, filled))
         self._report()
 
     def _on_preempted(self, job_id: int) -> None:
@@ -198,8 +200,8 @@ class Server:
 
     def _on_step_done(self, outputs: Sequence[StepOutput]) -> None:
         step = self._steps.popleft()
-        for block in step.filled_blocks:
-            self._pages.on_written(block)
+        # What vLLM has cached while it handled this step's output is already computed.
+        self._pages.on_written({**step.blocks, **self._pages.take_unwritten()})
         if step.rows:
             self._count_rows(step)
         for output in outputs:
@@ -216,11 +218,12 @@ class Server:
             job = self._jobs[job_id]
             job.steps_in_flight -= 1
             if job.prefilled:
-                decode_rows += end - start
+                decode_rows += 1
             else:
-                prefill_rows += end - start
-                job.prefilled = end >= len(job.submit.tokens)
-                self._events.append(protocol.Prefilled(job_id, end, end - start))
+                input_end = min(end, len(job.submit.tokens))  # vLLM may pad the last step with draft tokens.
+                prefill_rows += input_end - start
+                job.prefilled = input_end == len(job.submit.tokens)
+                self._events.append(protocol.Prefilled(job_id, input_end, input_end - start))
         self._prefilled_rows += prefill_rows
         began, self._last_step_end = max(step.scheduled_at, self._last_step_end), time.monotonic()
         self._events.append(protocol.Stepped((self._last_step_end - began) * 1e3, prefill_rows, decode_rows))

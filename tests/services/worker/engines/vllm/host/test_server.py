@@ -75,7 +75,7 @@ def prompt(length: int) -> tuple[int, ...]:
 
 def pages(host: Host, tokens: tuple[int, ...], chunk: int) -> protocol.PageKeys:
     keys = protocol.page_keys(ROOT, tokens[: (chunk + 1) * 256], PAGE)[chunk * 256 // PAGE :]
-    return dict.fromkeys(host.ready.blocks_per_page, keys)
+    return dict.fromkeys(host.ready.needs.groups, keys)
 
 
 def submit(host: Host, tokens: tuple[int, ...], new_tokens: int, root: bytes = ROOT) -> int:

@@ -1,7 +1,9 @@
 """Every use of vLLM's internals, none of which is a stable interface. Review this package for each new vLLM version.
 
 - `config`: engine arguments and the set-up of the process.
-- `core`: the engine core, its scheduler and its block pool.
+- `core`: the engine core and its scheduler.
+- `pool`: the block pool and prefix cache.
+- `budget`: the blocks that each request can take.
 - `requests`: requests, outputs and samplers.
 - `cache`: the model's facts and each rank's KV cache tensors.
 - `versions`: every difference between the supported versions.

@@ -1,30 +1,26 @@
-"""vLLM's engine core, its scheduler and its block pool."""
+"""vLLM's engine core and its scheduler."""
 
 from __future__ import annotations
 
-import bisect
-import math
 import multiprocessing.connection
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 from vllm.config import KVTransferConfig as KVTransferConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorMetadata, SupportsHMA
-from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id, make_block_hash_with_group_id
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor import Executor
 from vllm.v1.request import RequestStatus
 
+from segue_worker.engines.vllm.host.internals.budget import BlockBudget
 from segue_worker.engines.vllm.host.internals.names import overrides
+from segue_worker.engines.vllm.host.internals.pool import VllmBlockPool
 from segue_worker.engines.vllm.host.internals.requests import has_tokens
 from segue_worker.engines.vllm.host.protocol import (
-    KEY_BYTES,
-    MIN_WINDOW_TOKENS,
     HostStartError,
     ModelDescription,
     Ready,
-    page_keys,
 )
 
 
@@ -72,47 +68,43 @@ class StepOutput(NamedTuple):
     raw: Any
 
 
+def start_engine(config: Any) -> Any:
+    """Load the model, and return vLLM's `EngineCore`."""
+    engine = EngineCore(config, Executor.get_class(config), False)  # The versions name `log_stats` differently.
+    if not config.cache_config.enable_prefix_caching:
+        raise HostStartError("vLLM cannot cache prefixes of this model, which Segue depends on")
+    return engine
+
+
 class Core:
     """vLLM's engine core, run in this process. A request's id is its job's id in decimal."""
 
-    def __init__(self, config: Any) -> None:
-        self.config = config
-        self.engine = EngineCore(config, Executor.get_class(config), log_stats=False)
-        if not config.cache_config.enable_prefix_caching:
-            raise HostStartError(
-                "vLLM cannot cache prefixes of this model, which Segue depends on: choose another model"
-            )
-        self._scheduler = self.engine.scheduler
-        self._managers = self._scheduler.kv_cache_manager.coordinator.single_type_managers  # One per cache group.
-        self.connector = self._scheduler.connector
-        self.page_size: int = self._scheduler.block_size
-        self.rank_count: int = config.parallel_config.world_size
-        self.pool = VllmBlockPool(self._scheduler)
+    def __init__(self, engine: Any, model: ModelDescription) -> None:
+        self.engine = engine
+        self._model = model
+        self._scheduler = scheduler = engine.scheduler
+        managers = scheduler.kv_cache_manager.coordinator.single_type_managers  # One per cache group.
+        full = (group for group in model.layout.groups if not group.window)
+        self._full_managers = [managers[index] for group in full for index in model.cache_groups[group.name]]
+        self.connector = scheduler.connector
+        self.page_size: int = scheduler.block_size
+        self.pool = VllmBlockPool(scheduler, model)
+        self.budget = BlockBudget(engine, model)
         self.preemptions = 0
-        # The blocks that each running request may still take. Cleared whenever the scheduler changes those requests.
-        self._owed: list[int] = []
         # A connector can also delay a request, but vLLM ignores that if the request asks for prompt logprobs.
-        is_ready = self._scheduler._handle_blocked_waiting_request
-        self._scheduler._handle_blocked_waiting_request = lambda request: is_ready(request) and self._fits(request)
-        for manager in self._managers:
-            if (extra := MIN_WINDOW_TOKENS - getattr(manager, "sliding_window", MIN_WINDOW_TOKENS)) > 0:
-                manager.extra_retained_tokens += extra
-                manager.max_admission_blocks_per_request += math.ceil(extra / manager.block_size)
+        is_ready = scheduler._handle_blocked_waiting_request
+        scheduler._handle_blocked_waiting_request = lambda request: is_ready(request) and self.budget.fits(request)
+        if any(group.recurrent for group in model.layout.groups):
+            self._stop_at_states()
 
-    def describe(self, model: ModelDescription) -> Ready:
-        blocks_per_page, max_job_pages = {}, {}
-        for group, indices in model.cache_groups.items():
-            managers = [self._managers[index] for index in indices]
-            blocks_per_page[group] = sum(self.page_size // manager.block_size for manager in managers)
-            max_job_pages[group] = math.ceil(sum(map(self._max_blocks, managers)) / blocks_per_page[group])
+    def describe(self) -> Ready:
         return Ready(
-            model=model,
+            model=self._model,
             block_size=self.page_size,
             total_blocks=self.pool.free_blocks,
-            blocks_per_page=blocks_per_page,
-            max_job_pages=max_job_pages,
+            needs=self.budget.needs(),
             max_model_len=self._scheduler.max_model_len,
-            vocab_size=self.config.model_config.get_vocab_size(),
+            vocab_size=self.engine.vllm_config.model_config.get_vocab_size(),
             max_num_seqs=self._scheduler.max_num_active_reqs,
             max_num_batched_tokens=self._scheduler.max_num_scheduled_tokens,
         )
@@ -130,7 +122,7 @@ class Core:
 
         def observed_schedule(*args: Any) -> Any:
             with lock:
-                self._owed.clear()
+                self.budget.invalidate()
                 step = schedule(*args)
                 on_scheduled([self._rows(*scheduled) for scheduled in step.num_scheduled_tokens.items()])
                 return step
@@ -142,7 +134,7 @@ class Core:
 
         def observed_update(*args: Any) -> Any:
             with lock:
-                self._owed.clear()
+                self.budget.invalidate()
                 by_client = update(*args)
                 outputs = (output for batch in by_client.values() for output in batch.outputs)
                 on_done([StepOutput(int(raw.request_id), has_tokens(raw), raw.finished, raw) for raw in outputs])
@@ -152,12 +144,14 @@ class Core:
         scheduler._preempt_request = observed_preempt
         scheduler.update_from_output = observed_update
 
-    def add(self, request: Any) -> None:
+    def add(self, request: Any, shared_tokens: int = 0) -> None:
+        """Queue a request. `shared_tokens` is that of `Submit`."""
+        request.shared_tokens = shared_tokens
         self.engine.add_request(request)
 
     def abort(self, job: int) -> bool:
         """Abort a job, and return False if it is unknown or already finished."""
-        self._owed.clear()
+        self.budget.invalidate()
         return bool(self._scheduler.finish_requests(str(job), RequestStatus.FINISHED_ABORTED))
 
     def has_work(self) -> bool:
@@ -169,128 +163,52 @@ class Core:
         self.engine.post_step(executed)
         return bool(executed)
 
-    def blocks(self, job: int, pages: range, *, windowed: bool) -> list[int]:
-        """Return a running job's full-attention blocks for these pages, and with `windowed` also all the others."""
+    def full_attention_blocks(self, job: int, pages: range) -> list[int]:
+        """Return a running job's blocks for these pages, in token order."""
         tables = [
-            (manager.req_to_blocks[str(job)], self.page_size // manager.block_size)
-            for manager in self._managers
-            if windowed or manager.max_admission_blocks_per_request is None
+            (manager.req_to_blocks[str(job)], self.page_size // manager.block_size) for manager in self._full_managers
         ]
-        blocks = (
-            block for page in pages for table, count in tables for block in table[page * count : (page + 1) * count]
-        )
-        return [block.block_id for block in blocks if not block.is_null]
+        return [
+            block.block_id
+            for page in pages
+            for table, count in tables
+            for block in table[page * count : (page + 1) * count]
+        ]
 
-    def spare_blocks(self) -> int:
-        """Return the free blocks that the running requests will not need, however long their answers get."""
-        for request in self._scheduler.running[len(self._owed) :]:  # Hundreds can start in one step.
-            tables = ((manager, manager.req_to_blocks[request.request_id]) for manager in self._managers)
-            self._owed.append(sum(self._blocks_to_finish(request, manager, table) for manager, table in tables))
-        return self.pool.free_blocks - sum(self._owed)
+    def reusable_blocks(self, request: Any) -> set[int]:
+        """Return the cached blocks from which a request would start now."""
+        tables = self._scheduler.kv_cache_manager.get_computed_blocks(request)[0].blocks
+        return {block.block_id for table in tables for block in table}
 
-    def _fits(self, request: Any) -> bool:
-        """Return whether a waiting request could start now and never cause a preemption.
+    def shared_tokens(self, request: Any) -> int:
+        """Return how much of a scheduled request's input earlier requests have computed, apart from its cache hit.
 
-        The worker's ledger normally ensures this, but it counts equal pages once, and vLLM may hold them twice.
+        vLLM's own figure is the full-attention prefix on this device that lacks a recurrent state or a window.
         """
-        if not self._scheduler.running:
-            return True
-        reused = self._scheduler.kv_cache_manager.get_computed_blocks(request)[0].blocks
-        needed: int = sum(
-            self._blocks_to_finish(request, manager, table) + manager._get_num_evictable_blocks(table)
-            for manager, table in zip(self._managers, reused, strict=True)
-        )
-        return needed <= self.spare_blocks()
+        return int(max(request.shared_tokens, request.shared_prefix_boundary))
 
-    def _blocks_to_finish(self, request: Any, manager: Any, table: Sequence[Any]) -> int:
-        tokens = request.num_prompt_tokens + request.max_tokens - 1  # The last token is never computed.
-        left_window = bisect.bisect_left(table, True, key=lambda block: not block.is_null)
-        at_once = self._max_blocks(manager)
-        decoding = request.num_computed_tokens - request.num_in_flight_tokens >= request.num_tokens - 1
-        if decoding and hasattr(manager, "sliding_window"):  # As in the ledger, it needs no room for prefill steps.
-            kept = manager.sliding_window + manager.extra_retained_tokens + self.engine.batch_queue_size
-            at_once = min(at_once, math.ceil(kept / manager.block_size) + 1)
-        peak: int = min(math.ceil(tokens / manager.block_size), left_window + at_once)
-        return max(0, peak - len(table))
+    def _stop_at_states(self) -> None:
+        """End a prefill step wherever the worker will store a recurrent state, which only the end of a step leaves.
 
-    def _max_blocks(self, manager: Any) -> int:
-        whole_context: int = math.ceil(self._scheduler.max_model_len / manager.block_size)
-        return manager.max_admission_blocks_per_request or whole_context
+        The stop at the last page also keeps vLLM from saving that state in mid-step, which would take another block.
+        """
+        scheduler, chunk, page = self._scheduler, self._model.layout.chunking.chunk_tokens, self.page_size
+        if scheduler.mamba_partial_cache_hit:
+            raise HostStartError(f"vLLM caches this model's recurrent state inside its blocks of {page} tokens")
+        split = scheduler._mamba_block_aligned_split
+
+        def split_at_states(request: Any, count: int, cached: int = 0, external: int = 0) -> Any:
+            start = request.num_computed_tokens + cached
+            # A drafter that reads ahead cannot stop any closer to the end of the input.
+            last = request.num_tokens - max(1, scheduler.num_prefill_lookahead)
+            if start < last:
+                shared = min(self.shared_tokens(request), last)
+                stops = (shared // chunk * chunk, last // chunk * chunk, last // page * page)
+                count = min([count, *(stop - start for stop in stops if stop > start)])
+            return split(request, count, cached, external)
+
+        scheduler._mamba_block_aligned_split = split_at_states
 
     def _rows(self, request_id: str, count: int) -> Rows:
         end = self._scheduler.requests[request_id].num_computed_tokens
         return Rows(int(request_id), end - count, end)
-
-
-class VllmBlockPool:
-    """Implements `pages.BlockPool`.
-
-    Cache groups may have blocks smaller than a page. A block's hash is therefore its page's key followed by one byte:
-    the offset of the block's last token in the page.
-    """
-
-    def __init__(self, scheduler: Any) -> None:
-        self._pool = scheduler.kv_cache_manager.block_pool
-        self._page_size: int = scheduler.block_size
-        self._block_sizes: Sequence[int] = scheduler.kv_cache_manager.coordinator.group_block_sizes
-        self.size = len(self._pool.blocks)
-
-    @property
-    def free_blocks(self) -> int:
-        return int(self._pool.get_num_free_blocks())
-
-    def use_page_keys(self, request: Any, root: bytes) -> None:
-        """Make vLLM derive a new request's block hashes from `page_keys`."""
-        unit = self._pool.hash_block_size
-
-        def new_hashes(request: Any) -> list[bytes]:
-            known = request.block_hashes
-            parent = known[-1][:KEY_BYTES] if known else root
-            keys = page_keys(parent, request.all_token_ids[len(known) * unit :], self._page_size)
-            return [digest for key in keys for digest in self._hashes(key, unit)]
-
-        request.block_hashes.clear()
-        request._block_hasher = new_hashes
-        request.update_block_hashes()
-
-    def observe_evictions(self, on_evicting: Callable[[int], None]) -> None:
-        """Report each block just before it is evicted or allocated."""
-        evict = self._pool._maybe_evict_cached_block
-
-        def observed_evict(block: Any) -> Any:
-            on_evicting(block.block_id)
-            return evict(block)
-
-        self._pool._maybe_evict_cached_block = observed_evict
-
-    def names(self, cache_group: int, key: bytes) -> list[tuple[int, bytes]]:
-        return [(cache_group, digest) for digest in self._hashes(key, self._block_sizes[cache_group])]
-
-    def find(self, name: tuple[int, bytes]) -> int | None:
-        cache_group, digest = name
-        found = self._pool.get_cached_block(digest, [cache_group])
-        return found[0].block_id if found else None
-
-    def name_of(self, block: int) -> tuple[int, bytes] | None:
-        packed = self._pool.blocks[block].block_hash
-        return None if packed is None else (get_group_id(packed), get_block_hash(packed))
-
-    def allocate(self, count: int) -> list[int]:
-        return [block.block_id for block in self._pool.get_new_blocks(count)]
-
-    def insert(self, name: tuple[int, bytes], block: int) -> None:
-        cache_group, digest = name
-        packed = make_block_hash_with_group_id(digest, cache_group)
-        self._pool._insert_block_hash(packed, self._pool.blocks[block], num_tokens=None)
-
-    def pin(self, blocks: Sequence[int]) -> None:
-        self._pool.touch([self._pool.blocks[block] for block in blocks])
-
-    def unpin(self, blocks: Sequence[int]) -> None:
-        self._pool.free_blocks(self._pool.blocks[block] for block in reversed(blocks))
-
-    def evict_unused(self, blocks: Iterable[int]) -> None:
-        self._pool.evict_blocks({block for block in blocks if not self._pool.blocks[block].ref_cnt})
-
-    def _hashes(self, key: bytes, block_size: int) -> list[bytes]:
-        return [key + bytes([last]) for last in range(block_size - 1, self._page_size, block_size)]

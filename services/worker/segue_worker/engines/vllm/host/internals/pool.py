@@ -1,0 +1,98 @@
+"""vLLM's block pool and prefix cache, with Segue's page keys in place of vLLM's block hashes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id, make_block_hash_with_group_id
+
+from segue_worker.engines.vllm.host.protocol import KEY_BYTES, ModelDescription, page_keys, stored_blocks
+
+_OFFSET_BYTES = 4
+
+
+class VllmBlockPool:
+    """Implements `pages.BlockPool`.
+
+    Cache groups may have blocks smaller than a page. A block's hash is therefore its page's key followed by the
+    offset of the block's last token in the page.
+    """
+
+    def __init__(self, scheduler: Any, model: ModelDescription) -> None:
+        self._pool = scheduler.kv_cache_manager.block_pool
+        self._page_size: int = scheduler.block_size
+        self._block_sizes: Sequence[int] = scheduler.kv_cache_manager.coordinator.group_block_sizes
+        self._stored_blocks = {
+            index: stored_blocks(group.window, self._page_size, self._block_sizes[index])
+            for group in model.layout.groups
+            for index in model.cache_groups[group.name]
+        }
+        self.size = len(self._pool.blocks)
+
+    @property
+    def free_blocks(self) -> int:
+        return int(self._pool.get_num_free_blocks())
+
+    def use_page_keys(self, request: Any, root: bytes) -> None:
+        """Make vLLM derive a new request's block hashes from `page_keys`."""
+        unit = self._pool.hash_block_size
+
+        def new_hashes(request: Any) -> list[bytes]:
+            known = request.block_hashes
+            parent = known[-1][:KEY_BYTES] if known else root
+            keys = page_keys(parent, request.all_token_ids[len(known) * unit :], self._page_size)
+            return [digest for key in keys for digest in self._hashes(key, unit)]
+
+        request.block_hashes.clear()
+        request._block_hasher = new_hashes
+        request.update_block_hashes()
+
+    def observe(self, on_cached: Callable[[int], None], on_evicting: Callable[[int], None]) -> None:
+        """Report each block after it has entered the prefix cache, and just before it leaves."""
+        insert, remove = self._pool._insert_block_hash, self._pool._remove_cached_block_hashes
+
+        def observed_insert(name: bytes, block: Any, num_tokens: int | None) -> None:
+            insert(name, block, num_tokens)
+            on_cached(block.block_id)
+
+        def observed_remove(block: Any) -> Any:
+            on_evicting(block.block_id)
+            return remove(block)
+
+        self._pool._insert_block_hash, self._pool._remove_cached_block_hashes = observed_insert, observed_remove
+
+    def names(self, cache_group: int, key: bytes) -> list[tuple[int, bytes]]:
+        hashes = self._hashes(key, self._block_sizes[cache_group])
+        return [(cache_group, digest) for digest in hashes[-self._stored_blocks[cache_group] :]]
+
+    def find(self, name: tuple[int, bytes]) -> int | None:
+        cache_group, digest = name
+        found = self._pool.get_cached_block(digest, [cache_group])
+        return found[0].block_id if found else None
+
+    def name_of(self, block: int) -> tuple[int, bytes] | None:
+        packed = self._pool.blocks[block].block_hash
+        return None if packed is None else (get_group_id(packed), get_block_hash(packed))
+
+    def allocate(self, count: int) -> list[int]:
+        return [block.block_id for block in self._pool.get_new_blocks(count)]
+
+    def insert(self, name: tuple[int, bytes], block: int) -> None:
+        cache_group, digest = name
+        packed = make_block_hash_with_group_id(digest, cache_group)
+        self._pool._insert_block_hash(packed, self._pool.blocks[block], num_tokens=None)
+
+    def pin(self, blocks: Sequence[int]) -> None:
+        self._pool.touch([self._pool.blocks[block] for block in blocks])
+
+    def unpin(self, blocks: Sequence[int]) -> None:
+        self._pool.free_blocks(self._pool.blocks[block] for block in reversed(blocks))
+
+    def evict_unused(self, blocks: Iterable[int]) -> None:
+        self._pool.evict_blocks({block for block in blocks if not self._pool.blocks[block].ref_cnt})
+
+    def _hashes(self, key: bytes, block_size: int) -> list[bytes]:
+        return [
+            key + last.to_bytes(_OFFSET_BYTES, "little") for last in range(block_size - 1, self._page_size, block_size)
+        ]
