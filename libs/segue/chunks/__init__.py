@@ -1,6 +1,6 @@
 """Storage for KV cache chunks outside the GPU: host RAM, local SSD, other workers and S3.
 
-A chunk is the KV cache of up to 256 tokens, stored as one object per layer group (see `segue.continuation`).
+A chunk is the KV cache of a run of tokens, stored as one object per layer group (see `segue.continuation`).
 
 - `tiers` holds the storage interface and its implementations, which move bytes without checking them.
 - `verification.open_verified` reads an object from any tier and checks it before use.

@@ -1,7 +1,7 @@
 """How KV cache chunks are identified and serialized.
 
 A continuation is the KV cache of a token prefix, from which any compatible worker can continue generating. It is split
-into chunks of 256 tokens. A chunk's hash covers everything that determines its values and its visibility:
+into chunks of 256 tokens or more. A chunk's hash covers everything that determines its values and its visibility:
 
 - `fingerprint`: the model's weights, architecture, KV layout and numerics;
 - `tenancy`: a secret salt per tenant;

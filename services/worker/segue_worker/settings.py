@@ -186,13 +186,13 @@ class WorkerSettings(ServiceSettings):
         None,
         ge=0,
         description="Maximum bytes of host memory for checkpoints being captured or uploaded; "
-        "unset: upload_concurrency + 4 chunks, and at least 256 MiB",
+        "unset: upload_concurrency + 4 chunks, or recurrent states if those are larger, and at least 256 MiB",
     )
     fetch_bytes: Annotated[ByteSize | None, TRANSFER] = Field(
         None,
         ge=1 << 20,
         description="Maximum bytes of host memory for fetched chunks waiting to be copied to the device; "
-        "unset: fetch_concurrency + 1 chunks, and at least 256 MiB",
+        "unset: fetch_concurrency + 1 chunks and one recurrent state, and at least 256 MiB",
     )
     min_hedge_delay_ms: Annotated[float, TRANSFER] = Field(
         100.0,

@@ -103,7 +103,7 @@ class PrefixMatch:
         state_bytes: Size of the recurrent state, which a restore reads once, or 0.
         stored: The prompt's chunks, up to the last one with a copy outside GPU pages, including any recurrent state.
         gpu: Each worker's longest prefix in device pages.
-        inflight: Each worker's longest prefixes in running prefills, longest first.
+        inflight: Each worker's longest prefixes in running prefills, longest first. Empty with recurrent state.
         local_tokens: The end of each worker's last chunk or page in its own GPU, RAM or SSD.
         shared_tokens: For a model with recurrent state, the longest prefix that any worker has computed or is
             computing, whether or not it can be reused. Otherwise 0.
@@ -130,6 +130,7 @@ class PrefixMatch:
         if self.state_bytes:
             on_devices = [*map(self.gpu_tokens, self.gpu), *map(self.inflight_tokens, self.inflight)]
             self.shared_tokens = max([self.stored_tokens, *on_devices])
+            self.inflight.clear()  # A running prefill leaves a state at few positions, and does not report which.
             while self.stored and self.stored[-1].lacks_state:
                 self.stored.pop()
         for worker in fleet.stale_workers(request.request_id):

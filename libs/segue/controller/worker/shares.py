@@ -24,9 +24,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import count
 
-from segue.continuation.chain import CHUNK_TOKENS
 from segue.controller.knobs import WorkerKnobs
-from segue.controller.worker.state import AssignmentState, Phase
+from segue.controller.worker.state import ACCOUNTING_TOKENS, AssignmentState, Phase
 
 MIN_RUN_TOKENS = 32
 """Tokens that a tenant's only assignment generates before it may be paused."""
@@ -85,7 +84,7 @@ class _Tenant:
 
     def held(self, resource: Resource) -> int:
         if resource is Resource.KV_TOKENS:
-            return len(self.chunks) * CHUNK_TOKENS + self.other_tokens
+            return len(self.chunks) * ACCOUNTING_TOKENS + self.other_tokens
         return len(self.holders(resource))
 
     def usage(self, resource: Resource) -> float:
@@ -100,13 +99,13 @@ class _Tenant:
         prompts = [tokens for state, tokens in self.submitted.items() if state.phase is not Phase.DECODING]
         # The longest prompt may be almost done, so it does not count.
         if sum(prompts) - max(prompts, default=0) >= _PREFILL_STEPS_AHEAD * step_tokens:
-            waiting = [state for state in waiting if self._prefill_tokens(state) <= CHUNK_TOKENS]
+            waiting = [state for state in waiting if self._prefill_tokens(state) <= ACCOUNTING_TOKENS]
         return min(waiting, key=_queue_order, default=None)
 
     def _prefill_tokens(self, state: AssignmentState) -> int:
         """Estimate the tokens to compute. The engine computes a prefix that submitted requests share only once."""
         shared_chunks = bisect_left(state.chunk_keys, True, key=lambda key: key not in self.submitted_chunks)
-        return len(state.offer.request.tokens) - max(state.cached_tokens, shared_chunks * CHUNK_TOKENS)
+        return len(state.offer.request.tokens) - max(state.cached_tokens, shared_chunks * ACCOUNTING_TOKENS)
 
 
 class TenantShares:
@@ -143,7 +142,7 @@ class TenantShares:
         """Return the tokens of KV cache that an offer would add to those that its tenant holds."""
         tenant = self._tenants.get(state.offer.request.tenant)
         new_chunks = sum(tenant is None or key not in tenant.chunks for key in state.chunk_keys)
-        return new_chunks * CHUNK_TOKENS + _other_tokens(state)
+        return new_chunks * ACCOUNTING_TOKENS + _other_tokens(state)
 
     def next_turn(self) -> tuple[AssignmentState, list[AssignmentState]] | None:
         """Take the next turn: return the assignment to submit and those to pause for it, or None if all must wait."""
@@ -222,7 +221,7 @@ def _weight(state: AssignmentState) -> float:
 
 def _other_tokens(state: AssignmentState) -> int:
     request = state.offer.request
-    return len(request.tokens) % CHUNK_TOKENS + request.max_new_tokens
+    return len(request.tokens) % ACCOUNTING_TOKENS + request.max_new_tokens
 
 
 def _subtract(counts: Counter[int], keys: Iterable[int]) -> None:

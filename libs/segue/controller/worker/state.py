@@ -6,8 +6,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
 
-from segue.continuation.chain import CHUNK_TOKENS
 from segue.controller.protocol import Offer, TierTokens, Timings, Usage
+
+ACCOUNTING_TOKENS = 256
+"""Fair shares count common prefixes in chunks of this many tokens, whatever the length of the model's own chunks."""
 
 
 class Phase(StrEnum):
@@ -56,8 +58,8 @@ class AssignmentState:
     def chunk_keys(self) -> tuple[int, ...]:
         """A key for each full chunk of the input. Inputs with a common prefix have the same keys for it."""
         tokens, key, keys = self.offer.request.tokens, 0, []
-        for end in range(CHUNK_TOKENS, len(tokens) + 1, CHUNK_TOKENS):
-            key = hash((key, tokens[end - CHUNK_TOKENS : end]))
+        for end in range(ACCOUNTING_TOKENS, len(tokens) + 1, ACCOUNTING_TOKENS):
+            key = hash((key, tokens[end - ACCOUNTING_TOKENS : end]))
             keys.append(key)
         return tuple(keys)
 

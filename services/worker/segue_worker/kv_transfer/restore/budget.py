@@ -9,6 +9,9 @@ Restoring, and then prefilling whatever was not restored, therefore takes at mos
 than prefilling everything. Time spent on earlier plans counts against the slack, and a source that has never been
 measured is predicted to take no time.
 
+Giving up between resumable positions wastes what was loaded since the last one. There, the prediction therefore
+follows the restore's own pace, provided that this pace beats prefill.
+
 Positions are token offsets in the prompt. A plan restores [`plan.start`, `plan.boundary`).
 """
 
@@ -75,6 +78,11 @@ class RestoreBudget:
         """Return whether the restore is worth starting, given the time that earlier plans have taken."""
         restore_ms = self._spent_ms + self._predicted_ms
         return not self._full_prefill_ms or restore_ms <= self._full_prefill_ms + self._slack_ms
+
+    def observe_pace(self, elapsed_ms: float, fraction_loaded: float) -> None:
+        """Raise the prediction to the total time at the pace so far, unless prefill would be faster than that."""
+        if fraction_loaded and (total_ms := elapsed_ms / fraction_loaded) <= self._full_prefill_ms:
+            self._predicted_ms = max(self._predicted_ms, total_ms)
 
     def limit_ms(self, position: int) -> float | None:
         """Return the total time allowed to a restore that has reached a resumable `position`, or None if unlimited."""

@@ -93,9 +93,10 @@ class ChunkRestorer:
         if not budget.allows():
             return RestoreOutcome(RestoreEnd.UNAVAILABLE, plan.start, _SKIPPED)
 
-        position = plan.start
+        position = fallback = plan.start  # Prefill would resume at `fallback`.
         resumable = resumable_positions(plan, self._layout)
         limit_ms = budget.limit_ms(position)
+        total_bytes = sum(request.size for chunk_requests in requests for request in chunk_requests)
         bytes_by_tier: Counter[Tier] = Counter()
         async with _Prefetcher(self._fetcher, requests, (stop, self._closing)) as prefetcher:
             for chunk in plan.chunks[: len(requests)]:
@@ -114,7 +115,10 @@ class ChunkRestorer:
                 bytes_by_tier[loaded.tier] += loaded.bytes
                 position = loaded.end
                 if position in resumable:
-                    limit_ms = budget.limit_ms(position)
+                    fallback = position
+                elif total_bytes:
+                    budget.observe_pace((time.monotonic() - started) * 1e3, bytes_by_tier.total() / total_bytes)
+                limit_ms = budget.limit_ms(fallback)
         if invalid_entry is not None:
             return RestoreOutcome(RestoreEnd.GONE, position, f"invalid catalog entry: {invalid_entry}")
         self._costs.observe(bytes_by_tier, (time.monotonic() - started) * 1e3)

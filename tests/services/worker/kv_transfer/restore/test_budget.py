@@ -74,3 +74,11 @@ def test_a_restore_may_start_only_if_predicted_within_the_slack():
     plan, costs = make_plan(FULL, 4), [PrefillCost(1 << 20, 1.0)]
     assert RestoreBudget(plan, 1_024 + 300, costs, SETTINGS).allows()
     assert not RestoreBudget(plan, 1_024 + 301, costs, SETTINGS).allows()
+
+
+def test_the_prediction_follows_a_pace_that_beats_prefill() -> None:
+    budget = RestoreBudget(make_plan(MIXED, 16), 100.0, [PrefillCost(1 << 20, 0.5)], SETTINGS)
+    budget.observe_pace(600.0, 0.25)  # Prefill takes 2,048 ms in all.
+    assert budget.limit_ms(0) == 100 + 300
+    budget.observe_pace(600.0, 0.5)
+    assert budget.limit_ms(0) == 1_200 + 300

@@ -11,12 +11,13 @@ from dataclasses import dataclass, field
 
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation import chain, tenancy
-from segue.continuation.layout import LayerSpec, Layout
+from segue.continuation.layout import LayerSpec, Layout, OpaqueGroup
+from segue.continuation.object_format import PAGES_TENSOR
 from segue.continuation.objects import ObjectView
 from segue.contracts.v1 import registration_pb2
 from segue.controller.protocol import AssignmentId
 from segue.controller.wire.convert import to_proto
-from segue_worker.engines.base import CheckpointRange, ChunkLoad, GroupKV, catalog_groups
+from segue_worker.engines.base import CapturedKV, CheckpointRange, ChunkLoad, GroupKV, catalog_groups
 
 LAYOUT = Layout.from_layers(LayerSpec(layer, window, 2, 16, "float32") for layer, window in enumerate([512, None, 512]))
 WINDOWED, FULL = (group.name for group in LAYOUT.groups)
@@ -51,6 +52,7 @@ class Model:
     def ranges(self, tokens: Sequence[int]) -> list[CheckpointRange]:
         """Return the ranges that an engine would announce for a new request with these tokens."""
         sequence = next(_SEQUENCE_IDS)
+        chunking = self.layout.chunking
         return [
             CheckpointRange(
                 sequence,
@@ -64,14 +66,14 @@ class Model:
                 node.is_tail,
                 tuple(tokens[node.start : node.end]),
             )
-            for node in chain.plan(chain.root(self.fingerprint, self.salt), tokens).nodes
+            for node in chain.plan(chain.root(self.fingerprint, self.salt, chunking), tokens, chunking).nodes
         ]
 
     def registration(self, endpoint: registration_pb2.Endpoint) -> registration_pb2.RegisterRequest:
         model = registration_pb2.Model(
             fingerprint=self.fingerprint,
             groups=[to_proto(group) for group in catalog_groups(self.layout)],
-            chunk_tokens=256,
+            chunk_tokens=self.layout.chunking.chunk_tokens,
             weights="ab" * 32,
             variant="cpu.float32.none.test.linear.1",
             max_context=32_768,
@@ -97,17 +99,19 @@ class FakeEngine:
         self.resident: dict[str, list[str]] = {}
         self.captures: Counter[str] = Counter()
         self.settled: list[tuple[CheckpointRange, bool]] = []
-        self.loaded: dict[tuple[str, str], GroupKV] = {}
+        self.loaded: dict[tuple[str, str], CapturedKV] = {}
 
     def compute(self, ranges: Iterable[CheckpointRange], without: Collection[str] = ()) -> None:
         """Make ranges available for capture, except in the layer groups named in `without`."""
         for token_range in ranges:
             self.resident[token_range.hash] = [group.name for group in self.layout.groups if group.name not in without]
 
-    def kv(self, chunk_hash: str, group_name: str, tokens: int) -> GroupKV:
+    def kv(self, chunk_hash: str, group_name: str, tokens: int) -> CapturedKV:
         """Return the KV cache that this engine computes for a chunk."""
         group = self.layout.group(group_name)
         rng = random.Random(self.seed + chunk_hash + group_name)
+        if isinstance(group, OpaqueGroup):
+            return memoryview(rng.randbytes(group.stored_bytes(tokens)))
         size = tokens * group.bytes_per_token // (2 * len(group.layers))
         return GroupKV(*({layer: rng.randbytes(size) for layer in group.layers} for _ in "kv"))
 
@@ -121,12 +125,14 @@ class FakeEngine:
         for group_range, view in zip(chunk.ranges, objects, strict=True):
             self.loaded[chunk.entry.chunk.hash, group_range.group] = read_kv(view)
 
-    def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> dict[str, GroupKV] | None:
+    def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> dict[str, CapturedKV] | None:
         groups = self.resident.get(token_range.hash)
         # Like the paged engine, this one refuses a settled range even while its KV cache is resident.
         if groups is None or any(settled == token_range for settled, _ in self.settled):
             return None
         self.captures[token_range.hash] += 1
+        if not token_range.with_state:
+            skip_groups = {*skip_groups, *self.layout.state_groups}
         return {
             name: self.kv(token_range.hash, name, len(token_range.tokens)) for name in groups if name not in skip_groups
         }
@@ -141,6 +147,8 @@ class FakeEngine:
         return ()
 
 
-def read_kv(view: ObjectView) -> GroupKV:
-    """Copy the keys and values out of a stored object."""
+def read_kv(view: ObjectView) -> CapturedKV:
+    """Copy the keys and values, or the opaque pages, out of a stored object."""
+    if isinstance(view.group, OpaqueGroup):
+        return memoryview(bytes(view.raw(PAGES_TENSOR)))
     return GroupKV(*({layer: bytes(view.raw(f"{kind}.{layer}")) for layer in view.group.layers} for kind in "kv"))

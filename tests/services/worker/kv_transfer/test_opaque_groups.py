@@ -1,0 +1,167 @@
+"""Models with opaque pages, their own chunk length and recurrent state pass through storage and the catalog."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from segue.continuation.layout import STATE_WINDOW, Layout, OpaqueGroup
+from segue.contracts.v1 import maintenance_pb2
+from segue.controller.protocol import Candidate, GenerationRequest, Offer, Tier
+from segue.controller.worker.events import RestoreFailed
+from segue_catalog.etcd.transaction import DeletePrefix
+from segue_cli.cache.verify import verify_chunks
+from segue_worker.engines.base import CheckpointRange, Reservation
+from segue_worker.kv_transfer.restore.manager import RestoreManager
+from tests.services.catalog.support.server import job_result
+from tests.services.worker.kv_transfer.support.fake_engine import Model, random_tokens
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, TIMEOUT_S, StorageWorker
+
+FULL, STATE = OpaqueGroup(None, 400, 4_000), OpaqueGroup(STATE_WINDOW, 400, 30_000)
+HYBRID = Layout((FULL, STATE))
+SMALL_PAGES = Layout((OpaqueGroup(None, 48, 1_000),))
+TOKENS = random_tokens(4 * 400 + 90)
+
+
+@pytest.fixture
+def start(start_worker):
+    """Start and register workers of one model, by default the hybrid."""
+    hybrid = Model(HYBRID)
+
+    async def start(name: str, model: Model = hybrid, **options) -> StorageWorker:
+        worker = await start_worker(name, model=model, ssd_bytes=0, **options)
+        await worker.register()
+        return worker
+
+    return start
+
+
+def computed(worker: StorageWorker, *states: int) -> list[CheckpointRange]:
+    """Compute `TOKENS`, and return its ranges, of which those that end at `states` are `with_state`."""
+    ranges = [replace(chunk, with_state=chunk.end in states) for chunk in worker.model.ranges(TOKENS)]
+    worker.engine.compute(ranges)
+    return ranges
+
+
+async def stored_states(worker: StorageWorker) -> list[int]:
+    """Check that all chunks of `TOKENS` are stored, and return the ends of those that have a state."""
+    chunks = [entry.chunk for entry in await worker.lookup(TOKENS)]
+    assert [chunk.end for chunk in chunks] == [400, 800, 1_200, 1_600]
+    return [chunk.end for chunk in chunks if chunk.has_groups([STATE.name])]
+
+
+async def test_states_survive_a_rebuild_and_are_restored(start, catalog, s3):
+    origin = await start("origin")
+    ranges = computed(origin, 800, 1_600)
+    origin.enqueue(ranges)
+    assert await origin.drain() == 0 and all(origin.engine.outcomes(ranges))
+    assert await stored_states(origin) == [800, 1_600]
+
+    fingerprint = origin.model.fingerprint
+    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.records("chunks", fingerprint))])
+    assert not await origin.lookup(TOKENS)
+    await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest(fingerprint=fingerprint)))
+    assert await stored_states(origin) == [800, 1_600]
+    verified = await verify_chunks(catalog.stub, s3, fingerprint=fingerprint, owner="", hash_prefix="", silent=True)
+    assert (verified.chunks, verified.faults) == (4, [])
+
+    reader = await start("reader")
+    assert await reader.restore(await reader.lookup(TOKENS), tokens=TOKENS) == [Tier.OBJECT] * 4
+    assert [chunk for chunk, group in reader.engine.loaded if group == STATE.name] == [ranges[-1].hash]
+
+
+@pytest.mark.parametrize("when", ["pending", "captured", "durable"])
+async def test_a_chunk_that_is_announced_again_gains_only_its_state(start, when):
+    worker = await start("origin", ram_bytes=RAM_BYTES)
+    ranges = computed(worker)
+    again = replace(ranges[1], with_state=True)
+    if when == "captured":
+        loop, capture = asyncio.get_running_loop(), worker.engine.capture
+
+        def announce_during_capture(token_range, skip_groups):
+            if token_range is ranges[1]:
+                loop.call_soon_threadsafe(worker.checkpointer.enqueue, again)
+            return capture(token_range, skip_groups)
+
+        worker.engine.capture = announce_during_capture
+    worker.enqueue(ranges)
+    if when == "durable":
+        assert await worker.drain() == 0
+        assert await stored_states(worker) == []
+    if when != "captured":
+        worker.enqueue([again])
+    assert await worker.drain() == 0 and all(worker.engine.outcomes([*ranges, again]))
+    assert await stored_states(worker) == [800]
+    sizes = [receipt.size for entry in await worker.lookup(TOKENS) for receipt in entry.chunk.receipts]
+    assert worker.counts.checkpoint.captured_bytes == sum(sizes)
+    assert worker.engine.captures[again.hash] == 2
+    assert set(worker.storage.ram_journal.since(None).added[again.hash].groups) == set()
+    assert worker.storage.ram_journal.since(None).added[ranges[0].hash].groups == (FULL.name,)
+
+
+async def test_a_lost_state_neither_orphans_chunks_nor_starts_a_backfill(start):
+    worker = await start("origin")
+    worker.engine.backfill = Mock(return_value=())
+    ranges = computed(worker, 400)
+    worker.engine.compute(ranges, without=[STATE.name])
+    worker.enqueue(ranges)
+    assert await worker.drain() == 1
+    assert worker.engine.outcomes(ranges) == [False, True, True, True]
+    assert await stored_states(worker) == []
+    worker.engine.backfill.assert_not_called()
+
+
+async def test_a_retry_keeps_the_wish_for_a_state(start):
+    worker = await start("origin")
+    worker.enqueue(computed(worker, 1_200))
+    worker.checkpointer.expire(time.monotonic() + 3_600)
+    assert [durable for _, durable in worker.engine.settled] == [False] * 4
+    worker.engine.settled.clear()  # The fake engine would refuse to capture a settled range.
+    worker.note_prompt(TOKENS)
+    assert await worker.drain() == 0
+    assert worker.counts.checkpoint.retries["reuse"] == 4
+    assert await stored_states(worker) == [1_200]
+
+
+async def test_a_state_is_captured_before_the_backlog_of_chunks(start):
+    worker = await start("origin")
+    worker.engine.capture = Mock(wraps=worker.engine.capture)
+    ranges = computed(worker, 1_600)
+    worker.enqueue(ranges)
+    assert await worker.drain() == 0
+    assert worker.engine.capture.call_args_list[0].args == (ranges[-1], {FULL.name})
+
+
+async def test_a_failed_restore_goes_straight_to_the_previous_state(start, catalog):
+    worker = await start("origin")
+    worker.enqueue(computed(worker, 400, 1_600))
+    assert await worker.drain() == 0
+    entries = tuple(await worker.lookup(TOKENS))
+    await catalog.store.remove(next(item.key for item in entries[-1].chunk.receipts if item.group == STATE.name))
+
+    engine = Mock(plan_load=Mock(side_effect=lambda _, chunks: worker.plan(chunks, TOKENS).chunks))
+    engine.finish_load = lambda _, end: end
+    request = GenerationRequest("r", "m", TOKENS, len(TOKENS), 1, tenant_salt=worker.model.salt)
+    fingerprint, assignment = worker.model.fingerprint, worker.plan(entries, TOKENS).assignment
+    offer = Offer(assignment, 1, request, fingerprint, Candidate("origin", 1, fingerprint, Tier.OBJECT), entries)
+    done = asyncio.get_running_loop().create_future()
+    manager = RestoreManager(engine, worker.storage.restorer, HYBRID.state_groups)
+    manager.start(offer, Reservation(0, entries), done.set_result)
+    assert isinstance(await asyncio.wait_for(done, TIMEOUT_S), RestoreFailed)
+    assert [call.args[1][-1].chunk.end for call in engine.plan_load.call_args_list] == [1_600, 400]
+
+
+async def test_tails_of_whole_pages_are_restored_and_then_superseded(start, catalog):
+    model = Model(SMALL_PAGES)
+    origin, reader = await start("origin", model), await start("reader", model)
+    entries = await origin.save(TOKENS[:500])
+    assert [(entry.chunk.end, entry.chunk.tail) for entry in entries] == [(288, False), (480, True)]
+    await reader.restore(entries, tokens=TOKENS)
+    await origin.save(TOKENS[:576])
+    collected = await catalog.collect()
+    superseded = maintenance_pb2.COLLECT_REASON_SUPERSEDED
+    assert [item.hash for item in collected.collected if item.reason == superseded] == [entries[1].chunk.hash]
