@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from segue.continuation.chain import plan, root
+from segue.continuation.chain import NATIVE_CHUNKING, plan, root
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import chunks_pb2
 from tests.e2e.support import TIMEOUT_S, random_prompt, recorded_attempts, run_segue
@@ -38,7 +38,9 @@ async def test_explain_shows_the_score_terms_and_the_stored_chain(deployment: De
     (chain,) = explained.chains
     salt = Tenant(DEFAULT_TENANT, deployment.cluster.tenant_secret).salt
     hashes = [node.hash for node in chain.nodes]
-    assert hashes[:2] == [chunk.hash for chunk in plan(root(chain.fingerprint, salt), answer.processed).chunks]
+    assert hashes[:2] == [
+        chunk.hash for chunk in plan(root(chain.fingerprint, salt, NATIVE_CHUNKING), answer.processed).chunks
+    ]
     assert max(explained.ranked, key=lambda candidate: candidate.cached_tokens).prefix_hash in hashes
     lookup = chunks_pb2.LookupRequest(fingerprint=chain.fingerprint, tenant_salt=salt, tokens=answer.all_tokens)
     stored = await deployment.admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)

@@ -78,7 +78,7 @@ class Node:
     is_tail: bool = False
 
 
-def root(fingerprint: str, salt: str, chunking: Chunking = NATIVE_CHUNKING) -> str:
+def root(fingerprint: str, salt: str, chunking: Chunking) -> str:
     """Return the parent hash of the first chunk, for one model and tenant."""
     return derive("root", to_raw(fingerprint, "fingerprint"), chunking.chunk_tokens, to_raw(salt, "salt")).hex()
 

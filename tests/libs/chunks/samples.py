@@ -7,14 +7,14 @@ from collections.abc import Sequence
 import numpy as np
 
 from segue.chunks.tiers.base import ExpectedObject
-from segue.continuation.chain import node_hash, root
+from segue.continuation.chain import NATIVE_CHUNKING, node_hash, root
 from segue.continuation.layout import LayerGroup
 from segue.continuation.object_format import ObjectMetadata
 from segue.continuation.objects import EncodedObject, encode_object
 
 FINGERPRINT, SALT, OWNER = "ab" * 32, "cd" * 32, "ef" * 16
 GROUP = LayerGroup(None, 1, 16, "float32", (0, 2))
-ROOT = root(FINGERPRINT, SALT)
+ROOT = root(FINGERPRINT, SALT, NATIVE_CHUNKING)
 
 
 def sample(

@@ -122,5 +122,9 @@ def test_invalid_start_is_rejected(start):
 
 
 def test_root_depends_on_model_and_tenant():
-    roots = {chain.root(model, salt) for model in ("aa" * 32, "bb" * 32) for salt in ("aa" * 32, "bb" * 32)}
+    roots = {
+        chain.root(model, salt, chain.NATIVE_CHUNKING)
+        for model in ("aa" * 32, "bb" * 32)
+        for salt in ("aa" * 32, "bb" * 32)
+    }
     assert len(roots) == 4

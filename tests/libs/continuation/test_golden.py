@@ -28,7 +28,7 @@ def library_vectors(inputs: dict) -> dict:
     variant = fingerprint.NumericVariant(*parts, int(revision))
     model_fingerprint = fingerprint.fingerprint(weights, inputs["arch"], groups, variant)
     salt = tenancy.salt(inputs["tenant"], bytes.fromhex(inputs["secret"]))
-    root = chain.root(model_fingerprint, salt)
+    root = chain.root(model_fingerprint, salt, chain.NATIVE_CHUNKING)
     plan = chain.plan(root, tokens)
     encoded = {}
     for name, spec in inputs["objects"].items():

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from segue.continuation.chain import root
+from segue.continuation.chain import NATIVE_CHUNKING, root
 from segue.controller.protocol import Candidate, PrefillCost, Resident, Tier
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import make_variant
@@ -20,7 +20,7 @@ from tests.libs.paging.fake_engine import FakeEngine, ids
 
 
 def namespace(salt: str) -> Namespace:
-    return Namespace(MODEL.fingerprint, root(MODEL.fingerprint, salt), "")
+    return Namespace(MODEL.fingerprint, root(MODEL.fingerprint, salt, NATIVE_CHUNKING), "")
 
 
 class Worker:

@@ -16,7 +16,7 @@ from segue.simulation.core.schedule import RequestSpec
 
 FINGERPRINT = "f0" * 32
 SALT = "cd" * 32
-CHAIN_ROOT = chain.root(FINGERPRINT, SALT)
+CHAIN_ROOT = chain.root(FINGERPRINT, SALT, chain.NATIVE_CHUNKING)
 GROUP = "full-kv1-d4-float32"
 MODEL_NAME = "m"
 BYTES_PER_TOKEN = 32

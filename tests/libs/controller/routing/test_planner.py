@@ -30,7 +30,7 @@ REQUEST = make_request(700)
 
 
 def prefix_of(tokens: int, tier: Tier = Tier.GPU) -> Resident:
-    chain = chains.plan(chains.root(MODEL.fingerprint, SALT), REQUEST.tokens[:tokens])
+    chain = chains.plan(chains.root(MODEL.fingerprint, SALT, chains.NATIVE_CHUNKING), REQUEST.tokens[:tokens])
     return Resident(chain.nodes[-1].hash, tokens, tier, MODEL.fingerprint)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from blake3 import blake3
 
-from segue.continuation.chain import CHUNK_TOKENS, Node, chunks_after, root, tails_after
+from segue.continuation.chain import CHUNK_TOKENS, NATIVE_CHUNKING, Node, chunks_after, root, tails_after
 from segue.continuation.hashing import pack_tokens
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import LayerGroup
@@ -104,7 +104,7 @@ class Tenant:
         self, tokens: Sequence[int], groups: Sequence[str] = (FULL, WINDOWED), seed: int = 0
     ) -> list[chunks_pb2.Chunk]:
         """Return the full chunks and the longest tail. Another `seed` gives the same hashes with different bytes."""
-        chain_root = root(self.fingerprint, self.salt)
+        chain_root = root(self.fingerprint, self.salt, NATIVE_CHUNKING)
         nodes = list(chunks_after(chain_root, tokens))
         covered = CHUNK_TOKENS * len(nodes)
         nodes += tails_after(nodes[-1].hash if nodes else chain_root, tokens[covered:], covered)[-1:]

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from segue.continuation.chain import plan, root
+from segue.continuation.chain import NATIVE_CHUNKING, plan, root
 from segue.contracts.v1 import common_pb2, router_pb2
 from segue.controller.protocol import Resident, Tier, TierCost
 from segue.service.errors import read_error
@@ -104,7 +104,7 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
     async with running(None, None) as harness:
         tokens = list(range(600))
         harness.catalog.publish(tokens[:-1])
-        chain = plan(root(FINGERPRINT, "00" * 32), tokens[:-1])
+        chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), tokens[:-1])
         warm, cold = harness.workers
         warm.resident = (Resident(chain.chunks[0].hash, 256, Tier.GPU, FINGERPRINT),)
         warm.heartbeat = replace(

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from segue.continuation.chain import plan, root
+from segue.continuation.chain import NATIVE_CHUNKING, plan, root
 from segue.controller.protocol import DeclineReason, ErrorDelivery, OfferReply, Resident, StatusCode, Tier, TierCost
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import Job
@@ -56,7 +56,7 @@ async def test_offer_lists_the_stored_chunks_to_restore() -> None:
 
 async def test_resident_prefix_skips_the_lookup() -> None:
     async with running(None) as harness:
-        chain = plan(root(FINGERPRINT, "00" * 32), PROMPT[:-1])
+        chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:-1])
         harness.worker.resident = (Resident(chain.chunks[-1].hash, 512, Tier.GPU, FINGERPRINT),)
         harness.worker.send_heartbeat()
         await eventually(lambda: harness.router.monitor.fleet.index.count("w0") == 1, "residency")
@@ -84,7 +84,9 @@ async def test_evicted_prefix_triggers_a_lookup() -> None:
 async def test_evicted_conversation_is_not_retried_page_by_page() -> None:
     async with running(None) as harness:
         harness.catalog.publish(PROMPT[:512])
-        pages = [plan(root(FINGERPRINT, "00" * 32), PROMPT[:end]).nodes[-1] for end in range(16, 600, 16)]
+        pages = [
+            plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:end]).nodes[-1] for end in range(16, 600, 16)
+        ]
         harness.worker.resident = tuple(Resident(page.hash, page.end, Tier.GPU, FINGERPRINT) for page in pages)
         await report_tier_costs(harness)
         stream = await harness.ingress.submit(request(600, 2, tokens=PROMPT))
@@ -99,7 +101,7 @@ async def test_evicted_conversation_is_not_retried_page_by_page() -> None:
 
 async def test_decline_from_another_epoch_keeps_the_prefix_indexed() -> None:
     async with running(None) as harness:
-        chain = plan(root(FINGERPRINT, "00" * 32), PROMPT[:-1])
+        chain = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), PROMPT[:-1])
         harness.worker.resident = (Resident(chain.chunks[-1].hash, 512, Tier.GPU, FINGERPRINT),)
         harness.worker.send_heartbeat()
         index = harness.router.monitor.fleet.index

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import grpc
 
-from segue.continuation.chain import chunks_after, root, tails_after
+from segue.continuation.chain import NATIVE_CHUNKING, chunks_after, root, tails_after
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, crashes_pb2, decisions_pb2, registration_pb2
 from segue.service.transport import Transport
 from segue.service.version import VersionInterceptor
@@ -81,7 +81,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
     async def Lookup(self, request: chunks_pb2.LookupRequest, context: object) -> chunks_pb2.LookupResponse:
         self.lookups.append(request)
         await self.lookup_gate.wait()
-        parent = request.after or root(request.fingerprint, request.tenant_salt)
+        parent = request.after or root(request.fingerprint, request.tenant_salt, NATIVE_CHUNKING)
         tokens = list(request.tokens)
         response = chunks_pb2.LookupResponse(revision=self.revision)
         end = request.start
@@ -120,7 +120,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
 
     def publish(self, tokens: Sequence[int], salt: str = "00" * 32, node: str = "") -> list[chunks_pb2.ChunkEntry]:
         """Record the full chunks and longest tail of `tokens` as stored, with a replica on volume `node` if given."""
-        base = root(FINGERPRINT, salt)
+        base = root(FINGERPRINT, salt, NATIVE_CHUNKING)
         links = list(chunks_after(base, tokens))
         end = links[-1].end if links else 0
         links += tails_after(links[-1].hash if links else base, tokens[end:], end)[-1:]

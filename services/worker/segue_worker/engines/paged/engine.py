@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
-from segue.continuation.chain import CHUNK_TOKENS, root
+from segue.continuation.chain import CHUNK_TOKENS, NATIVE_CHUNKING, root
 from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
 from segue.continuation.tenancy import owner
@@ -157,7 +157,7 @@ class PagedEngine(Engine):
         shared_tokens: int = 0,
     ) -> Reservation:
         fingerprint, salt = self._info.model.fingerprint, request.tenant_salt
-        namespace = Namespace(fingerprint, root(fingerprint, salt), owner(salt))
+        namespace = Namespace(fingerprint, root(fingerprint, salt, NATIVE_CHUNKING), owner(salt))
         allocation = AllocationRequest(
             namespace, request.tokens, request.max_new_tokens, min_cached_tokens, tuple(chain), request.scores_prompt
         )
