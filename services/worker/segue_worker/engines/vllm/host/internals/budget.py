@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from segue.continuation.layout import OpaqueGroup
+from segue_worker.engines.vllm.host.internals.names import require
 from segue_worker.engines.vllm.host.protocol import BlockNeeds, GroupNeeds, ModelDescription
 
 # A job keeps this much of a shorter sliding window, so that a chunk is still whole for a while after its last token.
@@ -107,6 +108,7 @@ class BlockBudget:
 
     def _measure(self, manager: Any, group: OpaqueGroup | None) -> _CacheGroup:
         """Find a cache group's limits. `group` is the layer group that stores it, or None for a ring buffer."""
+        require(manager, "req_to_blocks", "_get_num_evictable_blocks")
         size: int = manager.block_size
         if group is None:
             return _CacheGroup(manager, 0, 0, scratch=manager.max_admission_blocks_per_request or 1, sparse=True)

@@ -14,7 +14,7 @@ from vllm.v1.executor import Executor
 from vllm.v1.request import RequestStatus
 
 from segue_worker.engines.vllm.host.internals.budget import BlockBudget
-from segue_worker.engines.vllm.host.internals.names import overrides
+from segue_worker.engines.vllm.host.internals.names import overrides, require
 from segue_worker.engines.vllm.host.internals.pool import VllmBlockPool
 from segue_worker.engines.vllm.host.internals.requests import has_tokens
 from segue_worker.engines.vllm.host.protocol import (
@@ -195,6 +195,7 @@ class Core:
         scheduler, chunk, page = self._scheduler, self._model.layout.chunking.chunk_tokens, self.page_size
         if scheduler.mamba_partial_cache_hit:
             raise HostStartError(f"vLLM caches this model's recurrent state inside its blocks of {page} tokens")
+        require(scheduler, "num_prefill_lookahead")
         split = scheduler._mamba_block_aligned_split
 
         def split_at_states(request: Any, count: int, cached: int = 0, external: int = 0) -> Any:

@@ -7,6 +7,7 @@ from typing import Any
 
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id, make_block_hash_with_group_id
 
+from segue_worker.engines.vllm.host.internals.names import patch, require
 from segue_worker.engines.vllm.host.protocol import KEY_BYTES, ModelDescription, page_keys, stored_blocks
 
 _OFFSET_BYTES = 4
@@ -21,6 +22,9 @@ class VllmBlockPool:
 
     def __init__(self, scheduler: Any, model: ModelDescription) -> None:
         self._pool = scheduler.kv_cache_manager.block_pool
+        require(
+            self._pool, "hash_block_size", "get_cached_block", "get_new_blocks", "touch", "free_blocks", "evict_blocks"
+        )
         self._page_size: int = scheduler.block_size
         self._block_sizes: Sequence[int] = scheduler.kv_cache_manager.coordinator.group_block_sizes
         self._stored_blocks = {
@@ -45,7 +49,7 @@ class VllmBlockPool:
             return [digest for key in keys for digest in self._hashes(key, unit)]
 
         request.block_hashes.clear()
-        request._block_hasher = new_hashes
+        patch(request, "_block_hasher", new_hashes)
         request.update_block_hashes()
 
     def observe(self, on_cached: Callable[[int], None], on_evicting: Callable[[int], None]) -> None:
