@@ -16,8 +16,8 @@ from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, ModelWorker, Turn, serve
 from tests.services.worker.harness import SALT, assert_no_pages_in_use, until
 from tests.services.worker.kv_transfer.support.faults import sampled, stalled
-from tests.support.engines import vllm_settings
-from tests.support.random_models import SLIDING_WINDOW_MODEL, write_random_model
+from tests.support.engines import VLLM_035, vllm_settings
+from tests.support.random_models import GATED_DELTA_MODEL, SLIDING_WINDOW_MODEL, write_random_model
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
@@ -28,10 +28,11 @@ PHASES = (Phase.RESTORING, Phase.WAITING, Phase.QUEUED, Phase.PREFILLING, Phase.
 class Traffic:
     """New prompts, agents with a common prefix, repeats, scored prompts, and follow-ups that need a restore."""
 
-    def __init__(self, worker: ModelWorker) -> None:
+    def __init__(self, worker: ModelWorker, longest_answer: int = 80) -> None:
         self.counts: Counter[str] = Counter()
         self.min_free_blocks = worker.engine.last_update.free_blocks
         self._worker, self._rng = worker, random.Random(17)
+        self._longest_answer = longest_answer
         self._finished: deque[Turn] = deque(maxlen=40)
         self._common_prefix = self._tokens(600, 600)
         self._repeated = [self._tokens(length, length) for length in (64, 300, 512)]
@@ -47,11 +48,11 @@ class Traffic:
                 self._check(await turn)
             self.counts["requests"] += 1
 
-    async def fill_every_block(self) -> None:
+    async def fill_every_block(self, prompt_tokens: int = 353, new_tokens: int = 31) -> None:
         """Run requests that use all that they reserve, which long requests with a sliding window seldom do."""
         await until(lambda: not self._worker.engine.stats().largest_group.reserved)
         turns = []
-        while (turn := self._worker.submit(self._tokens(353, 353), 31)).reply.accepted:
+        while (turn := self._worker.submit(self._tokens(prompt_tokens, prompt_tokens), new_tokens)).reply.accepted:
             turn.on_tokens = self._note_free_blocks
             turns.append(turn)
         await asyncio.gather(*turns)
@@ -69,7 +70,7 @@ class Traffic:
             chain = tuple(entry for entry in await self._worker.lookup(previous) if entry.chunk.end < len(prompt))
         else:
             prompt = self._tokens(1, self._rng.choice([100, 400, 1_200]))
-        new_tokens = self._rng.randint(1, self._rng.choice([8, 8, 80]))
+        new_tokens = self._rng.randint(1, self._rng.choice([8, 8, self._longest_answer]))
         while True:
             turn = self._worker.submit(prompt, new_tokens, chain, tenant_salt=SALT, sampling=sampling)
             if turn.reply.accepted:
@@ -121,7 +122,29 @@ async def test_500_mixed_requests(config, stores, tmp_path, soak: bool) -> None:
         assert traffic.min_free_blocks <= total_blocks // 20, "the cache was nearly full"
         assert worker.storage.checkpointer.status().deferred, "checkpoints waited for the store"
 
-        await until(lambda: worker.interpreter.idle and not worker.storage.checkpointer.status().pending)
-        await until(lambda: engine.last_update.free_blocks == total_blocks)
-        assert_no_pages_in_use(engine)
-        assert engine.stats().preemptions == 0 < engine.stats().evicted_pages["capacity"]
+        await assert_no_preemption_or_leak(worker)
+
+
+async def test_mixed_requests_on_a_hybrid(stores, tmp_path, soak: bool) -> None:
+    """The shim is slow, so there are few requests. Those that all cross a boundary at once then fill the cache."""
+    vllm = vllm_settings("--num-gpu-blocks-override 41", build=VLLM_035)
+    sizes = {"max_context": 1_536, "lanes": 8, "max_num_batched_tokens": 600}
+    model = str(write_random_model(tmp_path, **GATED_DELTA_MODEL))
+    settings = WorkerSettings(**DEFAULT_SETTINGS | vllm | stores | sizes, model=model)
+    goal = Counter(requests=500 if soak else 50, restores=2, declines=20)
+    goal.update(f"cancelled {phase.name}" for phase in (Phase.PREFILLING, Phase.DECODING))
+    engine = await load_vllm_engine(settings)
+    async with serve(ModelWorker, settings, engine, stores=True) as worker:
+        traffic, ready = Traffic(worker, longest_answer=8), engine.process.ready
+        await asyncio.gather(*(traffic.run_client(goal) for _ in range(CLIENTS)))
+        await traffic.fill_every_block(ready.block_size - 3, 8)
+        assert traffic.min_free_blocks <= ready.total_blocks // 5, "the cache was nearly full"
+        await assert_no_preemption_or_leak(worker)
+
+
+async def assert_no_preemption_or_leak(worker: ModelWorker) -> None:
+    engine = worker.engine
+    await until(lambda: worker.interpreter.idle and not worker.storage.checkpointer.status().pending)
+    await until(lambda: engine.last_update.free_blocks == engine.process.ready.total_blocks)
+    assert_no_pages_in_use(engine)
+    assert engine.stats().preemptions == 0 < engine.stats().evicted_pages["capacity"]

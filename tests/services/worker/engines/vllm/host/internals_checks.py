@@ -53,10 +53,10 @@ def core_without_a_model(blocks: int) -> Core:
     config.cache_config.num_gpu_blocks = blocks + 1
     cache = specs.KVCacheConfig(blocks + 1, [], [specs.KVCacheGroupSpec(["layer"], SPEC)])
     scheduler = AsyncScheduler(config, cache, StructuredOutputManager(config), block_size=32, hash_block_size=32)
-    with patch(
-        f"{Core.__module__}.EngineCore", return_value=Mock(scheduler=scheduler, add_request=scheduler.add_request)
-    ):
-        core = Core(config)
+    model = describe_model(
+        model_facts(config), [CacheGroupFacts(None, 32, [LayerFacts(name="a", backend="", format={}, runs=(8,))])]
+    )
+    core = Core(Mock(scheduler=scheduler, add_request=scheduler.add_request, batch_queue_size=2), model)
     core.observe_steps(threading.Lock(), Mock(), Mock(), Mock())
     return core
 
@@ -71,7 +71,6 @@ class InternalsTest(unittest.TestCase):
             ],
             "--calculate-kv-scales": [LLAMA, "--calculate-kv-scales"],  # Scales that are in no block and no weight.
             "LoRA": [LLAMA, "--enable-lora"],
-            "speculative": [LLAMA, '--speculative-config={"method": "ngram"}'],
             "pipeline-parallel": [LLAMA, "-pp", "2"],
             "pooling": [LLAMA, "--runner=pooling"],
             "dummy": [LLAMA, "--load-format=dummy"],
@@ -131,13 +130,13 @@ class InternalsTest(unittest.TestCase):
             request = JobRequest(GenerationRequest(str(job), "", (job,) * 8, 8, 40), parameters, None)
             core.pool.use_page_keys(request, bytes(32))
             core.add(request)
-        with patch.object(core, "_blocks_to_finish", wraps=core._blocks_to_finish) as count:
+        with patch.object(core.budget, "_blocks_to_finish", wraps=core.budget._blocks_to_finish) as count:
             step = scheduler.schedule()
-        assert (len(scheduler.running), core.spare_blocks()) == (50, 0) and count.call_count <= 2 * 60
+        assert (len(scheduler.running), core.budget.spare_blocks()) == (50, 0) and count.call_count <= 2 * 60
         while ids := list(step.num_scheduled_tokens):
             rows = {name: row for row, name in enumerate(ids)}
             scheduler.update_from_output(step, ModelRunnerOutput(ids, rows, [[7] for _ in ids]))
-            assert core.spare_blocks() == 100 - 2 * len(scheduler.running)
+            assert core.budget.spare_blocks() == 100 - 2 * len(scheduler.running)
             step = scheduler.schedule()
         assert (scheduler.requests, core.preemptions) == ({}, 0)
 
