@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from segue.continuation.chain import NATIVE_CHUNKING, plan, root
+from segue.continuation.chain import plan, root
 from segue.contracts.v1 import common_pb2, worker_pb2, worker_pb2_grpc
 from segue.controller.catalog_facts import Chunk, ChunkEntry, Model
 from segue.controller.protocol import (
@@ -72,7 +72,7 @@ def stored_chain(model: Model, tokens: tuple[int, ...], start: int = 0) -> tuple
     """Return the catalog entries that these tokens would have if they were stored, from position `start` on."""
     return tuple(
         ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, tail=chunk.is_tail))
-        for chunk in plan(root(model.fingerprint, SALT, NATIVE_CHUNKING), tokens).nodes
+        for chunk in plan(root(model.fingerprint, SALT, model.chunking), tokens, model.chunking).nodes
         if chunk.start >= start
     )
 

@@ -174,11 +174,19 @@ class VllmEngine(Engine):
         chain: Sequence[ChunkEntry] = (),
         shared_tokens: int = 0,
     ) -> Reservation:
-        chunking = self._info.layout.chunking
-        root_hash = root(self._info.model.fingerprint, request.tenant_salt, chunking)
+        layout = self._info.layout
+        root_hash = root(self._info.model.fingerprint, request.tenant_salt, layout.chunking)
         root_key = hmac.digest(self._key_secret, root_hash.encode(), "sha256")
         job = Job(
-            next(self._job_ids), assignment, request, root_hash, root_key, self._info.page_size, chunking, shared_tokens
+            next(self._job_ids),
+            assignment,
+            request,
+            root_hash,
+            root_key,
+            self._info.page_size,
+            layout.chunking,
+            shared_tokens,
+            recurrent=bool(layout.state_groups),
         )
         cached = job.computed = self._prefixes.cached_tokens(job.keys_between(0, job.reusable_tokens))
         job.start = max([cached, *(job.tokens_shared_with(other) for other in self._jobs.values() if other.active)])
@@ -189,7 +197,7 @@ class VllmEngine(Engine):
         self._ledger.reserve(job.id, len(request.tokens) + request.max_new_tokens, job.keys_between(0, cached))
         self._assignments[assignment] = self._jobs[job.id] = job
         if cached:
-            pages = {part.group: job.keys_between(part.start, part.end) for part in self._info.layout.needed(cached)}
+            pages = {part.group: job.keys_between(part.start, part.end) for part in layout.needed(cached)}
             job.known_to_host = True
             self._host.send(protocol.Pin(job.id, pages))
         if chunks := _chunks_to_restore(job, chain):

@@ -38,6 +38,7 @@ class Job:
         page_size: Tokens per page.
         chunking: The lengths of the model's chunks and tails.
         shared_tokens: The prefix of the input that earlier requests have computed too, on any worker.
+        recurrent: Whether the model has recurrent state.
         tokens: The input and the output so far.
         keys: The key of each full page of `tokens`.
         chunk_hashes: The hash of each full chunk of the input.
@@ -59,6 +60,7 @@ class Job:
     page_size: int
     chunking: Chunking
     shared_tokens: int = 0
+    recurrent: bool = False
     tokens: list[int] = field(default_factory=list, repr=False)
     keys: list[bytes] = field(default_factory=list)
     chunk_hashes: list[str] = field(init=False)
@@ -119,10 +121,17 @@ class Job:
         return self.keys[start // self.page_size : end // self.page_size]
 
     def tokens_shared_with(self, other: Job) -> int:
-        """Return the length of the reusable prefix that lies in chunks which both inputs have."""
-        return min(
-            common_chunks(self.chunk_hashes, other.chunk_hashes) * self.chunking.chunk_tokens, self.reusable_tokens
-        )
+        """Return the length of the prefix that this job can expect to reuse from the whole chunks of another's input.
+
+        With recurrent state, it ends where `other` starts or has yet to leave a state. The prefix index knows whether
+        the states that `other` has passed are still cached.
+        """
+        chunks = common_chunks(self.chunk_hashes, other.chunk_hashes)
+        common = min(chunks * self.chunking.chunk_tokens, self.reusable_tokens)
+        if not self.recurrent:
+            return common
+        first = max(other.start, other.computed)
+        return max((end for end in (other.start, *other.state_positions()) if first <= end <= common), default=0)
 
     def submit_command(self) -> protocol.Submit:
         request = self.request

@@ -9,10 +9,11 @@ import pytest
 
 from segue.continuation.layout import STATE_WINDOW
 from segue.controller.protocol import FinishReason
-from segue_worker.engines.base import CheckpointRange
+from segue_worker.engines.base import AdmissionError, CheckpointRange
 from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.driver import Driver, prompt
 from tests.services.worker.engines.vllm.scripted_host import ScriptedHost, make_ready, scripted
+from tests.services.worker.harness import stored_chain
 
 PAGE = 400
 
@@ -102,3 +103,20 @@ async def test_with_small_pages_a_state_is_stored_at_the_end_of_a_chunk_and_neve
     ranges = await hybrid.turn(prompt(800))
     assert [(token_range.end, token_range.with_state) for token_range in ranges] == [(288, False), (576, True)]
     assert await hybrid.capture(ranges[1]) == {hybrid.full: 3, hybrid.state: 1}
+
+
+async def test_a_request_counts_on_an_earlier_prefill_only_where_that_will_leave_a_state(hybrid: Hybrid) -> None:
+    earlier = prompt(1_700)
+    hybrid.driver.reserve(earlier)
+    with pytest.raises(AdmissionError, match="expected 800 cached tokens"):
+        hybrid.driver.reserve(earlier[:900] + prompt(100, seed=1), min_cached_tokens=800)
+    hybrid.driver.reserve(earlier + prompt(100, seed=1), min_cached_tokens=1_600)
+
+
+@pytest.mark.parametrize(("common", "waits"), [(900, False), (1_300, True)])
+async def test_a_request_waits_for_a_restore_only_if_it_can_use_its_state(hybrid: Hybrid, common, waits) -> None:
+    driver, earlier = hybrid.driver, prompt(1_700)
+    leader = driver.reserve(earlier, chain=stored_chain(driver.info.model, earlier[:1_200]))
+    assert len(leader.reservation.chunks_to_restore) == 3
+    driver.submit(driver.reserve(earlier[:common] + prompt(100, seed=1)))
+    assert hybrid.engine.stats().coalesced_jobs == waits
