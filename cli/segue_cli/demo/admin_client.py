@@ -12,7 +12,6 @@ import grpc.aio
 import httpx
 from prometheus_client.parser import text_string_to_metric_families
 
-from segue.continuation.chain import TAIL_TOKENS
 from segue.continuation.tenancy import DEFAULT_TENANT, salt
 from segue.contracts.v1 import (
     catalog_pb2_grpc,
@@ -24,6 +23,8 @@ from segue.contracts.v1 import (
     worker_pb2,
     worker_pb2_grpc,
 )
+from segue.controller.catalog_facts import Model
+from segue.controller.wire.convert import from_proto
 from segue.service.access import Role
 from segue_cli.embedded.cluster import Cluster, WorkerHandle
 from segue_cli.embedded.polling import poll
@@ -79,19 +80,21 @@ class AdminClient:
     async def wait_until_durable(self, tokens: Sequence[int], volume_id: str | None = None) -> None:
         """Wait until the catalog lists the KV cache of `tokens`, rounded down to what the engine can checkpoint.
 
+        A model with recurrent state must also have its state there, so `tokens` must be a whole prompt or turn.
+
         Args:
             tokens: Tokens that a worker has processed.
             volume_id: Also wait until this worker disk holds a replica of every chunk.
         """
         name = registration_pb2.ResolveNameRequest(name=self._model)
-        fingerprint = (await self.catalog.ResolveName(name, timeout=_RPC_TIMEOUT_S)).models[0].fingerprint
-        unit = await self.page_size() if self._cluster.spec.engine == "vllm" else TAIL_TOKENS
-        length = len(tokens) - len(tokens) % unit
-        request = chunks_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=self._salt, tokens=tokens)
+        model = from_proto(Model, (await self.catalog.ResolveName(name, timeout=_RPC_TIMEOUT_S)).models[0])
+        length = len(tokens) - len(tokens) % model.chunking.tail_tokens
+        request = chunks_pb2.LookupRequest(fingerprint=model.fingerprint, tenant_salt=self._salt, tokens=tokens)
         async for _ in poll(f"the KV cache of {length} tokens is stored"):
             response = await self.catalog.Lookup(request, timeout=_RPC_TIMEOUT_S)
             entries = [*response.entries, response.tail] if response.HasField("tail") else list(response.entries)
-            stored = entries[-1].chunk.end if entries else 0
+            usable = (entry.chunk for entry in entries if model.state_groups <= _stored_groups(entry, volume_id))
+            stored = max((chunk.end for chunk in usable), default=0)
             on_volume = all(volume_id in {replica.volume_id for replica in entry.replicas} for entry in entries)
             if stored >= length and (volume_id is None or on_volume):
                 return
@@ -131,6 +134,13 @@ class AdminClient:
             }
             epochs.append(routable.get(name, 0))
         return epochs
+
+
+def _stored_groups(entry: chunks_pb2.ChunkEntry, volume_id: str | None) -> set[str]:
+    """Return the layer groups of a chunk that are in the object store, and on the volume if one is given."""
+    groups = {receipt.group for receipt in entry.chunk.receipts}
+    on_volume = {replica.group for replica in entry.replicas if replica.volume_id == volume_id}
+    return groups if volume_id is None else groups & on_volume
 
 
 def is_routable(status: router_pb2.WorkerStatus) -> bool:

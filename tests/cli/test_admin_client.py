@@ -1,0 +1,34 @@
+"""The demo and the end-to-end tests wait for everything that a restore needs before they kill a worker."""
+
+from __future__ import annotations
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from segue.continuation.layout import STATE_WINDOW, OpaqueGroup
+from segue.contracts.v1 import chunks_pb2, registration_pb2
+from segue_cli.demo.admin_client import AdminClient
+
+PAGE, CHUNK = 96, 288
+FULL, STATE = OpaqueGroup(None, PAGE, 64), OpaqueGroup(STATE_WINDOW, PAGE, 64)
+
+
+def stored(groups: list[OpaqueGroup], on_disk: list[OpaqueGroup]) -> chunks_pb2.LookupResponse:
+    chunk = chunks_pb2.Chunk(end=CHUNK, receipts=[chunks_pb2.Receipt(group=group.name) for group in groups])
+    replicas = [chunks_pb2.Replica(group=group.name, volume_id="disk") for group in on_disk]
+    return chunks_pb2.LookupResponse(entries=[chunks_pb2.ChunkEntry(chunk=chunk, replicas=replicas)])
+
+
+@pytest.mark.parametrize(("volume_id", "lookups"), [(None, 2), ("disk", 3)])
+async def test_a_hybrid_is_durable_with_the_state_at_its_last_chunk_and_no_tail(volume_id, lookups) -> None:
+    model = registration_pb2.Model(chunk_tokens=CHUNK)
+    for group in (FULL, STATE):
+        model.groups.add(name=group.name, window=group.window, page_tokens=PAGE, page_bytes=group.page_bytes)
+    admin = AdminClient(Mock(tenant_secret="00" * 32, router_targets=["router"]), "model")
+    admin.catalog = catalog = AsyncMock()
+    catalog.ResolveName.return_value = registration_pb2.ResolveNameResponse(models=[model])
+    both = [FULL, STATE]
+    catalog.Lookup.side_effect = [stored([FULL], [FULL]), stored(both, [FULL]), stored(both, both)]
+    await admin.wait_until_durable([1] * (CHUNK + PAGE), volume_id)
+    assert catalog.Lookup.await_count == lookups
