@@ -45,7 +45,8 @@ class _Page:
         hash: The hash of that chunk or tail. A tail's is empty until it is advertised or announced.
         announced: Whether the chunk or tail was enqueued for checkpointing, or came from storage.
         wants_state: Whether a request is likely to continue from here, so that its recurrent state is worth storing.
-        state_announced: Like `announced`, for that state. It is cleared if the state is dropped or evicted.
+        state_announced: Like `announced`, for that state. It is cleared if the state is evicted or its checkpoint is
+            dropped.
         pending: Its latest checkpoint, until that is settled.
         may_backfill: Cleared by a backfill and set when a job uses the page, so a lasting failure cannot loop.
     """

@@ -177,7 +177,7 @@ class ChunkCheckpointer:
         return CheckpointStatus(pending + len(self._cache_only), self._counts.deferred)
 
     async def drain(self, timeout_s: float) -> int:
-        """Finish the pending checkpoints, retry dropped ones, and return how many chunks are still not durable."""
+        """Finish the pending checkpoints, retry dropped ones, and return how many are still not durable."""
         self.begin_drain()
         # A full queue drops children before their parents, but parents must be enqueued first.
         retries = deque(sorted(dict.fromkeys(self._retryable.values()), key=lambda token_range: token_range.start))

@@ -306,7 +306,7 @@ class CheckpointQueue:
     def drop_evicted(self, token_range: CheckpointRange) -> list[Settlement]:
         """Drop an evicted chunk, unless its capture has begun or will read another request's copy.
 
-        Of a range `with_state`, only the state is dropped, since the engine may still have the chunk.
+        Of a range `with_state`, only the state is dropped. If the chunk is gone too, its capture finds that out.
         """
         checkpoint = self._pending.get(checkpoint_key(token_range.hash, token_range.with_state))
         if checkpoint is None or checkpoint.range != token_range or checkpoint.stage not in _BEFORE_CAPTURE:

@@ -181,9 +181,10 @@ class Core:
         return {block.block_id for table in tables for block in table}
 
     def shared_tokens(self, request: Any) -> int:
-        """Return how much of a scheduled request's input earlier requests have computed, apart from its cache hit.
+        """Return how much of a scheduled request's input earlier requests have computed, or 0 if that is not known.
 
-        vLLM's own figure is the full-attention prefix on this device that lacks a recurrent state or a window.
+        The router's figure covers all workers. vLLM's is the full-attention prefix on this device, and is set only if
+        that prefix is longer than the cache hit, for lack of a recurrent state or a window.
         """
         return int(max(request.shared_tokens, request.shared_prefix_boundary))
 
