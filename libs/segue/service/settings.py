@@ -452,5 +452,6 @@ def _format_problem(settings: type[ServiceSettings], problem: ErrorDetails, inpu
         return f"{settings.variable(name)}: required; set it, or set {name} in the config file"
     if problem["type"] == "missing":
         return f"{settings.flag(name)}: required; give it, or set {settings.variable(name)}"
-    shown = "(not shown)" if is_secret(field) else " ".join(str(given.value).split())[:120]
+    shown = "(not shown)" if is_secret(field) else " ".join(str(given.value).split())
+    shown = re.sub(r"://[^/]*@", "://(not shown)@", shown)[:120]  # A URL may hold a password.
     return f"{given.origin}={shown}: {message} ({field.description}; {describe_default(field)})"

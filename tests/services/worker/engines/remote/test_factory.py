@@ -12,6 +12,7 @@ from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 
 from segue.service.errors import StartError
+from segue.service.settings import SettingsError, load
 from segue_cli.certificates import Authority
 from segue_worker.engines.base import EngineInfo
 from segue_worker.engines.remote.factory import load_remote_engine
@@ -73,3 +74,9 @@ async def test_an_api_key_and_a_private_ca(server: ScriptedServer, tmp_path: Pat
 def test_an_unusable_url_is_refused(url: str) -> None:
     with pytest.raises(ValueError, match="engine_url"):
         WorkerSettings(engine="remote", engine_url=url)
+
+
+def test_a_password_in_the_url_is_not_repeated() -> None:
+    with pytest.raises(SettingsError, match=r"http://\(not shown\)@host: .*engine_api_key") as refusal:
+        load(WorkerSettings, ["--engine=remote", "--engine-url=http://user:hunter2@host"], {})
+    assert "hunter2" not in str(refusal.value)
