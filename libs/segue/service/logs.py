@@ -66,6 +66,8 @@ def configure(service: str, level: str, style: Literal["json", "console"], strea
     root.setLevel(_LEVELS[level])
     # The exporter warns for every failed batch, which would flood the log while the collector is down.
     logging.getLogger("opentelemetry.exporter").setLevel(logging.ERROR)
+    # The HTTP client logs every request, and the remote engine asks for its server's health every second.
+    logging.getLogger("httpx2").setLevel(logging.WARNING)
 
 
 def _redacted_fields(record: logging.LogRecord) -> dict[str, object]:

@@ -7,6 +7,7 @@ import json
 import logging
 from collections.abc import Iterator
 
+import httpx2
 import pytest
 from opentelemetry import trace
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags
@@ -77,3 +78,10 @@ def test_records_below_the_level_are_dropped() -> None:
     logs.get_logger("x").info("not this")
     logs.get_logger("x").warning("but this")
     assert [json.loads(line)["event"] for line in stream.getvalue().splitlines()] == ["but this"]
+
+
+def test_http_requests_are_not_logged_one_by_one() -> None:
+    stream = capture_logs()
+    with httpx2.Client(transport=httpx2.MockTransport(lambda _: httpx2.Response(200))) as client:
+        client.get("http://127.0.0.1/health")
+    assert stream.getvalue() == ""
