@@ -14,7 +14,7 @@ from tests.support.random_models import GATED_DELTA_MODEL, write_random_model
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
-CHUNK = 288
+CHUNK = 320
 SYSTEM = random_prompt(2 * CHUNK + 20, 0)
 
 

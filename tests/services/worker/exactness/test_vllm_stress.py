@@ -128,7 +128,7 @@ async def test_500_mixed_requests(config, stores, tmp_path, soak: bool) -> None:
 async def test_mixed_requests_on_a_hybrid(stores, tmp_path, soak: bool) -> None:
     """The shim is slow, so there are few requests. Those that all cross a boundary at once then fill the cache."""
     vllm = vllm_settings("--num-gpu-blocks-override 41", build=VLLM_035)
-    sizes = {"max_context": 1_536, "lanes": 8, "max_num_batched_tokens": 600}
+    sizes = {"max_context": 1_536, "lanes": 8, "max_num_batched_tokens": 2_048}
     model = str(write_random_model(tmp_path, **GATED_DELTA_MODEL))
     settings = WorkerSettings(**DEFAULT_SETTINGS | vllm | stores | sizes, model=model)
     goal = Counter(requests=500 if soak else 50, restores=2, declines=20)
