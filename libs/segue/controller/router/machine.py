@@ -582,12 +582,13 @@ class RouterMachine:
         else:
             self._quarantine.worker_retired(process)
         trigger = Trigger.WORKER_LOST if lost else Trigger.WORKER_RETIRED
+        detail = f"worker {event.worker} became unavailable, reason: {event.loss.value}"
         for state in affected:
             if not self._begin_or_fence(state, trigger, event):
                 continue
             outcome = Outcome.WORKER_LOST if lost else Outcome.WORKER_RETIRED
             # A worker that only missed heartbeats may still be computing, so send a cancel anyway.
-            self._end_attempt(state, outcome, f"worker {event.worker} {event.loss.value}", cancel=True, avoid=True)
+            self._end_attempt(state, outcome, detail, cancel=True, avoid=True)
             self._offer_next(state)
 
     # --- Guards ---

@@ -33,6 +33,7 @@ def test_only_an_attempt_without_tokens_is_retried(status: ResultStatus | None) 
     interrupt()
     assert [sent.worker for sent in driver.all(effects.SendOffer)] == ["w", "v"]
     assert driver.terminal.code is StatusCode.UNAVAILABLE and "cannot resume" in driver.terminal.message
+    assert status is not None or "worker v became unavailable" in driver.terminal.message
 
 
 def test_it_does_not_move_to_another_router() -> None:
