@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -17,9 +18,9 @@ from segue_cli.embedded.polling import poll
 from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
 from tests.support.api_cases import CASES, MODEL, check_case
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
-from tests.support.engines import VLLM_032_V2, VLLM_BLOCK_SIZE
+from tests.support.engines import VLLM_032_V2, VLLM_035, VLLM_BLOCK_SIZE, ngram_arguments, vllm_settings
 from tests.support.processes import alive, descendants
-from tests.support.random_models import take_out_tokenizer, write_random_model
+from tests.support.random_models import FULL_ATTENTION_MODEL, take_out_tokenizer, write_random_model
 from tests.support.streams import RecordedStream, record_stream
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
@@ -123,3 +124,43 @@ class TestV2Runner:
         }
         stream = await assert_survives_kill(tiny_v2, victim, random_prompt(60, VICTIMS.index(victim)), fields)
         assert (len(json.loads(stream.text)), stream.finish_reasons) == (15, ["stop"])
+
+
+async def accepted_drafts(deployment: Deployment, worker: str) -> float:
+    metrics = (await deployment.http.get(deployment.cluster.workers[worker].metrics_url)).text
+    return float(re.search(r"^segue_worker_spec_decode_num_accepted_tokens_total (.+)$", metrics, re.MULTILINE)[1])
+
+
+async def test_a_speculating_stream_with_a_schema_survives(tmp_path: Path) -> None:
+    items = {"enum": ["left wing", "left wheel", "right wing"]}
+    schema = {"type": "array", "items": items, "minItems": 16, "maxItems": 16}
+    response_format = {"type": "json_schema", "json_schema": {"name": "parts", "schema": schema}}
+    fields = {"max_tokens": 400, "frequency_penalty": 0.5, "response_format": response_format}
+    limits = {"lanes": "2", "max_context": "512", "max_num_batched_tokens": "256", "kv_cache_bytes": "64MiB"}
+    folder, prompt = write_random_model(tmp_path / "model", **FULL_ATTENTION_MODEL), random_prompt(60, 0)
+    settings = vllm_settings(ngram_arguments(), build=VLLM_035) | limits
+    del settings["engine"]
+    async with deploy_vllm(str(folder), **settings) as deployment:
+        await deployment.wait_until_healthy()
+        undisturbed = await record_stream(deployment, prompt, fields)
+        undisturbed.assert_complete()
+        await deployment.assert_no_leaks()
+        workers = list(deployment.cluster.workers)
+        # The workers that have not been killed, with their counts before this stream.
+        living = {name: await accepted_drafts(deployment, name) for name in workers}
+
+        async def kill_after_accepted_drafts(_stream: RecordedStream) -> None:
+            if len(living) == len(workers):
+                for name in workers:
+                    if await accepted_drafts(deployment, name) > living[name]:
+                        del living[name]
+                        await kill_and_await_cleanup(deployment, "worker")
+                        return
+
+        resumed = await record_stream(deployment, prompt, fields, kill_after_accepted_drafts)
+        resumed.assert_complete()
+        ((survivor, before),) = living.items()
+        assert await accepted_drafts(deployment, survivor) > before
+    assert len(set(resumed.served["workers"])) == 2 and resumed.served["attempt_details"][-1]["resumed_at"]
+    assert (resumed.tokens, resumed.finish_reasons) == (undisturbed.tokens, ["stop"])
+    assert len(json.loads(resumed.text)) == 16

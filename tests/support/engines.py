@@ -89,6 +89,12 @@ def vllm_settings(arguments: str = "", *, build: VllmBuild = VLLM_032_V1, compil
     }
 
 
+def ngram_arguments(method: str = "ngram") -> str:
+    """Return the vLLM arguments for three draft tokens, which follow the latest occurrence of the last one to four."""
+    options = {"method": method, "num_speculative_tokens": 3, "prompt_lookup_min": 1, "prompt_lookup_max": 4}
+    return " ".join(f"--speculative-config.{name}={value}" for name, value in options.items())
+
+
 def plain_vllm_environment() -> dict[str, str]:
     """Return the environment for `vllm serve` or a script that imports vLLM: one thread, and ports on loopback."""
     return os.environ | {

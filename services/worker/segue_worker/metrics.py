@@ -10,6 +10,7 @@ from segue.controller.worker.state import Phase
 from segue.counters import counter, counter_by, gauge, gauge_by
 from segue.paging.eviction import EvictionReason
 from segue.service.metrics import Metrics
+from segue_worker.engines.base import EngineStats
 from segue_worker.worker import Worker
 
 
@@ -33,20 +34,22 @@ class WorkerCounts:
     kv_cache_usage_perc: float = gauge("Fraction of the fullest layer group's pages that new requests cannot use")
     evicted_pages: dict[str, int] = counter_by("reason", (), "KV cache pages evicted")
     num_preemptions: int = counter("Requests that the engine preempted; this should stay 0")
+    spec_decode_num_draft_tokens: int = counter("Tokens that speculative decoding proposed")
+    spec_decode_num_accepted_tokens: int = counter("Draft tokens that the model confirmed")
     tunnels: int = gauge("Open tunnels from routers")
     registered: int = gauge("1 while the worker holds an unexpired catalog lease")
 
 
 def export_metrics(metrics: Metrics, worker: Worker) -> None:
     """Add the worker's metrics to the service's registry. Call this after the warm-up, whose tokens are left out."""
-    warmup_tokens = worker.engine.stats().prefilled_tokens
+    warmup = worker.engine.stats()
 
     def page_gauges() -> Iterator[tuple[Sequence[str], PageGauges]]:
         for group, pages in worker.engine.stats().pages.items():
             yield (group,), PageGauges(_pages_by_state(pages))
 
     metrics.export_each("", PageGauges, page_gauges, labels=("group",))
-    metrics.export_each("", WorkerCounts, lambda: [((), _read_counts(worker, warmup_tokens))])
+    metrics.export_each("", WorkerCounts, lambda: [((), _read_counts(worker, warmup))])
 
 
 def _pages_by_state(pages: Pages) -> dict[str, int]:
@@ -60,7 +63,7 @@ def _pages_by_state(pages: Pages) -> dict[str, int]:
     }
 
 
-def _read_counts(worker: Worker, warmup_tokens: int) -> WorkerCounts:
+def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
     load, stats = worker.observer.load(), worker.engine.stats()
     phases = [worker.machine.phase(assignment) for assignment in worker.machine.assignments()]
     return WorkerCounts(
@@ -69,10 +72,12 @@ def _read_counts(worker: Worker, warmup_tokens: int) -> WorkerCounts:
         num_requests_coalesced=stats.coalesced_jobs,
         queue_seconds=load.queue_ms / 1e3,
         results=worker.interpreter.results,
-        prefilled_tokens=stats.prefilled_tokens - warmup_tokens,
+        prefilled_tokens=stats.prefilled_tokens - warmup.prefilled_tokens,
         kv_cache_usage_perc=max(1 - (pages.free + pages.evictable) / pages.total for pages in stats.pages.values()),
         evicted_pages={reason.value: stats.evicted_pages.get(reason.value, 0) for reason in EvictionReason},
         num_preemptions=stats.preemptions,
+        spec_decode_num_draft_tokens=stats.draft_tokens - warmup.draft_tokens,
+        spec_decode_num_accepted_tokens=stats.accepted_tokens - warmup.accepted_tokens,
         tunnels=worker.attach.registry.snapshot().tunnels,
         registered=int(worker.registration.registered),
     )

@@ -113,6 +113,8 @@ class EngineStats:
         preemptions: Running jobs that lost their KV cache and had to recompute it. Admission should prevent this.
         prefilled_tokens: Prompt tokens computed since startup.
         layers_started: Model layers begun since startup, which shows that a slow step is moving. 0 if unknown.
+        draft_tokens: Tokens that speculative decoding has proposed since startup.
+        accepted_tokens: Those of them that the model has confirmed.
     """
 
     pages: Mapping[str, Pages]
@@ -121,6 +123,8 @@ class EngineStats:
     preemptions: int = 0
     prefilled_tokens: int = 0
     layers_started: int = 0
+    draft_tokens: int = 0
+    accepted_tokens: int = 0
 
     @property
     def largest_group(self) -> Pages:

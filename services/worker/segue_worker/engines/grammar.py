@@ -7,9 +7,12 @@ second to reach those limits. Both therefore run on a thread pool, and an engine
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
+from contextlib import suppress
 from pathlib import Path
+from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -21,8 +24,10 @@ from segue_worker.engines.base import InvalidJobError
 
 MAX_GRAMMAR_CHARS = 1 << 20
 MASK_WAIT_S = 0.005  # A job whose grammar takes longer than this sits out the step.
+NO_NEXT_TOKEN = "the grammar allows no next token, or is too complex to evaluate; simplify it"  # noqa: S105
 
 Mask = npt.NDArray[np.bool_]
+_T = TypeVar("_T")
 
 log = get_logger(__name__)
 
@@ -61,6 +66,7 @@ class Grammar:
 
     Attributes:
         mask: The tokens that may come next, as a bool `[vocab]` array, or an `InvalidJobError`.
+        cpu_s: The CPU time of all the work so far.
     """
 
     _matcher: LLMatcher
@@ -70,43 +76,75 @@ class Grammar:
         self._vocab = vocab
         self._executor = executor
         self._stop_ids = [token for token in request.stop_token_ids if token < vocab]
-        self.mask: Future[Mask] = executor.submit(self._compile, request)
+        self.cpu_s = 0.0
+        self.mask: Future[Mask] = self._submit(lambda: self._compile(request))
 
-    def advance(self, token: int) -> None:
-        """Consume a token that the current mask allows, and start computing the next mask."""
-        self.mask = self._executor.submit(self._mask_after, (token,))
+    def advance(self, *tokens: int) -> None:
+        """Consume tokens that their masks allow, and start computing the next mask."""
+        self.mask = self._submit(lambda: self._mask_after(self._matcher, tokens))
+
+    def preview(self, drafts: Sequence[int]) -> Future[list[Mask]]:
+        """Start computing the masks after each of `drafts`, without consuming them. Await the result before `advance`.
+
+        Returns:
+            The current mask, followed by one for each draft. The list ends early at a draft that is negative, forbidden
+            or a stop token, or after which the grammar fails. The future fails only if `mask` does.
+        """
+        return self._submit(lambda: self._masks_along(drafts))
+
+    def _submit(self, work: Callable[[], _T]) -> Future[_T]:
+        def timed() -> _T:
+            began = time.thread_time()
+            try:
+                return work()
+            finally:
+                elapsed_s = time.thread_time() - began
+                self.cpu_s += elapsed_s
+
+        return self._executor.submit(timed)
+
+    def _masks_along(self, drafts: Sequence[int]) -> list[Mask]:
+        masks = [self.mask.result()]
+        # llguidance cannot roll back an error, nor any token of a grammar that has `stop=` or `max_tokens=`.
+        matcher = self._matcher.deep_copy()
+        with suppress(InvalidJobError):
+            for token in drafts:
+                if token < 0 or token in self._stop_ids or not masks[-1][token]:
+                    break
+                masks.append(self._mask_after(matcher, (token,)))
+        return masks
 
     def _compile(self, request: GenerationRequest) -> Mask:
         limits = LLParserLimits(verbose_errors=False)
         self._matcher = LLMatcher(self._tokenizer, request.sampling.grammar, log_level=0, limits=limits)
         if self._matcher.is_error():  # llguidance's messages quote the grammar, which must not reach logs or traces.
             raise InvalidJobError("the grammar is invalid or too complex to compile; correct or simplify it")
-        return self._mask_after(request.tokens[request.output_start :])
+        return self._mask_after(self._matcher, request.tokens[request.output_start :])
 
-    def _mask_after(self, tokens: Sequence[int]) -> Mask:
+    def _mask_after(self, matcher: LLMatcher, tokens: Sequence[int]) -> Mask:
         for token in tokens:  # One call per token lets other threads take the GIL during a long replay.
-            self._matcher.consume_token(token)
-        bits = np.frombuffer(self._matcher.compute_bitmask(), np.uint8)
+            matcher.consume_token(token)
+        bits = np.frombuffer(matcher.compute_bitmask(), np.uint8)
         # Padded logits have no token, and `count` fills their places with zeros.
         allowed = np.unpackbits(bits, count=max(self._vocab, self._tokenizer.vocab_size), bitorder="little").view(bool)
         if np.count_nonzero(allowed) == 1:
-            self._correct_forced_token(allowed)
+            self._correct_forced_token(matcher, allowed)
         # The request decides which tokens end the output, not the tokenizer.
         allowed[self._tokenizer.eos_tokens] = False
-        if self._matcher.is_accepting():
+        if matcher.is_accepting():
             allowed[self._stop_ids] = True
         allowed = allowed[: self._vocab]
-        if self._matcher.is_error() or not allowed.any():
-            raise InvalidJobError("the grammar allows no next token, or is too complex to evaluate; simplify it")
+        if matcher.is_error() or not allowed.any():
+            raise InvalidJobError(NO_NEXT_TOKEN)
         return allowed
 
-    def _correct_forced_token(self, allowed: Mask) -> None:
+    def _correct_forced_token(self, matcher: LLMatcher, allowed: Mask) -> None:
         """Replace the only allowed token with the next byte of dictated text, if the grammar would reject that token.
 
         llguidance tokenizes text that a grammar dictates. The tokenizer may read an added token such as `<b>` into it,
         or normalize it, and the result then no longer matches the grammar.
         """
         token = int(allowed.argmax())
-        if not self._matcher.validate_tokens([token]) and (dictated := self._matcher.compute_ff_bytes()):
+        if not matcher.validate_tokens([token]) and (dictated := matcher.compute_ff_bytes()):
             allowed[token] = False
             allowed[self._tokenizer.tokenize_bytes(dictated[:1])] = True

@@ -411,6 +411,8 @@ class VllmEngine(Engine):
             coalesced_jobs=self._count(JobStage.FOLLOWING),
             preemptions=self.last_update.preemptions,
             prefilled_tokens=self.last_update.prefilled_rows,
+            draft_tokens=self.last_update.draft_tokens,
+            accepted_tokens=self.last_update.accepted_tokens,
         )
 
     def pending_calls(self) -> Collection[PendingCall]:

@@ -42,7 +42,6 @@ _REFUSED: Mapping[str, tuple[str, ...]] = {
     ),
     "only vLLM's own server can take a snapshot of its process": ("checkpoint_prepare_on_startup",),
     "LoRA adapters are not supported": ("enable_lora",),
-    "speculative decoding is not supported": ("speculative_config", "spec_method", "spec_model", "spec_tokens"),
     "a worker is one replica, so start more workers instead": ("data_parallel_size", "enable_elastic_ep"),
     "a model can be split only with --tensor-parallel-size, on one machine": (
         "pipeline_parallel_size",
@@ -53,6 +52,9 @@ _REFUSED: Mapping[str, tuple[str, ...]] = {
 }
 REFUSED_NAMES = tuple(name for names in _REFUSED.values() for name in names)
 _LOCAL_EXECUTORS = ("uni", "mp")
+# These keep only a request's tokens and a causal KV cache. `suffix` would draft from other tenants' answers.
+_SPECULATION_METHODS = ("ngram", "ngram_gpu", "mtp", "eagle", "eagle3", "draft_model")
+_EXACT_VERIFICATIONS = ("standard", "block")  # The others accept tokens that the model would not have chosen.
 
 
 def check_arguments(given: Mapping[str, Any], required: Mapping[str, Any]) -> None:
@@ -71,6 +73,19 @@ def check_arguments(given: Mapping[str, Any], required: Mapping[str, Any]) -> No
             raise _refusal(name, f"Segue needs it to be {value!r}, not {given[name]!r}")
     if given.get("distributed_executor_backend", "mp") not in _LOCAL_EXECUTORS:
         raise _refusal("distributed_executor_backend", "the ranks must be local processes ('uni' or 'mp')")
+
+
+def check_speculation(method: str | None, verification: str) -> None:
+    """Raise `HostStartError` unless Segue supports vLLM's resolved `method` and `rejection_sample_method`."""
+    for field, value, supported in (
+        ("method", method, _SPECULATION_METHODS),
+        ("rejection_sample_method", verification, _EXACT_VERIFICATIONS),
+    ):
+        if value not in supported:
+            raise HostStartError(
+                f"--speculative-config has the {field} {value!r}, which Segue does not support: "
+                f"use one of {', '.join(supported)}"
+            )
 
 
 def _refusal(name: str, reason: str) -> HostStartError:

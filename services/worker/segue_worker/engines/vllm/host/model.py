@@ -127,10 +127,7 @@ class PageContents(NamedTuple):
 
 def unstorable(feature: str, remedy: str = "choose another model") -> HostStartError:
     """Return the error that refuses a model because of `feature`."""
-    return HostStartError(
-        f"Segue cannot store the KV cache of a model with {feature}: {remedy}, "
-        "or put --engine remote in front of `vllm serve`"
-    )
+    return HostStartError(f"Segue cannot store the KV cache of a model with {feature}: {remedy}")
 
 
 def check_model(model: ModelFacts) -> None:
@@ -140,8 +137,7 @@ def check_model(model: ModelFacts) -> None:
     if model.load_format not in _SAFETENSORS_LOADERS:
         raise HostStartError(
             f"remove --load-format {model.load_format} from --vllm-args: "
-            "the fingerprint covers only weights that come from the model's safetensors files. "
-            "For other weights, put --engine remote in front of `vllm serve`"
+            "the fingerprint covers only weights that come from the model's safetensors files"
         )
     if "quantization_config_file" in model.config:
         raise unstorable(

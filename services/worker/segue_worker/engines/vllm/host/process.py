@@ -27,6 +27,7 @@ from typing import NoReturn
 
 from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, VLLM_VERSIONS, Channel, HostStartError, StartFailed
 
+_ALTERNATIVE = "Alternatively, run `vllm serve` yourself and use --engine remote, which stores no KV cache"
 _REQUIRED_ENVIRONMENT = {
     # All ranks are on this machine, and the ports that they open have no authentication.
     "VLLM_HOST_IP": "127.0.0.1",
@@ -52,7 +53,7 @@ def main(socket_fd: int, staging_fd: int) -> NoReturn:
 
         server = Server(worker, start, staging_fd, directory)
     except HostStartError as error:
-        worker.send(StartFailed(str(error)))
+        worker.send(StartFailed(f"{error}. {_ALTERNATIVE}"))
     except Exception as error:
         traceback.print_exc()
         worker.send(StartFailed(f"{type(error).__name__}: {error}"))
@@ -71,8 +72,7 @@ def check_version() -> None:
         raise HostStartError(f"vLLM is not installed for {sys.executable}: {remedy}") from None
     if version.partition("+")[0] not in VLLM_VERSIONS:
         raise HostStartError(
-            f"{sys.executable} has vLLM {version}, but Segue supports only {' and '.join(VLLM_VERSIONS)}: {remedy}, "
-            "or put --engine remote in front of this version's `vllm serve`"
+            f"{sys.executable} has vLLM {version}, but Segue supports only {' and '.join(VLLM_VERSIONS)}: {remedy}"
         )
 
 

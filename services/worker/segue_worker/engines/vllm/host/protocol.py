@@ -174,7 +174,7 @@ class StartFailed:
 
 
 class HostStartError(Exception):
-    """Raised in the host or a rank to refuse a configuration. Its text becomes `StartFailed.message`."""
+    """Raised in the host or a rank to refuse a configuration. The host adds a pointer to `--engine remote`."""
 
 
 def slot_bytes(layout: Layout) -> int:
@@ -369,6 +369,8 @@ class Update:
         free_blocks: Blocks that no job, pin or copy uses, whether or not they hold cached pages.
         preemptions: Requests that vLLM has preempted since it started. Admission should keep this at zero.
         prefilled_rows: Input tokens that vLLM has computed since it started.
+        draft_tokens: Tokens that speculation has proposed since then.
+        accepted_tokens: Those of them that the model has confirmed.
     """
 
     events: tuple[Event, ...]
@@ -377,6 +379,8 @@ class Update:
     free_blocks: int
     preemptions: int
     prefilled_rows: int
+    draft_tokens: int = 0
+    accepted_tokens: int = 0
 
 
 # --- Framing ---

@@ -31,7 +31,9 @@ from segue_worker.engines.vllm.host.internals.requests import (
     eos_token_ids,
     prepare_sampling,
     read_output,
+    speculates_on_v1,
 )
+from segue_worker.engines.vllm.host.internals.speculation import DraftCounter
 from segue_worker.engines.vllm.host.masks import JobMasks
 from segue_worker.engines.vllm.host.protocol import Ended, Output, Submit
 
@@ -49,7 +51,11 @@ _MAX_BIAS = 1e6  # An infinite bias would turn masked logits into NaN.
 
 
 class Translator:
-    """Converts between the protocol and one started engine core."""
+    """Converts between the protocol and one started engine core.
+
+    Attributes:
+        drafts: The counts of draft tokens so far.
+    """
 
     def __init__(self, config: Any, core: Any, tokenizer: Path | None) -> None:
         model = config.model_config
@@ -58,6 +64,8 @@ class Translator:
         self._tokenizer = load_grammar_tokenizer(Path(model.model), eos_token_ids(config), tokenizer)
         # With a thread per lane, one slow grammar does not delay the masks of other jobs.
         self._grammar_threads = ThreadPoolExecutor(config.scheduler_config.max_num_seqs, thread_name_prefix="grammar")
+        self._speculates_on_v1 = speculates_on_v1(config)
+        self.drafts = DraftCounter(core)
         prepare_sampling(config, core)
 
     def request(self, submit: Submit) -> JobRequest:
@@ -77,7 +85,9 @@ class Translator:
             choice_index=submit.choice_index,
         )
         self._validate(request)
-        return JobRequest(request, _sampling_parameters(request, self._vocab), self._masks(request))
+        job = JobRequest(request, _sampling_parameters(request, self._vocab), self._masks(request))
+        job.on_v1 = self._speculates_on_v1
+        return job
 
     def output(self, submit: Submit, output: Any) -> Output:
         """Convert an `EngineCoreOutput` that has tokens."""
@@ -115,6 +125,11 @@ class Translator:
         validate_prompt_logprobs(request)
         if sampling.grammar:
             validate_grammar(request, self._tokenizer)
+        if self._speculates_on_v1 and (sampling.logit_bias or (sampling.min_p and sampling.temperature)):
+            raise InvalidJobError(
+                "this worker speculates on vLLM's V1 model runner, which cannot apply min_p or logit_bias; "
+                "set min_p to 0 and leave logit_bias out"
+            )
         if (count := len(sampling.logit_bias)) > (limit := MAX_NUM_LOGIT_BIAS_TOKENS):
             raise InvalidJobError(f"logit_bias has {count} entries; use at most {limit}")
         if sampling.min_tokens and (count := len(request.stop_token_ids)) > (limit := MAX_NUM_STOP_TOKEN_IDS):

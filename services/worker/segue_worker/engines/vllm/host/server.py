@@ -238,8 +238,9 @@ class Server:
             return
         events, self._events = tuple(self._events), []
         cached, evicted = self._pages.take_changes()
-        free_blocks, preemptions = self._core.pool.free_blocks, self._core.preemptions
-        self._worker.send(protocol.Update(events, cached, evicted, free_blocks, preemptions, self._prefilled_rows))
+        drafts = self._translator.drafts
+        counts = self._core.preemptions, self._prefilled_rows, drafts.draft_tokens, drafts.accepted_tokens
+        self._worker.send(protocol.Update(events, cached, evicted, self._core.pool.free_blocks, *counts))
 
     def _end_jobs(self) -> None:
         for job in [job for job in self._ending if not job.steps_in_flight]:

@@ -224,7 +224,7 @@ class CacheTest(unittest.TestCase):
             "SinkFullAttention": attention("SinkFullAttention", sink_len=32),
             "--no-swa-bounded-replay": replayed,
         }.items():
-            with self.subTest(name), self.assertRaisesRegex(HostStartError, f"{name}.*--engine remote"):
+            with self.subTest(name), self.assertRaisesRegex(HostStartError, f"{name}"):
                 Cache([layer]).start()
 
 

@@ -32,7 +32,7 @@ class StartupTest(unittest.TestCase):
         assert not model.supports_multimodal_inputs
 
     def test_an_argument_that_vllm_lacks_is_an_error(self) -> None:
-        with self.assertRaisesRegex(HostStartError, r"has no AsyncEngineArgs\.renamed.*--engine remote"):
+        with self.assertRaisesRegex(HostStartError, r"has no AsyncEngineArgs\.renamed"):
             configure(renamed=True)
 
     def test_a_request_attribute_that_vllm_lacks_is_an_error(self) -> None:

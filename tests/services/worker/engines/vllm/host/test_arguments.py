@@ -2,7 +2,7 @@
 
 import pytest
 
-from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
+from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments, check_speculation
 from segue_worker.engines.vllm.host.protocol import HostStartError
 
 
@@ -22,3 +22,13 @@ def test_other_arguments_and_required_values_are_accepted() -> None:
 def test_a_refusal_names_the_argument_and_the_reason(name: str, value: object, message: str) -> None:
     with pytest.raises(HostStartError, match=message):
         check_arguments({name: value}, REQUIRED)
+
+
+@pytest.mark.parametrize(
+    ("method", "verification", "refused"),
+    [("suffix", "standard", "suffix"), ("medusa", "standard", "medusa"), ("mtp", "synthetic", "synthetic")],
+)
+def test_unsupported_speculation_is_refused_by_name(method: str, verification: str, refused: str) -> None:
+    check_arguments({"speculative_config": {"method": method}}, REQUIRED)
+    with pytest.raises(HostStartError, match=f"'{refused}', which Segue does not support: use one of"):
+        check_speculation(method, verification)

@@ -53,7 +53,7 @@ def fingerprint(folder: Path, *groups: CacheGroupFacts, **changes) -> str:
     ],
 )
 def test_refusals_name_their_cause(changes: dict, message: str) -> None:
-    with pytest.raises(HostStartError, match=f"{message}.*--engine remote"):
+    with pytest.raises(HostStartError, match=f"{message}"):
         check_model(replace(MODEL, **changes))
 
 

@@ -36,7 +36,8 @@ def install_vllm(folder: Path, version: str) -> dict[str, str]:
 
 def test_another_version_is_refused(tmp_path: Path) -> None:
     with running_host(sys.executable, install_vllm(tmp_path, "0.99.0")) as host:
-        assert f"has vLLM 0.99.0, but Segue supports only {VLLM_VERSION}" in host.start(tmp_path).message
+        message = host.start(tmp_path).message
+    assert f"has vLLM 0.99.0, but Segue supports only {VLLM_VERSION}" in message and "--engine remote" in message
 
 
 def test_flashinfer_finds_its_packaged_kernels_in_a_writable_folder(tmp_path: Path) -> None:

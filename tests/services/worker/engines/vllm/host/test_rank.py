@@ -172,7 +172,7 @@ def test_the_self_test_finds_wrong_byte_ranges(monkeypatch, wrong_runs, problem:
     correct = runs_of
     monkeypatch.setattr(rank, "runs_of", lambda view: wrong_runs(correct(view)))
     monkeypatch.setitem(globals(), "runs_of", rank.runs_of)
-    with pytest.raises(HostStartError, match=f"self-test.*{problem}.*--engine remote"):
+    with pytest.raises(HostStartError, match=f"self-test.*{problem}"):
         round_trip([allocate("LHBNC")])
 
 

@@ -24,7 +24,7 @@ from segue_worker.engines.vllm.host import protocol
 from segue_worker.models.tiny import VOCAB
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.vllm.host.driver import Host, running_host
-from tests.support.engines import VLLM_032_V1, VLLM_032_V2, VLLM_BLOCK_SIZE, vllm_settings
+from tests.support.engines import VLLM_035, VLLM_BLOCK_SIZE, VLLM_BUILDS, vllm_settings
 from tests.support.random_models import write_random_model
 
 pytestmark = pytest.mark.vllm
@@ -34,6 +34,7 @@ EOS = 1
 PROMPT = tuple(random.Random(0).choices(range(6, VOCAB), k=STEP_TOKENS + 12))  # Its prefill takes two steps.
 PENALIZED = Sampling(repetition_penalty=1.5, presence_penalty=1.0, frequency_penalty=1.5)
 Logits = Callable[[Sequence[int]], torch.Tensor]
+BUILDS = [pytest.param(build, marks=() if build == VLLM_035 else pytest.mark.slow) for build in VLLM_BUILDS]
 job_ids = itertools.count(1)
 
 
@@ -84,7 +85,7 @@ def logits(folder: Path) -> Logits:
     return lambda tokens: model(torch.tensor([tokens])).logits[0].detach()
 
 
-@pytest.fixture(scope="module", params=[VLLM_032_V2, pytest.param(VLLM_032_V1, marks=pytest.mark.slow)], ids=str)
+@pytest.fixture(scope="module", params=BUILDS, ids=str)
 def host(request: pytest.FixtureRequest, folder: Path) -> Iterator[Host]:
     limits = {"max_context": CONTEXT, "lanes": LANES, "max_num_batched_tokens": STEP_TOKENS, "kv_cache_bytes": "64MiB"}
     settings = WorkerSettings(**vllm_settings() | limits, threads=1)

@@ -21,6 +21,7 @@ from vllm.v1.request import Request
 from segue_worker.engines.vllm.host.arguments import REFUSED_NAMES
 from segue_worker.engines.vllm.host.internals import versions
 from segue_worker.engines.vllm.host.internals.names import require
+from segue_worker.engines.vllm.host.internals.speculation import configure_speculation
 from segue_worker.engines.vllm.host.protocol import HostStartError
 
 
@@ -48,16 +49,18 @@ def create_config(arguments: Mapping[str, Any]) -> Any:
     require(engine_args, *{*arguments, *REFUSED_NAMES} - versions.ABSENT_ARGUMENTS)
     versions.keep_text_only()
     try:
-        return engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
+        config = engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
     except ValidationError as error:
         problems = ((*map(str, found["loc"]), found["msg"].removeprefix("Value error, ")) for found in error.errors())
         raise HostStartError("; ".join(map(": ".join, problems))) from None
+    configure_speculation(config)
+    return config
 
 
 def check_assigned_names() -> None:
     """Raise `HostStartError` unless vLLM has the attributes that the host sets on requests and the connector."""
     request = Request("0", [0], SamplingParams(structured_outputs=StructuredOutputsParams(grammar="unused")), None)
-    require(request, "_block_hasher", "next_decode_eligible_step", "prefill_stats")
+    require(request, "_block_hasher", "next_decode_eligible_step", "prefill_stats", "spec_token_ids")
     require(request.structured_output_request, "grammar")
     require(KVConnectorBase_V1, "has_pending_block_frees")
 

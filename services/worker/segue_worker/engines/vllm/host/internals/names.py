@@ -47,6 +47,5 @@ def overrides(*, adds: tuple[str, ...] = ()) -> Callable[[_Class], _Class]:
 
 def _missing(owner: str, name: str) -> HostStartError:
     return HostStartError(
-        f"this build of vLLM has no {owner}.{name}, which Segue depends on: install an unmodified "
-        f"vllm=={VLLM_VERSION}, or put --engine remote in front of this build's `vllm serve`"
+        f"this build of vLLM has no {owner}.{name}, which Segue depends on: install an unmodified vllm=={VLLM_VERSION}"
     )

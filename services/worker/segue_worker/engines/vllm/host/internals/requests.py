@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from vllm.exceptions import VLLMValidationError
 from vllm.sampling_params import SamplingParams, StructuredOutputsParams
@@ -14,7 +14,8 @@ from vllm.v1.engine import FinishReason as VllmFinishReason
 from vllm.v1.request import Request, RequestStatus
 
 from segue.controller.protocol import FinishReason, GenerationRequest
-from segue_worker.engines.vllm.host.internals.versions import uses_v1_runner
+from segue_worker.engines.vllm.host.internals.names import patch
+from segue_worker.engines.vllm.host.internals.versions import mask_rows, uses_v1_runner
 from segue_worker.engines.vllm.host.masks import JobMasks
 
 # The sizes of the buffers in vllm.v1.worker.gpu.sample.logit_bias, which must not be imported before a rank starts.
@@ -29,6 +30,8 @@ _FINISH_REASONS = {
 
 class JobRequest(Request):  # type: ignore[misc]
     """A request that may already have output, and whose grammar Segue evaluates."""
+
+    on_v1 = False  # Whether it runs on an engine that `speculates_on_v1`.
 
     def __init__(self, request: GenerationRequest, parameters: Mapping[str, Any], masks: JobMasks | None) -> None:
         prompt, output = list(request.tokens[: request.output_start]), list(request.tokens[request.output_start :])
@@ -62,6 +65,19 @@ class JobRequest(Request):  # type: ignore[misc]
     def next_decode_eligible_step(self, _step: int) -> None:
         """Ignore vLLM's own value, which matters only to pipeline parallelism."""
 
+    @property
+    def spec_token_ids(self) -> list[int]:
+        """The draft tokens for the next step, each of which needs a mask."""
+        if self.masks and self.masks.is_slow:
+            return []
+        if self.on_v1 and (missing := self.sampling_params.min_tokens - self.num_output_tokens) > 0:
+            return self._drafts[: missing - 1]  # After more drafts, V1 would forbid a stop token that is due.
+        return self._drafts
+
+    @spec_token_ids.setter
+    def spec_token_ids(self, drafts: list[int]) -> None:
+        self._drafts = drafts
+
 
 def has_tokens(output: Any) -> bool:
     """Return whether an `EngineCoreOutput` has tokens, other than one that a failed grammar rejected."""
@@ -78,12 +94,35 @@ def eos_token_ids(config: Any) -> list[int]:
     return [ids] if isinstance(ids, int) else list(ids or ())
 
 
+def speculates_on_v1(config: Any) -> bool:
+    """Return whether the V1 model runner speculates, and so ignores `min_p` and `logit_bias` in all requests."""
+    return uses_v1_runner(config) and config.speculative_config is not None
+
+
 def prepare_sampling(config: Any, core: Any) -> None:
     """Make a started engine core accept `JobRequest`s."""
-    shape = (config.scheduler_config.max_num_seqs, math.ceil(config.model_config.get_vocab_size() / 32))
-    core.structured_output_manager._grammar_bitmask = torch.zeros(shape, dtype=torch.int32, device="cpu")
+    patch(core.structured_output_manager, "grammar_bitmask", _BitmaskBuilder(config))
     if uses_v1_runner(config):
         core.collective_rpc(_make_v1_resumable)
+
+
+class _BitmaskBuilder:
+    """Collects a step's grammar masks. vLLM's own method would compute those of all draft tokens one after another."""
+
+    def __init__(self, config: Any) -> None:
+        self._max_drafts: int = config.num_speculative_tokens
+        rows = config.scheduler_config.max_num_seqs * (1 + self._max_drafts)
+        self._bitmask = np.zeros((rows, math.ceil(config.model_config.get_vocab_size() / 32)), np.int32)
+
+    def __call__(self, requests: Mapping[str, Any], ids: Sequence[str], drafts: Mapping[str, Sequence[int]]) -> Any:
+        jobs = [(requests[request_id].masks, drafts.get(request_id, ())) for request_id in ids]
+        for masks, tokens in jobs:
+            masks.begin_step(tokens)
+        end = 0
+        for masks, tokens in jobs:
+            start, end = end, end + mask_rows(len(tokens), self._max_drafts)
+            masks.fill_rows(self._bitmask[start:end])
+        return self._bitmask[:end]
 
 
 def _make_v1_resumable(worker: Any) -> None:
@@ -95,21 +134,22 @@ def _make_v1_resumable(worker: Any) -> None:
     from vllm.v1.worker import gpu_model_runner
 
     runner, request_state = worker.model_runner, gpu_model_runner.CachedRequestState
-    draw = runner.sampler.sample
+    sample = runner._sample
 
     def resumed_state(**fields: Any) -> Any:
         output = list(fields["sampling_params"].extra_args["earlier_output"])
         return request_state(**fields | {"output_token_ids": output, "generator": None})
 
-    def draw_by_position(logits: Any, metadata: Any) -> Any:
+    def sample_by_position(logits: Any, drafts: Any) -> Any:
         generators = {
             row: torch.Generator(logits.device).manual_seed(state.sampling_params.seed + state.num_tokens)
             for row, state in enumerate(map(runner.requests.__getitem__, runner.input_batch.req_ids))
             if state.sampling_params.temperature
         }
-        return draw(logits, replace(metadata, generators=generators))
+        patch(runner.input_batch.sampling_metadata, "generators", generators)
+        return sample(logits, drafts)
 
-    gpu_model_runner.CachedRequestState = resumed_state
-    runner.sampler.sample = draw_by_position
+    patch(gpu_model_runner, "CachedRequestState", resumed_state)
+    patch(runner, "_sample", sample_by_position)
     # Otherwise the first request for logprobs stops every job while a C++ compiler runs.
-    sampler_module.batched_count_greater_than = sampler_module.batched_count_greater_than.__wrapped__
+    patch(sampler_module, "batched_count_greater_than", sampler_module.batched_count_greater_than.__wrapped__)

@@ -56,3 +56,22 @@ def cache_group(group: Any) -> CacheGroup:
     manager = KVCacheSpecRegistry.get_manager_class(first, group.role).__name__
     window = first.sliding_window if manager == "SlidingWindowManager" else None
     return CacheGroup(manager, shared.block_size, window, shared.prefix_cacheable, specs)
+
+
+def mask_rows(drafts: int, max_drafts: int) -> int:
+    """Return how many rows of a step's grammar bitmask belong to a request that has this many draft tokens."""
+    return 1 + (drafts if _IS_0_32 else max_drafts)
+
+
+def reuse_whole_pages_with_drafter(config: Any) -> None:
+    """Make the prefix cache treat a model with an EAGLE or MTP drafter like any other, before the engine starts.
+
+    Such a drafter's KV cache at a position depends on the next token. So 0.32 drops the last block of a hit, and 0.35
+    hashes a block together with the tokens after it. Segue needs a hit to be exactly the pages that it has pinned, and
+    a recurrent state exists only at their end. The price is a stale entry in the drafter's cache where a reused prefix
+    continues differently, which can make a draft worse but cannot change the output.
+    """
+    if _IS_0_32:
+        patch(config.speculative_config, "disable_eagle_block_drop", True)
+    else:
+        patch(config, "num_hash_lookahead_tokens", 0)

@@ -1,0 +1,37 @@
+"""Speculative decoding: the configurations that Segue supports, and the counts of draft tokens."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from segue_worker.engines.vllm.host.arguments import check_speculation
+from segue_worker.engines.vllm.host.internals.names import patch
+from segue_worker.engines.vllm.host.internals.versions import reuse_whole_pages_with_drafter, uses_v1_runner
+from segue_worker.engines.vllm.host.protocol import HostStartError
+
+
+def configure_speculation(config: Any) -> None:
+    """Adapt a `VllmConfig` before the engine starts. Raise `HostStartError` if Segue cannot speculate that way."""
+    speculation = config.speculative_config
+    if speculation is None:
+        return
+    check_speculation(speculation.method, speculation.rejection_sample_method)
+    # That runner is unsafe in either case for a job that sits out a step, or for a step without drafts.
+    if uses_v1_runner(config) and (config.scheduler_config.async_scheduling or config.model_config.is_hybrid):
+        raise HostStartError(
+            "on vLLM's V1 model runner, speculative decoding needs --no-async-scheduling and a model without "
+            "recurrent state: remove --speculative-config from --vllm-args, or use a newer vLLM"
+        )
+    reuse_whole_pages_with_drafter(config)
+
+
+class DraftCounter:
+    """Counts the draft tokens that a started engine core has verified, and those that it has accepted."""
+
+    def __init__(self, core: Any) -> None:
+        self.draft_tokens = self.accepted_tokens = 0
+        patch(core.scheduler, "make_spec_decoding_stats", self._count)
+
+    def _count(self, _stats: Any, *, num_draft_tokens: int, num_accepted_tokens: int, **_: Any) -> None:
+        self.draft_tokens += num_draft_tokens
+        self.accepted_tokens += num_accepted_tokens

@@ -1,0 +1,222 @@
+"""With speculation, greedy answers equal those of an engine without it, whatever else a request asks for."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from llguidance import LLMatcher
+from safetensors.torch import load_file, save_file
+from transformers import AutoModelForCausalLM
+
+from segue.controller.protocol import FinishReason, Sampling
+from segue_worker.engines.grammar import load_grammar_tokenizer
+from segue_worker.engines.vllm.factory import host_environment, vllm_arguments
+from segue_worker.engines.vllm.host import protocol
+from segue_worker.settings import WorkerSettings
+from tests.services.worker.engines.vllm.host.driver import Host, running_host
+from tests.services.worker.engines.vllm.host.test_sampling import BUILDS, EOS, PROMPT, Job, submit
+from tests.support.engines import (
+    VLLM_032_V1,
+    VLLM_032_V2,
+    VLLM_035,
+    VLLM_BLOCK_SIZE,
+    VllmBuild,
+    distinct,
+    ngram_arguments,
+    vllm_settings,
+)
+from tests.support.random_models import FULL_ATTENTION_MODEL, write_random_model
+
+pytestmark = pytest.mark.vllm
+slow = pytest.mark.slow
+
+CONTEXT = 256
+STOP = {"stop_token_ids": (EOS,)}
+# The drafts after a full cycle are right, unless the model chooses the other of 13 and 14.
+CYCLE = Sampling(grammar="start: (<[10]> <[11]> <[12]> <[13-14]>){6}")
+FEW_TOKENS = Sampling(grammar="start: <[10-12]>{40}")
+PENALTIES = {"repetition_penalty": 1.3, "presence_penalty": 0.5, "frequency_penalty": 0.8}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return write_random_model(tmp_path_factory.mktemp("model"), **FULL_ATTENTION_MODEL)
+
+
+@contextmanager
+def started_host(folder: Path, build: VllmBuild, arguments: str) -> Iterator[Host]:
+    limits = {"max_context": CONTEXT, "lanes": 4, "max_num_batched_tokens": 128, "kv_cache_bytes": "16MiB"}
+    settings = WorkerSettings(**vllm_settings(arguments, build=build) | limits, threads=1)
+    with running_host(build.python, host_environment(settings, os.environ)) as host:
+        host.start(folder, " ".join(vllm_arguments(settings)))
+        yield host
+
+
+@pytest.fixture(scope="module", params=BUILDS, ids=str)
+def build(request: pytest.FixtureRequest) -> VllmBuild:
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def host(build: VllmBuild, folder: Path) -> Iterator[Host]:
+    # Only under this name does 0.32 combine the method with async scheduling.
+    method = "ngram_gpu" if (build.version, build.runner) == ("0.32", "v2") else "ngram"
+    with started_host(folder, build, ngram_arguments(method)) as host:
+        assert isinstance(host.ready, protocol.Ready), host.ready
+        yield host
+
+
+@pytest.fixture(scope="module")
+def plain(folder: Path) -> Iterator[Host]:
+    """The reference, which does not speculate."""
+    with started_host(folder, VLLM_032_V1, "") as host:
+        assert isinstance(host.ready, protocol.Ready), host.ready
+        yield host
+
+
+def accepted(job: Job) -> int:
+    return len(job.tokens) - len(job.outputs)
+
+
+def test_a_job_with_a_schema_resumes_and_drafts_from_its_earlier_output(host: Host, folder: Path) -> None:
+    item = {"enum": ["left wing", "left wheel"]}
+    schema = {"type": "array", "items": item, "minItems": 5, "maxItems": 5}
+    sampling = Sampling(grammar=LLMatcher.grammar_from_json_schema(schema, {"whitespace_flexible": False}))
+    whole = submit(host, sampling, 100, **STOP)
+    assert len(json.loads(load_grammar_tokenizer(folder, [EOS]).decode_str(list(whole.tokens[:-1])))) == 5
+    cut = len(whole.tokens) * 3 // 5
+    resumed = submit(host, sampling, 100, whole.tokens[:cut], **STOP)
+    assert resumed.tokens == whole.tokens[cut:]
+    assert accepted(whole) and any(len(output.tokens) > 1 for output in resumed.outputs[:3])
+    assert host.wait(protocol.Started, job=resumed.id).cached_tokens > len(PROMPT)
+    counts = host.updates[-1]
+    assert counts.draft_tokens > counts.accepted_tokens >= accepted(whole) + accepted(resumed)
+
+
+@slow
+def test_penalties_count_earlier_output_and_accepted_drafts(host: Host, plain: Host) -> None:
+    sampling = replace(FEW_TOKENS, **PENALTIES)
+    expected, unpenalized = (submit(plain, each, 30, **STOP).tokens for each in (sampling, FEW_TOKENS))
+    jobs = {cut: submit(host, sampling, 30 - cut, expected[:cut], **STOP) for cut in (0, 11)}
+    free = submit(host, Sampling(**PENALTIES), 8)
+    assert expected != unpenalized
+    for cut, job in jobs.items():
+        assert job.tokens == expected[cut:] and accepted(job)
+    assert free.tokens == submit(plain, Sampling(**PENALTIES), 8).tokens
+
+
+@slow
+def test_every_token_of_a_step_has_its_own_logprobs(host: Host, plain: Host) -> None:
+    def scores(job: Job) -> list[float]:
+        entries = [entry for output in job.outputs for entry in output.logprobs]
+        assert len(entries) == len(job.tokens)
+        prompt = job.outputs[0].prompt_logprobs
+        values = (value for entry in entries for value in (entry.logprob, *entry.top_logprobs))
+        return [*prompt.logprobs, *prompt.top_logprobs, *values]
+
+    samplings = [replace(FEW_TOKENS, logprobs=3, prompt_logprobs=2), replace(CYCLE, logprobs=1)]
+    jobs = [submit(host, sampling, 19, **STOP) for sampling in samplings]
+    for sampling, job in zip(samplings, jobs, strict=True):
+        assert scores(job) == pytest.approx(scores(submit(plain, sampling, 19, **STOP)), abs=1e-3)
+        assert accepted(job)
+
+
+@slow
+def test_a_limit_or_a_stop_token_cuts_accepted_drafts_short(host: Host) -> None:
+    sampling, earlier = Sampling(grammar="start: (<[10]> <[11]> <[12]> <[13]> <[14]>)+", logprobs=1), (*range(10, 15),)
+    limited = submit(host, replace(sampling, min_tokens=99), 3, earlier * 2, **STOP)
+    stopped = submit(host, replace(sampling, min_tokens=99), 9, earlier * 2, stop_token_ids=(12,))
+    for job, reason in ((limited, FinishReason.LENGTH), (stopped, FinishReason.STOP)):
+        assert [output.tokens for output in job.outputs] == [(10,), (11, 12)]
+        assert (job.ended.finish_reason, len(job.outputs[1].logprobs)) == (reason, 2)
+
+
+@slow
+@pytest.mark.parametrize("least", [13, 14, 15])
+def test_min_tokens_ends_among_the_drafts(host: Host, plain: Host, least: int) -> None:
+    sampling = Sampling(grammar="start: <[10]>+", min_tokens=least)
+    # These are the tokens that the model prefers to 10 somewhere.
+    fields = {"earlier": (10,) * 9, "stop_token_ids": tuple(range(100, 228))}
+    job = submit(host, sampling, 20, **fields)
+    assert job.tokens == submit(plain, sampling, 20, **fields).tokens
+    assert len(job.tokens) == least - 9 + 1 and accepted(job)
+
+
+@slow
+def test_min_p_and_the_bias_apply_to_drafts_or_are_refused(host: Host, plain: Host, build: VllmBuild) -> None:
+    biased = Sampling(logit_bias=((10, 60.0), (11, 59.0)), frequency_penalty=0.5)
+    narrow = replace(FEW_TOKENS, temperature=2.0, min_p=1.0)
+    jobs = [submit(host, sampling, 20, **STOP) for sampling in (biased, narrow)]
+    for job, reference in zip(jobs, (biased, FEW_TOKENS), strict=True):
+        if build.runner == "v1":
+            assert job.ended.invalid and "min_p or logit_bias" in job.ended.error
+        else:
+            assert job.tokens == submit(plain, reference, 20, **STOP).tokens and accepted(job)
+
+
+@slow
+def test_a_sampled_answer_repeats_and_keeps_its_grammar_when_it_resumes(host: Host) -> None:
+    sampling = replace(CYCLE, temperature=2.0, seed=5)
+    first = submit(host, sampling, 40, **STOP)
+    assert accepted(first) and submit(host, sampling, 40, **STOP).tokens == first.tokens
+    tokens = first.tokens[:10] + submit(host, sampling, 40, first.tokens[:10], **STOP).tokens
+    assert [min(token, 13) for token in tokens] == [10, 11, 12, 13] * 6 + [EOS]
+
+
+@slow
+def test_a_job_whose_input_is_cached_but_for_one_token_joins_a_batch(host: Host, plain: Host) -> None:
+    """vLLM pads the first step of such a job with drafts that do not exist."""
+    expected = submit(plain, CYCLE, 40, **STOP).tokens
+    cut = 2 * VLLM_BLOCK_SIZE + 1 - len(PROMPT)
+    assert submit(host, CYCLE, 40, **STOP).tokens == expected
+    other = submit(host, Sampling(), CONTEXT - len(PROMPT))
+    host.wait(protocol.Output, job=other.id)
+    job = submit(host, CYCLE, 40, expected[:cut], **STOP)
+    assert job.tokens == expected[cut:]
+    assert host.wait(protocol.Started, job=job.id).cached_tokens == len(PROMPT) + cut - 1
+    host.send(protocol.Cancel(other.id))
+    assert other.ended
+
+
+@slow
+def test_drafts_stop_at_the_end_of_the_context(host: Host) -> None:
+    earlier = (10,) * (CONTEXT - len(PROMPT) - 7)
+    job = submit(host, Sampling(grammar="start: <[10]>+", min_tokens=CONTEXT), 7, earlier, **STOP)
+    assert (job.tokens, job.ended.finish_reason) == ((10,) * 7, FinishReason.LENGTH) and accepted(job)
+
+
+@slow
+def test_a_grammar_that_fails_in_mid_answer_ends_only_its_job(host: Host, plain: Host, folder: Path) -> None:
+    other = submit(host, CYCLE, 40, **STOP)
+    job = submit(host, Sampling(grammar='start: /[01]/ loop\nloop: "a" loop'), 20, **STOP)
+    assert job.ended.invalid and "grammar" in job.ended.error
+    text = load_grammar_tokenizer(folder, [EOS]).decode_str([token for each in job.outputs for token in each.tokens])
+    assert re.fullmatch("[01]a*", text), "the failed step's tokens must be dropped"
+    assert other.tokens == submit(plain, CYCLE, 40, **STOP).tokens
+
+
+@slow
+@pytest.mark.parametrize("drafting_build", distinct(VLLM_035, VLLM_032_V2), ids=str)
+def test_eagle_reuses_every_cached_page_and_keeps_the_output(tmp_path: Path, drafting_build: VllmBuild) -> None:
+    folder = write_random_model(tmp_path / "model")
+    head = write_random_model(tmp_path / "head", num_hidden_layers=1)
+    tensors = load_file(head / "model.safetensors")
+    layer = {name.removeprefix("model."): tensor.clone() for name, tensor in tensors.items() if ".layers." in name}
+    del layer["layers.0.input_layernorm.weight"]
+    save_file(layer | {"fc.weight": torch.eye(128).repeat(1, 2)}, head / "model.safetensors")
+    with started_host(folder, drafting_build, f"--spec-method=eagle --spec-model={head} --spec-tokens=2") as host:
+        assert isinstance(host.ready, protocol.Ready), host.ready
+        whole = submit(host, Sampling(), 12).tokens
+        resumed = submit(host, Sampling(), 7, whole[:5])
+        assert resumed.tokens == whole[5:] and host.updates[-1].draft_tokens
+        assert host.wait(protocol.Started, job=resumed.id).cached_tokens == len(PROMPT) + 4 == 2 * VLLM_BLOCK_SIZE
+    logits = AutoModelForCausalLM.from_pretrained(folder)(torch.tensor([PROMPT + whole])).logits[0]
+    assert tuple(logits[len(PROMPT) - 1 : -1].argmax(1).tolist()) == whole
