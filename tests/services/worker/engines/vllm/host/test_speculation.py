@@ -163,6 +163,14 @@ def test_min_p_and_the_bias_apply_to_drafts_or_are_refused(host: Host, plain: Ho
 
 
 @slow
+def test_each_job_of_a_batch_truncates_its_drafts_in_its_own_way(host: Host, plain: Host) -> None:
+    narrow = [replace(FEW_TOKENS, temperature=2.0, top_k=1), replace(FEW_TOKENS, temperature=1.5, top_p=1e-6)]
+    jobs = [submit(host, sampling, 20, **STOP) for sampling in (*narrow, FEW_TOKENS)]
+    expected = submit(plain, FEW_TOKENS, 20, **STOP).tokens
+    assert all(job.tokens == expected and accepted(job) for job in jobs)
+
+
+@slow
 def test_a_sampled_answer_repeats_and_keeps_its_grammar_when_it_resumes(host: Host) -> None:
     sampling = replace(CYCLE, temperature=2.0, seed=5)
     first = submit(host, sampling, 40, **STOP)

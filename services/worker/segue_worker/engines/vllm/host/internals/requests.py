@@ -130,6 +130,7 @@ def _make_v1_resumable(worker: Any) -> None:
 
     It assumes that a new request has no output, and gives it a generator that depends on all earlier draws.
     """
+    from vllm.v1.sample import rejection_sampler
     from vllm.v1.sample import sampler as sampler_module
     from vllm.v1.worker import gpu_model_runner
 
@@ -147,8 +148,15 @@ def _make_v1_resumable(worker: Any) -> None:
             if state.sampling_params.temperature
         }
         patch(runner.input_batch.sampling_metadata, "generators", generators)
-        return sample(logits, drafts)
+        # The rejection sampler raises for top-k in a step that has no draft tokens.
+        return sample(logits, drafts if drafts is not None and drafts.max_spec_len else None)
 
+    def for_each_draft(values: Any, ends: Any, count: int, replace_from: int = 0, replace_to: int = 0) -> Any:
+        drafts = ends.diff(prepend=ends.new_zeros(1))
+        return values.masked_fill(values == replace_from, replace_to).repeat_interleave(drafts, output_size=count)
+
+    # On a CPU, vLLM's function leaves the temperature, top-k and top-p of draft tokens uninitialized.
+    patch(rejection_sampler, "expand_batch_to_tokens", for_each_draft)
     patch(gpu_model_runner, "CachedRequestState", resumed_state)
     patch(runner, "_sample", sample_by_position)
     # Otherwise the first request for logprobs stops every job while a C++ compiler runs.

@@ -16,12 +16,9 @@ def configure_speculation(config: Any) -> None:
     if speculation is None:
         return
     check_speculation(speculation.method, speculation.rejection_sample_method)
-    # That runner is unsafe in either case for a job that sits out a step, or for a step without drafts.
-    if uses_v1_runner(config) and (config.scheduler_config.async_scheduling or config.model_config.is_hybrid):
-        raise HostStartError(
-            "on vLLM's V1 model runner, speculative decoding needs --no-async-scheduling and a model without "
-            "recurrent state: remove --speculative-config from --vllm-args, or use a newer vLLM"
-        )
+    # That runner keeps drafts only for the previous batch, and a job sits out steps while it waits for its grammar.
+    if uses_v1_runner(config) and config.scheduler_config.async_scheduling:
+        raise HostStartError("to speculate on vLLM's V1 model runner, add --no-async-scheduling to --vllm-args")
     reuse_whole_pages_with_drafter(config)
 
 
