@@ -64,7 +64,8 @@ def test_six_cache_groups_become_two_layer_groups() -> None:
 
 def test_a_page_spans_the_blocks_of_all_groups_including_those_that_are_not_stored() -> None:
     description = describe_model(MODEL, [group(128, 64), group(None, 96, names=()), group(None, 32)])
-    assert description.cache_groups == {"full-raw-p192-b6144": (2,), "w128-raw-p192-b3072": (0,)}
+    # The window covers only the last two of its three blocks in a page.
+    assert description.cache_groups == {"full-raw-p192-b6144": (2,), "w128-raw-p192-b2048": (0,)}
     assert description.layout.chunking.chunk_tokens == 384
 
 

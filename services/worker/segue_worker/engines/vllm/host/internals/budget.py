@@ -103,7 +103,7 @@ class BlockBudget:
         peak = min(blocks - first, at_once) + group.scratch
         held = [block for block in table[first:] if not block.is_null]
         # A block that has other users does not return to the pool when this request leaves it.
-        returning = sum(block.ref_cnt <= 1 for block in held)
+        returning: int = sum(block.ref_cnt <= 1 for block in held)
         return max(0, min(peak - returning, blocks - first + group.scratch - len(held)))
 
     def _measure(self, manager: Any, group: OpaqueGroup | None) -> _CacheGroup:
