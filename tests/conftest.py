@@ -31,7 +31,9 @@ if TYPE_CHECKING:
 settings.register_profile("repeatable", derandomize=True, print_blob=True, deadline=None)
 settings.load_profile("repeatable")
 
-pytest.register_assert_rewrite("tests.support", "tests.e2e.support", "tests.e2e.workload")
+pytest.register_assert_rewrite(
+    "tests.support", "tests.e2e.support", "tests.e2e.workload", "tests.services.worker.exactness.vllm_worker"
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -63,8 +63,8 @@ test-vllm-newest: setup .venv-vllm-shim/.installed  ## Try the newest release of
 	@.venv-vllm-shim/bin/python -c 'import importlib.metadata as m; print("testing vLLM", m.version("vllm"))'
 	@SHIM_ACCEPTS_ANY_VLLM=1 $(PYTEST) -m vllm -k "not 0.32" $(ARGS)
 
-# One test at a time, because they share the GPU. Triton would otherwise round float32 products to TF32.
-test-gpu:  ## Run the worker and end-to-end suites on CUDA, with both engines.
+# One test at a time, because they share the GPU.
+test-gpu:  ## Test each kind of model in 16 bits on CUDA, and write reports/gpu.md.
 	@$(HAS_GPU) || { echo "nvidia-smi finds no GPU, so nothing was tested. On a CPU, run make test-full test-vllm." >&2; exit 1; }
 	@$(MAKE) --no-print-directory setup $(VLLM_CUDA)
-	@SEGUE_TEST_DEVICE=cuda TRITON_F32_DEFAULT=ieee $(BIN)/python -m pytest tests/services/worker tests/e2e $(ARGS)
+	@SEGUE_TEST_DEVICE=cuda $(BIN)/python -m pytest -p tests.gpu.report --tb=short tests/gpu $(ARGS)

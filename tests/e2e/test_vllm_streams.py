@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -17,10 +18,18 @@ from segue.contracts.v1 import registration_pb2
 from segue_cli.embedded.polling import poll
 from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
 from tests.support.api_cases import CASES, MODEL, check_case
-from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
 from tests.support.engines import VLLM_032_V2, VLLM_035, VLLM_BLOCK_SIZE, ngram_arguments, vllm_settings
 from tests.support.processes import alive, descendants
-from tests.support.random_models import FULL_ATTENTION_MODEL, take_out_tokenizer, write_random_model
+from tests.support.random_models import (
+    FULL_ATTENTION_MODEL,
+    GATED_DELTA_VISION_MODEL,
+    MLA_MODEL,
+    SLIDING_WINDOW_MODEL,
+    answer_in_transformers,
+    take_out_tokenizer,
+    write_random_model,
+)
 from tests.support.streams import RecordedStream, record_stream
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
@@ -30,9 +39,9 @@ VICTIMS = ("engine", "worker")
 KILL_AFTER_DELTAS = 12
 
 
-def deploy_vllm(model: str, **worker_settings: str) -> AbstractAsyncContextManager[Deployment]:
+def deploy_vllm(model: str, *, restart: bool = True, **worker_settings: str) -> AbstractAsyncContextManager[Deployment]:
     settings = {"worker_settings": worker_settings, "router_settings": RELAXED_ROUTER_SETTINGS}
-    return deploy(model, engine="vllm", threads=1, sink=print_log, **settings)
+    return deploy(model, engine="vllm", threads=1, restart=restart, sink=print_log, **settings)
 
 
 def shared_memory(pids: Sequence[int]) -> set[Path]:
@@ -72,6 +81,40 @@ async def assert_survives_kill(
     assert resumed.served["attempt_details"][-1]["resumed_at"] >= KILL_AFTER_DELTAS
     assert (resumed.tokens, resumed.text) == (undisturbed.tokens, undisturbed.text)
     return resumed
+
+
+@pytest.mark.parametrize(
+    ("config", "boundary"),
+    [(FULL_ATTENTION_MODEL, 512), (SLIDING_WINDOW_MODEL, 512), (MLA_MODEL, 512), (GATED_DELTA_VISION_MODEL, 640)],
+    ids=["full-attention", "sliding-window", "mla", "gated-delta"],
+)
+async def test_each_kind_of_kv_cache_resumes_from_the_object_store(config, boundary: int, tmp_path: Path) -> None:
+    """The prompt ends just past its second chunk, so the rest of the answer depends on what was restored."""
+    folder, prompt = write_random_model(tmp_path, **config), random_prompt(boundary + 2, seed=3)
+    fields = {"max_tokens": 40, "ignore_eos": True, "logprobs": 0}
+    settings = RELAXED_WORKER_SETTINGS | {"vllm_python": VLLM_035.python, "lanes": "2", "max_context": "1024"}
+    async with deploy_vllm(str(folder), restart=False, **settings) as deployment:
+
+        async def kill_once(stream: RecordedStream) -> None:
+            if stream.deltas == 1:
+                await deployment.admin.wait_until_durable(prompt[:boundary])
+                await kill_and_await_cleanup(deployment, "worker")
+
+        resumed = await record_stream(deployment, prompt, fields, kill_once)
+        resumed.assert_complete()
+        # Scoring the prompt makes the remaining worker compute all of it.
+        body = {"model": deployment.model, "prompt": prompt, "temperature": 0, "prompt_logprobs": 0, **fields}
+        response = await deployment.http.post(f"{deployment.cluster.base_url}/completions", json=body, timeout=600)
+        uninterrupted = response.raise_for_status().json()
+
+    first, second = resumed.served["attempt_details"]
+    assert first["worker"] != second["worker"]
+    assert (second["tier"], second["cached_tokens"], second["restored_tokens"]) == ("object", boundary, boundary)
+    assert second["computed_tokens"] == len(prompt) + second["resumed_at"] - boundary
+    assert (uninterrupted["segue"]["cached_tokens"], uninterrupted["choices"][0]["text"]) == (0, resumed.text)
+    assert resumed.logprobs == pytest.approx(uninterrupted["choices"][0]["logprobs"]["token_logprobs"], abs=1e-3)
+    tokens, logprobs = await asyncio.to_thread(answer_in_transformers, folder, prompt, fields["max_tokens"])
+    assert (resumed.tokens, resumed.logprobs) == (tokens, pytest.approx(logprobs, abs=1e-3))
 
 
 class TestSmolLM2:

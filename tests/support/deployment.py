@@ -100,9 +100,13 @@ async def deploy(
     restart: bool = True,
     tls_dir: Path | None = None,
     sink: Sink | None = None,
+    exact: bool = True,
 ) -> AsyncIterator[Deployment]:
-    """Run a cluster on `DEVICE`. `ClusterSpec` explains the arguments; `state` defaults to a temporary folder."""
-    engine_settings = vllm_settings() if engine == "vllm" else {"dtype": "float32"}
+    """Run a cluster on `DEVICE`. `ClusterSpec` explains the arguments; `state` defaults to a temporary folder.
+
+    Unless `exact` is set, the engine chooses its dtype and page size.
+    """
+    engine_settings = vllm_settings(exact=exact) if engine == "vllm" else {"dtype": "float32" if exact else "auto"}
     with tempfile.TemporaryDirectory(prefix="segue-test-") as scratch:
         async with otlp_receiver() as spans:
             spec = ClusterSpec(

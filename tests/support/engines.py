@@ -20,7 +20,7 @@ from typing import Literal
 from tests.support.paths import REPO_ROOT
 
 DEVICE = os.environ.get("SEGUE_TEST_DEVICE", "cpu")
-"""`cpu` or `cuda`. Tests run in float32 on both, because they compare tokens exactly."""
+"""`cpu` or `cuda`. Outside `tests/gpu`, tests run in float32 on both, because they compare tokens exactly."""
 
 VLLM_PYTHON = os.environ.get("SEGUE_TEST_VLLM_PYTHON", str(REPO_ROOT / f".venv-vllm-{DEVICE}/bin/python"))
 """The interpreter of the compiled build."""
@@ -68,11 +68,13 @@ SLOW_GPU_PREFILL = {"lanes": "1", "max_num_batched_tokens": "4"} if DEVICE == "c
 """Worker settings under which a restore beats prefill, although a GPU runs small models faster than a disk reads."""
 
 
-def vllm_settings(arguments: str = "", *, build: VllmBuild = VLLM_032_V1, compiled: bool = False) -> dict[str, str]:
+def vllm_settings(
+    arguments: str = "", *, build: VllmBuild = VLLM_032_V1, compiled: bool = False, exact: bool = True
+) -> dict[str, str]:
     """Return the worker settings for a small vLLM engine, with further vLLM `arguments`.
 
     On a CPU the model runs eagerly unless `compiled` is set, because compiling takes minutes. On a GPU it is always
-    compiled, because the tests must cover CUDA graphs.
+    compiled, because the tests must cover CUDA graphs. Without `exact`, vLLM chooses the dtype and the block size.
     """
     eager = "--enforce-eager" if DEVICE == "cpu" and not compiled else ""
     return {
@@ -81,8 +83,7 @@ def vllm_settings(arguments: str = "", *, build: VllmBuild = VLLM_032_V1, compil
         "vllm_args": f"{eager} {arguments}".strip(),
         "engine_timeout_s": "900",  # A long prefill on a busy machine must not count as a hang.
         "device": DEVICE,
-        "dtype": "float32",
-        "page_size": str(VLLM_BLOCK_SIZE),
+        **({"dtype": "float32", "page_size": str(VLLM_BLOCK_SIZE)} if exact else {}),
         "kv_cache_bytes": "512MiB",
         # vLLM starts only if this share of the GPU is free, and tests run several engines at once.
         "gpu_memory_utilization": "0.1",

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors.torch import load_file, save_file
-from transformers import AutoConfig, AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, GenerationConfig
 
 from segue_worker.models.tiny import VOCAB, write_tiny
 
@@ -60,20 +61,43 @@ GATED_DELTA_MODEL: dict[str, Any] = {
     "linear_key_head_dim": 128,
     "linear_value_head_dim": 128,
 }
+# Qwen3.5 as its makers publish it: the language model is inside a model that also has a vision encoder.
+GATED_DELTA_VISION_MODEL: dict[str, Any] = GATED_DELTA_MODEL | {
+    "model_type": "qwen3_5",
+    "rope_parameters": {"rope_type": "default", "mrope_section": [2, 1, 1], "mrope_interleaved": True},
+    "vision_config": {"depth": 1, "hidden_size": 64, "intermediate_size": 64, "num_heads": 2, "out_hidden_size": 128},
+}
 
 
 def write_random_model(folder: Path, model_type: str = "llama", **config: Any) -> Path:
-    """Write a model with the tokenizer of `tiny`. `config` overrides fields of its transformers config."""
+    """Write a model with the tokenizer of `tiny`. `config` overrides fields of its transformers config.
+
+    With a `vision_config`, the other fields are those of the language model inside it.
+    """
     write_tiny(folder)
+    config, factory = _CONFIG | config, AutoModelForCausalLM
+    if vision := config.pop("vision_config", None):
+        config = {"text_config": config, "vision_config": vision, "dtype": config.get("dtype")}
+        factory = AutoModelForImageTextToText
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
-        model = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, **_CONFIG | config))
+        model = factory.from_config(AutoConfig.for_model(model_type, **config))
     model.get_input_embeddings().weight.data *= 0.25  # Otherwise a tied head would repeat its input.
     for name, parameter in model.named_parameters():
         if name.endswith(".A_log"):  # With the initial decay rates, a recurrent state is forgotten within a few tokens.
             parameter.data.fill_(math.log(0.003))
     model.save_pretrained(folder)
     return folder
+
+
+@torch.inference_mode()
+def answer_in_transformers(folder: Path, prompt: Sequence[int], length: int) -> tuple[list[int], list[float]]:
+    """Return the greedy tokens of an uninterrupted run in float32, which ignores EOS, and their log probabilities."""
+    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    model.generation_config = GenerationConfig(max_new_tokens=length, output_logits=True, return_dict_in_generate=True)
+    inputs = torch.tensor([prompt])
+    best = torch.cat(model.generate(inputs, attention_mask=torch.ones_like(inputs)).logits).log_softmax(1).max(1)
+    return best.indices.tolist(), best.values.tolist()
 
 
 def take_out_tokenizer(folder: Path) -> Path:

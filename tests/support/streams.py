@@ -16,6 +16,7 @@ class RecordedStream:
 
     Attributes:
         deltas: Number of non-empty text deltas.
+        logprobs: The log probability of each token, if the request asked for them.
         done_markers: Number of `[DONE]` events.
         errors: Messages of error events, or the body of an error response.
         served: The response's `segue` object (docs/api.md).
@@ -27,6 +28,7 @@ class RecordedStream:
     trace_id: str = ""
     text: str = ""
     deltas: int = 0
+    logprobs: list[float] = field(default_factory=list)
     finish_reasons: list[str] = field(default_factory=list)
     usages: list[dict[str, Any]] = field(default_factory=list)
     done_markers: int = 0
@@ -93,6 +95,8 @@ async def _record_event(stream: RecordedStream, event: Mapping[str, Any], on_del
         stream.usages.append(event["usage"])
     stream.served = event.get("segue") or stream.served
     for choice in event["choices"]:
+        if choice.get("logprobs"):
+            stream.logprobs += choice["logprobs"]["token_logprobs"]
         if choice["finish_reason"]:
             stream.finish_reasons.append(choice["finish_reason"])
         if choice["text"]:

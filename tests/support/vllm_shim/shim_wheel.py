@@ -45,6 +45,7 @@ def _avoid_compiled_kernels(module):
     platform.is_cuda_alike = lambda _: _caller_is_in(".layers.mamba.gdn.")
     torch.ops._C.init_cpu_memory_env = lambda nodes: None
     torch.ops._C.mla_decode_kvcache = shim_kernels.attend_latent
+    torch.cpu._is_avx512_bf16_supported = lambda: False  # vLLM would pack 16-bit weights for a compiled kernel.
     torch.cuda.get_device_capability = lambda device=None: (8, 0)
 
 

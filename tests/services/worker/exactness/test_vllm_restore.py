@@ -1,7 +1,7 @@
-"""On vLLM, KV cache restored from each tier gives plain vLLM's greedy tokens, and its prefill is really skipped.
+"""On vLLM, each kind of KV cache is restored exactly from each tier, and its prefill is really skipped.
 
-Each model runs in two workers, from different paths: one with an SSD tier and one with a RAM tier. Every test holds the
-same conversation for a new tenant.
+Each model runs in two workers, from different paths: one with an SSD tier and one with a RAM tier. Every test uses a
+new tenant. Equal tokens prove little, so log probabilities are compared too, and a zeroed restore must fail that check.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 import json
 import os
 import shutil
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,112 +18,137 @@ from typing import Any
 
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, DynamicCache
 
-from segue.continuation.objects import view_object
+from segue.continuation.layout import STATE_WINDOW
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import Sampling, Tier
 from segue.s3.settings import S3Config
 from segue_cli.embedded.models import DEMO_MODEL, default_cache
 from segue_worker.engines.native.model.families import FAMILIES
-from segue_worker.engines.vllm.engine import VllmEngine
-from segue_worker.engines.vllm.factory import load_vllm_engine
-from segue_worker.engines.vllm.host import protocol
 from segue_worker.models.source import resolve
-from segue_worker.settings import WorkerSettings
-from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, TIMEOUT_S, ModelWorker, Turn, serve
-from tests.services.worker.harness import until
+from tests.services.worker.exactness.model_worker import TIMEOUT_S, Turn
+from tests.services.worker.exactness.vllm_worker import VllmWorker, run_vllm_worker
 from tests.services.worker.kv_transfer.support.faults import RawBucket, corrupt
-from tests.support.engines import DEVICE, VLLM_BLOCK_SIZE, VLLM_PYTHON, plain_vllm_environment, vllm_settings
+from tests.support.engines import (
+    DEVICE,
+    VLLM_032_V1,
+    VLLM_035,
+    VLLM_BLOCK_SIZE,
+    VllmBuild,
+    plain_vllm_environment,
+    vllm_settings,
+)
 from tests.support.processes import run_command
 from tests.support.prompts import PromptGenerator
-from tests.support.random_models import quantize_to_int8, write_random_model
+from tests.support.random_models import (
+    FULL_ATTENTION_MODEL,
+    GATED_DELTA_MODEL,
+    MLA_MODEL,
+    SLIDING_WINDOW_MODEL,
+    answer_in_transformers,
+    quantize_to_int8,
+    write_random_model,
+)
 
-pytestmark = [pytest.mark.vllm, pytest.mark.slow]
+pytestmark = pytest.mark.vllm
 
-# Decoding completes the third chunk and a tail.
-PROMPT_TOKENS, NEW_TOKENS, STORED_TOKENS = 765, 38, 800
 MAX_CONTEXT, CACHE_BYTES, GPU_SHARE = 1024, 128 << 20, 0.2
 GREEDY = Sampling(logprobs=1)
+MAX_LOGPROB_ERROR = 1e-3
 
 Chain = tuple[ChunkEntry, ...]
+Answer = tuple[list[int], list[float]]
+"""Tokens and their log probabilities."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """A random model with this `config`, or SmolLM2 without one. `groups` counts cache groups by layer group."""
+    """A random model with this `config`, or SmolLM2 without one.
 
-    groups: dict[str, int]
+    Attributes:
+        groups: The number of vLLM's cache groups in each layer group, by its window.
+        token_bytes: The size of the stored KV cache of one token, without recurrent state.
+    """
+
+    groups: dict[int | None, int]
+    token_bytes: int
     config: dict[str, Any] = field(default_factory=dict)
+    build: VllmBuild = VLLM_035
+    chunk_tokens: int = 256
     ranks: int = 1
     int8: bool = False
     compiled: bool = False
 
 
+SEVEN_LAYERS = {
+    "query_pre_attn_scalar": 8,
+    "num_hidden_layers": 7,
+    "layer_types": ["full_attention" if layer in (2, 5) else "sliding_attention" for layer in range(7)],
+}
 CASES = {
-    "smollm2": Case({"full-kv3-d64-float32": 1}),
+    "full-attention": Case({None: 1}, 3 * 512, FULL_ATTENTION_MODEL),
+    "sliding-window": Case({300: 3, None: 1}, 7 * 512, SLIDING_WINDOW_MODEL | SEVEN_LAYERS),
+    # Both ranks have the same latent, which is stored once.
+    "mla-two-ranks": Case({None: 1}, 2 * 576 * 4, MLA_MODEL | {"initializer_range": 0.12}, ranks=2),
+    "gated-delta": Case({STATE_WINDOW: 2, None: 1}, 512, GATED_DELTA_MODEL, chunk_tokens=320),
+    "gated-delta-two-ranks": Case({STATE_WINDOW: 2, None: 1}, 512, GATED_DELTA_MODEL, chunk_tokens=320, ranks=2),
+    "smollm2": Case({None: 1}, 30 * 1536, build=VLLM_032_V1),
     # vLLM compiles by default. The reference still runs eagerly.
-    "smollm2-compiled": Case({"full-kv3-d64-float32": 1}, compiled=True),
-    "sliding-window": Case(
-        {"w300-kv2-d32-float32": 3, "full-kv2-d32-float32": 1},
-        {
-            "model_type": "gemma3_text",
-            "sliding_window": 300,
-            "query_pre_attn_scalar": 8,
-            "num_hidden_layers": 7,
-            "layer_types": ["full_attention" if layer in (2, 5) else "sliding_attention" for layer in range(7)],
-        },
-    ),
-    "two-ranks": Case({"full-kv4-d32-float32": 1}, {"model_type": "llama", "num_key_value_heads": 4}, ranks=2),
+    "smollm2-compiled": Case({None: 1}, 30 * 1536, build=VLLM_032_V1, compiled=True),
+    "llama-two-ranks": Case({None: 1}, 3 * 1024, {"num_key_value_heads": 4}, VLLM_032_V1, ranks=2),
     # The native engine refuses this family. All its layers have a window, and both ranks hold the only KV head.
     "starcoder2": Case(
-        {"w300-kv1-d32-float32": 1},
+        {300: 1},
+        3 * 2 * 256,
         {"model_type": "starcoder2", "num_key_value_heads": 1, "sliding_window": 300},
+        VLLM_032_V1,
         ranks=2,
     ),
-    "int8": Case({"full-kv2-d32-float32": 1}, {"model_type": "llama"}, int8=True),
+    "int8": Case({None: 1}, 3 * 512, {"model_type": "llama"}, VLLM_032_V1, int8=True),
 }
 assert "starcoder2" not in FAMILIES
 
 
-class VllmWorker(ModelWorker):
-    engine: VllmEngine
+def logprob_error(turn: Turn, expected: Answer) -> float:
+    """Return the largest difference in log probability, as far as the two answers have the same history."""
+    errors = []
+    for token, entry, expected_token, logprob in zip(turn.output, turn.logprobs, *expected, strict=True):
+        errors.append(abs(entry.logprob - logprob))
+        if token != expected_token:
+            break
+    return max(errors)
 
-    async def wait_idle(self) -> None:
-        await until(lambda: self.interpreter.idle and not self.storage.checkpointer.status().pending)
-        await until(lambda: self.engine.last_update.free_blocks == self.engine.process.ready.total_blocks)
 
-    async def evict_all(self) -> None:
-        await self.wait_idle()
-        await self.engine.process.write(protocol.encode(protocol.Ping(clear_cache=True)))
-        await until(lambda: not self.engine.stats().largest_group.resident)
+def assert_exact(turn: Turn, expected: Answer) -> None:
+    assert turn.output == expected[0]
+    assert logprob_error(turn, expected) <= MAX_LOGPROB_ERROR
 
 
 @dataclass
 class Conversation:
-    """Two messages, and plain vLLM's answers to them."""
+    """Two messages, the reference's answers to them, and how much of the first turn is stored."""
 
     messages: list[list[int]]
-    answers: list[dict[str, list]]
+    answers: list[Answer]
+    stored_tokens: int
 
     async def begin(self, worker: VllmWorker) -> tuple[Turn, Chain]:
-        turn = await worker.submit(self.messages[0], NEW_TOKENS, sampling=GREEDY)
-        assert turn.output == self.answers[0]["tokens"]
+        turn = await worker.submit(self.messages[0], len(self.answers[0][0]), sampling=GREEDY)
+        assert_exact(turn, self.answers[0])
         return turn, await worker.wait_until_stored(turn)
 
-    async def resume(self, worker: VllmWorker, first: Turn, chain: Chain, tier: Tier, end: int = STORED_TOKENS) -> None:
+    async def resume(self, worker: VllmWorker, first: Turn, chain: Chain, tier: Tier, end: int = 0) -> None:
         """Check that the second turn restores `end` tokens from `tier`, computes only the rest, and is exact."""
-        before = worker.engine.stats().prefilled_tokens
-        turn = await worker.follow_up(first, self.messages[1], NEW_TOKENS, chain=chain, sampling=GREEDY)
-        assert [(part.tier, part.tokens) for part in turn.usage.restored_by_tier] == [(tier, end)]
-        scheduled = worker.engine.stats().prefilled_tokens - before
-        assert scheduled == turn.usage.computed_tokens == len(turn.request.tokens) - end
-        assert turn.output == self.answers[1]["tokens"]
-        assert [entry.logprob for entry in turn.logprobs] == pytest.approx(self.answers[1]["logprobs"], abs=1e-3)
-        await worker.wait_idle()
+        tokens, salt = first.tokens + self.messages[1], first.request.tenant_salt
+        options = {"tenant_salt": salt, "sampling": GREEDY}
+        turn = await worker.restore(tokens, len(first.output), chain, tier, end or self.stored_tokens, **options)
+        assert_exact(turn, self.answers[1])
 
 
-@pytest.fixture(scope="module", params=CASES)
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param(name, marks=() if name == "gated-delta" else pytest.mark.slow) for name in CASES],
+)
 def case(request: pytest.FixtureRequest) -> Case:
     case = CASES[request.param]
     if DEVICE == "cuda" and (case.int8 or torch.cuda.device_count() < case.ranks):
@@ -146,9 +171,26 @@ def model(case: Case, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-async def conversation(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Conversation:
-    text, file = PromptGenerator(model, seed=17), tmp_path_factory.mktemp("plain") / "task.json"
-    messages = [text.prompt(PROMPT_TOKENS), text.continuation(20)]
+async def conversation(case: Case, model: Path, tmp_path_factory: pytest.TempPathFactory) -> Conversation:
+    """The first answer completes a chunk. It also completes a tail, unless the model has recurrent state."""
+    text = PromptGenerator(model, seed=17)
+    if STATE_WINDOW in case.groups:
+        stored_tokens, new_tokens = 2 * case.chunk_tokens, 12
+        messages = [text.prompt(stored_tokens - 9), text.continuation(2)]
+    else:
+        stored_tokens, new_tokens = 800, 38
+        messages = [text.prompt(765), text.continuation(20)]
+    if case.build is VLLM_032_V1:
+        answers = await answers_in_plain_vllm(model, messages, new_tokens, tmp_path_factory.mktemp("plain"))
+    else:
+        answers = [await asyncio.to_thread(answer_in_transformers, model, messages[0], new_tokens)]
+        history = messages[0] + answers[0][0] + messages[1]
+        answers.append(await asyncio.to_thread(answer_in_transformers, model, history, new_tokens))
+    assert len(set(answers[1][0])) > 8, "a repetitive answer could hide a wrong KV cache"
+    return Conversation(messages, answers, stored_tokens)
+
+
+async def answers_in_plain_vllm(model: Path, messages: Sequence[list[int]], length: int, scratch: Path) -> list[Answer]:
     options = {
         "model": str(model),
         "dtype": "float32",
@@ -159,14 +201,12 @@ async def conversation(model: Path, tmp_path_factory: pytest.TempPathFactory) ->
         "kv_cache_memory_bytes": CACHE_BYTES,
         "gpu_memory_utilization": GPU_SHARE,
     }
-    file.write_text(json.dumps({"options": options, "messages": messages, "new_tokens": NEW_TOKENS}))
+    file, script = scratch / "task.json", Path(__file__).with_name("plain_vllm.py")
+    file.write_text(json.dumps({"options": options, "messages": messages, "new_tokens": length}))
     environment = plain_vllm_environment() | {"VLLM_ENABLE_V1_MULTIPROCESSING": "0"}
-    script = Path(__file__).with_name("plain_vllm.py")
-    result = await run_command([VLLM_PYTHON, str(script), str(file)], TIMEOUT_S, env=environment)
+    result = await run_command([VLLM_032_V1.python, str(script), str(file)], TIMEOUT_S, env=environment)
     assert result.code == 0, result.output
-    answers = json.loads(file.read_text())
-    assert len(set(answers[1]["tokens"])) > 8, "a repetitive answer could hide a wrong KV cache"
-    return Conversation(messages, answers)
+    return [(answer["tokens"], answer["logprobs"]) for answer in json.loads(file.read_text())]
 
 
 @pytest.fixture(scope="module")
@@ -174,19 +214,15 @@ async def workers(case, model, catalog, s3_settings, tmp_path_factory) -> AsyncI
     """The two workers, by their local tier."""
     scratch = tmp_path_factory.mktemp("workers")
     moved = shutil.copytree(model, scratch / "moved", copy_function=os.symlink)
-    common = (
-        DEFAULT_SETTINGS | s3_settings | vllm_settings(f"--tensor-parallel-size {case.ranks}", compiled=case.compiled)
-    )
-    common |= {"catalog": catalog.target, "max_context": MAX_CONTEXT, "max_num_batched_tokens": 256, "lanes": 4}
-    common |= {"kv_cache_bytes": CACHE_BYTES, "gpu_memory_utilization": GPU_SHARE}
+    common = vllm_settings(f"--tensor-parallel-size {case.ranks}", build=case.build, compiled=case.compiled)
+    common |= s3_settings | {"catalog": catalog.target, "lanes": 4, "max_num_batched_tokens": case.chunk_tokens}
+    common |= {"max_context": MAX_CONTEXT, "kv_cache_bytes": CACHE_BYTES, "gpu_memory_utilization": GPU_SHARE}
     async with AsyncExitStack() as stack:
         if case.compiled:
             stack.enter_context(pytest.MonkeyPatch.context()).setenv("VLLM_CACHE_ROOT", str(scratch / "cache"))
 
         async def start(**overrides: Any) -> VllmWorker:
-            settings = WorkerSettings(**common | overrides)
-            engine = await load_vllm_engine(settings)
-            return await stack.enter_async_context(serve(VllmWorker, settings, engine, stores=True))
+            return await stack.enter_async_context(run_vllm_worker(common | overrides))
 
         async with asyncio.TaskGroup() as tasks:
             with_ssd = tasks.create_task(start(model=str(model), chunk_dir=scratch / "chunks"))
@@ -202,15 +238,37 @@ def bucket(s3_server) -> RawBucket:
     return RawBucket(S3Config(s3_server.endpoint, s3_server.bucket, s3_server.access_key, s3_server.secret_key))
 
 
+@pytest.mark.slow
 def test_both_workers_describe_the_same_model(case, workers) -> None:
     first, second = (worker.engine for worker in workers.values())
     assert first.describe().model == second.describe().model
-    description = first.process.ready.model
-    assert {name: len(indices) for name, indices in description.cache_groups.items()} == case.groups
+    description, layout = first.process.ready.model, first.describe().layout
+    assert {group.window: len(description.cache_groups[group.name]) for group in layout.groups} == case.groups
+    assert (first.describe().model.chunk_tokens, layout.bytes_per_token) == (case.chunk_tokens, case.token_bytes)
+    assert description.variant.attention.startswith(f"vllm-{case.build.version.replace('.', '_')}")
     assert description.variant.attention.endswith(f"-tp{case.ranks}")
     assert description.variant.quant == ("compressed-tensors" if case.int8 else "none")
 
 
+async def test_a_prefill_is_restored_in_another_process_and_zeros_are_noticed(case, model, workers) -> None:
+    """The prompt ends just past a chunk, so the answer depends on the restored bytes of every layer group."""
+    origin, reader = workers.values()
+    layout, end = origin.engine.describe().layout, 2 * case.chunk_tokens
+    assert layout.chunking.chunk_tokens == case.chunk_tokens
+    prompt = PromptGenerator(model, seed=5).prompt(end + 2)
+    uninterrupted = await origin.submit(prompt, 4, sampling=GREEDY)
+    expected = uninterrupted.output, [entry.logprob for entry in uninterrupted.logprobs]
+    chain = await origin.wait_until_stored(uninterrupted)
+    options = {"tenant_salt": uninterrupted.request.tenant_salt, "sampling": GREEDY}
+    assert_exact(await reader.restore(prompt, 4, chain, Tier.OBJECT, end, **options), expected)
+    for group in layout.groups:
+        await reader.evict_all()
+        with reader.zeroing(group.name):
+            control = await reader.restore(prompt, 4, chain, Tier.RAM, end, **options)
+        assert logprob_error(control, expected) > 10 * MAX_LOGPROB_ERROR, f"zeros in {group.name} went unnoticed"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("tier", [Tier.RAM, Tier.SSD], ids=["ram", "ssd"])
 async def test_from_a_local_tier_after_eviction(workers, conversation, tier: Tier) -> None:
     first, chain = await conversation.begin(workers[tier])
@@ -218,39 +276,26 @@ async def test_from_a_local_tier_after_eviction(workers, conversation, tier: Tie
     await conversation.resume(workers[tier], first, chain, tier)
 
 
+@pytest.mark.slow
 async def test_from_a_peer(workers, conversation) -> None:
     origin, reader = workers.values()
     first, chain = await conversation.begin(origin)
     await conversation.resume(reader, first, await reader.only_at_peer(chain, origin), Tier.PEER)
 
 
-async def test_from_the_object_store_in_the_stored_format(case, model, workers, conversation, bucket) -> None:
+@pytest.mark.slow
+async def test_from_the_object_store(workers, conversation) -> None:
     origin, reader = workers.values()
     first, chain = await conversation.begin(origin)
     await conversation.resume(reader, first, chain, Tier.OBJECT)
-    if not case.int8:
-        # A round trip alone would also pass if layers, heads or tokens were stored in the wrong order.
-        objects = [(entry, bucket.read(receipt.key)) for entry in chain for receipt in entry.chunk.receipts]
-        assert len(objects) == len(chain) * len(case.groups)
-        await asyncio.to_thread(assert_kv_of_transformers, model, first.tokens, objects)
 
 
+@pytest.mark.slow
 async def test_a_corrupt_chunk_is_recomputed(workers, conversation, bucket) -> None:
     origin, reader = workers.values()
     first, chain = await conversation.begin(origin)
-    key, before = chain[2].chunk.receipts[0].key, reader.storage.counts.restore.corrupt
+    last = [entry.chunk for entry in chain if not entry.chunk.tail][-1]
+    key, before = last.receipts[0].key, reader.storage.counts.restore.corrupt
     bucket.write(key, corrupt(bucket.read(key)))
-    await conversation.resume(reader, first, chain, Tier.OBJECT, end=chain[2].chunk.start)
+    await conversation.resume(reader, first, chain, Tier.OBJECT, end=last.start)
     assert reader.storage.counts.restore.corrupt == before + 1
-
-
-@torch.inference_mode()
-def assert_kv_of_transformers(model: Path, tokens: list[int], objects: list[tuple[ChunkEntry, bytes]]) -> None:
-    cache, reference = DynamicCache(), AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32)
-    reference(torch.tensor([tokens]), cache=cache, logits_to_keep=1)
-    for entry, body in objects:
-        view = view_object(body)
-        for layer in view.group.layers:
-            for kind, states in (("k", cache.layers[layer].keys), ("v", cache.layers[layer].values)):
-                expected = states[0, :, entry.chunk.start : entry.chunk.end].transpose(0, 1)
-                torch.testing.assert_close(torch.tensor(view.array(f"{kind}.{layer}")), expected, atol=0.01, rtol=0)

@@ -1,0 +1,78 @@
+"""A complete worker around real vLLM, in this process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from segue.continuation.object_format import PAGES_TENSOR
+from segue.continuation.objects import ObjectView, view_object
+from segue.controller.catalog_facts import ChunkEntry
+from segue.controller.protocol import Tier
+from segue_worker.engines.vllm.engine import VllmEngine
+from segue_worker.engines.vllm.factory import load_vllm_engine
+from segue_worker.engines.vllm.host import protocol
+from segue_worker.settings import WorkerSettings
+from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, TIMEOUT_S, ModelWorker, Turn, serve
+from tests.services.worker.harness import until
+
+
+class VllmWorker(ModelWorker):
+    engine: VllmEngine
+
+    async def wait_idle(self) -> None:
+        await until(lambda: self.interpreter.idle and not self.storage.checkpointer.status().pending)
+        await until(lambda: self.engine.last_update.free_blocks == self.engine.process.ready.total_blocks)
+
+    async def evict_all(self) -> None:
+        await self.wait_idle()
+        await self.engine.process.write(protocol.encode(protocol.Ping(clear_cache=True)))
+        await until(lambda: not self.engine.stats().largest_group.resident)
+
+    async def wait_until_stored(self, turn: Turn) -> tuple[ChunkEntry, ...]:
+        """Also wait for the last chunk's recurrent state, which may be stored after its other objects."""
+        groups = len(self.engine.describe().layout.groups)
+        async with asyncio.timeout(TIMEOUT_S):
+            while len((chain := await super().wait_until_stored(turn))[-1].chunk.receipts) < groups:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        return chain
+
+    async def restore(
+        self, prompt: Sequence[int], new_tokens: int, chain: tuple[ChunkEntry, ...], tier: Tier, end: int, **fields: Any
+    ) -> Turn:
+        """Run a request alone, and check that it restores `end` tokens from `tier` and vLLM computes only the rest."""
+        before = self.engine.stats().prefilled_tokens
+        turn = await self.submit(prompt, new_tokens, chain, **fields)
+        assert [(part.tier, part.tokens) for part in turn.usage.restored_by_tier] == [(tier, end)]
+        assert self.engine.stats().prefilled_tokens - before == turn.usage.computed_tokens == len(prompt) - end
+        await self.wait_idle()
+        return turn
+
+    @contextmanager
+    def zeroing(self, group: str) -> Iterator[None]:
+        """Load zeros in place of one layer group's pages, after their objects have been verified."""
+        load = self.engine.load
+
+        async def load_zeros(assignment, chunk, objects: Sequence[ObjectView]) -> None:
+            await load(assignment, chunk, [_zeroed(view) if view.group.name == group else view for view in objects])
+
+        with patch.object(self.engine, "load", load_zeros):
+            yield
+
+
+def _zeroed(view: ObjectView) -> ObjectView:
+    data = bytearray(view.data)
+    (slot,) = (slot for slot in view.format.slots if slot.name == PAGES_TENSOR)
+    data[slot.offset : slot.offset + slot.nbytes] = bytes(slot.nbytes)
+    return view_object(data)
+
+
+@asynccontextmanager
+async def run_vllm_worker(overrides: Mapping[str, Any]) -> AsyncIterator[VllmWorker]:
+    """Run a worker without warm-up. The settings must name a catalog and an object store."""
+    settings = WorkerSettings(**{**DEFAULT_SETTINGS, **overrides})
+    async with serve(VllmWorker, settings, await load_vllm_engine(settings), stores=True) as worker:
+        yield worker
