@@ -18,7 +18,7 @@ from unittest.mock import patch
 import numpy as np
 
 from benchmarks.support.report import spread, write_report
-from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.models import DEMO_MODEL, default_cache

@@ -38,7 +38,7 @@ from benchmarks.support.modelless_engine import ModellessEngine
 from benchmarks.support.report import spread, write_report
 from segue.chunks.tiers.object_store import MAX_RANGES
 from segue.chunks.tiers.ssd_files import drop_page_cache
-from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.keys import ObjectKey, parse_key
 from segue.continuation.layout import LayerSpec, Layout
 from segue.controller.protocol import Tier

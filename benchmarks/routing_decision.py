@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from benchmarks.support.report import spread, write_report
 from segue.continuation import chain as chains
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt, Replica, ReplicaState
 from segue.controller.discovery import HeartbeatAccepted
 from segue.controller.protocol import (
@@ -32,7 +33,7 @@ from segue.controller.routing.planner import plan_request
 
 CHUNKS = 64
 GROUP = LayerGroup("full-kv8-d128-bfloat16", tuple(range(32)), 0, 8, 128, "bfloat16")
-MODEL = Model("ab" * 32, (GROUP,), chains.CHUNK_TOKENS, max_context=131_072)
+MODEL = Model("ab" * 32, (GROUP,), CHUNK_TOKENS, max_context=131_072)
 BYTES_PER_TOKEN = 131_072
 
 
@@ -44,7 +45,7 @@ class Scenario:
         resident: dict[str, list[Resident]] = {f"w{index}": [] for index in range(workers)}
         self._prompts = []
         for index in range(prompts):
-            tokens = tuple(range(index, index + CHUNKS * chains.CHUNK_TOKENS + 3))
+            tokens = tuple(range(index, index + CHUNKS * CHUNK_TOKENS + 3))
             request = GenerationRequest(f"r{index}", "m", tokens, len(tokens), 64)
             chain = make_variant(MODEL, request).chain
             for worker in rng.sample(list(resident), min(20, workers)):
@@ -67,7 +68,7 @@ class Scenario:
 
 def _catalog_entries(chain: chains.Chain, volumes: Sequence[str]) -> tuple[ChunkEntry, ...]:
     replicas = tuple(Replica(volume, GROUP.name, ReplicaState.READY, "c") for volume in volumes)
-    receipts = (Receipt(GROUP.name, "b", "k", "e", BYTES_PER_TOKEN * chains.CHUNK_TOKENS, "c"),)
+    receipts = (Receipt(GROUP.name, "b", "k", "e", BYTES_PER_TOKEN * CHUNK_TOKENS, "c"),)
     return tuple(
         ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts), replicas)
         for chunk in chain.chunks

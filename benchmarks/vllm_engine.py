@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping, Sequence
 from benchmarks.support.report import spread, write_report
 from benchmarks.support.servers import plain_vllm, wait_for_checkpoints
 from benchmarks.support.streams import Client, Stream, decode_rate
-from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue_cli.demo.admin_client import describe, read_metric
 from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.cluster import available_cores

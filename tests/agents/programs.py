@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
-from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue_cli.embedded.binaries import ensure
 from segue_cli.embedded.polling import poll
 from tests.agents.cluster import KEY, ScriptedCluster

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue_ingress.http.fields import IGNORED_FIELDS_HEADER
 from tests.agents.cluster import IDLE_TIMEOUT_S, ScriptedCluster, Step
 from tests.agents.models import GLM

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from segue.continuation.chain import NATIVE_CHUNKING, plan, root
+from segue.continuation.chain import plan, root
+from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import chunks_pb2
 from tests.e2e.support import TIMEOUT_S, random_prompt, recorded_attempts, run_segue

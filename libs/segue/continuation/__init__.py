@@ -5,7 +5,7 @@ into chunks of 256 tokens or more. A chunk's hash covers everything that determi
 
 - `fingerprint`: the model's weights, architecture, KV layout and numerics;
 - `tenancy`: a secret salt per tenant;
-- `chain`: the chunk's tokens and all tokens before them.
+- `chain`: the chunk's tokens and all tokens before them. `chunking` gives its length.
 
 Layers with the same KV shape and attention window form a group (`layout`). A chunk is stored as one immutable
 safetensors file per group (`objects`, `object_format`) under a key built from these ids (`keys`). `hashing` and

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Generic, TypeVar
 
 from segue.continuation.canonical import canonical_json
-from segue.continuation.chain import NATIVE_CHUNKING, Chunking, common_chunking
+from segue.continuation.chunking import NATIVE_CHUNKING, Chunking, common_chunking
 from segue.continuation.errors import IdentityError
 
 # Maps a dtype to its safetensors name and its size in bytes.

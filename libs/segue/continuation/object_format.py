@@ -22,7 +22,7 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING
 
 from segue.continuation.canonical import canonical_json
-from segue.continuation.chain import Chunking
+from segue.continuation.chunking import Chunking
 from segue.continuation.errors import IdentityError, MalformedObjectError, TruncatedObjectError
 from segue.continuation.hashing import to_raw
 from segue.continuation.layout import DTYPES, Group, OpaqueGroup, group_chunking, parse_group_name

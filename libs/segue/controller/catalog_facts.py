@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 
-from segue.continuation.chain import NATIVE_CHUNKING, Chunking, common_chunking
+from segue.continuation.chunking import NATIVE_CHUNKING, Chunking, common_chunking
 from segue.continuation.layout import DTYPES, STATE_WINDOW, OpaqueGroup
 
 MAX_CRASH_REPORTS = 256

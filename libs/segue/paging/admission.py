@@ -15,7 +15,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
-from segue.continuation.chain import NATIVE_CHUNKING, Chunking, node_hash
+from segue.continuation.chain import node_hash
+from segue.continuation.chunking import NATIVE_CHUNKING, Chunking
 from segue.continuation.errors import IdentityError
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import AssignmentId

@@ -22,7 +22,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-from segue.continuation.chain import TAIL_TOKENS, chunks_after, node_hash
+from segue.continuation.chain import chunks_after, node_hash
+from segue.continuation.chunking import TAIL_TOKENS
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import AssignmentId, Pages
 from segue.paging.accounting import PageAccounting

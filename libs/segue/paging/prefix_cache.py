@@ -21,7 +21,8 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
-from segue.continuation.chain import TAIL_TOKENS, node_hash
+from segue.continuation.chain import node_hash
+from segue.continuation.chunking import TAIL_TOKENS
 from segue.paging.sequence import CachedSequence
 from segue.paging.sizing import GroupSpec, PageSizes, window_start
 

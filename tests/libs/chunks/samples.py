@@ -7,7 +7,8 @@ from collections.abc import Sequence
 import numpy as np
 
 from segue.chunks.tiers.base import ExpectedObject
-from segue.continuation.chain import NATIVE_CHUNKING, node_hash, root
+from segue.continuation.chain import node_hash, root
+from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.continuation.layout import LayerGroup
 from segue.continuation.object_format import ObjectMetadata
 from segue.continuation.objects import EncodedObject, encode_object

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from segue.continuation import chain
 from segue.continuation.chain import Chain, chunks_after, node_hash, plan, tails_after
+from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.continuation.errors import IdentityError
 from tests.libs.continuation import reference
 
@@ -123,8 +124,6 @@ def test_invalid_start_is_rejected(start):
 
 def test_root_depends_on_model_and_tenant():
     roots = {
-        chain.root(model, salt, chain.NATIVE_CHUNKING)
-        for model in ("aa" * 32, "bb" * 32)
-        for salt in ("aa" * 32, "bb" * 32)
+        chain.root(model, salt, NATIVE_CHUNKING) for model in ("aa" * 32, "bb" * 32) for salt in ("aa" * 32, "bb" * 32)
     }
     assert len(roots) == 4

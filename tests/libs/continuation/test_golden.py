@@ -9,6 +9,7 @@ import pytest
 from blake3 import blake3
 
 from segue.continuation import chain, fingerprint, hashing, layout, objects, tenancy
+from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.continuation.object_format import ObjectMetadata
 from tests.libs.continuation import reference
 
@@ -28,7 +29,7 @@ def library_vectors(inputs: dict) -> dict:
     variant = fingerprint.NumericVariant(*parts, int(revision))
     model_fingerprint = fingerprint.fingerprint(weights, inputs["arch"], groups, variant)
     salt = tenancy.salt(inputs["tenant"], bytes.fromhex(inputs["secret"]))
-    root = chain.root(model_fingerprint, salt, chain.NATIVE_CHUNKING)
+    root = chain.root(model_fingerprint, salt, NATIVE_CHUNKING)
     plan = chain.plan(root, tokens)
     encoded = {}
     for name, spec in inputs["objects"].items():

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from segue.continuation.chain import NATIVE_CHUNKING, root
+from segue.continuation.chain import root
+from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.controller.protocol import Candidate, PrefillCost, Resident, Tier
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import make_variant

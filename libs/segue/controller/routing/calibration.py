@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median, median_low
 from typing import TypeVar
 
-from segue.continuation.chain import Chunking
+from segue.continuation.chunking import Chunking
 from segue.controller.protocol import Candidate, Heartbeat, Tier, Timings
 
 RESTORE_TIERS = (Tier.RAM, Tier.SSD, Tier.PEER, Tier.OBJECT)

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from segue.continuation import chain as chains
+from segue.continuation.chunking import Chunking
 from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, ReplicaState
 from segue.controller.protocol import GenerationRequest
 from segue.controller.routing.fleet import Fleet
@@ -184,7 +185,7 @@ class PrefixMatch:
 
 
 def page_prefixes(
-    request: GenerationRequest, parent: Prefix, chunking: chains.Chunking, index: PrefixIndex
+    request: GenerationRequest, parent: Prefix, chunking: Chunking, index: PrefixIndex
 ) -> Iterator[Prefix]:
     """Yield the prefixes that end inside the chunk after `parent`, at lengths that some worker advertises."""
     start = parent.tokens

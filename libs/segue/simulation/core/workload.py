@@ -10,13 +10,14 @@ from functools import lru_cache
 from zlib import crc32
 
 from segue.continuation import chain
+from segue.continuation.chunking import CHUNK_TOKENS, NATIVE_CHUNKING
 from segue.controller.catalog_facts import LayerGroup, Model
 from segue.controller.protocol import FinishReason, GenerationRequest
 from segue.simulation.core.schedule import RequestSpec
 
 FINGERPRINT = "f0" * 32
 SALT = "cd" * 32
-CHAIN_ROOT = chain.root(FINGERPRINT, SALT, chain.NATIVE_CHUNKING)
+CHAIN_ROOT = chain.root(FINGERPRINT, SALT, NATIVE_CHUNKING)
 GROUP = "full-kv1-d4-float32"
 MODEL_NAME = "m"
 BYTES_PER_TOKEN = 32
@@ -26,7 +27,7 @@ STOP_TOKEN = 999
 def model(max_context: int) -> Model:
     """Return the catalog record of the model, which has a single full-attention layer."""
     groups = (LayerGroup(GROUP, (0,), 0, 1, 4, "float32"),)
-    return Model(FINGERPRINT, groups, chain.CHUNK_TOKENS, max_context=max_context)
+    return Model(FINGERPRINT, groups, CHUNK_TOKENS, max_context=max_context)
 
 
 def output_length(spec: RequestSpec) -> int:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Protocol
 
-from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.controller.protocol import AssignmentId, GenerationRequest, Offer, Tier, TierTokens
 from segue.controller.worker import events
 from segue.paging.ranges import CheckpointRange

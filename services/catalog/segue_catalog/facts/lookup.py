@@ -19,7 +19,8 @@ from itertools import islice
 import numpy as np
 from numpy.typing import NDArray
 
-from segue.continuation.chain import NATIVE_CHUNKING, Chunking, Node, chunks_after, root, tails_after
+from segue.continuation.chain import Node, chunks_after, root, tails_after
+from segue.continuation.chunking import NATIVE_CHUNKING, Chunking
 from segue.continuation.errors import IdentityError
 from segue.continuation.hashing import pack_tokens
 from segue.contracts.v1 import chunks_pb2

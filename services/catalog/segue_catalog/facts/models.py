@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 
 from cachetools import LRUCache
 
-from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.layout import OpaqueGroup
 from segue.contracts.v1 import registration_pb2
 from segue.controller.catalog_facts import Model

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from segue.continuation.chain import Chunking
+from segue.continuation.chunking import Chunking
 from segue.continuation.errors import IdentityError
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import chunks_pb2

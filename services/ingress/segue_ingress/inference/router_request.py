@@ -37,6 +37,7 @@ def build_router_request(
         raise bad_request("The prompt is empty.", request.input_param, "invalid_value")
     check_token_ids(request.logit_bias, model, "logit_bias")
     check_token_ids(request.stop_token_ids, model, "stop_token_ids")
+    max_new_tokens = _max_new_tokens(request, len(prompt_ids), model)  # It also checks `min_tokens`.
     sampling = _sampling(request, grammar, model)
     return GenerationRequest(
         tenant=tenant.id,
@@ -45,7 +46,7 @@ def build_router_request(
         tokenizer=model.tokenizer.digest.hex(),
         tokens=prompt_ids,
         output_start=len(prompt_ids),
-        max_new_tokens=_max_new_tokens(request, len(prompt_ids), model),
+        max_new_tokens=max_new_tokens,
         sampling=sampling,
         stop_token_ids=_stop_token_ids(request, grammar, model),
         deadline_ms=int(settings.request_deadline_s * 1_000),

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from segue.continuation import chain as chains
+from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.controller.protocol import Load, PrefillCost, Resident, Tier
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import make_variant
@@ -30,7 +31,7 @@ REQUEST = make_request(700)
 
 
 def prefix_of(tokens: int, tier: Tier = Tier.GPU) -> Resident:
-    chain = chains.plan(chains.root(MODEL.fingerprint, SALT, chains.NATIVE_CHUNKING), REQUEST.tokens[:tokens])
+    chain = chains.plan(chains.root(MODEL.fingerprint, SALT, NATIVE_CHUNKING), REQUEST.tokens[:tokens])
     return Resident(chain.nodes[-1].hash, tokens, tier, MODEL.fingerprint)
 
 

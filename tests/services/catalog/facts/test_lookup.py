@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.contracts.v1 import chunks_pb2
 from tests.services.catalog.support.factories import FULL, TOKENS, Tenant, hashes, hex_id, make_tokens
 from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog

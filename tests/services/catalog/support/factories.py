@@ -11,7 +11,8 @@ from typing import Any
 import numpy as np
 from blake3 import blake3
 
-from segue.continuation.chain import CHUNK_TOKENS, NATIVE_CHUNKING, Node, chunks_after, root, tails_after
+from segue.continuation.chain import Node, chunks_after, root, tails_after
+from segue.continuation.chunking import CHUNK_TOKENS, NATIVE_CHUNKING
 from segue.continuation.hashing import pack_tokens
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import LayerGroup

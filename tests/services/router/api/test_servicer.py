@@ -10,7 +10,8 @@ from typing import Any
 import grpc
 import pytest
 
-from segue.continuation.chain import NATIVE_CHUNKING, plan, root
+from segue.continuation.chain import plan, root
+from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.contracts.v1 import common_pb2, router_pb2
 from segue.controller.protocol import Resident, Tier, TierCost
 from segue.service.errors import read_error

@@ -8,7 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from segue.continuation.chain import NATIVE_CHUNKING, plan, root
+from segue.continuation.chain import plan, root
+from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.controller.protocol import DeclineReason, ErrorDelivery, OfferReply, Resident, StatusCode, Tier, TierCost
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import Job

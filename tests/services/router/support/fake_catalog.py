@@ -8,7 +8,8 @@ from contextlib import asynccontextmanager
 
 import grpc
 
-from segue.continuation.chain import NATIVE_CHUNKING, chunks_after, root, tails_after
+from segue.continuation.chain import chunks_after, root, tails_after
+from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, crashes_pb2, decisions_pb2, registration_pb2
 from segue.service.transport import Transport
 from segue.service.version import VersionInterceptor

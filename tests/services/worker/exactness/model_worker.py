@@ -12,7 +12,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from segue.continuation.chain import TAIL_TOKENS
+from segue.continuation.chunking import TAIL_TOKENS
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, worker_pb2_grpc
 from segue.controller.catalog_facts import ChunkEntry, Replica, ReplicaState
 from segue.controller.protocol import (

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import Tier
 from tests.services.worker.exactness.model_worker import ModelWorker, Turn, load_once, run_worker

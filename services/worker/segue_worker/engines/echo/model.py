@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.fingerprint import NumericVariant, fingerprint
 from segue.continuation.hashing import derive
 from segue.continuation.layout import LayerSpec, Layout

@@ -6,7 +6,7 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from segue.continuation.chain import CHUNK_TOKENS
+from segue.continuation.chunking import CHUNK_TOKENS
 from segue.controller.catalog_facts import Model
 from segue.models.errors import ModelError
 from segue.service.errors import StartError

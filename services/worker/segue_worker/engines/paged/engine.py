@@ -9,7 +9,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
-from segue.continuation.chain import CHUNK_TOKENS, NATIVE_CHUNKING, root
+from segue.continuation.chain import root
+from segue.continuation.chunking import CHUNK_TOKENS, NATIVE_CHUNKING
 from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
 from segue.continuation.tenancy import owner

@@ -7,7 +7,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from segue.continuation.chain import Chunking, chunks_after
+from segue.continuation.chain import chunks_after
+from segue.continuation.chunking import Chunking
 from segue.controller.protocol import AssignmentId, GenerationRequest
 from segue.paging.admission import common_chunks
 from segue_worker.engines.base import JobEnded

@@ -7,7 +7,8 @@ from unittest.mock import patch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from segue.continuation.chain import Chunking, plan
+from segue.continuation.chain import plan
+from segue.continuation.chunking import Chunking
 from segue.controller.protocol import AssignmentId, GenerationRequest
 from segue_worker.engines.vllm import prefixes
 from segue_worker.engines.vllm.job import Job
