@@ -7,7 +7,7 @@ numpy has no bfloat16, so bfloat16 tensors are passed and returned as uint16 arr
 `object_format` describes the file layout.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import TYPE_CHECKING
@@ -102,13 +102,17 @@ def encode_pages(metadata: ObjectMetadata, group: OpaqueGroup, tokens: Tokens, p
     return _encode(metadata, group, tokens, {PAGES_TENSOR: pages})
 
 
-def _encode(metadata: ObjectMetadata, group: Group, tokens: Tokens, tensors: "Mapping[str, Buffer]") -> EncodedObject:
-    file_format = object_format(metadata, group)
+def _check_tokens(metadata: ObjectMetadata, group: Group, tokens: Tokens) -> None:
     chunk_hash = node_hash(metadata.parent, tokens, group.chunking)
     if len(tokens) != metadata.tokens or chunk_hash != metadata.hash:
         raise IdentityError(
             f"{len(tokens)} tokens hash to {chunk_hash}, expected {metadata.hash}: pass the chunk's tokens"
         )
+
+
+def _encode(metadata: ObjectMetadata, group: Group, tokens: Tokens, tensors: "Mapping[str, Buffer]") -> EncodedObject:
+    file_format = object_format(metadata, group)
+    _check_tokens(metadata, group, tokens)
     parts = [memoryview(file_format.header)]
     for slot in file_format.slots:
         is_tokens = slot.name == TOKENS_TENSOR
@@ -171,6 +175,23 @@ class ObjectView:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.release()
+
+
+def begin_object(
+    metadata: ObjectMetadata, group: Group, tokens: Tokens, allocate: Callable[[int], memoryview]
+) -> ObjectView:
+    """Write an object's header and token ids into `allocate(size)`, and return a view whose KV tensors are yet to fill.
+
+    Raises:
+        IdentityError: If the tokens do not produce `metadata.hash`.
+    """
+    file_format = object_format(metadata, group)
+    _check_tokens(metadata, group, tokens)
+    data = allocate(file_format.size)
+    data[: len(file_format.header)] = file_format.header
+    view = ObjectView(metadata, group, file_format, data, {slot.name: slot for slot in file_format.slots})
+    view.raw(TOKENS_TENSOR)[:] = pack_tokens(tokens)
+    return view
 
 
 def view_object(data: "Buffer") -> ObjectView:

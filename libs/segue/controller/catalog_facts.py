@@ -131,6 +131,7 @@ class Replica:
     group: str
     state: ReplicaState
     content_id: str
+    worker: str = ""
 
 
 @dataclass(frozen=True, slots=True)

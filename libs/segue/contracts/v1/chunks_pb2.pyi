@@ -49,16 +49,18 @@ class Receipt(_message.Message):
     def __init__(self, group: _Optional[str] = ..., bucket: _Optional[str] = ..., key: _Optional[str] = ..., etag: _Optional[str] = ..., size: _Optional[int] = ..., content_id: _Optional[str] = ...) -> None: ...
 
 class Replica(_message.Message):
-    __slots__ = ("volume_id", "group", "state", "content_id")
+    __slots__ = ("volume_id", "group", "state", "content_id", "worker")
     VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     CONTENT_ID_FIELD_NUMBER: _ClassVar[int]
+    WORKER_FIELD_NUMBER: _ClassVar[int]
     volume_id: str
     group: str
     state: ReplicaState
     content_id: str
-    def __init__(self, volume_id: _Optional[str] = ..., group: _Optional[str] = ..., state: _Optional[_Union[ReplicaState, str]] = ..., content_id: _Optional[str] = ...) -> None: ...
+    worker: str
+    def __init__(self, volume_id: _Optional[str] = ..., group: _Optional[str] = ..., state: _Optional[_Union[ReplicaState, str]] = ..., content_id: _Optional[str] = ..., worker: _Optional[str] = ...) -> None: ...
 
 class Chunk(_message.Message):
     __slots__ = ("hash", "parent", "start", "end", "tokens_sha256", "owner", "receipts", "created_ms", "tail")

@@ -348,11 +348,13 @@ class FetchChunkRequest(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., fingerprint: _Optional[str] = ..., owner: _Optional[str] = ..., hash: _Optional[str] = ..., group: _Optional[str] = ..., content_id: _Optional[str] = ..., offset: _Optional[int] = ..., length: _Optional[int] = ...) -> None: ...
 
 class FetchChunkResponse(_message.Message):
-    __slots__ = ("offset", "data", "size")
+    __slots__ = ("offset", "data", "size", "content_id")
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
+    CONTENT_ID_FIELD_NUMBER: _ClassVar[int]
     offset: int
     data: bytes
     size: int
-    def __init__(self, offset: _Optional[int] = ..., data: _Optional[bytes] = ..., size: _Optional[int] = ...) -> None: ...
+    content_id: str
+    def __init__(self, offset: _Optional[int] = ..., data: _Optional[bytes] = ..., size: _Optional[int] = ..., content_id: _Optional[str] = ...) -> None: ...

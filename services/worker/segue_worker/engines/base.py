@@ -29,7 +29,7 @@ An engine honours every field of `Sampling` (see common.proto) or ends the job a
 - A request that `scores_prompt` reuses no KV cache, but leaves its own for others.
 - A prompt's full pages can be shared from its first output token on, which is when its other choices arrive.
 
-Threads: `capture` is called on the checkpointer's capture thread and may block. Everything else, including the event
+Threads: `capture` is called on the checkpointer's threads and may block. Everything else, including the event
 sink, runs on the worker's event loop. Methods that are not `async` must answer from local state without waiting for a
 device step.
 """
@@ -288,23 +288,19 @@ class ChunkLoad:
     ranges: tuple[GroupRange, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class GroupKV:
-    """Keys (after RoPE) and values of one layer group in host memory, by layer index.
-
-    Each buffer is contiguous `[tokens, kv_heads, head_dim]` in the group's dtype; bfloat16 is given as 16-bit integers.
-    """
-
-    keys: Mapping[int, memoryview]
-    values: Mapping[int, memoryview]
-
-
-CapturedKV = GroupKV | memoryview
-"""One layer group of a chunk in host memory: tensors for a `LayerGroup`, and the pages' bytes for an `OpaqueGroup`."""
-
-
 class KVConnector(Protocol):
     """The part of an engine that `kv_transfer` uses to copy KV cache to and from the device."""
+
+    async def allocate_host_memory(self, size: int) -> memoryview:
+        """Return `size` writable, page-aligned bytes that the device can copy from and to without staging.
+
+        Storage calls this once, before `Engine.start`, and keeps the RAM tier there. Every object that it passes to
+        `load` or `capture` begins at a multiple of 4,096 bytes in this memory, which stays valid after `aclose`.
+
+        Raises:
+            StartError: If the memory cannot be allocated or pinned.
+        """
+        ...
 
     @property
     def load_meter(self) -> CostMeter:
@@ -321,10 +317,13 @@ class KVConnector(Protocol):
         ...
 
     async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
-        """Copy one planned chunk into the engine without stalling decode. The restorer calls this in plan order.
+        """Copy one planned chunk into the engine without stalling decode.
 
-        `objects` holds one verified stored object for each of `chunk.ranges`. The caller frees them afterwards, so a
-        cancelled call must finish or abort its copy before it raises.
+        The restorer starts its calls in plan order, and has several under way at a time. After one has raised, the
+        others may still succeed, and `finish_load` follows once all have ended.
+
+        `objects` holds one verified stored object for each of `chunk.ranges`. The caller reuses their memory
+        afterwards, so a cancelled call must finish or abort its copy before it raises.
         """
         ...
 
@@ -336,17 +335,16 @@ class KVConnector(Protocol):
         """
         ...
 
-    def capture(
-        self, token_range: CheckpointRange, skip_groups: Collection[str] = ()
-    ) -> Mapping[str, CapturedKV] | None:
-        """Copy an announced, unsettled range to host memory.
+    def capture(self, token_range: CheckpointRange, targets: Mapping[str, ObjectView]) -> Collection[str] | None:
+        """Copy an announced, unsettled range straight into the KV tensors of stored objects, by layer group name.
 
-        The checkpointer calls this on its capture thread, one call at a time, while decode continues. A waiting
-        checkpoint must not block admission, so the range may have been evicted by then.
+        The checkpointer calls this on several threads at once, also for one sequence, while decode continues. A
+        waiting checkpoint must not block admission, so the range may have been evicted by then. A target for recurrent
+        state is passed only with a range `with_state`. The device has stopped writing when the call ends in any way.
 
         Returns:
-            KV cache by layer group name, without `skip_groups` and groups whose sliding window has left the range.
-            Recurrent state is included only if the range is `with_state`. None if the range is gone.
+            The targets that were filled: all but those whose sliding window or state has left the range. None if the
+            range is gone. A copy that fails raises instead.
         """
         ...
 

@@ -9,8 +9,6 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
-import numpy as np
-
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation.objects import ObjectView
 from segue.controller.protocol import NO_PROMPT_LOGPROBS, AssignmentId, DecodeCost, FinishReason, PrefillCost
@@ -19,7 +17,6 @@ from segue.supervision import spawn
 from segue_worker.engines.base import (
     EngineEvent,
     EngineInfo,
-    GroupKV,
     InvalidJobError,
     JobEnded,
     JobStarted,
@@ -136,11 +133,8 @@ class EchoEngine(PagedEngine):
     async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
         """Discard the data."""
 
-    def _read_pages(self, source: GroupPages) -> GroupKV:
-        group = LAYOUT.group(source.group)
-        zeros = np.zeros((source.end - source.start, group.kv_heads, group.head_dim), group.dtype).data
-        layers = dict.fromkeys(group.layers, zeros)
-        return GroupKV(layers, layers)
+    def _read_pages(self, source: GroupPages, target: ObjectView) -> None:
+        pass
 
     # --- Step loop ---
 

@@ -13,7 +13,7 @@ from segue.chunks.cost import CostMeter
 from segue.continuation.objects import ObjectView
 from segue.controller.protocol import AssignmentId, DecodeCost, GenerationRequest, PrefillCost
 from segue.paging.tables import GroupPages
-from segue_worker.engines.base import EngineEvent, EngineInfo, EngineStats, GroupKV, JobEnded, RangeCompleted
+from segue_worker.engines.base import EngineEvent, EngineInfo, EngineStats, JobEnded, RangeCompleted
 from segue_worker.engines.costs import WARMUP_NEW_TOKENS, measure_steps
 from segue_worker.engines.native.attention.kv_cache import KVCache
 from segue_worker.engines.native.device import explain_cuda_errors
@@ -97,8 +97,8 @@ class NativeEngine(PagedEngine):
     async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
         await self._uploader.upload(targets, objects)
 
-    def _read_pages(self, source: GroupPages) -> GroupKV:
-        return self.kv.export(source)
+    def _read_pages(self, source: GroupPages, target: ObjectView) -> None:
+        self.kv.export(source, target)
 
     # --- Warm-up ---
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import mmap
+import threading
 import time
 from abc import abstractmethod
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -40,7 +42,6 @@ from segue_worker.engines.base import (
     EngineInfo,
     EngineStats,
     EventSink,
-    GroupKV,
     JobEnded,
     PendingCall,
     PrefillFinished,
@@ -76,6 +77,7 @@ class PagedEngine(Engine):
         self._info = info
         self._event_loop = asyncio.get_running_loop()
         self._prefilled_tokens = 0
+        self._capture_lock = threading.Lock()
         self._copies: set[PendingCall] = set()  # The capture thread also adds to this.
         self._reload_cost = ReloadCost(info.layout)
         self.pool = PagePool(
@@ -125,8 +127,8 @@ class PagedEngine(Engine):
         """Copy each stored object into its target pages."""
 
     @abstractmethod
-    def _read_pages(self, source: GroupPages) -> GroupKV:
-        """Copy pinned pages to host memory. Called on the capture thread."""
+    def _read_pages(self, source: GroupPages, target: ObjectView) -> None:
+        """Copy pinned pages into an object's tensors. Called on the checkpointer's threads."""
 
     # --- Lifecycle ---
 
@@ -255,16 +257,22 @@ class PagedEngine(Engine):
 
     # --- Checkpoint ---
 
-    def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> Mapping[str, GroupKV] | None:
-        capture = self.pool.begin_capture(token_range)
-        if capture is None:
-            return None
-        try:
-            with self._copying("copy KV cache from the device"):
-                groups = (pages for pages in capture.groups if pages.group not in skip_groups)
-                return {pages.group: self._read_pages(pages) for pages in groups}
-        finally:
-            self.pool.end_capture(capture)
+    async def allocate_host_memory(self, size: int) -> memoryview:
+        return memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
+
+    def capture(self, token_range: CheckpointRange, targets: Mapping[str, ObjectView]) -> Collection[str] | None:
+        with self._capture_lock:  # A sequence's reservation leaves room to pin only one range.
+            capture = self.pool.begin_capture(token_range)
+            if capture is None:
+                return None
+            sources = [pages for pages in capture.groups if pages.group in targets]
+            try:
+                with self._copying("copy KV cache from the device"):
+                    for pages in sources:
+                        self._read_pages(pages, targets[pages.group])
+            finally:
+                self.pool.end_capture(capture)
+        return [pages.group for pages in sources]
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         self.pool.settle_checkpoint(token_range, durable=durable)

@@ -38,7 +38,6 @@ from segue.controller.protocol import (
 from segue.service.errors import StartError
 from segue.supervision import report_crash, spawn
 from segue_worker.engines.base import (
-    CapturedKV,
     CheckpointRange,
     ChunkLoad,
     EngineEvent,
@@ -271,9 +270,10 @@ class RemoteEngine:
     def finish_load(self, assignment: AssignmentId, end: int) -> int:
         return self._jobs[assignment].expected_cached
 
-    def capture(
-        self, token_range: CheckpointRange, skip_groups: Collection[str] = ()
-    ) -> Mapping[str, CapturedKV] | None:
+    async def allocate_host_memory(self, size: int) -> memoryview:
+        raise NotImplementedError("a remote server's KV cache cannot be copied")
+
+    def capture(self, token_range: CheckpointRange, targets: Mapping[str, ObjectView]) -> Collection[str] | None:
         return None
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:

@@ -8,6 +8,7 @@ there. A restore that fails therefore costs only the prefill that it would have 
 from __future__ import annotations
 
 import asyncio
+import mmap
 import hmac
 import itertools
 import secrets
@@ -373,19 +374,16 @@ class VllmEngine(Engine):
 
     # --- Checkpoint ---
 
-    def capture(
-        self, token_range: CheckpointRange, skip_groups: Collection[str] = ()
-    ) -> Mapping[str, memoryview] | None:
+    async def allocate_host_memory(self, size: int) -> memoryview:
+        return memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
+
+    def capture(self, token_range: CheckpointRange, targets: Mapping[str, ObjectView]) -> Collection[str] | None:
         keys = self._prefixes.keys_of(token_range)
         if not keys or self._host.closed:
             return None
-        groups = [
-            group
-            for group in self._info.layout.groups
-            if group.name not in skip_groups and (token_range.with_state or not group.recurrent)
-        ]
+        groups = [self._info.layout.group(name) for name in targets]
         pages = {group.name: keys[-1:] if group.recurrent else keys for group in groups}
-        captured = self._staging.capture(pages) if pages else {}
+        captured = self._staging.capture(pages, targets) if pages else ()
         return captured if all(group.window or group.name in captured for group in groups) else None
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:

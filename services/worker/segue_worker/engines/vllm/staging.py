@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import mmap
-from collections.abc import Iterator, Sequence
+import threading
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 import numpy as np
 import numpy.typing as npt
@@ -32,6 +33,7 @@ class StagingSlots:
         self._memory = memory
         self._model = ready.model
         self._host = host
+        self._capture_lock = threading.Lock()
         self._event_loop = asyncio.get_running_loop()
         self._load_slots: asyncio.Queue[int] = asyncio.Queue(SLOTS)
         for slot in range(_CAPTURE_SLOT + 1, SLOTS):
@@ -52,11 +54,15 @@ class StagingSlots:
             self._load_slots.put_nowait(slot)
         return bool(copied)
 
-    def capture(self, pages: protocol.PageKeys) -> dict[str, memoryview]:
-        """Return the layer groups that still have all their `pages`. This blocks, so call it off the event loop."""
-        copy = self._host.copy(protocol.Capture(_CAPTURE_SLOT, pages))
-        groups = asyncio.run_coroutine_threadsafe(copy, self._event_loop).result()  # The watchdog bounds this wait.
-        return {group: self._read(group, len(pages[group])) for group in groups}
+    def capture(self, pages: protocol.PageKeys, targets: Mapping[str, ObjectView]) -> Collection[str]:
+        """Fill and return the layer groups that still have all their `pages`. Call this off the event loop."""
+        with self._capture_lock:
+            copy = self._host.copy(protocol.Capture(_CAPTURE_SLOT, pages))
+            groups = asyncio.run_coroutine_threadsafe(copy, self._event_loop).result()  # The watchdog bounds this wait.
+            for group in groups:
+                for staged, section in self._sections(_CAPTURE_SLOT, group, targets[group].array(PAGES_TENSOR)):
+                    section[:] = staged
+        return groups
 
     def _write(self, slot: int, parts: Sequence[tuple[GroupRange, ObjectView]]) -> int:
         size = 0
@@ -70,12 +76,6 @@ class StagingSlots:
                 staged[:] = section
                 size += staged.nbytes
         return size
-
-    def _read(self, group: str, count: int) -> memoryview:
-        pages = np.empty((count, self._model.layout.group(group).page_bytes), np.uint8)
-        for staged, section in self._sections(_CAPTURE_SLOT, group, pages):
-            section[:] = staged
-        return pages.reshape(-1).data
 
     def _sections(self, slot: int, group: str, pages: _Bytes) -> Iterator[tuple[_Bytes, _Bytes]]:
         """Yield each section as `[pages, bytes]`, both in the slot and in `pages`."""

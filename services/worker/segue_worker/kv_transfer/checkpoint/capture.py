@@ -8,10 +8,10 @@ from dataclasses import dataclass
 import numpy as np
 
 from segue.continuation.keys import ObjectKey
-from segue.continuation.layout import Group, LayerGroup, Layout, OpaqueGroup
+from segue.continuation.layout import Group, Layout
 from segue.continuation.object_format import ObjectMetadata
-from segue.continuation.objects import encode_object, encode_pages
-from segue_worker.engines.base import CapturedKV, CheckpointRange, GroupKV, KVConnector
+from segue.continuation.objects import ObjectView, begin_object, object_key
+from segue_worker.engines.base import CheckpointRange, KVConnector
 from segue_worker.kv_transfer.tiers.local_cache import LocalCache
 from segue_worker.kv_transfer.tiers.tier_set import TOKEN_ID_BYTES
 
@@ -63,12 +63,20 @@ class Capturer:
 
         The result omits `skip_groups` and groups whose sliding window has moved past the chunk, so it may be empty.
         """
-        kv_by_group = self._engine.capture(token_range, skip_groups)
+        targets = {
+            group.name: _begin(token_range, group)
+            for group in self._layout.groups
+            if group.name not in skip_groups and (token_range.with_state or not group.recurrent)
+        }
+        kv_by_group = self._engine.capture(token_range, targets)
         if kv_by_group is None:
             return self.read_from_cache(token_range, skip_groups)
         if not kv_by_group:
             return self.read_from_cache(token_range, skip_groups) or []
-        return [_encode(token_range, self._layout.group(name), kv) for name, kv in kv_by_group.items()]
+        return [
+            StagedObject(object_key(view.metadata, view.content_id()), view.data)
+            for view in map(targets.__getitem__, kv_by_group)
+        ]
 
     def read_from_cache(self, token_range: CheckpointRange, skip_groups: Collection[str]) -> list[StagedObject] | None:
         """Read back and verify a chunk that was written to RAM or SSD but not uploaded. Any thread may call this."""
@@ -84,7 +92,7 @@ class Capturer:
         return objects or None
 
 
-def _encode(token_range: CheckpointRange, group: Group, kv: CapturedKV) -> StagedObject:
+def _begin(token_range: CheckpointRange, group: Group) -> ObjectView:
     metadata = ObjectMetadata(
         token_range.fingerprint,
         token_range.parent,
@@ -94,17 +102,4 @@ def _encode(token_range: CheckpointRange, group: Group, kv: CapturedKV) -> Stage
         token_range.start,
         token_range.end,
     )
-    match group, kv:
-        case LayerGroup(), GroupKV():
-            encoded = encode_object(metadata, group, token_range.tokens, kv.keys, kv.values)
-        case OpaqueGroup(), memoryview():
-            encoded = encode_pages(metadata, group, token_range.tokens, kv)
-        case _:
-            raise TypeError(f"the engine captured a {type(kv).__name__} for the layer group {group.name}")
-    # The RAM tier keeps this buffer and engines build tensors on it, so it must be aligned and writable.
-    data = np.empty(encoded.size, np.uint8).data
-    offset = 0
-    for part in encoded.parts:
-        data[offset : offset + part.nbytes] = part.cast("B")
-        offset += part.nbytes
-    return StagedObject(encoded.key, data)
+    return begin_object(metadata, group, token_range.tokens, lambda size: np.empty(size, np.uint8).data)

@@ -24,8 +24,8 @@ import torch
 from torch import Tensor
 
 from segue.continuation.layout import LayerGroup, Layout
+from segue.continuation.objects import ObjectView
 from segue.paging.tables import GroupPages
-from segue_worker.engines.base import GroupKV
 
 HostTensors = dict[str, npt.NDArray[np.uint8]]
 """Contiguous `[tokens, bytes per token]` arrays, named as in a stored object: `k.<layer>` and `v.<layer>`."""
@@ -124,11 +124,10 @@ class KVCache:
             host = pinned.numpy()
         return dict(zip(names, host.reshape(len(names), num_tokens, spec.tensor_bytes_per_token), strict=True))
 
-    def export(self, source: GroupPages) -> GroupKV:
-        """Copy a token range to host buffers for a checkpoint."""
-        tensors = self.read(source.group, source.pages, 0, source.end - source.start)
-        layers = self.layout.group(source.group).layers
-        return GroupKV(*({layer: tensors[f"{kind}.{layer}"].data for layer in layers} for kind in "kv"))
+    def export(self, source: GroupPages, target: ObjectView) -> None:
+        """Copy a token range into an object's tensors, for a checkpoint."""
+        for name, rows in self.read(source.group, source.pages, 0, source.end - source.start).items():
+            np.frombuffer(target.raw(name), np.uint8)[:] = rows.reshape(-1)
 
     def write(self, group: str, pages: Sequence[int], offset: int, tensors: HostTensors) -> None:
         """Copy the same tokens of one or more of a group's tensors from the host."""
