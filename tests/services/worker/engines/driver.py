@@ -6,13 +6,13 @@ import asyncio
 import itertools
 import random
 import threading
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 import pytest
 
 from segue.continuation.object_format import ObjectMetadata
-from segue.continuation.objects import encode_object, encode_pages, view_object
+from segue.continuation.objects import begin_object, view_object
 from segue.controller.protocol import (
     AssignmentId,
     DeclineReason,
@@ -34,6 +34,9 @@ from tests.services.worker.harness import SALT, until
 
 StoredObjects = dict[tuple[str, str], bytes]
 """Encoded chunk objects by (chunk hash, layer group)."""
+
+_HOST_BYTES = 128 << 20
+_ALIGNMENT = 4_096
 
 
 def prompt(length: int, seed: int = 0) -> tuple[int, ...]:
@@ -64,14 +67,27 @@ class Run:
 
 
 class Driver:
-    """Calls an engine as the worker does, and records its events."""
+    """Calls an engine as the worker does, and records its events. `capture` and `load` need its host `memory`."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, memory: memoryview | None = None) -> None:
         self.engine = engine
+        self.memory = memory
+        self._next_offset = _ALIGNMENT  # An engine that ignores offsets must not pass.
         self.info = engine.describe()
         self.runs: dict[AssignmentId, Run] = {}
         self.sink_threads: set[threading.Thread] = set()
         engine.start(self._record)
+
+    @classmethod
+    async def with_host_memory(cls, engine: Engine, size: int = _HOST_BYTES) -> Driver:
+        return cls(engine, await engine.allocate_host_memory(size))
+
+    def allocate(self, size: int) -> memoryview:
+        """Return the next `size` bytes of the host memory, which is used as a ring."""
+        assert self.memory is not None, "create the driver with `with_host_memory`"
+        start = self._next_offset if self._next_offset + size <= len(self.memory) else 0
+        self._next_offset = -(-(start + size) // _ALIGNMENT) * _ALIGNMENT
+        return self.memory[start : start + size]
 
     def _record(self, events: Sequence[EngineEvent]) -> None:
         self.sink_threads.add(threading.current_thread())
@@ -99,23 +115,32 @@ class Driver:
     async def generate(self, tokens, max_new_tokens=4, **options) -> Run:
         return await self.finish(self.submit(self.reserve(tokens, max_new_tokens, **options)))
 
+    async def capture(self, chunk: CheckpointRange, groups: Collection[str] | None = None) -> StoredObjects | None:
+        """Capture the named layer groups, or all that a checkpoint would. Return None if the range is gone."""
+        targets = {}
+        for group in self.info.layout.groups:
+            if (chunk.with_state or not group.recurrent) if groups is None else group.name in groups:
+                metadata = ObjectMetadata(
+                    chunk.fingerprint, chunk.parent, chunk.hash, chunk.owner, group.name, chunk.start, chunk.end
+                )
+                targets[group.name] = begin_object(metadata, group, chunk.tokens, self.allocate)
+        filled = await asyncio.to_thread(self.engine.capture, chunk, targets)
+        return None if filled is None else {(chunk.hash, name): bytes(targets[name].data) for name in filled}
+
     async def checkpoint(self, run: Run) -> StoredObjects:
         objects = {}
         for chunk in run.ranges:
-            for group, kv in (await asyncio.to_thread(self.engine.capture, chunk)).items():
-                metadata = ObjectMetadata(
-                    chunk.fingerprint, chunk.parent, chunk.hash, chunk.owner, group, chunk.start, chunk.end
-                )
-                identity = metadata, self.info.layout.group(group), chunk.tokens
-                opaque = isinstance(kv, memoryview)
-                encoded = encode_pages(*identity, kv) if opaque else encode_object(*identity, kv.keys, kv.values)
-                objects[chunk.hash, group] = encoded.to_bytes()
+            objects |= await self.capture(chunk)
             self.engine.settle_checkpoint(chunk, durable=True)
         return objects
 
     async def load(self, run: Run, plan: Sequence[ChunkLoad], objects: StoredObjects) -> None:
         for chunk in plan:
-            views = [view_object(bytearray(objects[chunk.entry.chunk.hash, part.group])) for part in chunk.ranges]
+            views = []
+            for part in chunk.ranges:
+                stored = objects[chunk.entry.chunk.hash, part.group]
+                (data := self.allocate(len(stored)))[:] = stored
+                views.append(view_object(data))
             await self.engine.load(run.assignment, chunk, views)
 
     def fill_cache(self) -> list[Run]:

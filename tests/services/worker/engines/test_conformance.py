@@ -29,6 +29,7 @@ from segue_worker.engines.base import (
     JobEnded,
     JobStarted,
     PrefillFinished,
+    RangeCompleted,
     Reservation,
     TokensGenerated,
 )
@@ -92,7 +93,7 @@ async def new_driver(engine_factory):
 
         async def start() -> Driver:
             engine = engine_factory()
-            drivers.append(Driver(await engine if inspect.isawaitable(engine) else engine))
+            drivers.append(await Driver.with_host_memory(await engine if inspect.isawaitable(engine) else engine))
             cleanup.push_async_callback(drivers[-1].engine.aclose)
             return drivers[-1]
 
@@ -284,6 +285,37 @@ async def test_captured_chunks_replace_prefill_on_another_engine(
     assert all(chunk.end > restored_tokens for chunk in run.ranges), "restored chunks are not stored again"
 
 
+async def test_concurrent_captures_of_one_running_sequence_match_serial_ones(driver: Driver) -> None:
+    run = driver.submit(driver.reserve(prompt(520), 1_000))
+    await until(lambda: run.tokens)
+    chunks = [event.range for event in run.events_of(RangeCompleted)][:2] * 2
+    concurrent = await asyncio.gather(*map(driver.capture, chunks))
+    driver.engine.cancel(run.assignment)
+    await driver.finish(run)
+    assert len(concurrent) == 4
+    for chunk, objects in zip(chunks, concurrent, strict=True):
+        assert objects and (await driver.capture(chunk)).items() <= objects.items()
+
+
+async def test_overlapped_loads_restore_several_requests(driver: Driver, new_driver) -> None:
+    prompts, expected, objects = [prompt(900), prompt(600, seed=1)], [], {}
+    for tokens in prompts:
+        original = await driver.generate(tokens, 8)
+        objects |= await driver.checkpoint(original)
+        expected.append((original.tokens, len(tokens) % 16))
+
+    other = await new_driver()
+    runs = [other.reserve(tokens, 8, chain=stored_chain(other.info.model, tokens)) for tokens in prompts]
+    plans = [other.engine.plan_load(run.assignment, run.reservation.chunks_to_restore) for run in runs]
+    await asyncio.gather(
+        *(other.load(run, [chunk], objects) for run, plan in zip(runs, plans, strict=True) for chunk in plan)
+    )
+    for run, end in zip(runs, (896, 592), strict=True):
+        assert other.engine.finish_load(run.assignment, end) == end
+        await other.finish(other.submit(run))
+    assert [(run.tokens, run.computed_tokens) for run in runs] == expected
+
+
 async def test_chunks_that_were_not_loaded_do_not_count(driver: Driver) -> None:
     chain = stored_chain(driver.info.model, prompt(256))
     run = driver.reserve(prompt(300), chain=chain)
@@ -298,8 +330,8 @@ async def test_a_dropped_chain_can_be_backfilled_once(driver: Driver) -> None:
     for chunk in run.ranges:
         engine.settle_checkpoint(chunk, durable=False)
     assert list(engine.backfill(run.ranges[-1])) == run.ranges
-    skipped, *others = (group.name for group in driver.info.layout.groups)
-    assert set(await asyncio.to_thread(engine.capture, run.ranges[0], [skipped])) == set(others)
+    _, *others = (group.name for group in driver.info.layout.groups)
+    assert {group for _, group in await driver.capture(run.ranges[0], others)} == set(others)
     await driver.checkpoint(run)
     assert not engine.backfill(run.ranges[-1])
 
@@ -326,5 +358,5 @@ async def test_a_prefix_is_reported_as_in_flight_then_cached_then_evicted(driver
                 engine.settle_checkpoint(chunk, durable=True)
     assert digest in engine.residency_since(cached.version).removed
     assert list(engine.take_evicted()) == run.ranges
-    assert await asyncio.to_thread(engine.capture, run.ranges[0]) is None
+    assert await driver.capture(run.ranges[0]) is None
     assert sum(engine.stats().evicted_pages.values()) > 0

@@ -9,7 +9,7 @@ from typing import Any
 from unittest.mock import patch
 
 from segue.continuation.object_format import PAGES_TENSOR
-from segue.continuation.objects import ObjectView, view_object
+from segue.continuation.objects import ObjectView
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import Tier
 from segue_worker.engines.vllm.engine import VllmEngine
@@ -57,17 +57,20 @@ class VllmWorker(ModelWorker):
         load = self.engine.load
 
         async def load_zeros(assignment, chunk, objects: Sequence[ObjectView]) -> None:
-            await load(assignment, chunk, [_zeroed(view) if view.group.name == group else view for view in objects])
+            # An engine loads only from its host memory, so the RAM tier's copies are changed for the time being.
+            saved = [
+                (view.raw(PAGES_TENSOR), bytes(view.raw(PAGES_TENSOR))) for view in objects if view.group.name == group
+            ]
+            for pages, _ in saved:
+                pages[:] = bytes(len(pages))
+            try:
+                await load(assignment, chunk, objects)
+            finally:
+                for pages, original in saved:
+                    pages[:] = original
 
         with patch.object(self.engine, "load", load_zeros):
             yield
-
-
-def _zeroed(view: ObjectView) -> ObjectView:
-    data = bytearray(view.data)
-    (slot,) = (slot for slot in view.format.slots if slot.name == PAGES_TENSOR)
-    data[slot.offset : slot.offset + slot.nbytes] = bytes(slot.nbytes)
-    return view_object(data)
 
 
 @asynccontextmanager
