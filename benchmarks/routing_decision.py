@@ -14,18 +14,20 @@ from collections.abc import Sequence
 from benchmarks.support.report import spread, write_report
 from segue.continuation import chain as chains
 from segue.continuation.chunking import CHUNK_TOKENS
-from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt, Replica, ReplicaState
+from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
 from segue.controller.discovery import HeartbeatAccepted
 from segue.controller.protocol import (
     DecodeCost,
     GenerationRequest,
     Heartbeat,
+    HeldObjects,
     Load,
     Pages,
     PrefillCost,
     Resident,
     Tier,
     TierCost,
+    short_hash,
 )
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import Variant, make_variant
@@ -43,6 +45,7 @@ class Scenario:
     def __init__(self, workers: int, prompts: int) -> None:
         rng = random.Random(64)
         resident: dict[str, list[Resident]] = {f"w{index}": [] for index in range(workers)}
+        on_ssd: dict[str, list[int]] = {worker: [] for worker in resident}
         self._prompts = []
         for index in range(prompts):
             tokens = tuple(range(index, index + CHUNKS * CHUNK_TOKENS + 3))
@@ -51,11 +54,12 @@ class Scenario:
             for worker in rng.sample(list(resident), min(20, workers)):
                 cached = chain.chunks[: rng.randint(1, CHUNKS)]
                 resident[worker] += [Resident(chunk.hash, chunk.end, Tier.GPU, MODEL.fingerprint) for chunk in cached]
-            entries = _catalog_entries(chain, rng.sample(list(resident), min(3, workers)))
-            self._prompts.append((request, Variant(MODEL, chain, entries)))
+            for worker in rng.sample(list(resident), min(3, workers)):
+                on_ssd[worker] += [short_hash(chunk.hash) for chunk in chain.chunks]
+            self._prompts.append((request, Variant(MODEL, chain, _catalog_entries(chain))))
         self._fleet = Fleet()
         for worker, prefixes in resident.items():
-            self._fleet.observe(HeartbeatAccepted(_heartbeat(worker, prefixes, rng), True, True), 0.0)
+            self._fleet.observe(HeartbeatAccepted(_heartbeat(worker, prefixes, on_ssd[worker], rng), True, True), 0.0)
 
     def mean_decision_ms(self) -> float:
         """Route every prompt once."""
@@ -66,21 +70,18 @@ class Scenario:
         return (time.thread_time() - started_s) * 1e3 / len(self._prompts)
 
 
-def _catalog_entries(chain: chains.Chain, volumes: Sequence[str]) -> tuple[ChunkEntry, ...]:
-    replicas = tuple(Replica(volume, GROUP.name, ReplicaState.READY, "c") for volume in volumes)
+def _catalog_entries(chain: chains.Chain) -> tuple[ChunkEntry, ...]:
     receipts = (Receipt(GROUP.name, "b", "k", "e", BYTES_PER_TOKEN * CHUNK_TOKENS, "c"),)
     return tuple(
-        ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts), replicas)
-        for chunk in chain.chunks
+        ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts)) for chunk in chain.chunks
     )
 
 
-def _heartbeat(worker: str, resident: Sequence[Resident], rng: random.Random) -> Heartbeat:
+def _heartbeat(worker: str, resident: Sequence[Resident], on_ssd: Sequence[int], rng: random.Random) -> Heartbeat:
     return Heartbeat(
         worker=worker,
         epoch=1,
         sequence=1,
-        volume_id=worker,
         load=Load(rng.uniform(0, 400), active=rng.randint(0, 8), pages=Pages(20_000, 10_000, evictable=9_000)),
         lanes=16,
         page_tokens=16,
@@ -93,6 +94,7 @@ def _heartbeat(worker: str, resident: Sequence[Resident], rng: random.Random) ->
             for tier in (Tier.GPU, Tier.RAM, Tier.SSD, Tier.PEER, Tier.OBJECT)
         ),
         resident=tuple(resident),
+        held=(HeldObjects(Tier.SSD, GROUP.name, tuple(on_ssd)),),
         bytes_per_token=BYTES_PER_TOKEN,
         max_num_batched_tokens=2_048,
     )

@@ -125,13 +125,13 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """A copy of one layer group of a chunk on a worker's SSD volume."""
+    """A worker that has one layer group of a chunk in its RAM or on its SSD."""
 
-    volume_id: str
+    worker: str
     group: str
-    state: ReplicaState
-    content_id: str
-    worker: str = ""
+    volume_id: str = ""
+    state: ReplicaState = ReplicaState.UNSPECIFIED
+    content_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,8 @@ process and elects one of them to carry the heartbeats. The registry applies the
   higher sequence number than the previous heartbeat.
 - Closing a tunnel to an old epoch ends the assignments on that tunnel and does not affect the current process.
 - Heartbeats report cached prefixes incrementally. After a sequence gap or an election, the registry requests a snapshot
-  and ignores incremental changes until it arrives.
+  of the device and ignores incremental changes to it until the snapshot arrives.
+- Listing a worker's RAM and SSD takes many heartbeats, so it is requested only if changes were lost or discarded.
 - A process becomes unavailable when its last tunnel closes, it falls silent, or a newer epoch appears.
 """
 
@@ -49,9 +50,10 @@ class Elect:
 
 @dataclass(frozen=True, slots=True)
 class AskSnapshot:
-    """Send `SnapshotRequest` on this tunnel."""
+    """Send `SnapshotRequest(held)` on this tunnel."""
 
     tunnel: int
+    held: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +61,7 @@ class HeartbeatAccepted:
     """Update the routing state with this heartbeat.
 
     Attributes:
-        reset: Discard the worker's known prefixes first.
+        reset: Discard the worker's known device prefixes first.
         apply_resident: Apply the heartbeat's prefix changes. False while a snapshot is outstanding.
     """
 
@@ -109,6 +111,7 @@ class WorkerRecord:
     last_frame_ms: float = 0.0
     heartbeat: Heartbeat | None = None
     awaiting_snapshot: bool = True
+    awaiting_listing: bool = False  # A new listing of RAM and SSD was requested and has not begun.
     silent: bool = False  # Heartbeats have timed out, although a tunnel is still open.
 
     def unavailable(self, loss: Loss) -> WorkerUnavailable:
@@ -235,11 +238,11 @@ class WorkerRegistry:
             self._elect(record, effects)
         gap = heartbeat.sequence != record.sequence + 1
         reset = heartbeat.snapshot or gap
-        if heartbeat.snapshot:
-            record.awaiting_snapshot = False
-        elif gap or record.awaiting_snapshot:
-            record.awaiting_snapshot = True
-            effects.append(AskSnapshot(tunnel))
+        needs_listing = (gap or record.silent) and not heartbeat.held_reset
+        record.awaiting_listing = needs_listing or (record.awaiting_listing and not heartbeat.held_reset)
+        record.awaiting_snapshot = (gap or record.awaiting_snapshot) and not heartbeat.snapshot
+        if record.awaiting_snapshot or needs_listing:
+            effects.append(AskSnapshot(tunnel, needs_listing))
         record.sequence = heartbeat.sequence
         record.last_heartbeat_ms, record.silent = now_ms, False
         record.heartbeat = heartbeat
@@ -304,4 +307,4 @@ class WorkerRegistry:
         self._last_term += 1
         record.elected = record.tunnels[0]
         record.awaiting_snapshot = True
-        effects += [Elect(record.elected, self._last_term), AskSnapshot(record.elected)]
+        effects += [Elect(record.elected, self._last_term), AskSnapshot(record.elected, record.awaiting_listing)]

@@ -388,14 +388,13 @@ class Result:
 
 @dataclass(frozen=True, slots=True)
 class Resident:
-    """A prefix of `end` tokens that a worker has on its device (GPU), in host memory (RAM) or in prefill."""
+    """A prefix of `end` tokens that a worker has on its device (GPU) or in prefill (INFLIGHT)."""
 
     hash: str
     end: int
     tier: Tier
     fingerprint: str
     arrival_ms: float = 0.0  # INFLIGHT: ms until the running prefill passes the boundary
-    groups: tuple[str, ...] = ()  # RAM: layer groups held of this chunk; empty = all
 
 
 @dataclass(frozen=True, slots=True)
@@ -404,6 +403,21 @@ class Gone:
 
     hash: str
     tier: Tier
+
+
+@dataclass(frozen=True, slots=True)
+class HeldObjects:
+    """Objects of one layer group that entered or left a worker's RAM or SSD tier, each named by its `short_hash`."""
+
+    tier: Tier
+    group: str
+    added: tuple[int, ...] = ()
+    removed: tuple[int, ...] = ()
+
+
+def short_hash(chunk_hash: str) -> int:
+    """Return the first 56 bits of a chunk's hash. A collision costs only a failed restore, which uses full hashes."""
+    return int(chunk_hash[:14], 16)
 
 
 @dataclass(frozen=True, slots=True)
@@ -444,14 +458,14 @@ class TierCost:
 class Heartbeat:
     """A worker's periodic report of its load, measured costs and cached prefixes.
 
-    `resident` and `gone` are changes since the previous heartbeat, unless `snapshot` is set. `sequence` counts from 1
-    for each router, so that the router can detect a missed change.
+    `resident` and `gone` are changes on the device since the previous heartbeat, unless `snapshot` is set. `held` has
+    changes to the RAM and SSD tiers, whose contents are listed over several heartbeats after `held_reset`. `sequence`
+    counts from 1 for each router, so that the router can detect a missed change.
     """
 
     worker: str
     epoch: int
     sequence: int
-    volume_id: str = ""
     draining: bool = False
     load: Load = Load()
     lanes: int = 0
@@ -467,11 +481,15 @@ class Heartbeat:
     bytes_per_token: int = 0
     max_num_batched_tokens: int = 0  # maximum tokens in one device step; 0 = not reported
     tokenizer: str = ""
+    held: tuple[HeldObjects, ...] = ()
+    held_reset: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
-    """Asks a worker to list all its cached prefixes in the next heartbeat."""
+    """Asks a worker for a snapshot of its device and, with `held`, for a new listing of its RAM and SSD tiers."""
+
+    held: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -98,6 +98,7 @@ HIDDEN_FROM_VIEWERS = frozenset(
         # The hashes of a chunk and its parent are enough to test guesses of its tokens, without the salt.
         "segue.v1.Heartbeat.resident",
         "segue.v1.Heartbeat.gone",
+        "segue.v1.Heartbeat.held",
         "segue.v1.Candidate.prefix_hash",
         "segue.v1.DecisionRecord.drawn_by",
         # Even a hash would let a viewer follow one tenant's activity.

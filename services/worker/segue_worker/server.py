@@ -147,6 +147,7 @@ async def _open_storage(
         storage_settings(settings, engine.describe().layout),
         engine=engine,
         layout=engine.describe().layout,
+        fingerprint=engine.describe().model.fingerprint,
         catalog=catalog,
         prefill=engine.prefill_costs,
         open_peer=partial(open_channel, transport=service.transport, server=Role.WORKER),

@@ -69,7 +69,7 @@ class Worker:
         self._cleanup = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        self.storage.ram_journal.listen(self._on_chunk_in_ram)
+        self.storage.journal.listen(self._on_chunk_cached)
         self.engine.start(self.interpreter.on_engine_events)
         # Shutdown runs from the bottom up, so that no memory is freed while a request or restore still uses it.
         self._cleanup.push_async_callback(self.storage.aclose)
@@ -123,7 +123,7 @@ class Worker:
             self.engine.set_tier_costs(self.storage.tier_costs())
             await asyncio.sleep(_TIER_COST_INTERVAL_S)
 
-    def _on_chunk_in_ram(self) -> None:
+    def _on_chunk_cached(self) -> None:
         """Notify routers, which may be holding requests until peers can fetch the chunk. Runs on storage threads."""
         with suppress(RuntimeError):  # The event loop may have closed.
             self._event_loop.call_soon_threadsafe(self.heartbeats.send_soon)

@@ -51,7 +51,7 @@ def test_sequence_gap_discards_prefixes_until_a_snapshot() -> None:
     registry.tunnel_opened(1, "w", 0)
     registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
     effects = registry.heartbeat_received(1, heartbeat(3), 2)
-    assert effects == [AskSnapshot(1), HeartbeatAccepted(heartbeat(3), True, False)]
+    assert effects == [AskSnapshot(1, held=True), HeartbeatAccepted(heartbeat(3), True, False)]
     assert type_names(registry.heartbeat_received(1, heartbeat(4), 3)) == ["AskSnapshot", "HeartbeatAccepted"]
     assert registry.heartbeat_received(1, heartbeat(5, snapshot=True), 4) == [
         HeartbeatAccepted(heartbeat(5, snapshot=True), True, True)
@@ -139,6 +139,24 @@ def test_heartbeat_timeout_is_reported_once_and_the_worker_can_recover() -> None
     assert registry.tick(6_000) == [WorkerRemoved("w", 1), WorkerUnavailable("w", 1, Loss.SILENCE)]
     assert registry.tick(7_000) == []
     assert type_names(registry.heartbeat_received(1, heartbeat(2), 8_000)) == ["AskSnapshot", "HeartbeatAccepted"]
+
+
+def test_ram_and_ssd_are_listed_again_only_if_changes_were_lost() -> None:
+    registry = WorkerRegistry()
+    for tunnel in (1, 2, 3, 4):
+        registry.tunnel_opened(tunnel, "w", 0, epoch=1)
+    registry.heartbeat_received(1, heartbeat(1, snapshot=True, held_reset=True), 1)
+    assert registry.tunnel_closed(1, 2)[-1] == AskSnapshot(2, held=False)
+    assert type_names(registry.heartbeat_received(2, heartbeat(2, snapshot=True), 3)) == ["HeartbeatAccepted"]
+
+    registry.tunnel_closed(2, 4)  # It takes heartbeat 3 with it.
+    assert registry.heartbeat_received(3, heartbeat(4, snapshot=True), 5)[0] == AskSnapshot(3, held=True)
+    assert type_names(registry.heartbeat_received(3, heartbeat(5), 6)) == ["HeartbeatAccepted"]
+    assert registry.tunnel_closed(3, 7)[-1] == AskSnapshot(4, held=True)  # The first request may be lost too.
+    registry.heartbeat_received(4, heartbeat(6, snapshot=True, held_reset=True), 8)
+
+    registry.tick(10_000)
+    assert registry.heartbeat_received(4, heartbeat(7, snapshot=True), 10_001)[0] == AskSnapshot(4, held=True)
 
 
 def test_worker_that_never_sends_a_heartbeat_expires() -> None:

@@ -254,8 +254,8 @@ class FakeRouter:
     def elect(self, term: int = 1) -> None:
         self.tunnel.try_control(CODEC.encode(ElectTunnel(term)))
 
-    def request_snapshot(self) -> None:
-        self.tunnel.try_control(CODEC.encode(SnapshotRequest()))
+    def request_snapshot(self, held: bool = False) -> None:
+        self.tunnel.try_control(CODEC.encode(SnapshotRequest(held)))
 
     async def offer(
         self,

@@ -17,7 +17,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from segue.controller.feedback import Burst
-from segue.controller.protocol import Candidate, Heartbeat, Process, Tier
+from segue.controller.protocol import Candidate, Heartbeat, Process, Tier, short_hash
 from segue.controller.routing.calibration import RESTORE_TIERS
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import Prefix, PrefixMatch
@@ -229,13 +229,13 @@ class PrefixHolds:
 
 
 def updated_prefixes(heartbeat: Heartbeat, awaited: Collection[str]) -> tuple[str, ...]:
-    """Return the awaited prefixes that a heartbeat reports as fetchable from RAM or as abandoned."""
+    """Return the awaited prefixes that a heartbeat reports as fetchable from RAM or SSD, or as abandoned."""
     if not awaited:
         return ()
-    present = [resident for resident in heartbeat.resident if resident.hash in awaited]
-    fetchable = [resident.hash for resident in present if resident.tier is Tier.RAM]
+    added = {key for held in heartbeat.held for key in held.added}
+    fetchable = [prefix for prefix in awaited if short_hash(prefix) in added] if added else []
     # A prefix that has only moved from INFLIGHT to GPU is listed as both gone and resident.
-    present_hashes = {resident.hash for resident in present}
+    present_hashes = {resident.hash for resident in heartbeat.resident if resident.hash in awaited}
     removed = awaited if heartbeat.snapshot else [gone.hash for gone in heartbeat.gone if gone.hash in awaited]
     abandoned = [prefix for prefix in removed if prefix not in present_hashes]
     return tuple(dict.fromkeys(fetchable + abandoned))

@@ -1,7 +1,7 @@
 """An LRU cache of the catalog's chunk entries, so that the router looks up only the unknown end of a prompt.
 
-A stored chunk never changes, but its SSD replicas come and go. An entry older than the replica TTL is therefore stale:
-it is still usable, and the caller should refresh it.
+A stored chunk never changes, but it can be deleted. An entry older than the TTL is therefore stale: it is still
+usable, and the caller should refresh it.
 """
 
 from __future__ import annotations
@@ -59,5 +59,5 @@ class FactCache:
                 break
             entry, stored_ms = cached
             entries.append(entry)
-            stale = stale or now_ms - stored_ms >= self.knobs.replica_ttl_ms
+            stale = stale or now_ms - stored_ms >= self.knobs.ttl_ms
         return KnownPrefix(tuple(entries), stale)

@@ -19,6 +19,7 @@ from segue.controller.protocol import AssignmentId, Candidate, Gone, Heartbeat, 
 from segue.controller.routing.calibration import CostModel, OverheadEstimator
 from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
 from segue.controller.routing.prefix_index import PrefixIndex
+from segue.controller.routing.tier_index import TierIndex
 
 _MAX_REQUESTS_WITH_STALE_WORKERS = 4_096
 _MAX_BURSTS = 4_096
@@ -111,9 +112,9 @@ class Fleet:
     def __init__(self, knobs: RoutingKnobs = ROUTING_KNOBS) -> None:
         self.knobs = knobs
         self.index = PrefixIndex()
+        self.held = TierIndex()
         self.overhead = OverheadEstimator()
         self._views: dict[str, WorkerView] = {}
-        self._volume_owners: dict[str, str] = {}
         self._assigned: dict[AssignmentId, WorkerView] = {}
         self._stale_workers: LRUCache[str, frozenset[str]] = LRUCache(_MAX_REQUESTS_WITH_STALE_WORKERS)
         self._bursts: dict[str, Burst] = {}  # oldest first
@@ -125,10 +126,6 @@ class Fleet:
     def views(self) -> Mapping[str, WorkerView]:
         """Return all live workers by id."""
         return self._views
-
-    def volume_owner(self, volume_id: str) -> str | None:
-        """Return the live worker that has this SSD volume."""
-        return self._volume_owners.get(volume_id)
 
     def claimable_workers(self, tenant: str, now_ms: float) -> set[str]:
         """Return the workers on which another tenant holds the most, unless they just declined this tenant."""
@@ -159,9 +156,7 @@ class Fleet:
             self.index.apply(heartbeat, now_ms, accepted.reset)
         elif accepted.reset:
             self.index.forget(worker)
-        self._release_volume(view)
-        if heartbeat.volume_id:
-            self._volume_owners[heartbeat.volume_id] = worker
+        self.held.apply(heartbeat)
         for assignment, assumed in list(view.assumed_loads.items()):
             if self._is_settled(assumed, now_ms):
                 self._drop_assumed_load(view, assignment)
@@ -281,14 +276,10 @@ class Fleet:
         view = self._views.get(worker)
         return view if view is not None and view.heartbeat.epoch == epoch else None
 
-    def _release_volume(self, view: WorkerView) -> None:
-        if self._volume_owners.get(view.heartbeat.volume_id) == view.worker:
-            del self._volume_owners[view.heartbeat.volume_id]
-
     def _remove(self, view: WorkerView) -> None:
         del self._views[view.worker]
         for assignment in view.assignments:
             self._assigned.pop(assignment, None)
             self._drop_assumed_load(view, assignment)
-        self._release_volume(view)
+        self.held.forget(view.worker)
         self.index.forget(view.worker)

@@ -34,11 +34,11 @@ class FactKnobs:
 
     Attributes:
         max_entries: Maximum number of cached chunk entries; 0 disables the cache.
-        replica_ttl_ms: Age at which an entry's list of SSD replicas should be looked up again.
+        ttl_ms: Age at which an entry should be looked up again, because its chunk may have been deleted.
     """
 
     max_entries: int = 200_000
-    replica_ttl_ms: float = 5_000.0
+    ttl_ms: float = 5_000.0
 
 
 ROUTING_KNOBS = RoutingKnobs()

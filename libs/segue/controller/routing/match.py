@@ -1,8 +1,8 @@
 """Prefix matching: find where the KV cache of one prompt already exists.
 
 A prompt is hashed into a chain of chunks, whose length depends on the model. Each hash covers all tokens before it, so
-equal hashes mean equal prefixes. The prefix index supplies the matches in GPU pages, running prefills and RAM. The
-catalog's entries supply those on SSD and in the object store.
+equal hashes mean equal prefixes. The prefix index supplies the matches in GPU pages and running prefills, and the tier
+index those in RAM and on SSD. The catalog's entries add the object store; the other tiers do not depend on them.
 
 A model with recurrent state can continue only where that state was kept. Its other matches show how much of the prompt
 is shared with earlier requests, and so where a state is worth storing.
@@ -10,16 +10,18 @@ is shared with earlier requests, and so where a state is worth storing.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 from typing import NamedTuple
 
 from segue.continuation import chain as chains
 from segue.continuation.chunking import Chunking
-from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, ReplicaState
-from segue.controller.protocol import GenerationRequest
+from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model
+from segue.controller.protocol import GenerationRequest, Tier
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.prefix_index import PrefixIndex
+from segue.controller.routing.tier_index import TierIndex
 
 _NO_TENANT_SALT = "0" * 64
 _MAX_TAIL_SEARCHES = 4  # Chunk-level matches that are extended page by page; each costs up to 15 hashes.
@@ -122,7 +124,7 @@ class PrefixMatch:
         self.total_tokens = self.prompt_tokens + request.max_new_tokens
         self.bytes_per_token = sum(group.bytes_per_token for group in variant.model.groups)
         self.state_bytes = sum(group.page_bytes for group in variant.model.groups if group.recurrent)
-        self.stored = _stored_chunks(variant, fleet)
+        self.stored = _stored_chunks(request, variant, fleet.held)
         self.gpu: dict[str, Prefix] = {}
         self.inflight: dict[str, list[Prefix]] = {}
         self.local_tokens: dict[str, int] = {}
@@ -137,7 +139,9 @@ class PrefixMatch:
         for worker in fleet.stale_workers(request.request_id):
             self.gpu.pop(worker, None)
             self.inflight.pop(worker, None)
-        for stored in self.stored:
+        for stored, following in zip_longest(self.stored, self.stored[1:]):
+            if following is not None and following.copies is stored.copies:
+                continue
             for copies in stored.copies:
                 if copies.group.recurrent or not self.state_bytes:
                     self.local_tokens.update(dict.fromkeys([*copies.ram, *copies.ssd], stored.entry.chunk.end))
@@ -195,35 +199,53 @@ def page_prefixes(
             yield Prefix(end, chains.node_hash(parent.hash, request.tokens[start:end], chunking))
 
 
-def _stored_chunks(variant: Variant, fleet: Fleet) -> list[StoredChunk]:
-    entries = list(variant.entries[: len(variant.chain.chunks)])
-    catalog_end = entries[-1].chunk.end if entries else 0
-    if variant.tail is not None and variant.tail.chunk.start == catalog_end:
-        entries.append(variant.tail)
-    else:
-        # Chunks reach a worker's RAM before they reach the catalog.
-        unlisted = list(variant.chain.chunks[len(entries) :])
-        while unlisted and not fleet.index.in_ram(unlisted[-1].hash):
-            unlisted.pop()
-        entries += [ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end)) for chunk in unlisted]
+def _stored_chunks(request: GenerationRequest, variant: Variant, index: TierIndex) -> list[StoredChunk]:
+    """Return the prompt's chunks up to the last one that the catalog or a worker has, and the longest tail after it."""
+    chunks = variant.chain.chunks
+    entries = list(variant.entries[: len(chunks)])
+    shelves = [index.find(chunk.hash) for chunk in chunks]
+    while len(shelves) > len(entries) and not shelves[-1]:
+        shelves.pop()
+    entries += map(_unlisted_entry, chunks[len(entries) : len(shelves)])
+    if tail := _longest_tail(request, variant, entries[-1].chunk if entries else None, index):
+        entries.append(tail)
+        shelves.append(index.find(tail.chunk.hash))
+
     stored: list[StoredChunk] = []
-    for entry in entries:
-        copies = [_copies(entry, group, fleet) for group in variant.model.groups]
+    previous, holders = None, index.holders(())
+    for entry, found in zip(entries, shelves, strict=True):
+        if found != previous:
+            previous, holders = found, index.holders(found)
+        copies = [_copies(entry.chunk, group, holders) for group in variant.model.groups]
         if stored and stored[-1].copies == copies:
             copies = stored[-1].copies
         stored.append(StoredChunk(entry, copies))
     return stored
 
 
-def _copies(entry: ChunkEntry, group: LayerGroup, fleet: Fleet) -> Copies:
-    chunk = entry.chunk
+def _longest_tail(
+    request: GenerationRequest, variant: Variant, parent: Chunk | None, index: TierIndex
+) -> ChunkEntry | None:
+    """Return the longest tail after `parent`, or at the prompt's start, that the catalog or a worker has."""
+    start, parent_hash = (parent.end, parent.hash) if parent else (0, variant.chain.base)
+    listed = variant.tail if variant.tail is not None and variant.tail.chunk.start == start else None
+    chunking = variant.chain.chunking
+    if index and start % chunking.chunk_tokens == 0:
+        tokens = request.tokens[start : min(request.processed, start + chunking.chunk_tokens)]
+        for tail in reversed(chains.tails_after(parent_hash, tokens, start, chunking)):
+            if listed is not None and listed.chunk.end >= tail.end:
+                break
+            if index.find(tail.hash):
+                return _unlisted_entry(tail)
+    return listed
+
+
+def _unlisted_entry(node: chains.Node) -> ChunkEntry:
+    return ChunkEntry(Chunk(node.hash, node.parent, node.start, node.end, tail=node.is_tail))
+
+
+def _copies(chunk: Chunk, group: LayerGroup, holders: Mapping[tuple[Tier, str], Collection[str]]) -> Copies:
     object_sizes = {receipt.group: receipt.size for receipt in chunk.receipts}
     size = object_sizes.get(group.name) or group.stored_bytes(chunk.end - chunk.start)
-    ssd = {
-        owner
-        for replica in entry.replicas
-        if replica.group == group.name
-        and replica.state is ReplicaState.READY
-        and (owner := fleet.volume_owner(replica.volume_id))
-    }
-    return Copies(group, size, fleet.index.in_ram(chunk.hash, group.name), ssd, group.name in object_sizes)
+    ram, ssd = holders.get((Tier.RAM, group.name), ()), holders.get((Tier.SSD, group.name), ())
+    return Copies(group, size, ram, ssd, group.name in object_sizes)

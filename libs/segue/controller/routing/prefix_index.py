@@ -1,8 +1,7 @@
-"""An inverted index from prefix hash to the workers that hold that prefix's KV cache, built from heartbeats.
+"""An inverted index from prefix hash to the workers that have that prefix on their device, built from heartbeats.
 
-Workers advertise three tiers. GPU means the whole prefix is in device pages; it is advertised at chunk ends and at
-recently used page ends. INFLIGHT means a running prefill will reach that point. RAM means the one chunk with that hash
-is in host memory. Copies on SSD and in S3 are not here: the catalog tracks those.
+GPU means the whole prefix is in device pages; it is advertised at chunk ends and at recently used page ends. INFLIGHT
+means a running prefill will reach that point. Copies in RAM and on SSD are in `tier_index`, and the catalog tracks S3.
 """
 
 from __future__ import annotations
@@ -26,14 +25,9 @@ class PrefixIndex:
         self.ends: Counter[int] = Counter()
         # Each table maps prefix hash -> worker -> detail.
         self._gpu: dict[str, dict[str, None]] = {}
-        self._ram: dict[str, dict[str, tuple[str, ...]]] = {}  # The layer groups held; empty means all.
         self._inflight: dict[str, dict[str, float]] = {}  # The time of arrival, as the worker reported it.
         self._assumed: dict[str, dict[str, float]] = {}  # The same, as this router predicted it.
-        self._tables: dict[Tier, dict[str, dict[str, Any]]] = {
-            Tier.GPU: self._gpu,
-            Tier.RAM: self._ram,
-            Tier.INFLIGHT: self._inflight,
-        }
+        self._tables: dict[Tier, dict[str, dict[str, Any]]] = {Tier.GPU: self._gpu, Tier.INFLIGHT: self._inflight}
         self._lengths: dict[str, dict[str, int]] = {}  # worker -> prefix hash -> tokens
 
     def count(self, worker: str) -> int:
@@ -43,13 +37,6 @@ class PrefixIndex:
     def in_gpu(self, prefix: str) -> Collection[str]:
         """Return the workers that have the prefix in device pages."""
         return self._gpu.get(prefix, ())
-
-    def in_ram(self, chunk_hash: str, group: str | None = None) -> Collection[str]:
-        """Return the workers that have one layer group of a chunk in host memory, or any group if none is named."""
-        holders = self._ram.get(chunk_hash, {})
-        if group is None or not any(holders.values()):
-            return holders
-        return {worker for worker, groups in holders.items() if not groups or group in groups}
 
     def arrivals(self, prefix: str) -> Mapping[str, float]:
         """Return the workers that are prefilling the prefix, each with the time at which it should be ready."""
@@ -102,8 +89,6 @@ class PrefixIndex:
         if resident.tier is Tier.GPU:
             self._gpu.setdefault(prefix, {})[worker] = None
             _discard(self._inflight, prefix, worker)
-        elif resident.tier is Tier.RAM:
-            self._ram.setdefault(prefix, {})[worker] = resident.groups
         else:
             self._inflight.setdefault(prefix, {})[worker] = now_ms + resident.arrival_ms
 

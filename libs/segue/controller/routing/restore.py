@@ -8,16 +8,17 @@ Recurrent state is a window of one token, so only the last chunk needs it.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
-from heapq import heappop, heappush
+from heapq import heappop, heappush, nsmallest
 
-from segue.controller.catalog_facts import ChunkEntry, Replica, ReplicaState
+from segue.controller.catalog_facts import ChunkEntry, Replica
 from segue.controller.protocol import Tier
-from segue.controller.routing.fleet import Fleet, WorkerView
-from segue.controller.routing.match import Copies, PrefixMatch, StoredChunk
+from segue.controller.routing.fleet import WorkerView
+from segue.controller.routing.match import Copies, PrefixMatch
+from segue.controller.routing.pick import rendezvous_hash
 
-_MAX_PEER_HINTS = 4
+_MAX_PEERS = 3  # Named in an offer for each object.
 _MISSING = Tier.NONE
 
 
@@ -82,37 +83,42 @@ def _cheapest_source(copies: Copies, view: WorkerView) -> Tier:
 
 
 class OfferChains:
-    """Builds the list of chunks that an offer tells its worker to restore.
+    """Builds the list of chunks that an offer tells its worker to restore, with the workers that hold them."""
 
-    The catalog lists only copies on SSD. Peers that hold a chunk in RAM are added here as replicas without a content
-    id, so that the worker knows where to fetch it.
-    """
-
-    def __init__(self, match: PrefixMatch, fleet: Fleet) -> None:
+    def __init__(self, match: PrefixMatch) -> None:
         self._match = match
-        self._fleet = fleet
-        self._hinted: dict[str, ChunkEntry] = {}
+        self._peers: dict[int, list[list[Replica]]] = {}  # For each layer group, by the identity of a list of copies.
 
     def build(self, worker: str, resident_tokens: int, cached_tokens: int) -> tuple[ChunkEntry, ...]:
         """Return the entries that extend a prefix of `resident_tokens` to `cached_tokens`."""
         match = self._match
-        chunks = match.stored[_chunks_up_to(match, resident_tokens) : _chunks_up_to(match, cached_tokens)]
-        return tuple([self._entry(stored, worker) for stored in chunks])
+        entries = []
+        groups: list[Copies] = []
+        replicas: tuple[Replica, ...] = ()
+        for stored in match.stored[_chunks_up_to(match, resident_tokens) : _chunks_up_to(match, cached_tokens)]:
+            if stored.copies is not groups:
+                groups, replicas = stored.copies, tuple(self._replicas(stored.copies, worker))
+            entries.append(ChunkEntry(stored.entry.chunk, replicas) if replicas else stored.entry)
+        return tuple(entries)
 
-    def _entry(self, stored: StoredChunk, worker: str) -> ChunkEntry:
-        entry, chunk = stored.entry, stored.entry.chunk
-        if all(worker in copies.ram or not copies.ram for copies in stored.copies):
-            return entry
-        if chunk.hash not in self._hinted:
-            self._hinted[chunk.hash] = ChunkEntry(chunk, (*entry.replicas, *self._peer_hints(stored.copies)))
-        return self._hinted[chunk.hash]
+    def _replicas(self, groups: list[Copies], worker: str) -> Iterator[Replica]:
+        """Yield, for each layer group, the worker itself if it is a holder, and then a few of its peers."""
+        if id(groups) not in self._peers:
+            self._peers[id(groups)] = [self._choose_holders(copies) for copies in groups]
+        for copies, holders in zip(groups, self._peers[id(groups)], strict=True):
+            if worker in copies.ram or worker in copies.ssd:
+                yield Replica(worker, copies.group.name)
+            yield from [holder for holder in holders if holder.worker != worker][:_MAX_PEERS]
 
-    def _peer_hints(self, groups: Sequence[Copies]) -> Iterator[Replica]:
-        for copies in groups:
-            for peer in sorted(copies.ram)[:_MAX_PEER_HINTS]:
-                volume_id = self._fleet.views()[peer].heartbeat.volume_id
-                if volume_id and peer not in copies.ssd:
-                    yield Replica(volume_id, copies.group.name, ReplicaState.READY, "")
+    def _choose_holders(self, copies: Copies) -> list[Replica]:
+        """Prefer holders in RAM. The order differs between requests, which spreads the reads of a popular prefix."""
+        request_id = self._match.request.request_id
+        chosen = nsmallest(
+            _MAX_PEERS + 1,
+            {*copies.ram, *copies.ssd},
+            key=lambda holder: (holder not in copies.ram, rendezvous_hash(request_id, holder)),
+        )
+        return [Replica(holder, copies.group.name) for holder in chosen]
 
 
 def _chunks_up_to(match: PrefixMatch, tokens: int) -> int:

@@ -148,7 +148,7 @@ class Scorer:
         self._fleet = fleet
         self._now_ms = now_ms
         self._pruned = pruned
-        self._chains = OfferChains(match, fleet)
+        self._chains = OfferChains(match)
         self._restore_starts: dict[str, int] = {}  # worker -> GPU tokens on which its restore candidates build
 
     def candidates(self, terms: WorkerTerms) -> list[Candidate]:

@@ -45,6 +45,7 @@ PROTOS: dict[type, type[Message]] = {
     protocol.Result: worker_pb2.Result,
     protocol.Resident: worker_pb2.Resident,
     protocol.Gone: worker_pb2.Gone,
+    protocol.HeldObjects: worker_pb2.HeldObjects,
     protocol.PrefillCost: worker_pb2.PrefillCost,
     protocol.DecodeCost: worker_pb2.DecodeCost,
     protocol.TierCost: worker_pb2.TierCost,

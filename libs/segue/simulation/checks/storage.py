@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from segue.simulation.checks.invariants import Invariant
+from segue.simulation.core.schedule import OBJECT_STORE
 from segue.simulation.core.storage import Storage
 
 
@@ -18,7 +19,6 @@ class DurabilityChecker:
         if self._checked_revision == storage.catalog.revision:
             return
         self._checked_revision = storage.catalog.revision
-        for chunk_hash, locations in storage.catalog.locations.items():
-            for location in sorted(locations):
-                if chunk_hash not in storage.durable[location] and (location, chunk_hash) not in storage.deleted:
-                    raise Invariant.DURABILITY.violated(f"chunk {chunk_hash[:12]} is listed but not in {location}")
+        for chunk_hash in storage.catalog.chunks:
+            if chunk_hash not in storage.durable[OBJECT_STORE] and (OBJECT_STORE, chunk_hash) not in storage.deleted:
+                raise Invariant.DURABILITY.violated(f"chunk {chunk_hash[:12]} is listed but not in the object store")

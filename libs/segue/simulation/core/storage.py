@@ -9,52 +9,44 @@ from collections import defaultdict
 from dataclasses import replace
 
 from segue.continuation.chain import Chain
-from segue.controller.catalog_facts import Chunk, ChunkEntry, Receipt, Replica, ReplicaState
+from segue.controller.catalog_facts import Chunk, ChunkEntry, Receipt
 from segue.controller.protocol import Tier
 from segue.simulation.core.schedule import OBJECT_STORE
 from segue.simulation.core.workload import BYTES_PER_TOKEN, GROUP
 
 
 class Catalog:
-    """Records where chunks are stored. After a fault it may list a copy that no longer exists."""
+    """Records which chunks are in the object store. After a fault it may list one that no longer exists."""
 
     def __init__(self) -> None:
-        self.locations: dict[str, set[str]] = {}  # By chunk hash.
+        self.chunks: dict[str, Chunk] = {}  # By hash.
         self.unavailable_until = 0.0
         self.revision = 0
-        self._chunks: dict[str, Chunk] = {}
 
-    def publish(self, chunk: Chunk, location: str) -> None:
-        """List a copy of a chunk."""
-        self._chunks[chunk.hash] = chunk
-        self.locations.setdefault(chunk.hash, set()).add(location)
+    def publish(self, chunk: Chunk) -> None:
+        """List a chunk."""
+        self.chunks[chunk.hash] = chunk
         self.revision += 1
 
-    def withdraw(self, chunk_hash: str, location: str) -> None:
-        """Stop listing a copy of a chunk."""
-        if chunk_hash in self.locations:
-            self.locations[chunk_hash].discard(location)
-            if not self.locations[chunk_hash]:
-                del self.locations[chunk_hash]
+    def withdraw(self, chunk_hash: str) -> None:
+        """Stop listing a chunk."""
+        if self.chunks.pop(chunk_hash, None) is not None:
             self.revision += 1
 
     def look_up(self, chain: Chain) -> tuple[tuple[ChunkEntry, ...], ChunkEntry | None]:
         """Return the chain's leading stored chunks and, if all are stored, the longest stored tail after them."""
         nodes: list[ChunkEntry] = []
         for link in chain.chunks:
-            if link.hash not in self.locations:
+            if link.hash not in self.chunks:
                 return tuple(nodes), None
             nodes.append(self._node(link.hash))
-        tails = (self._node(link.hash) for link in reversed(chain.tails()) if link.hash in self.locations)
+        tails = (self._node(link.hash) for link in reversed(chain.tails()) if link.hash in self.chunks)
         return tuple(nodes), next(tails, None)
 
     def _node(self, chunk_hash: str) -> ChunkEntry:
-        chunk, locations = self._chunks[chunk_hash], self.locations[chunk_hash]
-        if OBJECT_STORE in locations:
-            size = (chunk.end - chunk.start) * BYTES_PER_TOKEN
-            chunk = replace(chunk, receipts=(Receipt(GROUP, "bucket", chunk_hash, "etag", size, "content"),))
-        volumes = sorted(locations - {OBJECT_STORE})
-        return ChunkEntry(chunk, tuple(Replica(volume, GROUP, ReplicaState.READY, "content") for volume in volumes))
+        chunk = self.chunks[chunk_hash]
+        size = (chunk.end - chunk.start) * BYTES_PER_TOKEN
+        return ChunkEntry(replace(chunk, receipts=(Receipt(GROUP, "bucket", chunk_hash, "etag", size, "content"),)))
 
 
 class Storage:
@@ -88,7 +80,7 @@ class Storage:
         return Tier.OBJECT if chunk_hash in self.durable[OBJECT_STORE] else None
 
     def read(self, worker: str, chunk_hash: str, tier: Tier) -> bool:
-        """Return whether a verified read succeeds. A bad copy is deleted and withdrawn from the catalog."""
+        """Return whether a verified read succeeds. A bad copy is deleted, and withdrawn if the catalog lists it."""
         if tier is Tier.RAM:
             return chunk_hash in self.ram[worker]
         location = OBJECT_STORE if tier is Tier.OBJECT else worker
@@ -100,7 +92,8 @@ class Storage:
         if self.durable[location].get(chunk_hash):
             return True
         self.delete(location, chunk_hash)
-        self.catalog.withdraw(chunk_hash, location)
+        if location == OBJECT_STORE:
+            self.catalog.withdraw(chunk_hash)
         return False
 
     def _find_peer(self, worker: str, chunk_hash: str) -> str | None:

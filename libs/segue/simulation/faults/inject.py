@@ -49,7 +49,7 @@ def inject(cluster: Cluster, fault: Fault) -> bool:
 
 def _inject_chunk_fault(cluster: Cluster, fault: Fault) -> bool:
     storage = cluster.env.storage
-    hashes = sorted(storage.catalog.locations if fault.kind is FaultKind.COLLECT else storage.durable[fault.target])
+    hashes = sorted(storage.catalog.chunks if fault.kind is FaultKind.COLLECT else storage.durable[fault.target])
     if not hashes:
         return False
     chunk_hash = hashes[fault.n % len(hashes)]
@@ -58,8 +58,8 @@ def _inject_chunk_fault(cluster: Cluster, fault: Fault) -> bool:
     elif fault.kind is FaultKind.LOSE_CHUNK:
         storage.delete(fault.target, chunk_hash)
     else:
+        storage.catalog.withdraw(chunk_hash)
         for location in (*cluster.workers, OBJECT_STORE):
-            storage.catalog.withdraw(chunk_hash, location)
             storage.delete(location, chunk_hash)
         for ram in storage.ram.values():
             ram.pop(chunk_hash, None)

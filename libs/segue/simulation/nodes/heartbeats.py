@@ -5,14 +5,27 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import lru_cache
 
-from segue.controller.protocol import DecodeCost, Gone, Heartbeat, Load, PrefillCost, Resident, Tier, TierCost
+from segue.controller.protocol import (
+    DecodeCost,
+    Gone,
+    Heartbeat,
+    HeldObjects,
+    Load,
+    PrefillCost,
+    Resident,
+    Tier,
+    TierCost,
+    short_hash,
+)
 from segue.simulation.core.schedule import WorkerSpec
-from segue.simulation.core.workload import BYTES_PER_TOKEN, FINGERPRINT
+from segue.simulation.core.workload import BYTES_PER_TOKEN, FINGERPRINT, GROUP
 
 TIER_LATENCY_MS = 1.0
 
 Prefixes = dict[tuple[str, Tier], tuple[int, float]]
 """(prefix hash, tier) -> (prefix length, ms until an in-flight prefix is computed)."""
+Held = dict[Tier, frozenset[str]]
+"""The hashes of the chunks in RAM and on SSD."""
 
 
 @dataclass(slots=True)
@@ -24,17 +37,18 @@ class HeartbeatStream:
     term: int = 0  # Of the router's latest election.
     tunnel_id: int = 0  # The elected tunnel, or 0 before the first election.
     reported: Prefixes | None = None  # None makes the next heartbeat a snapshot.
+    reported_held: Held | None = None  # None makes the next heartbeat list RAM and SSD.
 
-    def next_heartbeat(self, epoch: int, draining: bool, load: Load, prefixes: Prefixes) -> Heartbeat:
-        """Build the next heartbeat, and remember `prefixes` as reported."""
+    def next_heartbeat(self, epoch: int, draining: bool, load: Load, prefixes: Prefixes, held: Held) -> Heartbeat:
+        """Build the next heartbeat, and remember `prefixes` and `held` as reported."""
         spec, snapshot, previous = self.spec, self.reported is None, self.reported or {}
         self.sequence += 1
-        self.reported = prefixes
+        held_before = self.reported_held
+        self.reported, self.reported_held = prefixes, held
         return Heartbeat(
             worker=spec.name,
             epoch=epoch,
             sequence=self.sequence,
-            volume_id=spec.name,
             draining=draining,
             load=load,
             lanes=spec.lanes,
@@ -52,7 +66,17 @@ class HeartbeatStream:
             gone=tuple(Gone(*key) for key in previous if key not in prefixes),
             snapshot=snapshot,
             bytes_per_token=BYTES_PER_TOKEN,
+            held=tuple(
+                HeldObjects(tier, GROUP, _short_hashes(hashes - before), _short_hashes(before - hashes))
+                for tier, hashes in held.items()
+                if hashes != (before := (held_before or {}).get(tier, frozenset()))
+            ),
+            held_reset=held_before is None,
         )
+
+
+def _short_hashes(hashes: frozenset[str]) -> tuple[int, ...]:
+    return tuple(sorted(map(short_hash, hashes)))
 
 
 @lru_cache(maxsize=64)

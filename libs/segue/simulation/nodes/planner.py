@@ -21,7 +21,7 @@ from segue.simulation.core import workload
 from segue.simulation.nodes.environment import Environment
 
 _LOOKUP_TIMEOUT_MS = 50.0
-_FACT_KNOBS = FactKnobs(replica_ttl_ms=500.0)
+_FACT_KNOBS = FactKnobs(ttl_ms=500.0)
 
 
 class PlanDefect(IntEnum):

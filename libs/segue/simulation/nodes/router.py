@@ -174,7 +174,7 @@ class RouterNode(SimulatedProcess):
                 case discovery.Elect():
                     self.send(effect.tunnel, ElectTunnel(effect.term))
                 case discovery.AskSnapshot():
-                    self.send(effect.tunnel, SnapshotRequest())
+                    self.send(effect.tunnel, SnapshotRequest(effect.held))
                 case discovery.HeartbeatAccepted(heartbeat):
                     self.fleet.observe(effect, self.env.queue.now)
                     if heartbeat.snapshot:

@@ -95,7 +95,7 @@ class WorkerNode(SimulatedProcess):
             return False
         self.feed(events.Restarted(self.env.new_epoch(self.name)))
         for stream in self._streams.values():
-            stream.sequence, stream.reported = 0, None
+            stream.sequence, stream.reported, stream.reported_held = 0, None, None
         return True
 
     def check_idle(self) -> None:
@@ -129,6 +129,8 @@ class WorkerNode(SimulatedProcess):
             case SnapshotRequest():
                 if stream.tunnel_id == tunnel.id:
                     stream.reported = None
+                    if message.held:
+                        stream.reported_held = None
                     self._send_heartbeats([stream])
             case _:
                 self.env.coverage.add("wire", "unexpected-type")
@@ -211,15 +213,14 @@ class WorkerNode(SimulatedProcess):
     def _send_heartbeats(self, streams: Iterable[HeartbeatStream]) -> None:
         on_device = self.cache.prefixes()
         prefixes: Prefixes = {(prefix_hash, Tier.GPU): (end, 0.0) for prefix_hash, end in on_device.items()}
-        for prefix_hash, end in self._ram.items():
-            prefixes[prefix_hash, Tier.RAM] = (end, 0.0)
+        held = {Tier.RAM: frozenset(self._ram), Tier.SSD: frozenset(self.env.storage.durable[self.name])}
         for prefix_hash, progress in self.engine.inflight_prefixes().items():
             if prefix_hash not in on_device:
                 prefixes[prefix_hash, Tier.INFLIGHT] = progress
         load = self.machine.load(self.engine.queue_ms(), self.cache.pages())
         for stream in streams:
             if stream.tunnel_id in self.tunnels:
-                heartbeat = stream.next_heartbeat(self.machine.epoch, self.machine.draining, load, prefixes)
+                heartbeat = stream.next_heartbeat(self.machine.epoch, self.machine.draining, load, prefixes, held)
                 self.env.network.send_heartbeat(self.tunnels[stream.tunnel_id], heartbeat)
 
     # --- Checkpoints ---
@@ -250,15 +251,17 @@ class WorkerNode(SimulatedProcess):
 
     def _on_stored(self, token_range: CheckpointRange, location: str) -> None:
         self.env.storage.durable[location][token_range.hash] = True
-        if location == OBJECT_STORE:
-            self.cache.end_checkpoint(token_range, durable=True)
+        if location != OBJECT_STORE:
+            self.send_heartbeats_soon()
+            return
+        self.cache.end_checkpoint(token_range, durable=True)
         chunk = Chunk(token_range.hash, token_range.parent, token_range.start, token_range.end, tail=token_range.tail)
-        self._publish(chunk, location, attempt=1)
+        self._publish(chunk, attempt=1)
 
-    def _publish(self, chunk: Chunk, location: str, attempt: int) -> None:
+    def _publish(self, chunk: Chunk, attempt: int) -> None:
         catalog = self.env.storage.catalog
         if catalog.unavailable_until <= self.env.queue.now:
             # The call reaches the catalog even if this process crashes in the meantime.
-            self.env.queue.after(self.env.settings.catalog_ms, catalog.publish, chunk, location)
+            self.env.queue.after(self.env.settings.catalog_ms, catalog.publish, chunk)
         elif attempt < _PUBLISH_ATTEMPTS:
-            self.call_later(_PUBLISH_RETRY_MS, self._publish, chunk, location, attempt + 1)
+            self.call_later(_PUBLISH_RETRY_MS, self._publish, chunk, attempt + 1)

@@ -79,9 +79,10 @@ def _worker_status(
     if record is not None:
         status.tunnels = len(record.tunnels)
         status.resident = monitor.fleet.index.count(name)
+        status.held = monitor.fleet.held.count(name)
         status.heartbeat_age_ms = max(0, round(monitor.listening_ms() - record.last_heartbeat_ms))
         if record.heartbeat is not None:
-            heartbeat = to_proto(replace(record.heartbeat, resident=(), gone=()))
+            heartbeat = to_proto(replace(record.heartbeat, resident=(), gone=(), held=()))
             assert isinstance(heartbeat, worker_pb2.Heartbeat)
             status.heartbeat.CopyFrom(heartbeat)
     return status

@@ -1,7 +1,7 @@
 """Find out which KV cache chunks of a prompt are stored, and where, without delaying the request for long.
 
 A prompt maps to a hash chain of full chunks, optionally followed by a shorter *tail* chunk. Chunks are immutable, so
-their catalog entries are cached and only the uncached suffix is fetched. Replica locations do change, so the whole
+their catalog entries are cached and only the uncached suffix is fetched. A chunk can be deleted, so the whole
 chain is fetched again once an entry is stale. Concurrent requests with a common prefix share one fetch.
 
 A chunk can gain its recurrent state at any time. For a model with state, the suffix therefore begins after the last

@@ -151,7 +151,7 @@ class WorkerMonitor:
                 case Elect():
                     self._send_control(effect.tunnel, ElectTunnel(effect.term))
                 case AskSnapshot():
-                    self._send_control(effect.tunnel, SnapshotRequest())
+                    self._send_control(effect.tunnel, SnapshotRequest(effect.held))
                 case WorkerRemoved():
                     self.fleet.forget(effect)
                 case RoutesEnded():

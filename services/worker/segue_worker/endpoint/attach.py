@@ -119,7 +119,7 @@ class AttachServer:
             case ElectTunnel():
                 self._heartbeats.elect(tunnel, message.term)
             case SnapshotRequest():
-                self._heartbeats.send_snapshot(tunnel)
+                self._heartbeats.send_snapshot(tunnel, message.held)
             case _:
                 self.ignored_messages += 1
 

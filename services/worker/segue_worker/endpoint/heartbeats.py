@@ -1,8 +1,9 @@
 """Sends heartbeats, which report the worker's load, costs and cached prefixes, to every connected router.
 
 A router opens several tunnels and elects one of them to carry its heartbeats; the election with the highest term wins.
-A router without an elected tunnel gets none. The first heartbeat after an election is a snapshot of all cached
-prefixes, and later ones carry only changes.
+A router without an elected tunnel gets none. The first heartbeat after an election is a snapshot of the
+device, and later ones carry only changes. The RAM and SSD tiers hold too much for a snapshot. They are listed page by
+page for a new router, and again only if it asks.
 
 Heartbeats are numbered per router without gaps, so the router can detect a lost one and request a new snapshot.
 """
@@ -11,8 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 from segue.controller.wire.codec import TunnelCodec
 from segue.service.logs import get_logger
@@ -24,18 +26,21 @@ log = get_logger(__name__)
 _INTERVAL_S = 1.0
 """A router's `heartbeat_expiry_s` must be several times this long."""
 _DEBOUNCE_S = 0.03
+_PAGE_INTERVALS = 0.85
+"""Heartbeat intervals between the pages of a listing, so that a new router is not flooded by a busy fleet."""
 _MAX_REMEMBERED_ROUTERS = 64
 """Disconnected routers are remembered up to this total, so that their numbering continues if they reconnect."""
 
 
 @dataclass(slots=True, eq=False)
 class _RouterStream:
-    """The heartbeats of one router process. Without a `cursor`, the next one is a snapshot."""
+    """The heartbeats of one router process."""
 
     last_sequence: int = 0
     term: int = 0
     elected: Tunnel | None = None
-    cursor: ResidencyCursor | None = None
+    cursor: ResidencyCursor = field(default_factory=ResidencyCursor)
+    next_page_at: float = 0.0
 
 
 class HeartbeatSender:
@@ -74,11 +79,11 @@ class HeartbeatSender:
             stream.term, stream.elected = term, tunnel
             self.send_snapshot(tunnel)
 
-    def send_snapshot(self, tunnel: Tunnel) -> None:
-        """Send all cached prefixes now, if this is its router's elected tunnel."""
+    def send_snapshot(self, tunnel: Tunnel, held: bool = False) -> None:
+        """Send the device's prefixes now, if this tunnel is elected. With `held`, also list the tiers again."""
         stream = self._by_tunnel.get(tunnel.tunnel_id)
         if stream is not None and stream.elected is tunnel:
-            stream.cursor = None
+            stream.cursor = replace(stream.cursor, device_version=None, journal=None if held else stream.cursor.journal)
             self._send(stream)
 
     def last_sequence(self, tunnel_id: int) -> int:
@@ -108,7 +113,9 @@ class HeartbeatSender:
     def _send(self, stream: _RouterStream) -> None:
         if stream.elected is None:
             return
-        heartbeat, cursor = self._observer.heartbeat(stream.last_sequence + 1, stream.cursor)
+        now = time.monotonic()
+        next_page = now >= stream.next_page_at
+        heartbeat, cursor = self._observer.heartbeat(stream.last_sequence + 1, stream.cursor, next_page=next_page)
         try:
             stream.elected.try_control(self._codec.encode(heartbeat))
         except (ChannelFullError, TunnelClosedError):
@@ -117,4 +124,6 @@ class HeartbeatSender:
             log.error("heartbeat exceeds the tunnel's frame size", error=str(error))
             return
         stream.last_sequence, stream.cursor = heartbeat.sequence, cursor
+        if next_page:
+            stream.next_page_at = now + self.interval_s * _PAGE_INTERVALS
         self._highest_sequence = max(self._highest_sequence, heartbeat.sequence)

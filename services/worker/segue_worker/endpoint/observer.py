@@ -8,21 +8,31 @@ from typing import cast
 
 from segue.contracts.v1 import registration_pb2, worker_pb2
 from segue.controller.catalog_facts import Endpoint
-from segue.controller.protocol import Gone, Heartbeat, Load, Resident, Tier
+from segue.controller.protocol import Gone, Heartbeat, Load, Tier
 from segue.controller.wire.convert import to_proto
 from segue.controller.worker.machine import WorkerMachine
 from segue.models.bundle import Bundle
 from segue_worker.engines.base import Engine
-from segue_worker.kv_transfer.base import KVStorage
+from segue_worker.kv_transfer.base import JournalCursor, KVStorage
+
+# At about 140 bytes for each prefix, these limits keep a heartbeat well within a tunnel's frame of 4 MiB.
+_MAX_DEVICE_PREFIXES = 16_384
+_MAX_INFLIGHT_PREFIXES = 4_096
 
 
 @dataclass(frozen=True, slots=True)
 class ResidencyCursor:
-    """Marks which cached prefixes a router has been sent, so that its next heartbeat can carry only changes."""
+    """Marks which cached prefixes a router has been sent, so that its next heartbeat can carry only changes.
 
-    device_version: int
-    ram_version: int
-    inflight_hashes: frozenset[str]
+    Attributes:
+        device_version: None if the router needs a snapshot of the device.
+        journal: None if the router needs a new listing of the RAM and SSD tiers.
+        inflight_hashes: The prefixes that were last reported as being prefilled.
+    """
+
+    device_version: int | None = None
+    journal: JournalCursor | None = None
+    inflight_hashes: frozenset[str] = frozenset()
 
 
 class Observer:
@@ -71,35 +81,29 @@ class Observer:
         """Return the current queue time, assignment counts and page counts."""
         return self._machine.load(self._engine.queue_ms(), self._engine.stats().largest_group)
 
-    def heartbeat(self, sequence: int, cursor: ResidencyCursor | None) -> tuple[Heartbeat, ResidencyCursor]:
-        """Build a heartbeat with the changes since `cursor`, or a snapshot if the cursor is None or too old.
+    def heartbeat(
+        self, sequence: int, cursor: ResidencyCursor, *, next_page: bool = True
+    ) -> tuple[Heartbeat, ResidencyCursor]:
+        """Build a heartbeat with the changes since `cursor` and, with `next_page`, more of an unfinished listing.
 
         Returns:
             The heartbeat, and the cursor to use once it has been sent.
         """
-        # A snapshot replaces the router's view of every tier, so if either source needs one, both must give one.
-        device = self._engine.residency_since(cursor.device_version if cursor else None)
-        ram = self._storage.ram_journal.since(cursor.ram_version if cursor and not device.snapshot else None)
-        if ram.snapshot and not device.snapshot:
-            device = self._engine.residency_since(None)
+        device = self._engine.residency_since(cursor.device_version)
+        tiers = self._storage.journal.report(cursor.journal, next_page=next_page)
 
         on_device = {prefix.hash for prefix in device.added}
         inflight = [prefix for prefix in self._engine.inflight_prefixes() if prefix.hash not in on_device]
+        del inflight[_MAX_INFLIGHT_PREFIXES:]
         inflight_hashes = frozenset(prefix.hash for prefix in inflight)
-        in_ram = [
-            Resident(digest, chunk.end, Tier.RAM, chunk.fingerprint, groups=chunk.groups)
-            for digest, chunk in ram.added.items()
-        ]
         gone = [Gone(digest, Tier.GPU) for digest in device.removed]
-        gone += [Gone(digest, Tier.RAM) for digest in ram.removed]
-        if cursor is not None and not device.snapshot:
+        if not device.snapshot:
             gone += [Gone(digest, Tier.INFLIGHT) for digest in sorted(cursor.inflight_hashes - inflight_hashes)]
 
         heartbeat = Heartbeat(
             worker=self.worker_id,
             epoch=self._machine.epoch,
             sequence=sequence,
-            volume_id=self._storage.volume_id,
             draining=self._machine.draining,
             load=self.load(),
             lanes=self.info.lanes,
@@ -109,18 +113,20 @@ class Observer:
             prefill=tuple(self._engine.prefill_costs()),
             decode=tuple(self._engine.decode_costs()),
             tiers=tuple(self._storage.tier_costs()),
-            resident=(*device.added, *in_ram, *inflight),
+            resident=(*device.added[-_MAX_DEVICE_PREFIXES:], *inflight),
             gone=tuple(gone),
             snapshot=device.snapshot,
             bytes_per_token=self.info.layout.bytes_per_token,
             max_num_batched_tokens=self.info.max_num_batched_tokens,
             tokenizer=self._machine.tokenizer,
+            held=tiers.held,
+            held_reset=tiers.reset,
         )
-        return heartbeat, ResidencyCursor(device.version, ram.version, inflight_hashes)
+        return heartbeat, ResidencyCursor(device.version, tiers.cursor, inflight_hashes)
 
     def describe(self) -> worker_pb2.DescribeResponse:
         """Build the response to `Worker.Describe`."""
-        snapshot, _ = self.heartbeat(0, None)
+        snapshot, _ = self.heartbeat(0, ResidencyCursor())
         disk, checkpoints = self._storage.disk_usage(), self._storage.checkpointer.status()
         response = worker_pb2.DescribeResponse(
             endpoint=cast(registration_pb2.Endpoint, to_proto(self.endpoint())),

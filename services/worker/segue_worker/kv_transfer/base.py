@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from segue.contracts.v1 import worker_pb2
-from segue.controller.protocol import AssignmentId, Tier, TierCost
+from segue.controller.protocol import AssignmentId, HeldObjects, Tier, TierCost
 from segue_worker.engines.base import CheckpointRange, ChunkLoad
 
 # --- Restore ---
@@ -190,46 +190,47 @@ class ChunkServer(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class RamChunk:
-    """A chunk in the RAM tier.
+class JournalCursor:
+    """Marks how much of the tiers' contents one reader has been told.
 
     Attributes:
-        end: Token position at the end of the chunk.
-        fingerprint: The model variant that computed it.
-        groups: The layer groups that are cached. Empty means all of them, which keeps heartbeats small.
-    """
-
-    end: int
-    fingerprint: str
-    groups: tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class RamChanges:
-    """Changes to the contents of the RAM tier.
-
-    Attributes:
-        version: The value to pass to the next `RamResidency.since` call.
-        added: New or changed chunks, by hash.
-        removed: Hashes of chunks that are no longer cached.
-        snapshot: If true, `added` is the complete set and replaces all earlier changes.
+        version: The number of changes that the reader knows.
+        listing: The journal's entries when the reader's listing began, oldest first. Empty once it is complete.
+        unlisted: How many of the first of these entries the reader still lacks.
     """
 
     version: int
-    added: Mapping[str, RamChunk]
-    removed: tuple[str, ...]
-    snapshot: bool
+    listing: tuple[int, ...] = field(default=(), repr=False)
+    unlisted: int = 0
 
 
-class RamResidency(Protocol):
-    """The contents of the RAM tier, which heartbeats report to routers."""
+@dataclass(frozen=True, slots=True)
+class JournalReport:
+    """One heartbeat's part of the tiers' contents.
 
-    def since(self, version: int | None) -> RamChanges:
-        """Return the changes after `version`, or a snapshot if it is None or too old."""
+    Attributes:
+        held: The objects that were added or removed, or are listed.
+        reset: A listing begins, so the reader must first forget all earlier reports.
+        cursor: The cursor to use once the report has been sent.
+    """
+
+    held: tuple[HeldObjects, ...]
+    reset: bool
+    cursor: JournalCursor
+
+
+class TierContents(Protocol):
+    """The contents of the RAM and SSD tiers, which heartbeats report to routers."""
+
+    def report(self, cursor: JournalCursor | None, *, next_page: bool = True) -> JournalReport:
+        """Return a bounded number of changes after `cursor` and, with `next_page`, the next page of its listing.
+
+        If the cursor is None or too old, return the first page of a new listing.
+        """
         ...
 
     def listen(self, on_added: Callable[[], None]) -> None:
-        """Set a callback that runs, on any thread, after an object has entered the RAM tier."""
+        """Set a callback that runs, on any thread, when there is a new object to report."""
         ...
 
 
@@ -246,7 +247,7 @@ class KVStorage(Protocol):
     def peer_server(self) -> ChunkServer: ...
 
     @property
-    def ram_journal(self) -> RamResidency: ...
+    def journal(self) -> TierContents: ...
 
     @property
     def volume_id(self) -> str:

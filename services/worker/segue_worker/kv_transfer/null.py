@@ -11,8 +11,9 @@ from segue_worker.engines.base import CheckpointRange, KVConnector
 from segue_worker.kv_transfer.base import (
     CheckpointStatus,
     DiskUsage,
+    JournalCursor,
+    JournalReport,
     LoadedChunk,
-    RamChanges,
     RestoreEnd,
     RestoreOutcome,
     RestorePlan,
@@ -28,7 +29,7 @@ class NullStorage:
         self.restorer = _NullRestorer()
         self.checkpointer = _NullCheckpointer(engine)
         self.peer_server = _NullChunkServer()
-        self.ram_journal = _NullRamResidency()
+        self.journal = _NullTierContents()
 
     def disk_usage(self) -> DiskUsage:
         return DiskUsage(used=0, cap=0)
@@ -75,9 +76,9 @@ class _NullChunkServer:
         yield worker_pb2.FetchChunkResponse()  # Never reached, but makes this method a generator.
 
 
-class _NullRamResidency:
-    def since(self, version: int | None) -> RamChanges:
-        return RamChanges(0, {}, (), snapshot=version is None)
+class _NullTierContents:
+    def report(self, cursor: JournalCursor | None, *, next_page: bool = True) -> JournalReport:
+        return JournalReport((), cursor is None, JournalCursor(0))
 
     def listen(self, on_added: Callable[[], None]) -> None:
         pass

@@ -62,7 +62,7 @@ class Storage:
         self.tiers = tiers
         self.counts = counts
         self.volume_id = tiers.local.volume_id
-        self.ram_journal = tiers.local.ram_journal
+        self.journal = tiers.local.journal
         self.replicas = replicas
         self.usage = UsageReporter(catalog)
         self._costs = RestoreCosts(layout, tiers.meters(), engine.load_meter, prefill)
@@ -114,6 +114,7 @@ async def open_storage(
     *,
     engine: KVConnector,
     layout: Layout,
+    fingerprint: str,
     catalog: grpc.aio.Channel,
     prefill: Callable[[], Sequence[PrefillCost]],
     open_peer: Callable[[str], grpc.aio.Channel],
@@ -124,6 +125,7 @@ async def open_storage(
         settings: Tiers and limits.
         engine: The engine whose KV cache is saved and restored.
         layout: The layer groups of that KV cache.
+        fingerprint: The model variant that computes it.
         catalog: A channel to the catalog. The caller closes it after the storage.
         prefill: Returns the engine's current prefill costs, with which restores compete.
         open_peer: Opens a channel to another worker's HOST:PORT.
@@ -141,7 +143,7 @@ async def open_storage(
     client = CatalogClient(catalog, settings.catalog_timeout_s)
     replicas = ReplicaReporter(client, counts.replicas)
     try:
-        tiers = await open_tiers(settings, layout, replicas, counts.local_cache, open_peer)
+        tiers = await open_tiers(settings, layout, fingerprint, replicas, counts.local_cache, open_peer)
     except TierError as error:
         raise StorageError(error.message, remedy=error.remedy) from error
     return Storage(settings, engine, layout, prefill, tiers, client, replicas, counts)

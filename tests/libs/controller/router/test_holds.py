@@ -14,6 +14,7 @@ from segue.controller.protocol import (
     ErrorDelivery,
     Gone,
     Heartbeat,
+    HeldObjects,
     OfferReply,
     RankedCandidate,
     Resident,
@@ -245,14 +246,18 @@ def test_woken_request_that_is_held_passes_its_slot_on() -> None:
 
 def test_heartbeat_updates_a_prefix_when_it_is_fetchable_or_abandoned() -> None:
     def updates(*resident: Tier, gone: Tier | None = None, snapshot: bool = False) -> tuple[str, ...]:
-        added = tuple(Resident("ab", 256, tier, "f") for tier in resident)
+        added = tuple(Resident("ab", 256, tier, "f") for tier in resident if tier < Tier.RAM)
+        held = tuple(HeldObjects(tier, "full", (0xAB,)) for tier in resident if tier >= Tier.RAM)
         removed = (Gone("ab", gone),) if gone else ()
-        return updated_prefixes(Heartbeat("a", 1, 1, resident=added, gone=removed, snapshot=snapshot), ["ab"])
+        return updated_prefixes(
+            Heartbeat("a", 1, 1, resident=added, gone=removed, snapshot=snapshot, held=held), ["ab"]
+        )
 
     assert updates() == updates(Tier.GPU) == updates(Tier.INFLIGHT) == updates(Tier.GPU, gone=Tier.INFLIGHT) == ()
     assert updates(Tier.INFLIGHT, snapshot=True) == ()
     assert (
         updates(Tier.RAM)
+        == updates(Tier.SSD)
         == updates(Tier.GPU, Tier.RAM)
         == updates(gone=Tier.INFLIGHT)
         == updates(snapshot=True)

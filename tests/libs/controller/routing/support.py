@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass, replace
+from itertools import product
 from typing import Any
 
 from segue.continuation import chain as chains
-from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt, Replica, ReplicaState
+from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
 from segue.controller.discovery import HeartbeatAccepted
 from segue.controller.feedback import LoadAssumed, OfferAccepted
 from segue.controller.protocol import (
@@ -17,12 +18,14 @@ from segue.controller.protocol import (
     DecodeCost,
     GenerationRequest,
     Heartbeat,
+    HeldObjects,
     Load,
     Pages,
     PrefillCost,
     Resident,
     Tier,
     TierCost,
+    short_hash,
 )
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
@@ -44,12 +47,17 @@ def make_request(length: int, name: str = "r", first_token: int = 0) -> Generati
 
 
 def heartbeat(worker: str, **changes: Any) -> Heartbeat:
-    """Build the heartbeat of an idle worker that needs 1 ms per prompt token and 20 ms per decode step."""
+    """Build the heartbeat of an idle worker that needs 1 ms per prompt token and 20 ms per decode step.
+
+    A `resident` entry for RAM or SSD stands for the objects of all of the model's layer groups.
+    """
+    resident = changes.pop("resident", ())
+    on_device = tuple(prefix for prefix in resident if prefix.tier in (Tier.GPU, Tier.INFLIGHT))
+    held = [(prefix, group) for prefix in resident if prefix not in on_device for group in MODEL.groups]
     default = Heartbeat(
         worker=worker,
         epoch=1,
         sequence=1,
-        volume_id=f"volume-{worker}",
         load=Load(pages=Pages(1_000, 1_000)),
         lanes=8,
         page_tokens=16,
@@ -60,6 +68,9 @@ def heartbeat(worker: str, **changes: Any) -> Heartbeat:
         bytes_per_token=2_048,
         max_num_batched_tokens=512,
         snapshot=True,
+        resident=on_device,
+        held=tuple(HeldObjects(prefix.tier, group.name, (short_hash(prefix.hash),)) for prefix, group in held),
+        held_reset=True,
     )
     return replace(default, **changes)
 
@@ -81,16 +92,18 @@ def cached_chunks(
     )
 
 
-def stored_variant(request: GenerationRequest, on_ssd: Sequence[str] = (), tail: bool = False) -> Variant:
-    """Hash a prompt whose chunks are all in the object store, and on the SSDs of the named workers."""
+def held_objects(tier: Tier, group: LayerGroup, *chunks: chains.Node) -> HeldObjects:
+    """Return the heartbeat entry that advertises one layer group of these chunks."""
+    return HeldObjects(tier, group.name, tuple(short_hash(chunk.hash) for chunk in chunks))
+
+
+def stored_variant(request: GenerationRequest, tail: bool = False) -> Variant:
+    """Hash a prompt whose chunks are all in the object store."""
     receipts = tuple(Receipt(group.name, "b", "k", "e", 0, "c") for group in MODEL.groups)
-    replicas = tuple(
-        Replica(f"volume-{worker}", group.name, ReplicaState.READY, "c") for worker in on_ssd for group in MODEL.groups
-    )
 
     def entry(chunk: chains.Node) -> ChunkEntry:
         return ChunkEntry(
-            Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts, tail=chunk.is_tail), replicas
+            Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts, tail=chunk.is_tail)
         )
 
     chain = make_variant(MODEL, request).chain
@@ -108,7 +121,7 @@ def best_of(plan: Plan) -> Candidate:
 
 def holders(index: PrefixIndex, prefix: str) -> set[tuple[str, Tier]]:
     """Return each worker and tier in which the index lists a prefix."""
-    by_tier = {Tier.GPU: index.in_gpu(prefix), Tier.RAM: index.in_ram(prefix), Tier.INFLIGHT: index.arrivals(prefix)}
+    by_tier = {Tier.GPU: index.in_gpu(prefix), Tier.INFLIGHT: index.arrivals(prefix)}
     return {(worker, tier) for tier, workers in by_tier.items() for worker in workers}
 
 
@@ -142,14 +155,13 @@ def random_case(seed: int, workers: int = 0, max_tokens: int = 1_600) -> Case:
     rng = random.Random(seed)
     request = make_request(rng.randint(20, max_tokens), f"r{seed}")
     names = [f"w{index}" for index in range(workers or rng.randint(1, 5))]
-    complete = stored_variant(request, on_ssd=names[:5], tail=rng.random() < 0.5)
+    complete = stored_variant(request, tail=rng.random() < 0.5)
     entries = []
     for entry in complete.entries[: rng.randint(0, len(complete.entries))]:
         receipts = tuple(
             receipt for receipt in entry.chunk.receipts if receipt.group == FULL.name or rng.random() < 0.7
         )
-        replicas = tuple(replica for replica in entry.replicas if rng.random() < 0.4)
-        entries.append(ChunkEntry(replace(entry.chunk, receipts=receipts), replicas))
+        entries.append(ChunkEntry(replace(entry.chunk, receipts=receipts)))
     tail = complete.tail if len(entries) == len(complete.entries) else None
     heartbeats = [_random_heartbeat(name, request, rng, has_cache=index < 12) for index, name in enumerate(names)]
     return Case(request, replace(complete, entries=tuple(entries), tail=tail), heartbeats)
@@ -157,9 +169,12 @@ def random_case(seed: int, workers: int = 0, max_tokens: int = 1_600) -> Case:
 
 def _random_heartbeat(worker: str, request: GenerationRequest, rng: random.Random, has_cache: bool) -> Heartbeat:
     resident: list[Resident] = []
+    held: list[HeldObjects] = []
     if has_cache:
         resident += cached_chunks(request, Tier.GPU, count=rng.choice([0, rng.randint(0, request.processed // 256)]))
-        resident += [chunk for chunk in cached_chunks(request, Tier.RAM) if rng.random() < 0.3]
+        nodes = make_variant(MODEL, request).chain.nodes
+        for tier, group in product((Tier.RAM, Tier.SSD), MODEL.groups):
+            held.append(held_objects(tier, group, *(node for node in nodes if rng.random() < 0.3)))
     total = rng.choice([60, 1_000])
     free = rng.randint(0, total)
     pages = Pages(total, free, resident=total - free, evictable=rng.randint(0, total - free))
@@ -175,4 +190,5 @@ def _random_heartbeat(worker: str, request: GenerationRequest, rng: random.Rando
             if rng.random() < 0.8
         ),
         resident=tuple(resident),
+        held=tuple(held),
     )

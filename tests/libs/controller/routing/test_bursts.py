@@ -198,9 +198,9 @@ def test_a_retried_request_counts_only_for_its_last_worker() -> None:
 
 def test_a_heartbeat_wakes_waiters_when_the_prefix_is_fetchable_or_abandoned() -> None:
     def wakes(*tiers: Tier, gone: bool = False, snapshot: bool = False) -> bool:
-        resident = tuple(Resident("p", 256, tier, "f") for tier in tiers)
-        removed = (Gone("p", Tier.INFLIGHT),) if gone else ()
-        return bool(updated_prefixes(heartbeat("w", resident=resident, gone=removed, snapshot=snapshot), ["p"]))
+        resident = tuple(Resident("ab", 256, tier, "f") for tier in tiers)
+        removed = (Gone("ab", Tier.INFLIGHT),) if gone else ()
+        return bool(updated_prefixes(heartbeat("w", resident=resident, gone=removed, snapshot=snapshot), ["ab"]))
 
     assert wakes(Tier.RAM) and wakes(Tier.GPU, Tier.RAM) and wakes(gone=True) and wakes(snapshot=True)
     assert not any([wakes(), wakes(Tier.GPU), wakes(Tier.GPU, gone=True), wakes(Tier.INFLIGHT, snapshot=True)])

@@ -22,8 +22,8 @@ def test_the_least_recently_used_entry_is_evicted() -> None:
     assert cache.entry("f", "a") is None
 
 
-def test_an_entry_is_stale_after_the_replica_ttl() -> None:
-    cache = FactCache(FactKnobs(replica_ttl_ms=100))
+def test_an_entry_is_stale_after_the_ttl() -> None:
+    cache = FactCache(FactKnobs(ttl_ms=100))
     cache.put("f", entries("a"), 0)
     assert not cache.known("f", ["a"], 99).stale and cache.known("f", ["a"], 100).stale
     cache.put("f", entries("a"), 100)

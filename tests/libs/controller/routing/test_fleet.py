@@ -104,6 +104,7 @@ def test_a_restarted_worker_starts_from_scratch() -> None:
     fleet.forget(WorkerRemoved("w", 1))
     view = fleet.views()["w"]
     assert (view.queue_ms(0), view.batch_size, view.costs.prefill_correction) == (0, 0, 1)
-    assert fleet.volume_owner("volume-w") == "w"
+    observe(fleet, heartbeat("w", epoch=2, resident=(Resident("ab", 256, Tier.SSD, "f"),)))
+    assert fleet.held.find("ab")
     fleet.forget(WorkerRemoved("w", 2))
-    assert fleet.view("w") is None and fleet.volume_owner("volume-w") is None
+    assert fleet.view("w") is None and not fleet.held.find("ab")

@@ -10,7 +10,15 @@ from segue.controller.protocol import Resident, Tier, TierCost
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import PrefixMatch, Variant, make_variant
 from segue.controller.routing.planner import gpu_only_plan, plan_request
-from tests.libs.controller.routing.support import MODEL, best_of, heartbeat, make_request, observe, stored_variant
+from tests.libs.controller.routing.support import (
+    MODEL,
+    best_of,
+    heartbeat,
+    held_objects,
+    make_request,
+    observe,
+    stored_variant,
+)
 
 FULL = LayerGroup("full-raw-p400-b4000", (), 0, page_tokens=400, page_bytes=4_000)
 STATE = LayerGroup("state-raw-p400-b30000", (), 1, page_tokens=400, page_bytes=30_000)
@@ -33,8 +41,8 @@ def fleet_with(*resident: Resident) -> Fleet:
     return observe(Fleet(), heartbeat("w", tiers=(TierCost(Tier.OBJECT, 1.0, 1e6),), resident=resident))
 
 
-def resident(end: int, tier: Tier, groups: tuple[str, ...] = ()) -> Resident:
-    return Resident(UNSTORED.chain.chunks[end // 400 - 1].hash, end, tier, HYBRID.fingerprint, groups=groups)
+def resident(end: int, tier: Tier) -> Resident:
+    return Resident(UNSTORED.chain.chunks[end // 400 - 1].hash, end, tier, HYBRID.fingerprint)
 
 
 def test_a_restore_ends_at_the_last_state_and_reads_only_that_one() -> None:
@@ -49,8 +57,9 @@ def test_chunks_without_a_state_are_shared_but_not_reused() -> None:
 
 
 def test_ram_counts_up_to_its_last_state() -> None:
-    in_ram = [resident(400, Tier.RAM), resident(800, Tier.RAM, (FULL.name,))]
-    match = PrefixMatch(REQUEST, UNSTORED, fleet_with(*in_ram))
+    chunks = UNSTORED.chain.chunks
+    held = (held_objects(Tier.RAM, FULL, *chunks[:2]), held_objects(Tier.RAM, STATE, chunks[0]))
+    match = PrefixMatch(REQUEST, UNSTORED, observe(Fleet(), heartbeat("w", held=held)))
     assert (match.local_tokens, match.stored_tokens, match.shared_tokens) == ({"w": 400}, 400, 800)
 
 

@@ -14,7 +14,7 @@ OPERATIONS = st.tuples(
     st.sampled_from(["add", "add", "drop", "snapshot"]),
     st.sampled_from("abc"),
     st.sampled_from(list(PREFIXES)),
-    st.sampled_from([Tier.GPU, Tier.RAM, Tier.INFLIGHT]),
+    st.sampled_from([Tier.GPU, Tier.INFLIGHT]),
 )
 
 
@@ -45,16 +45,3 @@ def test_a_prefix_can_be_evicted_and_return_within_one_heartbeat() -> None:
     index = PrefixIndex()
     index.apply(heartbeat("w", resident=(Resident("p", 256, Tier.GPU, "f"),), gone=(Gone("p", Tier.GPU),)), 0, False)
     assert "w" in index.in_gpu("p")
-
-
-def test_tiers_that_the_catalog_tracks_are_ignored() -> None:
-    index = PrefixIndex()
-    index.apply(heartbeat("w", resident=(Resident("p", 256, Tier.SSD, "f"),), gone=(Gone("q", Tier.SSD),)), 0, False)
-    assert index.count("w") == 0
-
-
-def test_ram_is_tracked_per_layer_group() -> None:
-    index = PrefixIndex()
-    for groups, expected in [(("x",), ["x"]), ((), ["x", "y"]), (("y",), ["y"])]:
-        index.apply(heartbeat("w", resident=(Resident("p", 256, Tier.RAM, "f", groups=groups),)), 0.0, reset=False)
-        assert [group for group in "xy" if "w" in index.in_ram("p", group)] == expected

@@ -12,7 +12,7 @@ import pytest
 
 from segue.continuation import layout as layouts
 from segue.controller.catalog_facts import Chunk, ChunkEntry
-from segue.controller.protocol import DecodeCost, Heartbeat, Load, Tier, TierCost
+from segue.controller.protocol import DecodeCost, Heartbeat, Load, Tier, TierCost, short_hash
 from segue.controller.routing import calibration
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
@@ -51,7 +51,9 @@ class BruteForce:
             ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end))
             for chunk in variant.chain.chunks[len(variant.entries) :]
         ]
-        self.entries = [*variant.entries, *([variant.tail] if variant.tail else unlisted)]
+        if (tail := variant.chain.tail) is not None:
+            unlisted.append(variant.tail or ChunkEntry(Chunk(tail.hash, tail.parent, tail.start, tail.end)))
+        self.entries = [*variant.entries, *unlisted]
 
     def best_ms(self) -> float:
         gpu_tokens = max((entry.end for entry in self.worker.resident if entry.tier is Tier.GPU), default=0)
@@ -77,10 +79,9 @@ class BruteForce:
     def source(self, entry: ChunkEntry, group: str) -> Tier | None:
         tiers = {Tier.OBJECT for receipt in entry.chunk.receipts if receipt.group == group}
         for holder in self.case.heartbeats:
-            if any(held.hash == entry.chunk.hash and held.tier is Tier.RAM for held in holder.resident):
-                tiers.add(Tier.RAM if holder is self.worker else Tier.PEER)
-            if any((replica.volume_id, replica.group) == (holder.volume_id, group) for replica in entry.replicas):
-                tiers.add(Tier.SSD if holder is self.worker else Tier.PEER)
+            for held in holder.held:
+                if held.group == group and short_hash(entry.chunk.hash) in held.added:
+                    tiers.add(held.tier if holder is self.worker else Tier.PEER)
         if Tier.PEER not in self.costs:
             tiers.discard(Tier.PEER)
         return min(tiers, key=lambda tier: (self.transfer_ms(tier, 256 * 2_048), tier), default=None)

@@ -54,6 +54,7 @@ def _value(hint: Any, field: Any) -> st.SearchStrategy[Any]:
         bits, signed = {
             field.TYPE_UINT32: (32, False),
             field.TYPE_UINT64: (64, False),
+            field.TYPE_FIXED64: (64, False),
             field.TYPE_INT32: (32, True),
             field.TYPE_INT64: (64, True),
         }[field.type]

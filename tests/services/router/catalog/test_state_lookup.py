@@ -20,7 +20,7 @@ async def test_chunks_after_the_last_known_state_are_looked_up_again() -> None:
             chunks_pb2.LookupResponse(entries=map(to_proto, entries), revision=1) for entries in (before, after[1:])
         ]
     )
-    channel, cache = Mock(unary_unary=Mock(return_value=rpc)), FactCache(FactKnobs(replica_ttl_ms=float("inf")))
+    channel, cache = Mock(unary_unary=Mock(return_value=rpc)), FactCache(FactKnobs(ttl_ms=float("inf")))
     lookups = ChunkLookup(channel, cache, Mock(), lambda work, _: asyncio.create_task(work))
     results = [await lookups.lookup(UNSTORED, REQUEST, 60.0) for _ in range(3)]
     assert [result.variant.entries for result in results] == [before, after, after]

@@ -179,7 +179,6 @@ class ScriptedWorker:
             address=self.address,
             family="ipv4",
             models=[FINGERPRINT],
-            volume_id=self.heartbeat.volume_id,
         )
 
     async def start(self) -> None:

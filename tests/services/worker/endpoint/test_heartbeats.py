@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from unittest.mock import Mock, call
+from dataclasses import replace
 
 import pytest
 
+from segue.chunks.tiers.base import TierKind
 from segue.controller.protocol import (
-    Gone,
     Heartbeat,
+    Resident,
     Tier,
 )
+from segue.controller.wire.codec import TunnelCodec
+from segue.tunnel import TunnelConfig
+from segue_worker.endpoint.observer import ResidencyCursor
 from segue_worker.engines.base import Engine
-from segue_worker.kv_transfer.base import (
-    RamChanges,
-    RamChunk,
-)
 from segue_worker.kv_transfer.null import NullStorage
+from segue_worker.kv_transfer.tiers.journal import TierJournal
 from tests.services.worker.harness import (
     EPOCH,
     connect,
@@ -26,6 +27,7 @@ from tests.services.worker.harness import (
     stored_chain,
     until,
 )
+from tests.services.worker.kv_transfer.tiers.test_journal import FINGERPRINT, LAYOUT, key_of
 
 PROMPT = tuple(range(600))
 
@@ -121,7 +123,7 @@ async def test_draining_and_new_chunks_in_ram_trigger_an_early_heartbeat() -> No
 
     def make_storage(engine: Engine) -> NullStorage:
         storage = NullStorage(engine)
-        storage.ram_journal.listen = listeners.append
+        storage.journal.listen = listeners.append
         return storage
 
     async with running(make_storage, heartbeat_s=60) as worker, connect(worker, "router-a") as router:
@@ -134,24 +136,33 @@ async def test_draining_and_new_chunks_in_ram_trigger_an_early_heartbeat() -> No
             await until(lambda: len(router.heartbeats) == 3)
 
 
-async def test_the_ram_tier_is_reported_as_changes_and_can_force_a_snapshot() -> None:
-    all_groups, one_group = RamChunk(256, "model", ()), RamChunk(512, "model", ("full",))
-    changes = [
-        RamChanges(3, {"aa": all_groups}, (), snapshot=True),
-        RamChanges(5, {"bb": one_group}, ("aa",), snapshot=False),
-        RamChanges(9, {"bb": all_groups}, (), snapshot=True),
-    ]
+async def test_a_listing_is_paced_and_goes_on_after_an_election() -> None:
+    journal = TierJournal(LAYOUT, FINGERPRINT, page_size=2)
+    for number in range(5):
+        journal.record(TierKind.SSD, key_of(number), True)
+
+    def listed(heartbeat: Heartbeat) -> tuple[bool, set[int]]:
+        return heartbeat.held_reset, {number for held in heartbeat.held for number in held.added}
+
+    async with running(heartbeat_s=600) as worker, connect(worker, "a") as old, connect(worker, "a") as new:
+        worker.storage.journal = journal
+        worker.heartbeats.interval_s = 0.0  # The periodic heartbeat is already waiting, so this only paces the pages.
+        old.elect(term=1)
+        assert listed(await old.next_heartbeat()) == (True, {4, 3})
+        worker.heartbeats.interval_s = 600
+        new.elect(term=2)
+        assert listed(await new.next_heartbeat()) == (False, {2, 1})
+        new.request_snapshot()
+        assert listed(await new.next_heartbeat()) == (False, set())
+        new.request_snapshot(held=True)
+        assert listed(await new.next_heartbeat()) == (True, {4, 3})
+
+
+async def test_the_snapshot_of_a_very_large_device_fits_a_frame() -> None:
+    prefixes = tuple(Resident(f"{end:064x}", end, Tier.GPU, FINGERPRINT) for end in range(35_000))
     async with running() as worker:
-        worker.storage.ram_journal.since = journal = Mock(side_effect=changes)
-        first, cursor = worker.observer.heartbeat(1, None)
-        second, cursor = worker.observer.heartbeat(2, cursor)
-        third, cursor = worker.observer.heartbeat(3, cursor)
-    assert (first.snapshot, second.snapshot, third.snapshot) == (True, False, True)
-    reported = first.resident + second.resident + third.resident
-    assert [(chunk.hash, chunk.end, chunk.tier, chunk.groups) for chunk in reported] == [
-        ("aa", 256, Tier.RAM, ()),
-        ("bb", 512, Tier.RAM, ("full",)),
-        ("bb", 256, Tier.RAM, ()),
-    ]
-    assert second.gone == (Gone("aa", Tier.RAM),)
-    assert journal.call_args_list == [call(None), call(3), call(5)] and cursor.ram_version == 9
+        snapshot = replace(worker.engine.residency_since(None), added=prefixes)
+        worker.engine.residency_since = lambda version: snapshot
+        heartbeat, _ = worker.observer.heartbeat(1, ResidencyCursor())
+    assert prefixes[-1] == heartbeat.resident[-1]
+    assert len(TunnelCodec().encode(heartbeat)) < TunnelConfig().max_frame_bytes

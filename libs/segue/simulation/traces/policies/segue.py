@@ -1,17 +1,16 @@
 """Runs Segue's real routing code in trace replay, by translating simulated state into heartbeats and catalog entries.
 
 Each trace block becomes one chunk, with the block id as its hash. As in production, heartbeats carry the contents of
-device pages and RAM, and catalog entries carry those of SSDs and the object store. Both arrive late.
+device pages, RAM and SSDs, and catalog entries carry those of the object store. Both arrive late.
 """
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from collections.abc import Iterator
 
 from segue.continuation import chain as chains
-from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt, Replica, ReplicaState
+from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
 from segue.controller.discovery import HeartbeatAccepted
 from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.protocol import (
@@ -21,6 +20,7 @@ from segue.controller.protocol import (
     GenerationRequest,
     Gone,
     Heartbeat,
+    HeldObjects,
     Load,
     PrefillCost,
     Resident,
@@ -57,7 +57,6 @@ class SeguePolicy(Policy):
         self._storage = storage
         self._worker_ids = [f"w{worker:04}" for worker in range(workers)]
         self._running: dict[int, tuple[AssignmentId, Candidate]] = {}
-        self._ssd_replicas: defaultdict[int, dict[int, Replica]] = defaultdict(dict)  # block -> worker -> replica
         self._transfers = {
             Tier.GPU: Transfer(costs.restore_ms_per_token, 0.0),
             Tier.RAM: costs.ram,
@@ -91,11 +90,6 @@ class SeguePolicy(Policy):
         return self._worker_ids.index(best.worker)
 
     def on_report(self, report: WorkerReport, now_ms: float) -> None:
-        replica = Replica(self._worker_ids[report.worker], _GROUP.name, ReplicaState.READY, "")
-        for block in report.ssd.added:
-            self._ssd_replicas[block][report.worker] = replica
-        for block in report.ssd.evicted:
-            self._ssd_replicas[block].pop(report.worker, None)
         self._fleet.observe(HeartbeatAccepted(self.heartbeat(report), reset=False, apply_resident=True), now_ms)
 
     def on_finished(self, worker: int, job: Job, now_ms: float) -> None:
@@ -121,14 +115,16 @@ class SeguePolicy(Policy):
         ]
         # A block can be computed and evicted between two reports.
         gone = [Gone(_hash(block), Tier.INFLIGHT) for block in report.device.evicted]
-        for tier, changes in ((Tier.GPU, report.device), (Tier.RAM, report.ram)):
-            resident += [Resident(_hash(block), BLOCK_TOKENS, tier, model) for block in changes.added]
-            gone += [Gone(_hash(block), tier) for block in changes.evicted]
+        resident += [Resident(_hash(block), BLOCK_TOKENS, Tier.GPU, model) for block in report.device.added]
+        gone += [Gone(_hash(block), Tier.GPU) for block in report.device.evicted]
+        held = tuple(
+            HeldObjects(tier, _GROUP.name, tuple(changes.added), tuple(changes.evicted))
+            for tier, changes in ((Tier.RAM, report.ram), (Tier.SSD, report.ssd))
+        )
         return Heartbeat(
             worker=self._worker_ids[report.worker],
             epoch=1,
             sequence=1,
-            volume_id=self._worker_ids[report.worker],
             load=Load(report.queue_ms * errors.queue, report.active),
             lanes=costs.lanes,
             models=(model,),
@@ -140,6 +136,7 @@ class SeguePolicy(Policy):
             ),
             resident=tuple(resident),
             gone=tuple(gone),
+            held=held,
             bytes_per_token=_BYTES_PER_TOKEN,
             max_num_batched_tokens=costs.max_num_batched_tokens,
         )
@@ -149,12 +146,9 @@ class SeguePolicy(Policy):
 
     def _catalog_entries(self, request: TraceRequest, chain: chains.Chain, now_ms: float) -> Iterator[ChunkEntry]:
         for block, chunk in zip(request.blocks, chain.chunks, strict=False):
-            replicas = tuple(self._ssd_replicas[block].values())
-            uploaded = self._storage.uploaded_ms.get(block, math.inf) + self._costs.report_delay_ms <= now_ms
-            if not replicas and not uploaded:
+            if self._storage.uploaded_ms.get(block, math.inf) + self._costs.report_delay_ms > now_ms:
                 return
-            receipts = (_RECEIPT,) if uploaded else ()
-            yield ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts), replicas)
+            yield ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=(_RECEIPT,)))
 
 
 def _chunks(request: TraceRequest) -> Iterator[chains.Node]:
@@ -167,4 +161,5 @@ def _chunks(request: TraceRequest) -> Iterator[chains.Node]:
 
 
 def _hash(block: int) -> str:
-    return f"{block:064x}"
+    """Return a hash whose `short_hash` is the block id."""
+    return f"{block:014x}".ljust(64, "0")

@@ -8,9 +8,9 @@ there. A restore that fails therefore costs only the prefill that it would have 
 from __future__ import annotations
 
 import asyncio
-import mmap
 import hmac
 import itertools
+import mmap
 import secrets
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence

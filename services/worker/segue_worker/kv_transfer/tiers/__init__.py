@@ -1,6 +1,6 @@
 """The storage tiers as this worker uses them. The tiers themselves are implemented in `segue.chunks.tiers`.
 
 - `tier_set` opens all tiers and ranks them for each read. **A new tier is wired in there.**
-- `local_cache` is the only writer of the RAM and SSD tiers, and `ram_journal` tracks RAM contents for heartbeats.
+- `local_cache` is the only writer of the RAM and SSD tiers, and `journal` tracks their contents for heartbeats.
 - `peers` finds the workers to read from, and `peer_server` answers their reads.
 """

@@ -4,7 +4,7 @@ The checkpointer writes from its own threads. Restores must not wait for a write
 background thread. Both tiers are optional, and neither is durable: a failed or dropped write only means that a later
 restore reads from a peer or S3.
 
-Routers learn the RAM contents from heartbeats (`ram_journal`), and the SSD contents from the catalog's *replica*
+Routers learn the RAM contents from heartbeats (`journal`), and the SSD contents from the catalog's *replica*
 records.
 """
 
@@ -19,6 +19,7 @@ import numpy as np
 
 from segue.chunks.cost import CostMeter
 from segue.chunks.errors import TierError
+from segue.chunks.tiers.base import TierKind
 from segue.chunks.tiers.ram import RamTier
 from segue.chunks.tiers.ssd import SsdTier
 from segue.continuation.errors import ObjectError
@@ -31,7 +32,7 @@ from segue_worker.kv_transfer.catalog.replicas import ReplicaReporter
 from segue_worker.kv_transfer.metrics import LocalCacheCounts
 from segue_worker.kv_transfer.settings import SsdSettings, StorageSettings
 from segue_worker.kv_transfer.threads import background_executor
-from segue_worker.kv_transfer.tiers.ram_journal import RamJournal
+from segue_worker.kv_transfer.tiers.journal import TierJournal
 
 log = get_logger(__name__)
 
@@ -56,12 +57,13 @@ class LocalCache:
         self,
         settings: StorageSettings,
         layout: Layout,
+        fingerprint: str,
         s3_meter: CostMeter,
         replicas: ReplicaReporter,
         counts: LocalCacheCounts,
     ) -> None:
         self.counts = counts
-        self.ram_journal = RamJournal(layout)
+        self.journal = TierJournal(layout, fingerprint)
         self._replicas = replicas
         self._fill_executor = background_executor(1, "cache-fill")
         self._fill_lock = threading.Lock()
@@ -94,8 +96,8 @@ class LocalCache:
         self.ram = RamTier(
             cap_bytes,
             reload_ms=partial(_predict_ms, reload_meter),
-            on_added=self._on_ram_added,
-            on_removed=self.ram_journal.record_removed,
+            on_added=partial(self.journal.record, TierKind.RAM, present=True),
+            on_removed=partial(self.journal.record, TierKind.RAM, present=False),
         )
         self.ram.probe()
 
@@ -216,11 +218,8 @@ class LocalCache:
 
     def report_replica(self, key: ObjectKey, state: chunks_pb2.ReplicaState) -> None:
         """Queue a catalog update with the state of an object on this SSD."""
+        self.journal.record(TierKind.SSD, key, state == chunks_pb2.REPLICA_STATE_READY)
         self._replicas.report(self.volume_id, key, state)
-
-    def _on_ram_added(self, key: ObjectKey) -> None:
-        assert self.ram is not None
-        self.ram_journal.record_added(self.ram, key)
 
     def _on_ssd_removed(self, key: ObjectKey) -> None:
         if self.ssd is None:

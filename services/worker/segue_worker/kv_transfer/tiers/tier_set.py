@@ -150,6 +150,7 @@ class TierSet:
 async def open_tiers(
     settings: StorageSettings,
     layout: Layout,
+    fingerprint: str,
     replicas: ReplicaReporter,
     cache_counts: LocalCacheCounts,
     open_peer: Callable[[str], grpc.aio.Channel],
@@ -168,7 +169,7 @@ async def open_tiers(
         await asyncio.to_thread(store.wait_until_reachable, settings.startup_wait_s)
         with suppress(TierError):  # The worker can start with the default cost estimate.
             await asyncio.to_thread(store.probe)
-        local = await asyncio.to_thread(LocalCache, settings, layout, store.meter, replicas, cache_counts)
+        local = await asyncio.to_thread(LocalCache, settings, layout, fingerprint, store.meter, replicas, cache_counts)
     except TierError:
         await asyncio.to_thread(store.close)
         raise
