@@ -18,7 +18,7 @@ from segue.paging.errors import PageStateError
 from segue.paging.eviction import EvictionReason
 from segue.paging.prefix_cache import Match, PrefixCache
 from segue.paging.ranges import CheckpointRange
-from segue.paging.sequence import UNMAPPED, CachedSequence, Namespace, Reservation
+from segue.paging.sequence import UNMAPPED, CachedSequence, Capture, Namespace, Reservation
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.paging.tables import PageCopy
 
@@ -33,6 +33,7 @@ class PageAccounting:
         group_ids: The index of each layer group in `groups` and `allocators`, by name.
         window_group_ids: The indices of the sliding-window groups.
         reservations: The current reservations, in order of admission.
+        captures: The copies that checkpoints are making.
         evicted_pages: The number of pages that have lost their contents, by reason.
         evicted_ranges: Pending checkpoints whose sequences were evicted, until the checkpointer collects them.
     """
@@ -46,6 +47,7 @@ class PageAccounting:
         self.prefix_cache = PrefixCache(groups, sizes)
         self.sequences: dict[int, CachedSequence] = {}
         self.reservations: dict[AssignmentId, Reservation] = {}
+        self.captures: set[Capture] = set()
         self.evicted_pages: Counter[EvictionReason] = Counter()
         self.evicted_ranges: deque[CheckpointRange] = deque(maxlen=_MAX_EVICTED_RANGES)
         self._sequence_ids = itertools.count(1)
@@ -143,6 +145,16 @@ class PageAccounting:
         self.prefix_cache.remove(sequence)
         for group_id in range(len(self.groups)):
             self.evicted_pages[reason] += self.truncate(sequence, group_id, 0)
+
+    def purge(self, sequence: CachedSequence) -> None:
+        """Evict a sequence, or if a request is extending it, hide it from other requests and from checkpoints."""
+        if sequence.reservation is None:
+            self.evict(sequence, EvictionReason.PURGE)
+            return
+        sequence.purged = True
+        self.evicted_ranges.extend(sequence.pending_checkpoints.values())
+        sequence.pending_checkpoints.clear()
+        self.prefix_cache.remove(sequence)
 
     def sync(self, sequence: CachedSequence) -> None:
         """Update the prefix cache and the evictable page counts after a sequence has changed."""

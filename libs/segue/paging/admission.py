@@ -170,10 +170,8 @@ class Admission:
     def _longest_admitted_prefix(self, chunk_hashes: Sequence[str]) -> int:
         """Return the tokens, in whole chunks, that a prompt shares with any admitted request, computed or not."""
         sequences = (reservation.sequence for reservation in self._accounting.reservations.values())
-        return (
-            max((common_chunks(sequence.chunk_hashes, chunk_hashes) for sequence in sequences), default=0)
-            * self._sizes.chunk
-        )
+        shared = (common_chunks(sequence.chunk_hashes, chunk_hashes) for sequence in sequences if not sequence.purged)
+        return max(shared, default=0) * self._sizes.chunk
 
     def _choose_restore(
         self, request: AllocationRequest, chunk_hashes: Sequence[str], match: Match | None
@@ -257,7 +255,7 @@ class Admission:
         yield from (_Victim(sequence, EvictionReason.CAPACITY) for sequence in idle if not sequence.pending_checkpoints)
         short_groups = [group_id for group_id in self._accounting.window_group_ids if missing[group_id] > 0]
         for sequence in sequences:
-            if sequence.pending_checkpoints and sequence.reservation is None and sequence.capture is None:
+            if sequence.pending_checkpoints and sequence.reservation is None:
                 yield from (_Victim(sequence, EvictionReason.PRESSURE, group_id) for group_id in short_groups)
         yield from (_Victim(sequence, EvictionReason.PRESSURE) for sequence in idle if sequence.pending_checkpoints)
 
@@ -289,7 +287,7 @@ class Admission:
                 continue  # It shares no more chunks than the best leader so far.
             shared_chunks = common_chunks(other.chunk_hashes, hashes)
             shared_end = self._extend_by_common_pages(sequence, other, shared_chunks * chunk)
-            if other.end < shared_end and assignment not in ignore:
+            if other.end < shared_end and assignment not in ignore and not other.purged:
                 leader, num_chunks, end = assignment, shared_chunks, shared_end
         if leader is None:
             return None

@@ -26,6 +26,8 @@ class EvictionReason(enum.StrEnum):
     """A new request needed pages that were still waiting to be checkpointed."""
     UNUSED = "unused"
     """The sequence's request ended without adding anything worth caching."""
+    PURGE = "purge"
+    """The tenant's cache was purged."""
 
 
 def default_reload_cost(tokens: int, durable_tokens: int) -> float:

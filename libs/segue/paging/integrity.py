@@ -27,13 +27,7 @@ def _check_pages(accounting: PageAccounting, group_id: int) -> Iterator[str]:
     protected_refs = Counter(
         page for sequence in sequences if sequence.protected for page in sequence.mapped_pages(group_id)
     )
-    captured = [
-        part
-        for sequence in sequences
-        if sequence.capture
-        for part in sequence.capture.groups
-        if part.group == allocator.group
-    ]
+    captured = [part for capture in accounting.captures for part in capture.groups if part.group == allocator.group]
     pins = Counter(page for part in captured for page in part.pages)
     spares: Counter[int] = Counter()
     for reservation in accounting.reservations.values():

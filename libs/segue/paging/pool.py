@@ -102,8 +102,8 @@ class PagePool:
             for group_id in range(len(self.groups)):
                 accounting.truncate(sequence, group_id, self.sizes.num_pages(sequence.end))
                 accounting.free_spares(reservation, group_id)
-            if added_nothing or sequence.end == 0:
-                accounting.evict(sequence, EvictionReason.UNUSED)
+            if sequence.purged or added_nothing or sequence.end == 0:
+                accounting.evict(sequence, EvictionReason.PURGE if sequence.purged else EvictionReason.UNUSED)
                 return ()
             ranges = (*self._announce_chunks(sequence, assignment), *self._announce_tail(sequence, assignment))
             self._prefix_cache.add_turn_end(sequence)
@@ -120,6 +120,14 @@ class PagePool:
                 self.settle_checkpoint(token_range, durable=False)
             if sequence.id in self._accounting.sequences and not sequence.in_use:
                 self._accounting.evict(sequence, EvictionReason.UNUSED)
+
+    def purge(self, owner: str) -> list[AssignmentId]:
+        """Evict a tenant's sequences, and return its reservations, whose sequences are hidden until `release`."""
+        with self._lock:
+            sequences = [item for item in self._accounting.sequences.values() if item.namespace.owner == owner]
+            for sequence in sequences:
+                self._accounting.purge(sequence)
+            return [sequence.reservation.assignment for sequence in sequences if sequence.reservation]
 
     def _reservation(self, assignment: AssignmentId) -> Reservation:
         reservation = self._accounting.reservations.get(assignment)
@@ -162,13 +170,15 @@ class PagePool:
             return self._admission.pending_prefix(reservation, ignore) if reservation.can_switch_prefix else None
 
     def followers_to_recheck(self, followers: Mapping[AssignmentId, PendingPrefix]) -> list[AssignmentId]:
-        """Return the waiting requests whose prefix is now cached or whose leader has ended."""
+        """Return the waiting requests whose prefix is now cached or whose leader has ended or was purged."""
         with self._lock:
             self._accounting.index_all_progress()
             return [
                 assignment
                 for assignment, prefix in followers.items()
-                if prefix.leader not in self._accounting.reservations or prefix.hash in self._prefix_cache
+                if (leader := self._accounting.reservations.get(prefix.leader)) is None
+                or leader.sequence.purged
+                or prefix.hash in self._prefix_cache
             ]
 
     def is_cached(self, prefix_hash: str) -> bool:
@@ -236,13 +246,15 @@ class PagePool:
         """Pin the pages of a pending range until `end_capture`. Return None if it was evicted, superseded or settled.
 
         Raises:
-            PageStateError: If the sequence already has a capture. Reservations leave room for only one.
+            PageStateError: If the model has a sliding window and the sequence is already being captured. Reservations
+                leave room for only one pinned range outside the window.
         """
         with self._lock:
             sequence, start, end = self._sequence_of_pending(token_range), token_range.start, token_range.end
             if sequence is None or sequence.end < end:
                 return None
-            if sequence.capture is not None:
+            captures = self._accounting.captures
+            if self._accounting.window_group_ids and any(other.sequence_id == sequence.id for other in captures):
                 raise PageStateError(f"sequence {sequence.id} is already being captured; end that capture first")
             first, stop = start // self.sizes.page, self.sizes.num_pages(end)
             groups = tuple(
@@ -253,20 +265,18 @@ class PagePool:
             for part in groups:
                 for page in part.pages:
                     self._accounting.pin(part.group, page)
-            sequence.capture = Capture(sequence, groups)
-            self._accounting.sync_protection(sequence)
-            return sequence.capture
+            captures.add(capture := Capture(sequence.id, groups))
+            return capture
 
     def end_capture(self, capture: Capture) -> None:
         """Unpin a capture's pages. A second call does nothing."""
         with self._lock:
-            if capture.sequence.capture is not capture:
+            if capture not in self._accounting.captures:
                 return
-            capture.sequence.capture = None
+            self._accounting.captures.remove(capture)
             for part in capture.groups:
                 for page in part.pages:
                     self._accounting.unpin(part.group, page)
-            self._accounting.sync_protection(capture.sequence)
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         """Record that a pending range was stored (`durable`) or dropped. Other ranges are ignored."""
@@ -297,8 +307,9 @@ class PagePool:
         """
         with self._lock:
             sequence, chunk = self._accounting.sequences.get(failed.sequence_id), self.sizes.chunk
-            # A pending range with the same start supersedes the failed one.
-            if sequence is None or not sequence.may_backfill or failed.start in sequence.pending_checkpoints:
+            if sequence is None or sequence.purged or not sequence.may_backfill:
+                return []
+            if failed.start in sequence.pending_checkpoints:  # That range supersedes the failed one.
                 return []
             sequence.may_backfill, sequence.durable_end = False, 0
             ranges = [
@@ -318,7 +329,7 @@ class PagePool:
 
     def _announce_chunks(self, sequence: CachedSequence, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
         ranges = []
-        while (end := sequence.announced_end + self.sizes.chunk) <= sequence.known_end:
+        while not sequence.purged and (end := sequence.announced_end + self.sizes.chunk) <= sequence.known_end:
             ranges.append(self._announce(sequence, assignment, sequence.announced_end, end))
             sequence.announced_end = end
         return tuple(ranges)
@@ -374,6 +385,8 @@ class PagePool:
             self._accounting.index_all_progress()
             for reservation in self._accounting.reservations.values():
                 sequence = reservation.sequence
+                if sequence.purged:
+                    continue
                 for index in range(sequence.end // self.sizes.chunk, len(sequence.chunk_hashes)):
                     prefix_hash, end = sequence.chunk_hashes[index], (index + 1) * self.sizes.chunk
                     remaining, closest = end - sequence.end, prefixes.get(prefix_hash)

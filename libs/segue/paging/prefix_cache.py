@@ -166,6 +166,8 @@ class PrefixCache:
 
     def update(self, sequence: CachedSequence) -> None:
         """Reindex a sequence after it has grown or its sliding windows have moved."""
+        if sequence.purged:
+            return
         page = self._sizes.page
         count = sequence.known_end // page
         for index in range(len(sequence.page_hashes), count):

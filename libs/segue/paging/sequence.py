@@ -45,9 +45,9 @@ class CachedSequence:
         last_used_s: When a request last started or ended on this sequence.
         end: Number of computed tokens.
         reservation: The request that is extending the sequence, if any.
-        capture: The checkpoint that is reading its pages, if any.
         pending_copies: Number of branches that have yet to copy a partial page from it.
         protected: The value of `in_use` that the allocators' counts currently reflect.
+        purged: Whether its tenant was purged. It is then neither indexed nor checkpointed, and ends with its request.
         announced_end: End of the last full chunk that was announced for checkpointing, or was restored.
         announced_tail_end: The same for partial chunks.
         durable_end: End of the last range that is known to be stored.
@@ -68,9 +68,9 @@ class CachedSequence:
     end: int = 0
 
     reservation: Reservation | None = None
-    capture: Capture | None = None
     pending_copies: int = 0
     protected: bool = True
+    purged: bool = False
 
     announced_end: int = 0
     announced_tail_end: int = 0
@@ -84,8 +84,8 @@ class CachedSequence:
 
     @property
     def in_use(self) -> bool:
-        """Whether eviction is forbidden. Pending checkpoints do not count, or slow storage would block admission."""
-        return self.reservation is not None or self.capture is not None or self.pending_copies > 0
+        """Whether eviction is forbidden. Checkpoints do not count, or slow storage would block admission."""
+        return self.reservation is not None or self.pending_copies > 0
 
     @property
     def known_end(self) -> int:
@@ -141,7 +141,10 @@ class Reservation:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Capture:
-    """Pages pinned while a checkpoint copies them. `groups` omits layer groups whose window has left the range."""
+    """Pages pinned while a checkpoint copies them, even if their sequence is evicted meanwhile.
 
-    sequence: CachedSequence
+    `groups` omits the layer groups whose window has left the range.
+    """
+
+    sequence_id: int
     groups: tuple[GroupPages, ...]

@@ -21,8 +21,8 @@ from segue.paging.sequence import UNMAPPED, Namespace
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.paging.tables import ChunkPages
 
-TENANT = Namespace("ff" * 32, "11" * 32, "")
-OTHER_TENANT = Namespace("ff" * 32, "22" * 32, "")
+TENANT = Namespace("ff" * 32, "11" * 32, "aa" * 16)
+OTHER_TENANT = Namespace("ff" * 32, "22" * 32, "bb" * 16)
 
 Slot = tuple[int, int]
 """Fake KV cache for one token: its position, and a hash of the tenant and of all tokens up to it."""

@@ -35,18 +35,21 @@ def test_a_full_pool_evicts_the_sequence_that_was_idle_longest() -> None:
         engine.reserve(ids(250, 2_000), min_cached_tokens=1)
 
 
-def test_pending_checkpoints_block_eviction_only_while_their_pages_are_copied() -> None:
+def test_pending_checkpoints_protect_only_the_pages_that_are_being_copied() -> None:
     engine = FakeEngine(pages=32)
     engine.generate(ids(400), settle=False)
     pool, ranges = engine.pool, engine.checkpoints
     assert [(part.start, part.end, part.tail) for part in ranges] == [(0, 256, False), (256, 400, True)]
-    capture = pool.begin_capture(ranges[0])
-    with pytest.raises(InsufficientPagesError, match="25 needed, 7 free, 0 evictable"):
-        engine.reserve(ids(400), namespace=OTHER_TENANT)
-    pool.end_capture(capture)
-    assert pool.pages()["w0"].evictable == 25
-    assert engine.reserve(ids(400), namespace=OTHER_TENANT).end == 0
+    chunk, tail = map(pool.begin_capture, ranges)
+    with pytest.raises(InsufficientPagesError, match="16 needed, 7 free"):
+        engine.reserve(ids(256), namespace=OTHER_TENANT)
+    pool.end_capture(tail)
+    assert engine.reserve(ids(256), namespace=OTHER_TENANT).end == 0
     assert pool.evicted_pages() == {"pressure": 25}
+    assert (pool.pages()["w0"].evicting, pool.pages()["w0"].free) == (16, 0)
+    pool.check_integrity()
+    pool.end_capture(chunk)
+    assert pool.pages()["w0"].free == 16
     assert pool.take_evicted() == ranges
     assert pool.begin_capture(ranges[1]) is None
 
@@ -128,7 +131,7 @@ def test_common_chunks_counts_the_shared_hashes(shared: int, left: int, right: i
 
 
 def test_calls_out_of_order_are_rejected() -> None:
-    engine = FakeEngine()
+    engine = FakeEngine((0, 300))
     pool, job = engine.pool, engine.reserve(ids(600))
     engine.run_until(job, 600)
     with pytest.raises(PageStateError, match="already has a reservation"):

@@ -52,6 +52,7 @@ class Workload:
                 (self.step, 16, jobs),
                 (self.cancel, 1, jobs),
                 (self.fork, 1, jobs),
+                (self.purge, 1, jobs),
                 (self.begin_capture, 8, checkpoints),
                 (self.end_capture, 4, self._captures),
                 (self.settle, 6, checkpoints),
@@ -116,6 +117,13 @@ class Workload:
         for token in (3, 4):
             self.try_reserve([*job.tokens[: job.end], token], 1, job.namespace)
 
+    def purge(self) -> None:
+        namespace = self.rng.choice(self.engine.jobs).namespace
+        running = {job.assignment for job in self.engine.jobs if job.namespace == namespace}
+        assert set(self.pool.purge(namespace.owner)) == running
+        if job := self.try_reserve(document(0, 600), 1, namespace):
+            assert job.end == 0
+
     # --- Restores ---
 
     def _restorable(self) -> list[Job]:
@@ -161,7 +169,10 @@ class Workload:
 
     def begin_capture(self) -> None:
         token_range = self.rng.choice(self.engine.checkpoints)
-        if not self._is_being_captured(token_range.sequence_id) and (capture := self.pool.begin_capture(token_range)):
+        has_window = any(group.window for group in self.pool.groups)
+        if has_window and self._is_being_captured(token_range.sequence_id):
+            return
+        if capture := self.pool.begin_capture(token_range):
             assert "w0" in {part.group for part in capture.groups}
             self._captures[capture] = self._contents(capture)
             for slots in self._captures[capture]:
@@ -182,7 +193,7 @@ class Workload:
                 self.engine.checkpoints += self.pool.backfill(token_range)
 
     def _is_being_captured(self, sequence_id: int) -> bool:
-        return any(capture.sequence.id == sequence_id for capture in self._captures)
+        return any(capture.sequence_id == sequence_id for capture in self._captures)
 
     def _contents(self, capture: Capture) -> list[list[Slot]]:
         return [self.engine.read(part.group, part.pages, 0, part.end - part.start) for part in capture.groups]

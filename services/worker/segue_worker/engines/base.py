@@ -441,6 +441,24 @@ class Engine(KVConnector, Protocol):
         """
         ...
 
+    def purge(self, owner: str) -> Collection[AssignmentId]:
+        """Forget a tenant's cached prefixes and their token ids at once. Call this once for each purge.
+
+        No later request reuses or waits for anything that the tenant has cached or reserved so far, and
+        `residency_since` reports it as removed. Its unsettled ranges count as evicted. Requests that are already
+        reserved finish undisturbed, but announce no more ranges and leave nothing cached. Later requests are cached as
+        usual. Device memory is not overwritten until it is reused.
+
+        A `capture` that is under way may still succeed, so the caller must discard the tenant's earlier ranges itself.
+
+        Args:
+            owner: The tenant's component in object keys.
+
+        Returns:
+            The tenant's reserved assignments. Nothing from before the call is left once each has been released.
+        """
+        ...
+
     # Observation: called at any time for offer replies, heartbeats and metrics.
 
     def queue_ms(self) -> float:

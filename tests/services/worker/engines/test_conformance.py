@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from segue.continuation.tenancy import owner
 from segue.controller.protocol import (
     AssignmentId,
     DeclineReason,
@@ -41,7 +42,7 @@ from segue_worker.models.tiny import write_tiny
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.driver import Driver, prompt
 from tests.services.worker.engines.vllm.shared_host import shared_host
-from tests.services.worker.harness import assert_no_pages_in_use, stored_chain, until
+from tests.services.worker.harness import SALT, assert_no_pages_in_use, stored_chain, until
 from tests.support.engines import DEVICE, vllm_settings
 from tests.support.random_models import SLIDING_WINDOW_MODEL, write_random_model
 
@@ -220,6 +221,83 @@ async def test_prefixes_are_reused_only_within_a_tenant(driver: Driver) -> None:
         driver.reserve(prompt(300), min_cached_tokens=256, tenant_salt="cd" * 32)
     assert refused.value.reason is DeclineReason.PREFIX_GONE
     assert (await driver.generate(prompt(300), tenant_salt="cd" * 32)).computed_tokens == 300
+
+
+async def test_a_purge_forgets_the_cached_prefixes_and_checkpoints_of_one_tenant(driver: Driver) -> None:
+    engine = driver.engine
+    await driver.generate(prompt(300), tenant_salt="cd" * 32)
+    others = engine.residency_since(None)
+    first = await driver.generate(prompt(300))
+    cached = engine.residency_since(others.version)
+
+    assert not engine.purge(owner(SALT))
+    assert set(engine.residency_since(cached.version).removed) == {prefix.hash for prefix in cached.added} != set()
+    assert set(engine.residency_since(None).added) == set(others.added)
+    assert list(engine.take_evicted()) == first.ranges
+    assert await driver.capture(first.ranges[0]) is None and not engine.backfill(first.ranges[-1])
+    assert (await driver.generate(prompt(300), tenant_salt="cd" * 32)).computed_tokens <= driver.info.page_size
+    for _ in range(2):
+        again = await driver.generate(prompt(300))
+        assert (again.tokens, again.computed_tokens, len(again.ranges)) == (first.tokens, 300, len(first.ranges))
+        assert (await driver.generate(prompt(300))).computed_tokens <= driver.info.page_size
+        engine.purge(owner(SALT))
+
+
+async def test_requests_that_a_purge_finds_finish_but_share_and_leave_nothing(driver: Driver) -> None:
+    engine, tokens = driver.engine, prompt(300)
+    expected = await driver.generate(tokens)
+    running = driver.submit(driver.reserve(tokens, 500))
+    await until(lambda: running.tokens)
+    waiting = driver.reserve(tokens)
+    leader, follower = (driver.submit(driver.reserve(prompt(270, seed=1))) for _ in range(2))
+    runs, announced = [waiting, leader, follower, running], [event.range for event in running.events_of(RangeCompleted)]
+
+    assert set(engine.purge(owner(SALT))) == {run.assignment for run in runs}
+    assert not engine.inflight_prefixes()
+    for shared in (tokens, prompt(270, seed=1)):
+        with pytest.raises(AdmissionError, match="256"):
+            driver.reserve(shared, min_cached_tokens=256)
+    for run in (driver.submit(waiting), leader, follower):
+        assert not (await driver.finish(run)).ranges
+    assert waiting.tokens == expected.tokens and len(leader.tokens) == len(follower.tokens) == 4
+    assert not engine.residency_since(None).added
+    engine.cancel(running.assignment)
+    assert (await driver.finish(running)).ranges == announced and running.tokens[:4] == expected.tokens
+    assert not engine.residency_since(None).added
+    assert (await driver.generate(tokens)).computed_tokens == 300
+
+
+async def test_a_prefix_whose_restore_a_purge_overtakes_serves_only_its_own_request(driver: Driver) -> None:
+    engine, tokens = driver.engine, prompt(300)
+    original = await driver.generate(tokens)
+    objects, chain = await driver.checkpoint(original), stored_chain(driver.info.model, tokens[:256])
+    engine.purge(owner(SALT))
+    restoring = driver.reserve(tokens, chain=chain)
+    await driver.load(restoring, engine.plan_load(restoring.assignment, chain), objects)
+
+    assert list(engine.purge(owner(SALT))) == [restoring.assignment]
+    assert engine.finish_load(restoring.assignment, 256) == 256
+    assert not engine.residency_since(None).added
+    assert (await driver.generate(tokens)).computed_tokens == 300
+    assert (await driver.finish(driver.submit(restoring))).tokens == original.tokens and not restoring.ranges
+
+
+async def test_checkpoints_that_are_never_settled_neither_block_admission_nor_pile_up(driver: Driver) -> None:
+    engine = driver.engine
+    capacity = len(empty := driver.fill_cache())
+    for filler in empty:
+        engine.release(filler.assignment)
+    runs = [await driver.generate(prompt(768, seed), 1) for seed in range(12)]
+    announced = {chunk for run in runs for chunk in run.ranges}
+    evicted = set(engine.take_evicted())
+    assert evicted >= set(runs[0].ranges) and evicted < announced
+    assert (len(announced) - len(evicted)) * 256 <= engine.stats().largest_group.total * driver.info.page_size
+    for chunk in evicted:
+        engine.settle_checkpoint(chunk, durable=True)  # A late settlement is ignored.
+    fillers = driver.fill_cache()
+    assert len(fillers) == capacity
+    for filler in fillers:
+        engine.release(filler.assignment)
 
 
 async def test_every_admitted_request_completes_in_a_full_cache(driver: Driver) -> None:

@@ -8,7 +8,7 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 
 from segue.continuation.chain import root
@@ -58,6 +58,7 @@ from segue_worker.engines.paged.reload_cost import ReloadCost
 log = get_logger(__name__)
 
 _UNMEASURED_MS_PER_TOKEN = 1.0
+_CAPTURE_LOCKS = 64
 
 
 class PagedEngine(Engine):
@@ -77,8 +78,12 @@ class PagedEngine(Engine):
         self._info = info
         self._event_loop = asyncio.get_running_loop()
         self._prefilled_tokens = 0
-        self._capture_lock = threading.Lock()
-        self._copies: set[PendingCall] = set()  # The capture thread also adds to this.
+        # With a sliding window, the pool allows one capture of a sequence at a time.
+        has_window = any(group.window for group in info.layout.groups)
+        self._capture_locks: list[AbstractContextManager[object]] = [
+            threading.Lock() if has_window else nullcontext() for _ in range(_CAPTURE_LOCKS)
+        ]
+        self._copies: set[PendingCall] = set()  # Capturing threads also add to this.
         self._reload_cost = ReloadCost(info.layout)
         self.pool = PagePool(
             [GroupSpec(group.name, group.window or 0, num_pages[group.name]) for group in info.layout.groups],
@@ -200,6 +205,11 @@ class PagedEngine(Engine):
         self._coalescer.start_ready_jobs()
         return ranges
 
+    def purge(self, owner: str) -> Collection[AssignmentId]:
+        assignments = self.pool.purge(owner)
+        self._coalescer.start_ready_jobs()
+        return assignments
+
     def _discard(self, assignment: AssignmentId) -> None:
         """Release an ended job without caching what it computed."""
         del self._jobs[assignment]
@@ -261,7 +271,7 @@ class PagedEngine(Engine):
         return memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
 
     def capture(self, token_range: CheckpointRange, targets: Mapping[str, ObjectView]) -> Collection[str] | None:
-        with self._capture_lock:  # A sequence's reservation leaves room to pin only one range.
+        with self._capture_locks[token_range.sequence_id % _CAPTURE_LOCKS]:
             capture = self.pool.begin_capture(token_range)
             if capture is None:
                 return None

@@ -14,7 +14,7 @@ import secrets
 import time
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -22,6 +22,7 @@ from llguidance import LLTokenizer
 
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation import chain as chains
+from segue.continuation import tenancy
 from segue.continuation.errors import IdentityError
 from segue.continuation.objects import ObjectView
 from segue.controller.catalog_facts import ChunkEntry
@@ -77,6 +78,8 @@ class _Job:
     """One assignment. Times are in seconds of `time.monotonic`.
 
     Attributes:
+        owner: The tenant's owner id, or empty if its salt is invalid.
+        salt_suffix: The end of its cache salt, which each purge of the tenant changes.
         chunks: The full chunks of the input.
         expected_cached: The prefix that the server has probably cached.
         prefill_ms: The predicted time for the rest.
@@ -85,6 +88,8 @@ class _Job:
 
     assignment: AssignmentId
     request: GenerationRequest
+    owner: str = ""
+    salt_suffix: str = ""
     chunks: Sequence[chains.Node] = ()
     expected_cached: int = 0
     prefill_ms: float = 0.0
@@ -121,6 +126,7 @@ class RemoteEngine:
         self._prefixes = RecentPrefixes(info.model.fingerprint, capacity)
         self._costs = StepCosts(info.max_num_batched_tokens)
         self._jobs: dict[AssignmentId, _Job] = {}
+        self._salt_suffixes: dict[str, str] = {}  # By purged owner.
         self._prefilling: set[_Job] = set()
         self._decoding: set[_Job] = set()
         self._last_prefill_end = 0.0
@@ -191,6 +197,9 @@ class RemoteEngine:
         shared_tokens: int = 0,
     ) -> Reservation:
         job = self._jobs[assignment] = _Job(assignment, request)
+        with suppress(IdentityError):
+            job.owner = tenancy.owner(request.tenant_salt or _NO_TENANT_SALT)
+        job.salt_suffix = self._salt_suffixes.get(job.owner, "")
         job.chunks = self._chunks(request, request.tokens)
         job.expected_cached = min(self._prefixes.cached_tokens(job.chunks), max(0, request.processed))
         job.prefill_ms = self._costs.prefill_ms(job.expected_cached, len(request.tokens))
@@ -217,8 +226,19 @@ class RemoteEngine:
         request = job.request
         self._reserved_pages -= self._pages(len(request.tokens) + request.max_new_tokens)
         if job.output:
-            self._prefixes.add(self._chunks(request, (*request.tokens, *job.output[:-1]), job.chunks))
+            self._remember(job, self._chunks(request, (*request.tokens, *job.output[:-1]), job.chunks))
         return ()
+
+    def purge(self, owner: str) -> Collection[AssignmentId]:
+        """Change the tenant's cache salt, which puts its blocks in the server out of this worker's reach."""
+        self._salt_suffixes[owner] = secrets.token_hex(8)
+        self._prefixes.purge(owner)
+        return [job.assignment for job in self._jobs.values() if job.owner == owner]
+
+    def _remember(self, job: _Job, chunks: Sequence[chains.Node]) -> None:
+        """List chunks that the server has computed for a job, unless its tenant has been purged since it arrived."""
+        if job.salt_suffix == self._salt_suffixes.get(job.owner, ""):
+            self._prefixes.add(job.owner, chunks)
 
     # --- Observation ---
 
@@ -309,6 +329,7 @@ class RemoteEngine:
 
     async def _stream(self, job: _Job) -> JobEnded:
         request, body = job.request, self._body(job.request)
+        body["cache_salt"] += job.salt_suffix
         job.submitted_at, is_alone = time.monotonic(), not self._prefilling
         self._prefilling.add(job)
         self._emit(JobStarted(job.assignment, job.expected_cached))
@@ -370,7 +391,7 @@ class RemoteEngine:
             self._last_prefill_end, job.sampled = now, (now, len(job.output))
             self._prefilling.remove(job)
             self._decoding.add(job)
-            self._prefixes.add(job.chunks)
+            self._remember(job, job.chunks)
             first_token_ms = self._costs.decode_ms(len(self._decoding))
             self._emit(PrefillFinished(job.assignment, len(job.request.tokens), first_token_ms, queued_ms))
         elif (count := len(job.output) - job.sampled[1]) >= _DECODE_SAMPLE_TOKENS:

@@ -20,6 +20,7 @@ from segue.chunks.cost import CostMeter
 from segue.continuation.chain import root
 from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
+from segue.continuation.tenancy import owner
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import (
     AssignmentId,
@@ -96,6 +97,7 @@ class VllmEngine(Engine):
         self._costs = StepCosts(info.max_num_batched_tokens, warming_up=True)
         self._step_started_s = 0.0
         self._key_secret = secrets.token_bytes(protocol.KEY_BYTES)
+        self._purged_secrets: dict[str, bytes] = {}  # By owner. Each takes the place of `_key_secret`.
         self._job_ids = itertools.count(1)
         # A job is in the first map until the worker releases it, and in the second until the host does.
         self._assignments: dict[AssignmentId, Job] = {}
@@ -177,7 +179,8 @@ class VllmEngine(Engine):
     ) -> Reservation:
         layout = self._info.layout
         root_hash = root(self._info.model.fingerprint, request.tenant_salt, layout.chunking)
-        root_key = hmac.digest(self._key_secret, root_hash.encode(), "sha256")
+        secret = self._purged_secrets.get(owner(request.tenant_salt), self._key_secret)
+        root_key = hmac.digest(secret, root_hash.encode(), "sha256")
         job = Job(
             next(self._job_ids),
             assignment,
@@ -227,6 +230,15 @@ class VllmEngine(Engine):
             self._free_blocks(job, None)
             self._start_followers()
         return self._prefixes.announce_end(job)
+
+    def purge(self, owner: str) -> Collection[AssignmentId]:
+        # vLLM knows blocks only by their page keys, so new keys put the old blocks out of reach until it evicts them.
+        self._purged_secrets[owner] = secrets.token_bytes(protocol.KEY_BYTES)
+        self._prefixes.purge(owner)
+        jobs = [job for job in self._assignments.values() if job.owner == owner]
+        for job in jobs:
+            job.purged = True
+        return [job.assignment for job in jobs]
 
     def _awaits_restore(self, job: Job) -> bool:
         """Return whether another job is restoring more of this one's prefix. vLLM itself shares running prefills."""
@@ -429,7 +441,8 @@ class VllmEngine(Engine):
         prefixes: dict[str, Resident] = {}
         size = self._info.layout.chunking.chunk_tokens
         # The job that has come furthest determines when a prefix arrives.
-        for job in sorted((job for job in self._jobs.values() if job.active), key=lambda job: -job.computed):
+        jobs = (job for job in self._jobs.values() if job.active and not job.purged)
+        for job in sorted(jobs, key=lambda job: -job.computed):
             for index in range(job.computed // size, len(job.chunk_hashes)):
                 digest, end = job.chunk_hashes[index], (index + 1) * size
                 if digest not in prefixes and not self._prefixes.has_chunk(digest):

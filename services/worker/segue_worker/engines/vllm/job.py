@@ -9,6 +9,7 @@ from enum import Enum, auto
 
 from segue.continuation.chain import chunks_after
 from segue.continuation.chunking import Chunking
+from segue.continuation.tenancy import owner
 from segue.controller.protocol import AssignmentId, GenerationRequest
 from segue.paging.admission import common_chunks
 from segue_worker.engines.base import JobEnded
@@ -50,6 +51,7 @@ class Job:
         known_to_host: Whether the host was sent anything for which it might hold blocks.
         tokens_ahead: Tokens of earlier prompts in its prefill steps.
         follow_timer: Ends the FOLLOWING stage.
+        purged: Whether its tenant was purged after its admission, so that its pages must not be indexed.
         result: Its last event, while that waits for the end of the RELEASING stage.
     """
 
@@ -74,6 +76,7 @@ class Job:
     known_to_host: bool = False
     tokens_ahead: int = 0
     follow_timer: asyncio.TimerHandle | None = None
+    purged: bool = False
     result: JobEnded | None = None
 
     def __post_init__(self) -> None:
@@ -81,6 +84,10 @@ class Job:
             chunk.hash for chunk in chunks_after(self.root_hash, self.request.tokens, 0, self.chunking)
         ]
         self.append(self.request.tokens)
+
+    @property
+    def owner(self) -> str:
+        return owner(self.request.tenant_salt)
 
     @property
     def generated(self) -> int:
@@ -127,6 +134,8 @@ class Job:
         With recurrent state, it ends where `other` starts or has yet to leave a state. The prefix index knows whether
         the states that `other` has passed are still cached.
         """
+        if self.root_key != other.root_key:
+            return 0
         chunks = common_chunks(self.chunk_hashes, other.chunk_hashes)
         common = min(chunks * self.chunking.chunk_tokens, self.reusable_tokens)
         if not self.recurrent:

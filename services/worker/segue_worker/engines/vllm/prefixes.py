@@ -21,7 +21,6 @@ from dataclasses import dataclass, field
 from itertools import chain
 
 from segue.continuation.chain import node_hash
-from segue.continuation.tenancy import owner
 from segue.controller.protocol import AssignmentId, Resident, Tier
 from segue.paging.prefix_cache import MAX_ADVERTISED_PAGES, PrefixJournal
 from segue_worker.engines.base import CheckpointRange, EngineInfo, ResidencyUpdate
@@ -104,6 +103,7 @@ class PrefixTree:
         self._full_groups = [name for name, window in self._windows.items() if not window]
         self._by_key: dict[bytes, _Page] = {}
         self._by_hash: dict[str, _Page] = {}
+        self._root_owners: dict[bytes, str] = {}  # By the key of each page without a parent.
         self._journal = PrefixJournal()
         # Advertised hashes, least recently used first.
         self._advertised_chunks: OrderedDict[str, None] = OrderedDict()
@@ -157,7 +157,7 @@ class PrefixTree:
     def extend(self, job: Job, *, restored: bool = False) -> list[CheckpointRange]:
         """Index the pages that a job has gained, and return the full chunks among them that need a checkpoint."""
         first, stop = job.indexed_pages, job.computed // self._page_size
-        if first >= stop:
+        if first >= stop or job.purged:
             return []
         while first and job.keys[first - 1] not in self._by_key:
             first -= 1
@@ -175,6 +175,11 @@ class PrefixTree:
             elif page.ends_chunk:
                 ranges += self._announce_once(page, job, want_state=page.end in state_positions)
         return ranges
+
+    def purge(self, owner: str) -> None:
+        """Remove all pages of a tenant."""
+        for key in [key for key, root_owner in self._root_owners.items() if root_owner == owner]:
+            self._remove(self._by_key[key])
 
     def _can_end_tail(self, page: _Page) -> bool:
         return page.end % self._chunking.tail_tokens == 0
@@ -199,6 +204,8 @@ class PrefixTree:
         self._by_key[page.key] = page
         if parent:
             parent.children[page.key] = page
+        else:
+            self._root_owners[page.key] = job.owner
         if page.ends_chunk:
             self._ensure_hash(page)
         return page
@@ -227,6 +234,8 @@ class PrefixTree:
     def _remove(self, top: _Page) -> None:
         if top.parent:
             del top.parent.children[top.key]
+        else:
+            del self._root_owners[top.key]
         for page in list(top.subtree(self._by_key)):
             del self._by_key[page.key]
             self._by_hash.pop(page.hash, None)
@@ -291,7 +300,7 @@ class PrefixTree:
         page.wants_state |= adds_state
         if page.announced and not adds_state:
             return []
-        return [self._announce(page, job.id, job.assignment, owner(job.request.tenant_salt))]
+        return [self._announce(page, job.id, job.assignment, job.owner)]
 
     def _announce(self, page: _Page, sequence_id: int, assignment: AssignmentId, tenant: str) -> CheckpointRange:
         self._ensure_hash(page)

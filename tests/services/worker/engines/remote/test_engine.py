@@ -8,6 +8,7 @@ from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
+from segue.continuation.tenancy import owner
 from segue.controller.protocol import FinishReason, Sampling
 from segue.supervision import handle_crashes
 from segue_worker.engines.base import JobEnded
@@ -15,7 +16,7 @@ from segue_worker.engines.remote.factory import load_remote_engine
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.driver import Driver, Run, prompt
 from tests.services.worker.engines.remote.scripted_server import Call, ScriptedServer
-from tests.services.worker.harness import until
+from tests.services.worker.harness import SALT, until
 
 GRAMMAR = {"sampling": Sampling(grammar="start: <[10]> <[11]>"), "stop_token_ids": (1,)}
 
@@ -162,3 +163,24 @@ async def test_routers_learn_recent_prefixes_up_to_the_size_of_the_cache(
     update = driver.engine.residency_since(first.version)
     assert (len(update.added), update.snapshot) == (2, False)
     assert list(update.removed) == [prefix.hash for prefix in first.added if prefix.end == 768]
+
+
+async def test_a_purge_changes_the_cache_salt_of_one_tenant_and_forgets_its_prefixes(
+    driver: Driver, server: ScriptedServer
+) -> None:
+    async def generate(**fields: object) -> str:
+        run, call = await start(driver, server, 300, **fields)
+        call.finish(7, 8, 9, 10)
+        await driver.finish(run)
+        return call.body["cache_salt"]
+
+    other_salt = await generate(tenant_salt="ee" * 32)
+    others = driver.engine.residency_since(None).added
+    old_salt = await generate()
+    running, call = await start(driver, server, 600)
+    assert list(driver.engine.purge(owner(SALT))) == [running.assignment]
+    call.finish(7, 8, 9, 10)
+    assert len((await driver.finish(running)).tokens) == 4
+    assert driver.engine.residency_since(None).added == others
+    assert old_salt != await generate() == await generate()
+    assert await generate(tenant_salt="ee" * 32) == other_salt
