@@ -57,8 +57,8 @@ class RouterMetrics:
         self._resumes = counter("resumes", "Attempts that resumed a partly delivered stream")
         self._lookups = counter(
             "lookups",
-            "Chunk lookups at the catalog: in_time, late, failed, skipped (too many in flight), shared (joined "
-            "another request's lookup) or covered (unnecessary because an idle worker has the prefix)",
+            "Chunk lookups at the catalog: in_time, late, failed, skipped (the catalog hangs, or too many are in "
+            "flight), shared (joined another request's lookup) or covered (an idle worker has the prefix)",
             "result",
         )
         self._ttft = histogram("ttft_seconds", "Time from an offer to its first token", _TTFT_BUCKETS, "tier")

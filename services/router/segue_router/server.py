@@ -217,7 +217,8 @@ class Router:
         self.monitor.set_endpoints(endpoints)
         self.uncovered.set_endpoints(endpoints)
         self.workers.observe(endpoints, revision)
-        self.models.request_refresh()  # A new worker may have registered a new model variant.
+        # A new worker may have registered a new model or variant.
+        self.models.request_refresh(name for endpoint in endpoints for name in endpoint.names)
         self.uncovered.reevaluate()
 
     def _replan_waiting(self) -> None:

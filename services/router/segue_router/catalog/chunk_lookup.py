@@ -1,4 +1,4 @@
-"""Find out which KV cache chunks of a prompt are stored, and where, without delaying the request for long.
+"""Find out which KV cache chunks of a prompt are in the object store, without delaying the request for long.
 
 A prompt maps to a hash chain of full chunks, optionally followed by a shorter *tail* chunk. Chunks are immutable, so
 their catalog entries are cached and only the uncached suffix is fetched. A chunk can be deleted, so the whole
@@ -6,6 +6,8 @@ chain is fetched again once an entry is stale. Concurrent requests with a common
 
 A chunk can gain its recurrent state at any time. For a model with state, the suffix therefore begins after the last
 chunk that is known to have one.
+
+While the catalog or etcd hangs, requests skip their lookups, and one small lookup is repeated until it is answered.
 """
 
 from __future__ import annotations
@@ -27,6 +29,8 @@ from segue_router.clock import Spawn, now_ms
 from segue_router.metrics import RouterMetrics
 
 _RPC_TIMEOUT_S = 2.0
+_HANG_MS = 500.0
+"""The catalog counts as hung once it has left every lookup unanswered for this long, and for a request's budget."""
 _MAX_IN_FLIGHT = 256
 """Beyond this many concurrent lookups, requests are planned from the cache alone."""
 
@@ -58,6 +62,7 @@ class ChunkLookup:
         self._metrics = metrics
         self._spawn = spawn
         self._in_flight = 0
+        self._unanswered_since_ms: float | None = None
         self._fetches: dict[str, _Fetch] = {}  # Keyed by the first uncached chunk's hash.
 
     def from_cache(self, variant: Variant, request: GenerationRequest) -> Variant:
@@ -78,6 +83,9 @@ class ChunkLookup:
         """
         if not variant.model.groups:  # Its engine stores no KV cache.
             return LookupResult(variant)
+        if not force_refresh and self._unanswered_ms() > max(_HANG_MS, budget_s * 1_000):
+            self._metrics.record_lookup("skipped")
+            return LookupResult(self.from_cache(variant, request))
         entries, stale = self._cached_chunks(variant)
         shared = None if force_refresh else self._fetches.get(_first_uncached_hash(variant, entries))
         if shared is not None:
@@ -108,6 +116,9 @@ class ChunkLookup:
         elif fetch.revision:
             self._metrics.record_lookup("in_time")
         return LookupResult(self.from_cache(variant, request), fetch.revision)
+
+    def _unanswered_ms(self) -> float:
+        return 0.0 if self._unanswered_since_ms is None else now_ms() - self._unanswered_since_ms
 
     def _cached_chunks(self, variant: Variant) -> tuple[tuple[ChunkEntry, ...], bool]:
         """Return the cached entries that need no fetch unless one is stale, and whether one is."""
@@ -159,11 +170,14 @@ class ChunkLookup:
             start=start,
         )
         try:
-            response = await self._stub.Lookup(query, timeout=_RPC_TIMEOUT_S)
-        except grpc.aio.AioRpcError as error:
-            self._metrics.record_lookup("failed")
-            log.debug("chunk lookup failed", code=error.code().name, detail=error.details())
-            return
+            response = await self._call(query)
+            if response is None:
+                self._metrics.record_lookup("failed")
+                del query.tokens[variant.chain.chunking.chunk_tokens :]
+                # Requests start no lookups during a hang, so the last one in flight must find out when it ends.
+                while self._in_flight == 1 and self._unanswered_since_ms is not None:
+                    await self._call(query)
+                return
         finally:
             self._in_flight -= 1
         entries = [from_proto(ChunkEntry, entry) for entry in response.entries]
@@ -174,6 +188,21 @@ class ChunkLookup:
             entries.append(from_proto(ChunkEntry, response.tail))
         self.cache.put(fingerprint, entries, now_ms())
         fetch.revision = int(response.revision)
+
+    async def _call(self, query: chunks_pb2.LookupRequest) -> chunks_pb2.LookupResponse | None:
+        """Return the response, or None after an error. A quick error counts as an answer, since it delays nothing."""
+        started_ms = now_ms()
+        if self._unanswered_since_ms is None:
+            self._unanswered_since_ms = started_ms
+        try:
+            response: chunks_pb2.LookupResponse = await self._stub.Lookup(query, timeout=_RPC_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            log.debug("chunk lookup failed", code=error.code().name, detail=error.details())
+            if now_ms() - started_ms < _HANG_MS:
+                self._unanswered_since_ms = None
+            return None
+        self._unanswered_since_ms = None
+        return response
 
 
 def _first_uncached_hash(variant: Variant, cached: tuple[ChunkEntry, ...]) -> str:

@@ -1,13 +1,14 @@
 """Resolve a served model name to its variants, with a cache that is refreshed in the background.
 
-Only the first request for a name waits for the catalog, so known models keep working during a catalog outage.
+The names of registered workers are resolved before their first request, and a resolved name is kept however long it is
+idle. Models therefore keep working during a catalog outage.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import grpc
@@ -22,7 +23,7 @@ from segue_router.clock import Spawn
 _RPC_TIMEOUT_S = 2.0
 _REFRESH_INTERVAL_S = 5.0
 _MAX_ENTRIES = 1_024
-_IDLE_TTL_S = 600.0
+_IDLE_TTL_S = 600.0  # How long a name without variants is kept after its last use.
 _NEGATIVE_TTL_S = 1.0  # How long an unknown name is cached.
 _UNRESOLVED_RETRY_S = 0.5
 _UNKNOWN_NAME_CODES = frozenset({grpc.StatusCode.NOT_FOUND, grpc.StatusCode.INVALID_ARGUMENT})
@@ -76,12 +77,16 @@ class ModelResolver:
         """Return a previously resolved variant, even if no name refers to it any longer."""
         return self._by_fingerprint.get(fingerprint)
 
-    def request_refresh(self) -> None:
-        """Refresh all cached names without waiting for the next interval."""
+    def request_refresh(self, names: Iterable[str] = ()) -> None:
+        """Refresh all cached names without waiting for the next interval, and add these `names` to the cache."""
+        now = asyncio.get_running_loop().time()
+        for name in names:
+            # An expired negative entry makes a request fetch the name itself, if it comes before the refresh.
+            self._entries.setdefault(name, _Entry((), now - _NEGATIVE_TTL_S, now))
         self._refresh_requested.set()
 
     async def run(self) -> None:
-        """Periodically refresh the names in use and evict idle ones, until cancelled."""
+        """Periodically refresh the cached names and evict idle unknown ones, until cancelled."""
         while True:
             unresolved = any(entry.models is None for entry in self._entries.values())
             interval_s = _UNRESOLVED_RETRY_S if unresolved else _REFRESH_INTERVAL_S
@@ -93,7 +98,7 @@ class ModelResolver:
             self._refresh_requested.clear()
             now = asyncio.get_running_loop().time()
             for name, entry in tuple(self._entries.items()):
-                if now - entry.used_at > _IDLE_TTL_S:
+                if not entry.models and now - entry.used_at > _IDLE_TTL_S:
                     self._entries.pop(name, None)
                     continue
                 await self._fetch_shared(name)

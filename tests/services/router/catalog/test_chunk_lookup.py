@@ -11,7 +11,8 @@ import pytest
 from segue.continuation.chain import plan, root
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.controller.protocol import DeclineReason, ErrorDelivery, OfferReply, Resident, StatusCode, Tier, TierCost
-from tests.services.router.support.fake_catalog import FINGERPRINT
+from segue_router.catalog import model_resolver
+from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import Job
 from tests.services.router.support.harness import Harness, eventually, request, running
 
@@ -208,6 +209,20 @@ async def test_a_declined_stale_prefix_falls_back_to_a_lower_tier_of_the_same_wo
         end = await stream.completed(2)
         assert (end.served.worker, end.served.attempts, end.served.tier) == ("w0", 2, Tier.OBJECT)
         assert end.usage.cached_tokens == 512
+
+
+async def test_a_model_that_was_never_requested_is_served_during_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running(Job.run) as harness:
+        harness.catalog.names["idle"] = [model("ef" * 32), *harness.catalog.names["m"]]
+        endpoint = harness.catalog.endpoints["w0"]
+        endpoint.names.append("idle")
+        await harness.catalog.put(endpoint)
+        await eventually(lambda: harness.router.models.model("ef" * 32) is not None, "name resolved")
+        monkeypatch.setattr(model_resolver, "_IDLE_TTL_S", 0.0)
+        fetches = harness.catalog.resolves
+        await eventually(lambda: harness.catalog.resolves > fetches + 1, "idle name refreshed")
+        await harness.catalog.stop()
+        await (await harness.ingress.submit(request(model="idle"))).completed(4)
 
 
 async def test_model_names_are_refreshed_in_the_background() -> None:

@@ -119,8 +119,8 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
             self.revision += 1
             self._changed.notify_all()
 
-    def publish(self, tokens: Sequence[int], salt: str = "00" * 32, node: str = "") -> list[chunks_pb2.ChunkEntry]:
-        """Record the full chunks and longest tail of `tokens` as stored, with a replica on volume `node` if given."""
+    def publish(self, tokens: Sequence[int], salt: str = "00" * 32) -> list[chunks_pb2.ChunkEntry]:
+        """Record the full chunks and longest tail of `tokens` as stored."""
         base = root(FINGERPRINT, salt, NATIVE_CHUNKING)
         links = list(chunks_after(base, tokens))
         end = links[-1].end if links else 0
@@ -136,10 +136,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
                 receipts=[receipt],
                 tail=link.is_tail,
             )
-            replica = chunks_pb2.Replica(
-                volume_id=node, group=GROUP.name, state=chunks_pb2.ReplicaState.REPLICA_STATE_READY
-            )
-            self.chunks[link.hash] = chunks_pb2.ChunkEntry(chunk=chunk, replicas=[replica] if node else [])
+            self.chunks[link.hash] = chunks_pb2.ChunkEntry(chunk=chunk)
             entries.append(self.chunks[link.hash])
         return entries
 
