@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import os
+import re
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
+from segue.continuation import tenancy
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_cli.cache import tables
 from segue_cli.cache.client import find_chunk, find_chunk_ids, follow_job, iter_chunks, read_chain, remote_model_names
-from segue_cli.cache.inventory import OwnerSummary, chunk_to_json, fields_to_json, removals_to_json
-from segue_cli.connection import Json, connect, console, fail, run
+from segue_cli.cache.inventory import OwnerSummary, chunk_to_json, fields_to_json, pending_to_json, removals_to_json
+from segue_cli.connection import Json, connect, console, fail, local_cluster, run
+from segue_cli.embedded.state import load_tenant_secret
 from segue_cli.output import bar, print_json
 
 app = typer.Typer(
     no_args_is_help=True, pretty_exceptions_enable=False, help="Inspect and maintain the stored KV cache."
 )
 app.callback()(connect)
+
+_EXIT_PENDING = 3
+_SECRET_VARIABLE = "SEGUE_TENANT_SECRET"  # noqa: S105 - the name of a variable
 
 Fingerprint = Annotated[str, typer.Option(metavar="HEX", help="Select the model with this fingerprint.")]
 Owner = Annotated[str, typer.Option(metavar="HEX", help="Select the tenant with this owner id.")]
@@ -199,36 +206,71 @@ def unpin(context: typer.Context, hashes: Hashes, fingerprint: Fingerprint = "",
     _print_hashes("unpinned", run(context.obj, command), as_json)
 
 
+@app.command("owner")
+def show_owner(
+    context: typer.Context,
+    tenant: Annotated[str, typer.Argument(metavar="TENANT", help="The tenant's name, as in the API keys file.")],
+    as_json: Json = False,
+) -> None:
+    """Print a tenant's owner id, whether or not it has stored anything.
+
+    The id depends on the cluster's secret. Set SEGUE_TENANT_SECRET as for the
+    ingress, unless the cluster is local.
+    """
+    secret = os.environ.get(_SECRET_VARIABLE, "").strip()
+    if not secret and context.obj.address is None:
+        secret = load_tenant_secret(local_cluster(f"the variable {_SECRET_VARIABLE}").state)
+    if not re.fullmatch(r"[0-9a-fA-F]{64}", secret):
+        fail(f"set {_SECRET_VARIABLE} to the 64 hex digits that the ingress uses")
+    if not tenant:
+        raise typer.BadParameter("TENANT is empty: without API keys, the only tenant is `default`")
+    owner = tenancy.owner(tenancy.salt(tenant, bytes.fromhex(secret)))
+    if as_json:
+        print_json({"owner": owner})
+    else:
+        typer.echo(owner)
+
+
 @app.command()
 def purge(
     context: typer.Context,
-    owner: Annotated[str, typer.Argument(metavar="OWNER", help="The owner id that `segue cache ls` shows.")],
+    owner: Annotated[str, typer.Argument(metavar="OWNER", help="The id from `segue cache owner` or `ls`.")],
     dry_run: DryRun = False,
     include_pinned: Annotated[bool, typer.Option("--include-pinned", help="Also delete pinned chunks.")] = False,
+    wait_s: Annotated[
+        int, typer.Option("--wait", metavar="SECONDS", min=0, max=600, help="How long to wait for running workers.")
+    ] = 30,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Delete all of one tenant's chunks and stored responses immediately."""
+    """Delete one tenant's chunks and stored responses from all tiers, immediately.
+
+    Exit with code 3 if a worker or volume has not finished. --dry-run also shows
+    the progress of the tenant's latest purge.
+    """
     if not (dry_run or yes):
         typer.confirm(f"Permanently delete all chunks and responses of owner {owner}?", abort=True, err=True)
-    request = maintenance_pb2.PurgeRequest(owner=owner, dry_run=dry_run, include_pinned=include_pinned)
+    request = maintenance_pb2.PurgeRequest(
+        owner=owner, dry_run=dry_run, include_pinned=include_pinned, wait_ms=wait_s * 1_000
+    )
     unreachable = run(context.obj, remote_model_names)
     result = run(context.obj, lambda stub: follow_job(stub.Purge(request), maintenance_pb2.PurgeResponse(), as_json))
     if as_json:
-        kept = {"pinned": result.pinned, "volume_ids": list(result.volume_ids), "unreachable_models": unreachable}
+        pending = [pending_to_json(item) for item in result.pending]
+        kept = {"pinned": result.pinned, "pending": pending, "unreachable_models": unreachable}
         print_json(removals_to_json(result, dry_run) | kept)
-        return
-    tables.print_removals(result.collected, dry_run)
-    if result.pinned:
-        console.print(f"{result.pinned} chunks are kept because of pins; use --include-pinned to delete them")
-    if result.volume_ids:
-        console.print(f"SSD volumes with copies to delete: {', '.join(result.volume_ids)}")
-    if unreachable:
-        console.print(
-            f"purge cannot reach vLLM's own cache in the remote servers of {', '.join(unreachable)}; "
-            "restart those servers to clear it",
-            markup=False,
-        )
+    else:
+        tables.print_purge(result, dry_run)
+        if result.pinned:
+            console.print(f"{result.pinned} chunks are kept because of pins; use --include-pinned to delete them")
+        if unreachable:
+            console.print(
+                f"purge cannot reach vLLM's own cache in the remote servers of {', '.join(unreachable)}; "
+                "restart those servers to clear it",
+                markup=False,
+            )
+    if result.pending:
+        raise typer.Exit(_EXIT_PENDING)
 
 
 @app.command()

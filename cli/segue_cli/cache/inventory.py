@@ -100,6 +100,11 @@ def chunk_to_json(listed: chunks_pb2.ListedChunk) -> dict[str, Any]:
     }
 
 
+def pending_to_json(item: maintenance_pb2.PendingPurge) -> dict[str, Any]:
+    reason = str(maintenance_pb2.PendingReason.Name(item.reason)).removeprefix("PENDING_REASON_").lower()
+    return fields_to_json(item) | {"reason": reason}
+
+
 def removals_to_json(
     result: maintenance_pb2.CollectGarbageResponse | maintenance_pb2.PurgeResponse | maintenance_pb2.RepairResponse,
     dry_run: bool,

@@ -23,6 +23,12 @@ if TYPE_CHECKING:
     from segue_cli.cache.verify import Fault
 
 _HASH_DIGITS = 16
+_PENDING_REASONS = {
+    maintenance_pb2.PENDING_REASON_UNCONFIRMED: "The worker has not confirmed the purge.",
+    maintenance_pb2.PENDING_REASON_IN_USE: "Requests or transfers of the tenant are still running.",
+    maintenance_pb2.PENDING_REASON_DISK: "The worker's disk fails or does not respond.",
+    maintenance_pb2.PENDING_REASON_WORKER_DOWN: "The worker is down. It will purge the volume before it serves again.",
+}
 
 
 def format_size(size: float) -> str:
@@ -112,6 +118,21 @@ def print_removals(items: Sequence[maintenance_pb2.Collected], dry_run: bool) ->
     for row in sorted(counts):
         table.add_row(*row, str(counts[row]), format_size(sizes[row]) if sizes[row] else "-")
     _print(table)
+
+
+def print_purge(result: maintenance_pb2.PurgeResponse, dry_run: bool) -> None:
+    """Print what a purge removed from the bucket, and the workers and volumes that have not finished."""
+    if result.collected:
+        print_removals(result.collected, dry_run)
+    else:
+        typer.echo("nothing to remove from the bucket")
+    for item in result.pending:
+        volume = f", volume {item.volume_id}" if item.volume_id else ""
+        print_problem(f"pending: worker {item.worker}{volume}", _PENDING_REASONS[item.reason])
+    if result.pending:
+        typer.echo("the purge is not complete; repeat it until nothing is pending")
+    elif not dry_run:
+        typer.echo("all workers have deleted their copies")
 
 
 def print_faults(faults: Iterable[Fault]) -> None:

@@ -79,6 +79,10 @@ class AsyncS3Client:
                 return
             after = page[-1].key
 
+    async def folders(self, prefix: str) -> tuple[str, ...]:
+        """Return the distinct key prefixes that continue `prefix` up to the next "/", inclusive."""
+        return await self._run("list", partial(self._client.list_folders, prefix))
+
     async def uploads(self, prefix: str) -> AsyncGenerator[tuple[Upload, ...]]:
         """Yield the unfinished multipart uploads under `prefix`, in non-empty pages.
 

@@ -206,6 +206,13 @@ class S3Client:
                 for item in islice(listing, LIST_PAGE_SIZE)
             )
 
+    def list_folders(self, prefix: str) -> tuple[str, ...]:
+        """Return the distinct key prefixes that continue `prefix` up to the next "/", inclusive."""
+        with _typed_errors(self._endpoint):
+            return tuple(
+                str(item.object_name) for item in self._minio.list_objects(self._bucket, prefix) if item.is_dir
+            )
+
     def create_upload(self, key: str) -> Upload:
         """Start a multipart upload. Its parts occupy storage until it is completed or aborted."""
         with _typed_errors(self._endpoint):

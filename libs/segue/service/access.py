@@ -69,8 +69,6 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/segue.v1.Catalog/SetReplica": {Role.WORKER},
     "/segue.v1.Catalog/RecordUse": {Role.WORKER},
     "/segue.v1.Catalog/ListChunks": {Role.OPERATOR},
-    "/segue.v1.Catalog/WatchRemovals": {Role.WORKER},
-    "/segue.v1.Catalog/ConfirmRemovals": {Role.WORKER},
     # Catalog: maintenance
     "/segue.v1.Catalog/Pin": {Role.OPERATOR},
     "/segue.v1.Catalog/Unpin": {Role.OPERATOR},
@@ -80,6 +78,11 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/segue.v1.Catalog/Purge": {Role.OPERATOR},
     "/segue.v1.Catalog/Rebuild": {Role.OPERATOR},
     "/segue.v1.Catalog/Repair": {Role.OPERATOR},
+    # Catalog: cleanup of workers' caches
+    "/segue.v1.Catalog/GetCleanupRules": {Role.WORKER},
+    "/segue.v1.Catalog/ConfirmPurges": {Role.WORKER},
+    "/segue.v1.Catalog/ListPinnedChunks": {Role.WORKER},
+    "/segue.v1.Catalog/ListCollectedChunks": {Role.WORKER},
     # Catalog: worker crashes
     "/segue.v1.Catalog/ReportCrash": {Role.ROUTER},
     "/segue.v1.Catalog/WatchCrashes": {Role.ROUTER},

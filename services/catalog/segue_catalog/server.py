@@ -21,13 +21,13 @@ from segue_catalog.api.servicer import CatalogServicer
 from segue_catalog.bundles import BundleStore
 from segue_catalog.etcd.client import EtcdClient, Login, Tls
 from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError
+from segue_catalog.facts.cleanup import Cleanup
 from segue_catalog.facts.crashes import CrashLog
 from segue_catalog.facts.decisions import DecisionLog
 from segue_catalog.facts.endpoints import EndpointWatcher
 from segue_catalog.facts.lookup import PrefixLookup
 from segue_catalog.facts.models import ModelRegistry
 from segue_catalog.facts.publish import Publisher
-from segue_catalog.facts.removals import RemovalWatcher
 from segue_catalog.facts.response_bytes import ResponseBytes
 from segue_catalog.facts.retention import Pins, RetentionLimits, Retentions, UsageRecorder
 from segue_catalog.facts.schema import MS_PER_DAY, Keys
@@ -59,12 +59,13 @@ def create_servicer(
     metrics: CatalogMetrics,
     now_ms: Callable[[], int] = unix_ms,
 ) -> CatalogServicer:
-    """Wire the components together. The caller must run the servicer's three watches and close the clients."""
+    """Wire the components together. The caller must run the servicer's two watches and close the clients."""
     keys = Keys(settings.etcd_prefix)
     endpoint_watcher = EndpointWatcher(etcd, keys, metrics)
     claimed_volumes = endpoint_watcher.claimed_volumes
     models = ModelRegistry(etcd, keys)
     retentions = Retentions(etcd, keys, RetentionLimits(settings.gc_idle_days, settings.gc_max_age_days))
+    cleanup = Cleanup(etcd, keys, retentions, now_ms=now_ms)
     response_ms = round(settings.response_days * MS_PER_DAY)
     policy = GcPolicy(settings.decision_days, response_ms)
     return CatalogServicer(
@@ -78,12 +79,12 @@ def create_servicer(
         bundles=BundleStore(store),
         lookup=PrefixLookup(etcd, keys, models, metrics, claimed_volumes=claimed_volumes),
         publisher=Publisher(etcd, keys, store, models, metrics, now_ms=now_ms),
-        removal_watcher=RemovalWatcher(etcd, keys),
+        cleanup=cleanup,
         pins=Pins(etcd, keys, now_ms=now_ms),
         usage=UsageRecorder(etcd, keys, now_ms=now_ms),
         retentions=retentions,
         collector=Collector(
-            etcd, keys, store, metrics, retentions, policy, claimed_volumes=claimed_volumes, now_ms=now_ms
+            etcd, keys, store, metrics, retentions, cleanup, policy, claimed_volumes=claimed_volumes, now_ms=now_ms
         ),
         responses=ResponseStore(store, ResponseBytes(etcd, keys), response_ms, now_ms=now_ms),
         crashes=CrashLog(etcd, keys, now_ms=now_ms),
@@ -135,12 +136,10 @@ async def build(settings: CatalogSettings, service: Service) -> None:
 
     async def end_watch_streams(_timeout_s: float) -> None:
         await catalog.endpoint_watcher.close()
-        await catalog.removal_watcher.close()
         await catalog.crashes.close()
 
     service.add(catalog, catalog_pb2_grpc.add_CatalogServicer_to_server, _SERVICE_NAME)
     service.spawn(catalog.endpoint_watcher.run(), "endpoint watch")
-    service.spawn(catalog.removal_watcher.run(), "removal watch")
     service.spawn(catalog.crashes.run(), "crash watch")
     service.on_drain(end_watch_streams)
     if settings.gc_interval_s:

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from segue.contracts.v1 import chunks_pb2
+from segue.continuation import tenancy
+from segue.contracts.v1 import chunks_pb2, cleanup_pb2
 from segue_catalog.etcd.transaction import Delete
 from segue_catalog.settings import CatalogSettings
 from segue_cli.embedded.minio import MinioServer
@@ -72,9 +73,20 @@ async def test_purge_respects_pins_and_asks_for_confirmation(
     assert pinned in await segue("unpin", pinned)
     await segue("purge", tenant.owner, exit_code=1)
     assert len(await catalog.chunks()) == 4
-    result = await segue.json("purge", tenant.owner, "--yes")
-    assert (result["totals"]["chunks_removed"], result["volume_ids"]) == (4, [VOLUME])
+    result = await segue.json("purge", tenant.owner, "--yes", "--wait", "0", exit_code=3)
+    assert result["totals"]["chunks_removed"] == 4
+    assert result["pending"] == [{"worker": "w", "volume_id": VOLUME, "reason": "unconfirmed"}]
+    assert f"pending: worker w, volume {VOLUME}" in await segue("purge", tenant.owner, "--dry-run", exit_code=3)
+    await catalog.stub.ConfirmPurges(cleanup_pb2.ConfirmPurgesRequest(worker="w", volume_id=VOLUME, serial=2**63))
+    assert "pending" not in await segue("purge", tenant.owner, "--dry-run")
     assert await segue("ls") == "no chunks found\n" and not await catalog.objects()
+
+
+async def test_owner_is_derived_from_the_tenants_name_and_the_secret(segue: CacheCommand) -> None:
+    segue.env["SEGUE_TENANT_SECRET"] = ""
+    assert "set SEGUE_TENANT_SECRET" in await segue("owner", "acme", exit_code=1)
+    segue.env["SEGUE_TENANT_SECRET"] = "ab" * 32
+    assert await segue("owner", "acme") == tenancy.owner(tenancy.salt("acme", b"\xab" * 32)) + "\n"
 
 
 async def test_rebuild_and_gc_report_their_results(

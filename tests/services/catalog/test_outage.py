@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from google.protobuf.message import Message
 
-from segue.contracts.v1 import chunks_pb2, decisions_pb2, maintenance_pb2, registration_pb2
+from segue.contracts.v1 import chunks_pb2, cleanup_pb2, decisions_pb2, maintenance_pb2, registration_pb2
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from tests.services.catalog.support.etcd_servers import disposable_etcd
-from tests.services.catalog.support.factories import TOKENS, Tenant, hashes, hex_id, registration
+from tests.services.catalog.support.factories import TOKENS, Tenant, hex_id, registration
 from tests.services.catalog.support.server import (
     TIMEOUT_S,
     VOLUME,
@@ -60,7 +60,10 @@ def valid_requests() -> list[Message]:
         tenant.lookup(TOKENS),
         chunks_pb2.PublishRequest(fingerprint=tenant.fingerprint, chunks=chunks),
         chunks_pb2.SetReplicaRequest(updates=[tenant.replica_update(hex_id(), VOLUME)]),
-        chunks_pb2.ConfirmRemovalsRequest(volume_id=VOLUME, chunks=tenant.ids(*chunks)),
+        cleanup_pb2.GetCleanupRulesRequest(),
+        cleanup_pb2.ConfirmPurgesRequest(worker="w"),
+        cleanup_pb2.ListPinnedChunksRequest(),
+        cleanup_pb2.ListCollectedChunksRequest(),
         chunks_pb2.PinRequest(chunks=tenant.ids(*chunks)),
         chunks_pb2.UnpinRequest(chunks=tenant.ids(*chunks)),
         chunks_pb2.RecordUseRequest(chunks=tenant.ids(*chunks)),
@@ -124,28 +127,10 @@ async def test_endpoint_streams_keep_the_last_map_and_then_catch_up(
     await until(lambda: proxied.metric("segue_catalog_watch_lag_seconds") == 0)
 
 
-async def test_removals_requested_during_an_outage_arrive_afterwards(
-    catalog: RunningCatalog,
-    tenant: Tenant,
-    chain: list[chunks_pb2.Chunk],
-    proxied: RunningCatalog,
-    etcd_proxy: FaultProxy,
-) -> None:
-    stream = proxied.stub.WatchRemovals(chunks_pb2.WatchRemovalsRequest(volume_id=VOLUME))
-    assert not (await stream.read()).removals
-    refuse_connections(etcd_proxy)
-    await catalog.request_removal(tenant, chain[0])
-    etcd_proxy.heal()
-    assert hashes((await stream.read()).removals) == [chain[0].hash]
-
-
 async def test_watches_fail_if_etcd_was_never_reached(catalog: RunningCatalog) -> None:
     async with catalog.second_instance(etcd_endpoint="127.0.0.1:1", etcd_timeout_s=0.1) as isolated:
-        for stream in (
-            isolated.stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest()),
-            isolated.stub.WatchRemovals(chunks_pb2.WatchRemovalsRequest(volume_id=VOLUME)),
-        ):
-            assert "127.0.0.1:1" in (await expect_error(stream.read(), "UNAVAILABLE")).message
+        stream = isolated.stub.WatchEndpoints(registration_pb2.WatchEndpointsRequest())
+        assert "127.0.0.1:1" in (await expect_error(stream.read(), "UNAVAILABLE")).message
 
 
 async def test_object_store_outage_is_not_reported_as_a_missing_object(

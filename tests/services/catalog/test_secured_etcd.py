@@ -115,9 +115,6 @@ async def test_two_catalogs_share_their_state_with_permissions_on_the_prefix_onl
         error = await expect_error(first.stub.Register(registration("w", epoch=old.epoch)), "FAILED_PRECONDITION")
         assert error.reason == "DUPLICATE_WORKER"
 
-        await first.request_removal(tenant, chunks[0])
-        await second.wait_for_removals(lambda latest: hashes(latest.removals) == [chunks[0].hash])
-
         outcomes = await asyncio.gather(*(catalog.collect() for catalog in (first, second) * 2), return_exceptions=True)
         failures = [outcome.code().name for outcome in outcomes if isinstance(outcome, Exception)]
         assert len(failures) < len(outcomes) and set(failures) <= {"ABORTED"}

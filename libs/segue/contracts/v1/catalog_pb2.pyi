@@ -1,4 +1,5 @@
 from segue.contracts.v1 import chunks_pb2 as _chunks_pb2
+from segue.contracts.v1 import cleanup_pb2 as _cleanup_pb2
 from segue.contracts.v1 import crashes_pb2 as _crashes_pb2
 from segue.contracts.v1 import decisions_pb2 as _decisions_pb2
 from segue.contracts.v1 import maintenance_pb2 as _maintenance_pb2

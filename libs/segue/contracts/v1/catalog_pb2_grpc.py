@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from segue.contracts.v1 import chunks_pb2 as segue_dot_v1_dot_chunks__pb2
+from segue.contracts.v1 import cleanup_pb2 as segue_dot_v1_dot_cleanup__pb2
 from segue.contracts.v1 import crashes_pb2 as segue_dot_v1_dot_crashes__pb2
 from segue.contracts.v1 import decisions_pb2 as segue_dot_v1_dot_decisions__pb2
 from segue.contracts.v1 import maintenance_pb2 as segue_dot_v1_dot_maintenance__pb2
@@ -104,16 +105,6 @@ class CatalogStub:
                 request_serializer=segue_dot_v1_dot_chunks__pb2.SetReplicaRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_chunks__pb2.SetReplicaResponse.FromString,
                 _registered_method=True)
-        self.WatchRemovals = channel.unary_stream(
-                '/segue.v1.Catalog/WatchRemovals',
-                request_serializer=segue_dot_v1_dot_chunks__pb2.WatchRemovalsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_chunks__pb2.PendingRemovals.FromString,
-                _registered_method=True)
-        self.ConfirmRemovals = channel.unary_unary(
-                '/segue.v1.Catalog/ConfirmRemovals',
-                request_serializer=segue_dot_v1_dot_chunks__pb2.ConfirmRemovalsRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_chunks__pb2.ConfirmRemovalsResponse.FromString,
-                _registered_method=True)
         self.Pin = channel.unary_unary(
                 '/segue.v1.Catalog/Pin',
                 request_serializer=segue_dot_v1_dot_chunks__pb2.PinRequest.SerializeToString,
@@ -163,6 +154,26 @@ class CatalogStub:
                 '/segue.v1.Catalog/Repair',
                 request_serializer=segue_dot_v1_dot_maintenance__pb2.RepairRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_maintenance__pb2.RepairResponse.FromString,
+                _registered_method=True)
+        self.GetCleanupRules = channel.unary_unary(
+                '/segue.v1.Catalog/GetCleanupRules',
+                request_serializer=segue_dot_v1_dot_cleanup__pb2.GetCleanupRulesRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_cleanup__pb2.CleanupRules.FromString,
+                _registered_method=True)
+        self.ConfirmPurges = channel.unary_unary(
+                '/segue.v1.Catalog/ConfirmPurges',
+                request_serializer=segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesResponse.FromString,
+                _registered_method=True)
+        self.ListPinnedChunks = channel.unary_stream(
+                '/segue.v1.Catalog/ListPinnedChunks',
+                request_serializer=segue_dot_v1_dot_cleanup__pb2.ListPinnedChunksRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_cleanup__pb2.ShortHashes.FromString,
+                _registered_method=True)
+        self.ListCollectedChunks = channel.unary_stream(
+                '/segue.v1.Catalog/ListCollectedChunks',
+                request_serializer=segue_dot_v1_dot_cleanup__pb2.ListCollectedChunksRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_cleanup__pb2.ShortHashes.FromString,
                 _registered_method=True)
         self.ReportCrash = channel.unary_unary(
                 '/segue.v1.Catalog/ReportCrash',
@@ -315,21 +326,6 @@ class CatalogServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def WatchRemovals(self, request, context):
-        """WatchRemovals streams the chunks that one volume should delete, in full at the start and after each change. A slow
-        reader may skip intermediate lists but always receives the latest.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ConfirmRemovals(self, request, context):
-        """ConfirmRemovals reports that a volume has deleted chunks that WatchRemovals listed.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Pin(self, request, context):
         """Pin protects chunks and their ancestors from garbage collection. A new pin replaces the chunk's previous pin.
         """
@@ -384,8 +380,9 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Purge(self, request, context):
-        """Purge removes one owner's chunks, objects and stored responses immediately, asks volumes to delete their copies,
-        and streams its progress.
+        """Purge removes one owner's chunks, objects, unfinished uploads and stored responses immediately, orders all workers
+        to delete their copies, and streams its progress. It waits for the workers, and then removes what they uploaded
+        in the meantime. The purge is complete if the last message lists nothing as pending.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -404,6 +401,37 @@ class CatalogServicer:
         streams its progress. It fails with FAILED_PRECONDITION (reason BUCKET_NOT_OWNED) unless the bucket's ownership
         marker matches etcd's, and with UNAVAILABLE if the object store does not respond. It takes the same lock as
         CollectGarbage.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetCleanupRules(self, request, context):
+        """Cleanup of workers' caches (cleanup.proto)
+
+        GetCleanupRules returns the purges and retention limits. Workers poll it, which reads one key if nothing changed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ConfirmPurges(self, request, context):
+        """ConfirmPurges records how far a worker has carried out the purges.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListPinnedChunks(self, request, context):
+        """ListPinnedChunks streams the pinned chunks and their ancestors.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListCollectedChunks(self, request, context):
+        """ListCollectedChunks streams the chunks that garbage collection or repair has removed and that are not published
+        again. A chunk is listed until the collection after the one that deletes its objects.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -542,16 +570,6 @@ def add_CatalogServicer_to_server(servicer, server):
                     request_deserializer=segue_dot_v1_dot_chunks__pb2.SetReplicaRequest.FromString,
                     response_serializer=segue_dot_v1_dot_chunks__pb2.SetReplicaResponse.SerializeToString,
             ),
-            'WatchRemovals': grpc.unary_stream_rpc_method_handler(
-                    servicer.WatchRemovals,
-                    request_deserializer=segue_dot_v1_dot_chunks__pb2.WatchRemovalsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_chunks__pb2.PendingRemovals.SerializeToString,
-            ),
-            'ConfirmRemovals': grpc.unary_unary_rpc_method_handler(
-                    servicer.ConfirmRemovals,
-                    request_deserializer=segue_dot_v1_dot_chunks__pb2.ConfirmRemovalsRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_chunks__pb2.ConfirmRemovalsResponse.SerializeToString,
-            ),
             'Pin': grpc.unary_unary_rpc_method_handler(
                     servicer.Pin,
                     request_deserializer=segue_dot_v1_dot_chunks__pb2.PinRequest.FromString,
@@ -601,6 +619,26 @@ def add_CatalogServicer_to_server(servicer, server):
                     servicer.Repair,
                     request_deserializer=segue_dot_v1_dot_maintenance__pb2.RepairRequest.FromString,
                     response_serializer=segue_dot_v1_dot_maintenance__pb2.RepairResponse.SerializeToString,
+            ),
+            'GetCleanupRules': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetCleanupRules,
+                    request_deserializer=segue_dot_v1_dot_cleanup__pb2.GetCleanupRulesRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_cleanup__pb2.CleanupRules.SerializeToString,
+            ),
+            'ConfirmPurges': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmPurges,
+                    request_deserializer=segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesResponse.SerializeToString,
+            ),
+            'ListPinnedChunks': grpc.unary_stream_rpc_method_handler(
+                    servicer.ListPinnedChunks,
+                    request_deserializer=segue_dot_v1_dot_cleanup__pb2.ListPinnedChunksRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_cleanup__pb2.ShortHashes.SerializeToString,
+            ),
+            'ListCollectedChunks': grpc.unary_stream_rpc_method_handler(
+                    servicer.ListCollectedChunks,
+                    request_deserializer=segue_dot_v1_dot_cleanup__pb2.ListCollectedChunksRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_cleanup__pb2.ShortHashes.SerializeToString,
             ),
             'ReportCrash': grpc.unary_unary_rpc_method_handler(
                     servicer.ReportCrash,
@@ -988,60 +1026,6 @@ class Catalog:
             _registered_method=True)
 
     @staticmethod
-    def WatchRemovals(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/segue.v1.Catalog/WatchRemovals',
-            segue_dot_v1_dot_chunks__pb2.WatchRemovalsRequest.SerializeToString,
-            segue_dot_v1_dot_chunks__pb2.PendingRemovals.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ConfirmRemovals(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/segue.v1.Catalog/ConfirmRemovals',
-            segue_dot_v1_dot_chunks__pb2.ConfirmRemovalsRequest.SerializeToString,
-            segue_dot_v1_dot_chunks__pb2.ConfirmRemovalsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def Pin(request,
             target,
             options=(),
@@ -1301,6 +1285,114 @@ class Catalog:
             '/segue.v1.Catalog/Repair',
             segue_dot_v1_dot_maintenance__pb2.RepairRequest.SerializeToString,
             segue_dot_v1_dot_maintenance__pb2.RepairResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetCleanupRules(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/GetCleanupRules',
+            segue_dot_v1_dot_cleanup__pb2.GetCleanupRulesRequest.SerializeToString,
+            segue_dot_v1_dot_cleanup__pb2.CleanupRules.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmPurges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/ConfirmPurges',
+            segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesRequest.SerializeToString,
+            segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPinnedChunks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/segue.v1.Catalog/ListPinnedChunks',
+            segue_dot_v1_dot_cleanup__pb2.ListPinnedChunksRequest.SerializeToString,
+            segue_dot_v1_dot_cleanup__pb2.ShortHashes.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListCollectedChunks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/segue.v1.Catalog/ListCollectedChunks',
+            segue_dot_v1_dot_cleanup__pb2.ListCollectedChunksRequest.SerializeToString,
+            segue_dot_v1_dot_cleanup__pb2.ShortHashes.FromString,
             options,
             channel_credentials,
             insecure,

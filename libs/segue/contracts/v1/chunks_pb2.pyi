@@ -156,40 +156,6 @@ class ChunkId(_message.Message):
     hash: str
     def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ...) -> None: ...
 
-class WatchRemovalsRequest(_message.Message):
-    __slots__ = ("volume_id",)
-    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
-    volume_id: str
-    def __init__(self, volume_id: _Optional[str] = ...) -> None: ...
-
-class Removal(_message.Message):
-    __slots__ = ("fingerprint", "owner", "hash")
-    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
-    OWNER_FIELD_NUMBER: _ClassVar[int]
-    HASH_FIELD_NUMBER: _ClassVar[int]
-    fingerprint: str
-    owner: str
-    hash: str
-    def __init__(self, fingerprint: _Optional[str] = ..., owner: _Optional[str] = ..., hash: _Optional[str] = ...) -> None: ...
-
-class PendingRemovals(_message.Message):
-    __slots__ = ("removals",)
-    REMOVALS_FIELD_NUMBER: _ClassVar[int]
-    removals: _containers.RepeatedCompositeFieldContainer[Removal]
-    def __init__(self, removals: _Optional[_Iterable[_Union[Removal, _Mapping]]] = ...) -> None: ...
-
-class ConfirmRemovalsRequest(_message.Message):
-    __slots__ = ("volume_id", "chunks")
-    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
-    CHUNKS_FIELD_NUMBER: _ClassVar[int]
-    volume_id: str
-    chunks: _containers.RepeatedCompositeFieldContainer[ChunkId]
-    def __init__(self, volume_id: _Optional[str] = ..., chunks: _Optional[_Iterable[_Union[ChunkId, _Mapping]]] = ...) -> None: ...
-
-class ConfirmRemovalsResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
-
 class PinFact(_message.Message):
     __slots__ = ("pinned_by", "reason", "pinned_ms")
     PINNED_BY_FIELD_NUMBER: _ClassVar[int]

@@ -20,6 +20,14 @@ class CollectReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COLLECT_REASON_OBJECT_MISSING: _ClassVar[CollectReason]
     COLLECT_REASON_UNFINISHED_UPLOAD: _ClassVar[CollectReason]
     COLLECT_REASON_OLD_RESPONSE: _ClassVar[CollectReason]
+
+class PendingReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    PENDING_REASON_UNSPECIFIED: _ClassVar[PendingReason]
+    PENDING_REASON_UNCONFIRMED: _ClassVar[PendingReason]
+    PENDING_REASON_IN_USE: _ClassVar[PendingReason]
+    PENDING_REASON_DISK: _ClassVar[PendingReason]
+    PENDING_REASON_WORKER_DOWN: _ClassVar[PendingReason]
 COLLECT_REASON_UNSPECIFIED: CollectReason
 COLLECT_REASON_IDLE: CollectReason
 COLLECT_REASON_AGE: CollectReason
@@ -31,6 +39,11 @@ COLLECT_REASON_OLD_DECISIONS: CollectReason
 COLLECT_REASON_OBJECT_MISSING: CollectReason
 COLLECT_REASON_UNFINISHED_UPLOAD: CollectReason
 COLLECT_REASON_OLD_RESPONSE: CollectReason
+PENDING_REASON_UNSPECIFIED: PendingReason
+PENDING_REASON_UNCONFIRMED: PendingReason
+PENDING_REASON_IN_USE: PendingReason
+PENDING_REASON_DISK: PendingReason
+PENDING_REASON_WORKER_DOWN: PendingReason
 
 class Retention(_message.Message):
     __slots__ = ("owner", "idle_days", "max_age_days")
@@ -137,30 +150,42 @@ class CollectGarbageResponse(_message.Message):
     def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., bucket_owner_mismatch: _Optional[bool] = ...) -> None: ...
 
 class PurgeRequest(_message.Message):
-    __slots__ = ("owner", "dry_run", "include_pinned")
+    __slots__ = ("owner", "dry_run", "include_pinned", "wait_ms")
     OWNER_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     INCLUDE_PINNED_FIELD_NUMBER: _ClassVar[int]
+    WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     owner: str
     dry_run: bool
     include_pinned: bool
-    def __init__(self, owner: _Optional[str] = ..., dry_run: _Optional[bool] = ..., include_pinned: _Optional[bool] = ...) -> None: ...
+    wait_ms: int
+    def __init__(self, owner: _Optional[str] = ..., dry_run: _Optional[bool] = ..., include_pinned: _Optional[bool] = ..., wait_ms: _Optional[int] = ...) -> None: ...
+
+class PendingPurge(_message.Message):
+    __slots__ = ("worker", "volume_id", "reason")
+    WORKER_FIELD_NUMBER: _ClassVar[int]
+    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    worker: str
+    volume_id: str
+    reason: PendingReason
+    def __init__(self, worker: _Optional[str] = ..., volume_id: _Optional[str] = ..., reason: _Optional[_Union[PendingReason, str]] = ...) -> None: ...
 
 class PurgeResponse(_message.Message):
-    __slots__ = ("phase", "collected", "totals", "done", "pinned", "volume_ids")
+    __slots__ = ("phase", "collected", "totals", "done", "pinned", "pending")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     COLLECTED_FIELD_NUMBER: _ClassVar[int]
     TOTALS_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
-    VOLUME_IDS_FIELD_NUMBER: _ClassVar[int]
+    PENDING_FIELD_NUMBER: _ClassVar[int]
     phase: str
     collected: _containers.RepeatedCompositeFieldContainer[Collected]
     totals: CollectTotals
     done: bool
     pinned: int
-    volume_ids: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., pinned: _Optional[int] = ..., volume_ids: _Optional[_Iterable[str]] = ...) -> None: ...
+    pending: _containers.RepeatedCompositeFieldContainer[PendingPurge]
+    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., pinned: _Optional[int] = ..., pending: _Optional[_Iterable[_Union[PendingPurge, _Mapping]]] = ...) -> None: ...
 
 class RepairRequest(_message.Message):
     __slots__ = ("fingerprint", "owner", "dry_run")

@@ -10,6 +10,7 @@ from typing import Any
 from segue.contracts.v1 import (
     catalog_pb2_grpc,
     chunks_pb2,
+    cleanup_pb2,
     crashes_pb2,
     decisions_pb2,
     maintenance_pb2,
@@ -21,6 +22,7 @@ from segue_catalog.api.status import RETRY_AFTER_S, rpc_scope
 from segue_catalog.bundles import BundleStore
 from segue_catalog.errors import CatalogUnavailableError
 from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.facts.cleanup import Cleanup
 from segue_catalog.facts.crashes import CrashLog
 from segue_catalog.facts.decisions import DecisionLog
 from segue_catalog.facts.endpoints import EndpointWatcher
@@ -28,7 +30,6 @@ from segue_catalog.facts.listing import list_chunks
 from segue_catalog.facts.lookup import PrefixLookup
 from segue_catalog.facts.models import ModelRegistry
 from segue_catalog.facts.publish import Publisher
-from segue_catalog.facts.removals import RemovalWatcher, confirm_removals
 from segue_catalog.facts.replicas import set_replicas
 from segue_catalog.facts.retention import Pins, Retentions, UsageRecorder
 from segue_catalog.facts.schema import Keys
@@ -55,7 +56,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     bundles: BundleStore
     lookup: PrefixLookup
     publisher: Publisher
-    removal_watcher: RemovalWatcher
+    cleanup: Cleanup
     pins: Pins
     usage: UsageRecorder
     retentions: Retentions
@@ -144,22 +145,6 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
         with rpc_scope(self.metrics, "SetReplica"):
             return await set_replicas(self.etcd, self.keys, request.updates)
 
-    async def WatchRemovals(
-        self, request: chunks_pb2.WatchRemovalsRequest, context: Any
-    ) -> AsyncIterator[chunks_pb2.PendingRemovals]:
-        with rpc_scope(self.metrics, "WatchRemovals"):
-            async with aclosing(self.removal_watcher.subscribe(request.volume_id)) as updates:
-                async for pending in updates:
-                    yield pending
-            raise CatalogUnavailableError("the catalog is shutting down", RETRY_AFTER_S)
-
-    async def ConfirmRemovals(
-        self, request: chunks_pb2.ConfirmRemovalsRequest, context: Any
-    ) -> chunks_pb2.ConfirmRemovalsResponse:
-        with rpc_scope(self.metrics, "ConfirmRemovals"):
-            await confirm_removals(self.etcd, self.keys, request)
-            return chunks_pb2.ConfirmRemovalsResponse()
-
     async def Pin(self, request: chunks_pb2.PinRequest, context: Any) -> chunks_pb2.PinResponse:
         with rpc_scope(self.metrics, "Pin"):
             return await self.pins.pin(request)
@@ -217,6 +202,35 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
             async with aclosing(Rebuild(self.etcd, self.keys, self.store, self.publisher, request).run()) as messages:
                 async for message in messages:
                     yield message
+
+    # Cleanup of workers' caches
+
+    async def GetCleanupRules(
+        self, request: cleanup_pb2.GetCleanupRulesRequest, context: Any
+    ) -> cleanup_pb2.CleanupRules:
+        with rpc_scope(self.metrics, "GetCleanupRules"):
+            return await self.cleanup.rules(request.known_version)
+
+    async def ConfirmPurges(
+        self, request: cleanup_pb2.ConfirmPurgesRequest, context: Any
+    ) -> cleanup_pb2.ConfirmPurgesResponse:
+        with rpc_scope(self.metrics, "ConfirmPurges"):
+            await self.cleanup.confirm(request)
+            return cleanup_pb2.ConfirmPurgesResponse()
+
+    async def ListPinnedChunks(
+        self, request: cleanup_pb2.ListPinnedChunksRequest, context: Any
+    ) -> AsyncIterator[cleanup_pb2.ShortHashes]:
+        with rpc_scope(self.metrics, "ListPinnedChunks"):
+            for message in await self.cleanup.pinned(request.owner):
+                yield message
+
+    async def ListCollectedChunks(
+        self, request: cleanup_pb2.ListCollectedChunksRequest, context: Any
+    ) -> AsyncIterator[cleanup_pb2.ShortHashes]:
+        with rpc_scope(self.metrics, "ListCollectedChunks"):
+            for message in await self.cleanup.collected():
+                yield message
 
     # Worker crashes
 

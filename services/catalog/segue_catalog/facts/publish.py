@@ -38,7 +38,6 @@ from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import (
     MAX_OPERATIONS,
     Comparison,
-    Delete,
     Exists,
     Get,
     KeyValue,
@@ -59,8 +58,8 @@ from segue_catalog.parallel import gather
 log = get_logger(__name__)
 
 MAX_CHUNKS_PER_CALL = 500
-# A chunk can write its record, its garbage record, its replica, its pending removal and its parent's usage.
-_MAX_WRITES_PER_CHUNK = 5
+# A chunk can write its record, its garbage record, its replica and its parent's usage.
+_MAX_WRITES_PER_CHUNK = 4
 _IDENTITY_FIELDS = ("tokens_sha256", "parent", "start", "end", "owner")
 
 
@@ -334,9 +333,6 @@ class _PublishCall:
         if chunk.start and chunk.parent not in transaction.created:
             transaction.compare.append(Exists(keys.chunk(fingerprint, chunk.parent)))
             transaction.parents.add(chunk.parent)
-        if self._volume_id:
-            # If the chunk was collected earlier, the volume may still have a request to delete its copy.
-            transaction.writes.append(Delete(keys.removal(self._volume_id, fingerprint, chunk.hash)))
 
     def _add_replicas(self, transaction: _Transaction, plan: _ChunkPlan) -> None:
         key = self._keys.replica(self._fingerprint, plan.chunk.hash, self._volume_id)

@@ -7,6 +7,7 @@ a descendant that is kept. In this module, `now_ms` is a clock that returns the 
 from __future__ import annotations
 
 import json
+import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 
@@ -35,6 +36,12 @@ class RetentionLimits:
     max_age_days: int = 0
 
 
+def new_cleanup_version(keys: Keys) -> Put:
+    """Return the write that makes workers read the cleanup rules again and check their caches."""
+    # Unlike a revision, a random value is not repeated after etcd has lost its data.
+    return Put(keys.cleanup_version, uuid.uuid4().hex.encode())
+
+
 class Retentions:
     """Stores per-owner overrides of the default retention limits."""
 
@@ -52,7 +59,7 @@ class Retentions:
         )
         key = self._keys.retention(retention.owner)
         write = Delete(key) if request.reset else Put(key, encode_json(asdict(limits)))
-        await self._etcd.transact(success=[write])
+        await self._etcd.transact(success=[write, new_cleanup_version(self._keys)])
         return maintenance_pb2.SetRetentionResponse()
 
     async def read_overrides(self) -> dict[str, RetentionLimits]:

@@ -10,10 +10,13 @@
     replicas/<fingerprint>/<hash>/<volume>     JSON {group: {state, content_id}}          until collected
     uses/<fingerprint>/<hash>                  JSON {day, days}                           until collected
     pins/<fingerprint>/<hash>                  JSON {who, why, pinned_ms}                 until unpinned
-    removals/<volume>/<fingerprint>/<hash>     owner id of a copy to delete               until confirmed
     garbage/<fingerprint>/<hash>               JSON {object key: deletion state}          until deleted
     directories/<volume>                       last day a worker had the volume           7 days unclaimed
     retentions/<owner>                         JSON {idle_days, max_age_days}             permanent
+    purges/<owner>                             protobuf PurgeRecord                       permanent
+    cleanup-version                            random text, see CleanupRules              permanent
+    confirmations/volumes/<volume>             protobuf StoredConfirmation                7 days
+    confirmations/workers/<id>                 the same, for a worker without a volume    7 days
     response-bytes/<owner>                     JSON {used, written}                       while it has responses
     deleted-responses/<owner>/<id>             empty                                      lease
     decisions/<day>/<batch>                    JSON summary of a batch in the bucket      decision_days
@@ -98,13 +101,6 @@ class Keys:
         """Return the prefix of one kind of per-chunk record, for one model or for all."""
         return self._join(kind, fingerprint, "") if fingerprint else self._join(kind, "")
 
-    def removal(self, volume_id: str, fingerprint: str, chunk_hash: str) -> bytes:
-        return self._join("removals", volume_id, fingerprint, chunk_hash)
-
-    def removals(self, volume_id: str = "") -> bytes:
-        """Return the prefix of the removals for one volume or for all."""
-        return self._join("removals", volume_id, "") if volume_id else self._join("removals", "")
-
     def volume(self, volume_id: str) -> bytes:
         return self._join("directories", volume_id)
 
@@ -118,6 +114,25 @@ class Keys:
     @property
     def retentions(self) -> bytes:
         return self._join("retentions", "")
+
+    def purge(self, owner: str) -> bytes:
+        return self._join("purges", owner)
+
+    @property
+    def purges(self) -> bytes:
+        return self._join("purges", "")
+
+    @property
+    def cleanup_version(self) -> bytes:
+        return self._join("cleanup-version")
+
+    def confirmation(self, worker: str, volume_id: str) -> bytes:
+        """Return the key of a volume's confirmation, whichever worker uses it, or else that of the worker's."""
+        return self._join("confirmations", *(("volumes", volume_id) if volume_id else ("workers", worker)))
+
+    @property
+    def confirmations(self) -> bytes:
+        return self._join("confirmations", "")
 
     def response_count(self, owner: str) -> bytes:
         return self._join("response-bytes", owner)

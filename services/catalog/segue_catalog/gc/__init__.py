@@ -7,6 +7,7 @@
 3. `volumes` drops the replica records of SSD volumes that no worker uses any more.
 4. `decisions` deletes old routing decisions, and `responses` deletes expired responses.
 5. `objects` aborts abandoned multipart uploads.
+6. `confirmations` forgets the purge progress of workers and volumes that are gone.
 
 Records are removed before their objects, so a run can crash at any point and the next run finishes its work.
 

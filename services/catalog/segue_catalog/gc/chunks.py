@@ -22,7 +22,6 @@ from segue_catalog.etcd.transaction import (
     KeyValue,
     Operation,
     PrefixUnchanged,
-    Put,
     Read,
     Unchanged,
 )
@@ -35,8 +34,6 @@ from segue_catalog.parallel import batched
 
 # Each chunk needs five comparisons.
 _CHUNKS_PER_TRANSACTION = 15
-# One chunk's removal must fit into a transaction. Any further volumes keep their copy until they evict it.
-_MAX_NOTIFIED_VOLUMES = 80
 
 
 async def list_fingerprints(run: Run) -> list[str]:
@@ -93,11 +90,10 @@ class _Removal:
     reason: maintenance_pb2.CollectReason
     compare: list[Comparison]
     writes: list[Operation]
-    volume_ids: list[str]
 
 
 class ChunkRemover:
-    """Removes chunk records, moves their objects into garbage records and asks SSD volumes to delete their copies.
+    """Removes chunk records and moves their objects into garbage records.
 
     Args:
         run: The current run.
@@ -112,7 +108,6 @@ class ChunkRemover:
         self._keep_pinned = keep_pinned
         self._skip_grace = skip_grace
         self._has_kept_child: set[bytes] = set()
-        self.notified_volumes: set[str] = set()
 
     async def remove(self, marked: Sequence[MarkedChunk]) -> Phase:
         """Remove the chunks, which must be ordered children first. Yield after each batch."""
@@ -179,11 +174,9 @@ class ChunkRemover:
             compare.append(Unchanged(keys.pin(*chunk_id), 0))
         else:
             writes.append(Delete(keys.pin(*chunk_id)))
-        volume_ids = [last_part(kv.key) for kv in replicas[:_MAX_NOTIFIED_VOLUMES]]
-        if volume_ids:
+        if replicas:
             writes.append(DeletePrefix(keys.replicas(*chunk_id)))
-            writes += [Put(keys.removal(volume_id, *chunk_id), chunk.owner.encode()) for volume_id in volume_ids]
-        return _Removal(chunk, marked.reason, compare, writes, volume_ids)
+        return _Removal(chunk, marked.reason, compare, writes)
 
     async def _commit(self, removals: Collection[_Removal]) -> bool:
         """Apply and report the removals atomically. Return `False` if a record has changed."""
@@ -207,7 +200,6 @@ class ChunkRemover:
                 reason=reason, fingerprint=self._fingerprint, hash=chunk.hash, owner=chunk.owner, bytes=size
             )
         )
-        self.notified_volumes.update(removal.volume_ids)
         if run.dry_run:
             # The later phases cannot see this removal in etcd, so its consequences are accounted for here.
             run.dry_run_removed.add((self._fingerprint, chunk.hash))

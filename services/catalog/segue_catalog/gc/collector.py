@@ -18,10 +18,12 @@ from segue.service.logs import get_logger
 from segue_catalog.errors import BucketNotOwnedError, CollectionRunningError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdError
-from segue_catalog.facts.retention import Retentions
+from segue_catalog.facts.cleanup import Cleanup
+from segue_catalog.facts.retention import Retentions, new_cleanup_version
 from segue_catalog.facts.schema import Keys
-from segue_catalog.facts.validation import check_filters, check_owner
+from segue_catalog.facts.validation import check_at_most, check_filters, check_owner
 from segue_catalog.gc.chunks import ChunkRemover, list_fingerprints, snapshot_chunks
+from segue_catalog.gc.confirmations import remove_old_confirmations
 from segue_catalog.gc.decisions import remove_expired_decisions, remove_unindexed_decisions
 from segue_catalog.gc.lock import collection_lock
 from segue_catalog.gc.marking import (
@@ -46,6 +48,8 @@ log = get_logger(__name__)
 
 # Workers can publish more of the owner's chunks during a purge, so it repeats until a pass finds none.
 _MAX_PURGE_PASSES = 10
+_MAX_PURGE_WAIT_MS = 600_000
+_PENDING_POLL_S = 0.2
 
 
 class Collector:
@@ -66,6 +70,7 @@ class Collector:
         store: AsyncS3Client,
         metrics: CatalogMetrics,
         retentions: Retentions,
+        cleanup: Cleanup,
         policy: GcPolicy,
         *,
         claimed_volumes: Callable[[], frozenset[str]],
@@ -76,6 +81,7 @@ class Collector:
         self._store = store
         self._metrics = metrics
         self._retentions = retentions
+        self._cleanup = cleanup
         self._policy = policy
         self._claimed_volumes = claimed_volumes
         self._now_ms = now_ms
@@ -112,6 +118,7 @@ class Collector:
             yield "decisions", remove_unindexed_decisions(run)
             yield "responses", remove_responses(run)
             yield "uploads", abort_stale_uploads(run)
+        yield "confirmations", remove_old_confirmations(run)
 
     async def _remove_expired_chunks(self, run: Run) -> Phase:
         overrides = await self._retentions.read_overrides()
@@ -123,36 +130,52 @@ class Collector:
             marked = await _mark_in_thread(run, chunks, rule, keep_pinned=True)
             async for _ in ChunkRemover(run, fingerprint).remove(marked):
                 yield
+        await _notify_workers(run)
 
     async def purge(self, request: maintenance_pb2.PurgeRequest) -> AsyncGenerator[maintenance_pb2.PurgeResponse]:
-        """Remove one owner's chunks, objects and responses regardless of their age and without a grace period."""
-        owner, keep_pinned = request.owner, not request.include_pinned
-        check_owner(owner)
-        notified_volumes: set[str] = set()
+        """Remove one owner's data regardless of its age and without a grace period, and have the workers do so too."""
+        check_owner(request.owner)
+        check_at_most("wait_ms", request.wait_ms, _MAX_PURGE_WAIT_MS)
+        result = maintenance_pb2.PurgeResponse(done=True)
         async with self._start_run(request.dry_run) as run:
-            for _pass in range(1 if run.dry_run else _MAX_PURGE_PASSES):
-                removed_before, kept = run.totals.chunks_removed, 0
-                for fingerprint in await list_fingerprints(run):
-                    chunks = await snapshot_chunks(run, fingerprint, owner)
-                    marked = await _mark_in_thread(run, chunks, expire_owner(owner), keep_pinned=keep_pinned)
-                    kept += len(chunks) - len(marked)
-                    remover = ChunkRemover(run, fingerprint, keep_pinned=keep_pinned, skip_grace=True)
-                    async for _ in remover.remove(marked):
-                        yield maintenance_pb2.PurgeResponse(
-                            phase="chunks", collected=run.take_reported(), totals=run.totals
-                        )
-                    notified_volumes |= remover.notified_volumes
-                async for _ in _purge_objects(run, owner):
-                    yield maintenance_pb2.PurgeResponse(
-                        phase="objects", collected=run.take_reported(), totals=run.totals
-                    )
-                if run.totals.chunks_removed == removed_before:
-                    break
-            async for _ in remove_responses(run, owner):
-                yield maintenance_pb2.PurgeResponse(phase="responses", collected=run.take_reported(), totals=run.totals)
-        yield maintenance_pb2.PurgeResponse(
-            totals=run.totals, done=True, pinned=kept, volume_ids=sorted(notified_volumes)
-        )
+            if not run.dry_run:
+                # This comes first, so that an outage of the object store does not keep the purge from the workers.
+                await run.write([], await self._cleanup.purge_writes(request.owner, request.include_pinned))
+            for name, phase in self._purge_phases(run, request, result):
+                async for _ in phase:
+                    yield maintenance_pb2.PurgeResponse(phase=name, collected=run.take_reported(), totals=run.totals)
+        result.totals.CopyFrom(run.totals)
+        yield result
+
+    def _purge_phases(
+        self, run: Run, request: maintenance_pb2.PurgeRequest, result: maintenance_pb2.PurgeResponse
+    ) -> Iterator[tuple[str, Phase]]:
+        """List the phases in order, each after the previous one has run. They fill in `result`."""
+        yield "chunks", _purge_chunks(run, request, result)
+        yield "objects", _purge_objects(run, request.owner)
+        yield "workers", self._wait_for_workers(run, request, result)
+        # A worker that has confirmed has no upload in flight, so the following phases find all that it wrote.
+        yield "uploads", abort_stale_uploads(run, request.owner)
+        for _pass in range(0 if run.dry_run else _MAX_PURGE_PASSES):
+            removed_before = run.totals.chunks_removed
+            yield "chunks", _purge_chunks(run, request, result)
+            yield "objects", _purge_objects(run, request.owner)
+            if run.totals.chunks_removed == removed_before:
+                break
+        yield "responses", remove_responses(run, request.owner)
+
+    async def _wait_for_workers(
+        self, run: Run, request: maintenance_pb2.PurgeRequest, result: maintenance_pb2.PurgeResponse
+    ) -> Phase:
+        deadline = time.monotonic() + (0 if run.dry_run else request.wait_ms / 1e3)
+        while True:
+            pending = await self._cleanup.pending(request.owner)
+            only_down = all(item.reason == maintenance_pb2.PENDING_REASON_WORKER_DOWN for item in pending)
+            if only_down or time.monotonic() >= deadline:
+                result.pending.extend(pending)
+                return
+            yield
+            await asyncio.sleep(_PENDING_POLL_S)
 
     async def repair(self, request: maintenance_pb2.RepairRequest) -> AsyncGenerator[maintenance_pb2.RepairResponse]:
         """Remove chunks whose objects are missing, together with their descendants and pins.
@@ -179,6 +202,7 @@ class Collector:
                     yield maintenance_pb2.RepairResponse(
                         phase="chunks", collected=run.take_reported(), totals=run.totals
                     )
+            await _notify_workers(run)
         yield maintenance_pb2.RepairResponse(totals=run.totals, done=True, pinned=pinned)
 
     async def _require_ownership(self) -> None:
@@ -203,9 +227,29 @@ async def _mark_in_thread(
     return marked
 
 
-async def _purge_objects(run: Run, owner: str) -> Phase:
+async def _notify_workers(run: Run) -> None:
+    """Make the workers delete their copies of the removed chunks, and their own chunks that have expired."""
+    if not run.dry_run:
+        await run.write([], [new_cleanup_version(run.keys)])
+
+
+async def _purge_chunks(
+    run: Run, request: maintenance_pb2.PurgeRequest, result: maintenance_pb2.PurgeResponse
+) -> Phase:
+    keep_pinned = not request.include_pinned
+    result.pinned = 0
     for fingerprint in await list_fingerprints(run):
-        async for _ in record_orphans(run, f"{CHUNK_OBJECTS_PREFIX}{fingerprint}/{owner}/", purge=True):
+        chunks = await snapshot_chunks(run, fingerprint, request.owner)
+        marked = await _mark_in_thread(run, chunks, expire_owner(request.owner), keep_pinned=keep_pinned)
+        result.pinned += len(chunks) - len(marked)
+        async for _ in ChunkRemover(run, fingerprint, keep_pinned=keep_pinned, skip_grace=True).remove(marked):
+            yield
+
+
+async def _purge_objects(run: Run, owner: str) -> Phase:
+    # The bucket is asked for the models, because etcd may have lost some.
+    for model_prefix in await run.store.folders(CHUNK_OBJECTS_PREFIX):
+        async for _ in record_orphans(run, f"{model_prefix}{owner}/", purge=True):
             yield
     async for _ in delete_due_objects(run, purged_owner=owner):
         yield

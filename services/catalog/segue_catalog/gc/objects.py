@@ -151,26 +151,27 @@ async def _delete_object(run: Run, key: str, size: int, reason: maintenance_pb2.
     run.reached(Step.OBJECT_DELETED)
 
 
-async def abort_stale_uploads(run: Run) -> Phase:
+async def abort_stale_uploads(run: Run, purged_owner: str = "") -> Phase:
     """Abort multipart uploads that are older than the grace period, which exceeds every upload's deadline.
 
     Their parts take up space but appear in no object listing. The permission to list uploads is optional.
+    If `purged_owner` is given, that owner's uploads are aborted regardless of their age, and no others.
     """
     try:
         async for page in run.store.uploads(CHUNK_OBJECTS_PREFIX):
             for upload in page:
                 run.check_lock()
-                await _abort_if_stale(run, upload)
+                await _abort_if_stale(run, upload, purged_owner)
             yield
     except StoreDeniedError as error:
         log.warning("skipping the cleanup of unfinished uploads", error=str(error))
 
 
-async def _abort_if_stale(run: Run, upload: Upload) -> None:
+async def _abort_if_stale(run: Run, upload: Upload, purged_owner: str) -> None:
     key = _parse_chunk_key(run, upload.key)
-    if key is None:
+    if key is None or purged_owner not in ("", key.owner):
         return
-    if not upload.initiated_ms or not run.grace_ended(upload.initiated_ms):
+    if not purged_owner and not (upload.initiated_ms and run.grace_ended(upload.initiated_ms)):
         run.totals.uploads_waiting += 1
         return
     if not run.dry_run:

@@ -53,7 +53,7 @@ async def remove_unclaimed_volumes(run: Run, claimed: Collection[str]) -> Phase:
 
 
 async def _remove_volume(run: Run, claim: KeyValue, replica_keys: Sequence[bytes]) -> None:
-    """Delete a volume's replicas, pending removals and claim. Stop if a worker claims the volume meanwhile."""
+    """Delete a volume's replicas and claim. Stop if a worker claims the volume meanwhile."""
     still_unclaimed = [Unchanged.since_read(claim.key, claim)]
 
     async def delete(keys: Sequence[bytes]) -> bool:
@@ -67,11 +67,8 @@ async def _remove_volume(run: Run, claim: KeyValue, replica_keys: Sequence[bytes
             return
         _report_replicas(run, batch)
         run.reached(Step.REPLICAS_REMOVED)
-    removal_keys = [kv.key async for page in run.etcd.scan(run.keys.removals(last_part(claim.key))) for kv in page]
     # The claim is deleted last, so that the next run finds the volume again after a crash.
-    for batch in batched([*removal_keys, claim.key], MAX_OPERATIONS):
-        if not await delete(batch):
-            return
+    if await delete([claim.key]):
         run.reached(Step.VOLUME_REMOVED)
 
 

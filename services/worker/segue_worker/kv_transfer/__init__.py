@@ -6,7 +6,6 @@ in rounding, and thus in content id. Any of them is valid for a restore.
 - `base` is the interface that the endpoint uses. `storage` implements it by connecting the parts below, and `null`
   implements it without storing anything.
 - `restore` loads stored chunks into the engine, and `checkpoint` saves newly computed ones.
-- `remover` deletes the local copies of chunks that the catalog has removed.
 - `tiers` opens the tiers and decides where an object is read from. New tiers are added there.
 - `catalog` makes the calls to the catalog service.
 

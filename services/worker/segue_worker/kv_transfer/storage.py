@@ -23,7 +23,6 @@ from segue_worker.kv_transfer.catalog.usage import UsageReporter
 from segue_worker.kv_transfer.checkpoint.capture import max_checkpoint_bytes, max_encoded_bytes
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.metrics import StorageCounts
-from segue_worker.kv_transfer.remover import ChunkRemover
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
 from segue_worker.kv_transfer.restore.restorer import ChunkRestorer
 from segue_worker.kv_transfer.settings import (
@@ -74,10 +73,6 @@ class Storage:
             spawn(replicas.run(), name="replica reporter"),
             spawn(self.usage.run(), name="usage reporter"),
         ]
-        self.remover: ChunkRemover | None = None
-        if tiers.local.ssd is not None:
-            self.remover = ChunkRemover(tiers.local, catalog)
-            self._tasks.append(spawn(self.remover.run(), name="chunk remover"))
 
     def disk_usage(self) -> DiskUsage:
         """Return the SSD tier's usage, or zeros without one."""

@@ -31,10 +31,9 @@ async def test_stored_keys_and_values_are_stable() -> None:
         f"uses/{kept_id}": '{"day":20000,"days":1}',
         f"pins/{kept_id}": f'{{"pinned_ms":{now_ms},"who":"ann","why":"demo"}}',
         f"replicas/{kept_id}/v": f'{{"{FULL}":{{"content_id":"{kept.receipts[0].content_id}","state":"ready"}}}}',
-        f"removals/v/{collected_id}": tenant.owner,
         f"garbage/{collected_id}": f'{{"{garbage.key}":{{"since_ms":{cluster.now_ms},"size":{garbage.size}}}}}',
         "buckets/segue": cluster.objects["segue-owner"].body.decode(),
     }
     stored = {key.decode().removeprefix("segue/"): kv.value for key, kv in cluster.etcd.keys.items()}
     assert {key: stored.pop(key).decode() for key in expected} == expected
-    assert set(stored) == {f"models/{FINGERPRINT}", "workers/w/endpoint", f"chunks/{kept_id}"}
+    assert set(stored) == {f"models/{FINGERPRINT}", "workers/w/endpoint", "cleanup-version", f"chunks/{kept_id}"}

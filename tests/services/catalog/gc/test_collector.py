@@ -65,13 +65,18 @@ async def test_dry_run_reports_what_the_real_run_removes(catalog: RunningCatalog
     assert catalog.metric("segue_catalog_collected_total", reason="orphaned") == 2
 
 
-async def test_purge_empties_the_bucket_and_notifies_volumes(catalog: RunningCatalog, tenant: Tenant) -> None:
-    chunks = await catalog.checkpoint(tenant, TOKENS, VOLUME)
+async def test_purge_leaves_no_object_or_upload_of_its_owner(catalog: RunningCatalog, tenant: Tenant) -> None:
+    await catalog.checkpoint(tenant, TOKENS)
+    own_key = tenant.chain(OTHER_TOKENS)[0].receipts[0].key
+    others_key = own_key.replace(tenant.owner, hex_id(16))
+    await catalog.store.put(own_key.replace(tenant.fingerprint, hex_id()), b"of a model that etcd has lost")
+    for key in (own_key, others_key):
+        await start_upload(catalog, key)
     for dry_run in (True, False):
         result = await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=tenant.owner, dry_run=dry_run)))
-        assert (result.totals.chunks_removed, result.totals.objects_removed, result.volume_ids) == (4, 8, [VOLUME])
+        assert (result.totals.chunks_removed, result.totals.objects_removed, result.totals.uploads_aborted) == (4, 9, 1)
     assert not await catalog.objects() and not await catalog.chunks()
-    await catalog.wait_for_removals(lambda latest: set(hashes(latest.removals)) == set(hashes(chunks)))
+    assert await unfinished_uploads(catalog) == [others_key]
 
 
 async def test_only_old_uploads_of_chunks_are_aborted(catalog: RunningCatalog, tenant: Tenant) -> None:

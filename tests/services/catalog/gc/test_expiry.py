@@ -83,7 +83,7 @@ async def test_corrupt_chunk_supersedes_no_tail(truncated: bool) -> None:
     assert not (await cluster.collect()).collected
 
 
-async def test_volumes_receive_removals_and_are_dropped_when_unclaimed() -> None:
+async def test_volumes_are_dropped_when_unclaimed() -> None:
     cluster = MemoryCatalog(claimed={"a", "b"})
     await cluster.checkpoint(FORK, "a")
     await cluster.checkpoint(FORK[:1], "b")
@@ -96,17 +96,12 @@ async def test_volumes_receive_removals_and_are_dropped_when_unclaimed() -> None
             (item.volume_id, item.hash) for item in items if item.reason == maintenance_pb2.COLLECT_REASON_UNCLAIMED
         }
 
-    def removals(volume_id: str) -> set[str]:
-        return {last_part(kv.key) for kv in cluster.etcd.under(cluster.keys.removals(volume_id))}
-
     assert not await unclaimed_after(0)
     assert not await unclaimed_after(4 * DAY_MS)
-    assert removals("a") == set(hashes(FORK[1:])) and not removals("b")
     cluster.claimed = {"b"}
     assert not await unclaimed_after(7 * DAY_MS - 1)
     assert await unclaimed_after(1) == {("a", FORK[0].hash)}
     assert [last_part(kv.key) for kv in cluster.etcd.under(cluster.keys.records("replicas"))] == ["b"]
-    assert not removals("a")
 
 
 async def test_dry_run_does_not_report_the_replicas_of_removed_chunks_separately() -> None:
@@ -143,7 +138,7 @@ async def test_purge_removes_one_owners_chunks_and_orphans_immediately() -> None
     await cluster.pin(FORK[1])
 
     result = await cluster.purge(0)
-    assert result.pinned == 2 and result.volume_ids == [VOLUME]
+    assert result.pinned == 2
     assert set(cluster.chunks()) == set(hashes(FORK[:2] + other_owners)) and not cluster.orphans()
 
     assert (await cluster.purge(0, include_pinned=True)).pinned == 0

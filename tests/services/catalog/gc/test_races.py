@@ -11,11 +11,9 @@ from functools import partial
 import pytest
 
 from segue_catalog.errors import CollectionInterruptedError, CollectionRunningError
-from segue_catalog.facts.replicas import set_replicas
 from segue_catalog.gc.lock import collection_lock
 from tests.services.catalog.support.factories import DAY_MS, FULL, HOUR_MS, hashes, make_tokens
 from tests.services.catalog.support.memory_catalog import (
-    FINGERPRINT,
     TENANTS,
     BeforeRequest,
     MemoryCatalog,
@@ -104,22 +102,6 @@ async def test_transaction_conditions_make_every_interleaving_safe(race: Race) -
     await race.run_all_interleavings()
     with pytest.raises(AssertionError, match="inconsistent"):
         await race.run_all_interleavings(unchecked=race.guarded_by)
-
-
-async def test_replica_recorded_during_collection_keeps_its_chunk_or_gets_a_removal() -> None:
-    accepted: list[MemoryCatalog] = []
-
-    async def add_replica(cluster: MemoryCatalog) -> None:
-        update = TENANTS[0].replica_update(LEAF.hash, "late")
-        if not (await set_replicas(cluster.process().etcd, cluster.keys, [update])).unknown:
-            accepted.append(cluster)
-
-    await Race(expired_chain, collect, add_replica, ("replicas",)).run_all_interleavings()
-    assert accepted
-    for cluster in accepted:
-        assert (
-            LEAF.hash in cluster.chunks() or cluster.keys.removal("late", FINGERPRINT, LEAF.hash) in cluster.etcd.keys
-        )
 
 
 async def test_used_leaf_keeps_ancestors_that_are_removed_in_later_transactions() -> None:

@@ -50,7 +50,6 @@ async def test_chunk_with_a_missing_object_is_removed_with_its_descendants_and_p
     assert set(await catalog.chunks()) == {chunks[0].hash, *hashes(unrelated)}
     await catalog.assert_consistent()
     assert catalog.metric("segue_catalog_collected_total", reason="object_missing") == 3
-    await catalog.wait_for_removals(lambda latest: set(hashes(latest.removals)) == set(hashes(chunks[1:])))
 
     await catalog.checkpoint(tenant, TOKENS)
     assert len(await catalog.chunks()) == 6 and not (await repair(catalog)).collected

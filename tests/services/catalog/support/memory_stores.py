@@ -186,6 +186,11 @@ class MemoryStore:
             yield tuple(ListedObject(key, len(self.objects[key].body), self.objects[key].modified_ms) for key in keys)
             after = keys[-1]
 
+    async def folders(self, prefix: str) -> tuple[str, ...]:
+        await self.hook()
+        parts = (key.removeprefix(prefix).partition("/") for key in self.objects if key.startswith(prefix))
+        return tuple(sorted({f"{prefix}{name}/" for name, slash, _ in parts if slash}))
+
     async def uploads(self, prefix: str) -> AsyncGenerator[tuple[Upload, ...]]:
         await self.hook()
         yield ()

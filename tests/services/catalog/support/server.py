@@ -97,21 +97,6 @@ class RunningCatalog:
         finally:
             stream.cancel()
 
-    async def wait_for_removals(
-        self, condition: Callable[[chunks_pb2.PendingRemovals], object]
-    ) -> chunks_pb2.PendingRemovals:
-        """Return the first list of the removals of `VOLUME` that satisfies `condition`."""
-        stream = self.stub.WatchRemovals(chunks_pb2.WatchRemovalsRequest(volume_id=VOLUME), timeout=TIMEOUT_S)
-        try:
-            return await read_until(stream, condition)
-        finally:
-            stream.cancel()
-
-    async def request_removal(self, tenant: Tenant, chunk: chunks_pb2.Chunk, volume_id: str = VOLUME) -> None:
-        """Write a removal straight to etcd, as garbage collection does."""
-        key = self.keys.removal(volume_id, tenant.fingerprint, chunk.hash)
-        await self.etcd.transact(success=[Put(key, tenant.owner.encode())])
-
     async def write_records(self, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         """Write chunk records straight to etcd, without validation and without objects."""
         puts = [Put(self.keys.chunk(tenant.fingerprint, chunk.hash), encode_proto(chunk)) for chunk in chunks]
@@ -180,7 +165,7 @@ async def running_catalog(settings: CatalogSettings) -> AsyncIterator[RunningCat
     server = GrpcServer("127.0.0.1:0", Transport())
     server.add(servicer, catalog_pb2_grpc.add_CatalogServicer_to_server, "segue.v1.Catalog")
     await server.start()
-    watchers = (servicer.endpoint_watcher, servicer.removal_watcher, servicer.crashes)
+    watchers = (servicer.endpoint_watcher, servicer.crashes)
     watches = [asyncio.create_task(watcher.run()) for watcher in watchers]
     channel = open_channel(server.target, Transport())
     try:

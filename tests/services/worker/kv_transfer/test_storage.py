@@ -10,7 +10,6 @@ from segue_worker.kv_transfer.catalog.replicas import ReplicaReporter
 from segue_worker.kv_transfer.catalog.usage import UsageReporter
 from segue_worker.kv_transfer.checkpoint.capture import max_encoded_bytes
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
-from segue_worker.kv_transfer.remover import ChunkRemover
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.storage import StorageError
 from segue_worker.kv_transfer.tiers.peers import PeerDirectory
@@ -70,7 +69,7 @@ async def test_every_background_loop_reports_its_crash(start_worker, monkeypatch
     async def crash(self, *args):
         raise RuntimeError(type(self).__name__)
 
-    loops = [(owner, "run") for owner in (PeerDirectory, ReplicaReporter, ChunkRemover, UsageReporter)]
+    loops = [(owner, "run") for owner in (PeerDirectory, ReplicaReporter, UsageReporter)]
     loops += [(ChunkCheckpointer, f"_{step}_loop") for step in ("lookup", "capture", "upload", "publish", "expiry")]
     for owner, method in loops:
         monkeypatch.setattr(owner, method, crash)

@@ -99,20 +99,10 @@ class CatalogClient:
         """Mark chunks as recently used, which protects them from garbage collection."""
         await self._call(self._stub.RecordUse, chunks_pb2.RecordUseRequest(chunks=_chunk_ids(chunks)))
 
-    async def confirm_removals(self, volume_id: str, chunks: Iterable[ChunkId]) -> None:
-        """Confirm that deleted chunks are gone from an SSD."""
-        request = chunks_pb2.ConfirmRemovalsRequest(volume_id=volume_id, chunks=_chunk_ids(chunks))
-        await self._call(self._stub.ConfirmRemovals, request)
-
     async def watch_endpoints(self, on_map: Callable[[registration_pb2.EndpointMap], None]) -> None:
         """Deliver the list of registered workers whenever it changes, until cancelled."""
         open_stream = partial(self._stub.WatchEndpoints, registration_pb2.WatchEndpointsRequest())
         await watch_forever(open_stream, on_map, on_disconnect=partial(_log_disconnect, "endpoints"), backoff=BACKOFF)
-
-    async def watch_removals(self, volume_id: str, on_list: Callable[[chunks_pb2.PendingRemovals], None]) -> None:
-        """Deliver the list of chunks to delete from an SSD whenever it changes, until cancelled."""
-        open_stream = partial(self._stub.WatchRemovals, chunks_pb2.WatchRemovalsRequest(volume_id=volume_id))
-        await watch_forever(open_stream, on_list, on_disconnect=partial(_log_disconnect, "removals"), backoff=BACKOFF)
 
     async def _call(self, method: Callable[..., Awaitable[T]], request: object) -> T:
         try:
