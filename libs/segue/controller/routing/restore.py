@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cache, partial
 from heapq import heappop, heappush, nsmallest
 
 from segue.controller.catalog_facts import ChunkEntry, Replica
@@ -88,6 +89,7 @@ class OfferChains:
     def __init__(self, match: PrefixMatch) -> None:
         self._match = match
         self._peers: dict[int, list[list[Replica]]] = {}  # For each layer group, by the identity of a list of copies.
+        self._draw = cache(partial(rendezvous_hash, match.request.request_id))
 
     def build(self, worker: str, resident_tokens: int, cached_tokens: int) -> tuple[ChunkEntry, ...]:
         """Return the entries that extend a prefix of `resident_tokens` to `cached_tokens`."""
@@ -112,11 +114,10 @@ class OfferChains:
 
     def _choose_holders(self, copies: Copies) -> list[Replica]:
         """Prefer holders in RAM. The order differs between requests, which spreads the reads of a popular prefix."""
-        request_id = self._match.request.request_id
         chosen = nsmallest(
             _MAX_PEERS + 1,
             {*copies.ram, *copies.ssd},
-            key=lambda holder: (holder not in copies.ram, rendezvous_hash(request_id, holder)),
+            key=lambda holder: (holder not in copies.ram, self._draw(holder)),
         )
         return [Replica(holder, copies.group.name) for holder in chosen]
 
