@@ -25,7 +25,7 @@ from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.services.catalog.support.factories import TOKENS, Tenant, hex_id, make_tokens
-from tests.services.catalog.support.server import VOLUME, RunningCatalog, catalog_settings, running_catalog
+from tests.services.catalog.support.server import RunningCatalog, catalog_settings, running_catalog
 from tests.support.processes import resident_bytes
 
 LOOKUP_CHUNKS = 128
@@ -43,13 +43,10 @@ async def fill(setup: RunningCatalog, fingerprint: str, records: int) -> None:
 
 
 async def lookup_ms(setup: RunningCatalog, stub: Any, fingerprint: str) -> float:
-    """Time the first lookup of a new chain in which every chunk has an SSD replica."""
+    """Time the first lookup of a new chain."""
     tenant, tokens = Tenant(fingerprint), make_tokens(range(LOOKUP_CHUNKS))
     chunks = tenant.chain(tokens)
     await setup.write_records(tenant, chunks)
-    await stub.SetReplica(
-        chunks_pb2.SetReplicaRequest(updates=[tenant.replica_update(chunk.hash, VOLUME) for chunk in chunks])
-    )
     request = tenant.lookup(tokens)
     started = time.perf_counter()
     response = await stub.Lookup(request)

@@ -7,28 +7,33 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from segue.continuation.layout import STATE_WINDOW, OpaqueGroup
-from segue.contracts.v1 import chunks_pb2, registration_pb2
+from segue.contracts.v1 import chunks_pb2, registration_pb2, worker_pb2
 from segue_cli.demo.admin_client import AdminClient
 
 PAGE, CHUNK = 96, 288
 FULL, STATE = OpaqueGroup(None, PAGE, 64), OpaqueGroup(STATE_WINDOW, PAGE, 64)
 
 
-def stored(groups: list[OpaqueGroup], on_disk: list[OpaqueGroup]) -> chunks_pb2.LookupResponse:
-    chunk = chunks_pb2.Chunk(end=CHUNK, receipts=[chunks_pb2.Receipt(group=group.name) for group in groups])
-    replicas = [chunks_pb2.Replica(group=group.name, volume_id="disk") for group in on_disk]
-    return chunks_pb2.LookupResponse(entries=[chunks_pb2.ChunkEntry(chunk=chunk, replicas=replicas)])
+def stored(*groups: OpaqueGroup) -> chunks_pb2.LookupResponse:
+    chunk = chunks_pb2.Chunk(hash="ab", end=CHUNK, receipts=[chunks_pb2.Receipt(group=group.name) for group in groups])
+    return chunks_pb2.LookupResponse(entries=[chunks_pb2.ChunkEntry(chunk=chunk)])
 
 
-@pytest.mark.parametrize(("volume_id", "lookups"), [(None, 2), ("disk", 3)])
-async def test_a_hybrid_is_durable_with_the_state_at_its_last_chunk_and_no_tail(volume_id, lookups) -> None:
+def on_ssd(*groups: OpaqueGroup) -> worker_pb2.DescribeResponse:
+    held = [worker_pb2.HeldObjects(tier="TIER_SSD", group=group.name, added=[0xAB]) for group in groups]
+    return worker_pb2.DescribeResponse(observation=worker_pb2.Heartbeat(held=held))
+
+
+@pytest.mark.parametrize(("worker", "lookups"), [(None, 2), (Mock(), 3)])
+async def test_a_hybrid_is_durable_with_the_state_at_its_last_chunk_and_no_tail(worker, lookups, monkeypatch) -> None:
     model = registration_pb2.Model(chunk_tokens=CHUNK)
     for group in (FULL, STATE):
         model.groups.add(name=group.name, window=group.window, page_tokens=PAGE, page_bytes=group.page_bytes)
     admin = AdminClient(Mock(tenant_secret="00" * 32, router_targets=["router"]), "model")
     admin.catalog = catalog = AsyncMock()
     catalog.ResolveName.return_value = registration_pb2.ResolveNameResponse(models=[model])
-    both = [FULL, STATE]
-    catalog.Lookup.side_effect = [stored([FULL], [FULL]), stored(both, [FULL]), stored(both, both)]
-    await admin.wait_until_durable([1] * (CHUNK + PAGE), volume_id)
+    catalog.Lookup.side_effect = [stored(FULL), stored(FULL, STATE), stored(FULL, STATE)]
+    describe = AsyncMock(side_effect=[on_ssd(FULL), on_ssd(FULL), on_ssd(FULL, STATE)])
+    monkeypatch.setattr("segue_cli.demo.admin_client.describe", describe)
+    await admin.wait_until_durable([1] * (CHUNK + PAGE), worker)
     assert catalog.Lookup.await_count == lookups

@@ -24,6 +24,7 @@ from segue.contracts.v1 import (
     worker_pb2_grpc,
 )
 from segue.controller.catalog_facts import Model
+from segue.controller.protocol import short_hash
 from segue.controller.wire.convert import from_proto
 from segue.service.access import Role
 from segue_cli.embedded.cluster import Cluster, WorkerHandle
@@ -77,14 +78,14 @@ class AdminClient:
             if any(candidate.tier == common_pb2.TIER_GPU for candidate in (await self.explain(tokens)).ranked):
                 return
 
-    async def wait_until_durable(self, tokens: Sequence[int], volume_id: str | None = None) -> None:
+    async def wait_until_durable(self, tokens: Sequence[int], on_ssd_of: WorkerHandle | None = None) -> None:
         """Wait until the catalog lists the KV cache of `tokens`, rounded down to what the engine can checkpoint.
 
         A model with recurrent state must also have its state there, so `tokens` must be a whole prompt or turn.
 
         Args:
             tokens: Tokens that a worker has processed.
-            volume_id: Also wait until this worker disk holds a replica of every chunk.
+            on_ssd_of: Also wait until every chunk is among the newest objects on this worker's SSD.
         """
         name = registration_pb2.ResolveNameRequest(name=self._model)
         model = from_proto(Model, (await self.catalog.ResolveName(name, timeout=_RPC_TIMEOUT_S)).models[0])
@@ -93,10 +94,14 @@ class AdminClient:
         async for _ in poll(f"the KV cache of {length} tokens is stored"):
             response = await self.catalog.Lookup(request, timeout=_RPC_TIMEOUT_S)
             entries = [*response.entries, response.tail] if response.HasField("tail") else list(response.entries)
-            usable = (entry.chunk for entry in entries if model.state_groups <= _stored_groups(entry, volume_id))
-            stored = max((chunk.end for chunk in usable), default=0)
-            on_volume = all(volume_id in {replica.volume_id for replica in entry.replicas} for entry in entries)
-            if stored >= length and (volume_id is None or on_volume):
+            stored = {entry.chunk.hash: {receipt.group for receipt in entry.chunk.receipts} for entry in entries}
+            if on_ssd_of is not None:
+                held = (await describe(on_ssd_of.target)).observation.held
+                on_ssd = [objects for objects in held if objects.tier == common_pb2.TIER_SSD]
+                for chunk_hash, groups in stored.items():
+                    groups &= {objects.group for objects in on_ssd if short_hash(chunk_hash) in objects.added}
+            usable = (entry.chunk.end for entry in entries if model.state_groups <= stored[entry.chunk.hash])
+            if max(usable, default=0) >= length and (on_ssd_of is None or all(stored.values())):
                 return
 
     async def wait_for_worker(self, name: str, newer_than: int = 0) -> None:
@@ -134,13 +139,6 @@ class AdminClient:
             }
             epochs.append(routable.get(name, 0))
         return epochs
-
-
-def _stored_groups(entry: chunks_pb2.ChunkEntry, volume_id: str | None) -> set[str]:
-    """Return the layer groups of a chunk that are in the object store, and on the volume if one is given."""
-    groups = {receipt.group for receipt in entry.chunk.receipts}
-    on_volume = {replica.group for replica in entry.replicas if replica.volume_id == volume_id}
-    return groups if volume_id is None else groups & on_volume
 
 
 def is_routable(status: router_pb2.WorkerStatus) -> bool:

@@ -109,11 +109,10 @@ class Scenario:
         self._check_speedup(turn, self._chat_turns[0], _MIN_OBJECT_SPEEDUP)
 
     async def _continue_from_ssd(self, home: WorkerHandle, documents: dict[str, Turn]) -> None:
-        volume_id = (await describe(home.target)).endpoint.volume_id
         # Keep only the last tokens, to leave out any beginning-of-sequence token.
         suffix = (await self._api.tokenize(". The keeper closed the book and said"))[-7:]
         for label, cold in documents.items():
-            await self._admin.wait_until_durable(cold.answer.processed, volume_id)
+            await self._admin.wait_until_durable(cold.answer.processed, home)
             _evict_from_os_cache(home.chunk_dir)
             answer = await self._api.complete(cold.answer.all_tokens + suffix, _REPLY_TOKENS)
             turn = self._report.add_turn(f"document {label}, after restart", answer, cold)
