@@ -321,6 +321,14 @@ class Cancel:
 
 
 @dataclass(frozen=True, slots=True)
+class HandOver:
+    """Asks a draining worker to pause one assignment, because another worker has room for it."""
+
+    assignment: AssignmentId
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
 class Pages:
     """KV cache pages of one layer group by state: free + reserved + loading + resident + evicting = total."""
 
@@ -467,6 +475,7 @@ class Heartbeat:
     epoch: int
     sequence: int
     draining: bool = False
+    handing_over: bool = False
     load: Load = Load()
     lanes: int = 0
     page_tokens: int = 0
@@ -506,7 +515,9 @@ class UnknownMessage:
     data: bytes
 
 
-TunnelValue = Offer | Cancel | OfferReply | Delta | Result | Heartbeat | SnapshotRequest | ElectTunnel | UnknownMessage
+TunnelValue = (
+    Offer | Cancel | HandOver | OfferReply | Delta | Result | Heartbeat | SnapshotRequest | ElectTunnel | UnknownMessage
+)
 
 
 # --- ingress <-> router ---

@@ -18,8 +18,9 @@ background work (see `segue.supervision`) starts the shutdown:
 4. Background tasks are cancelled.
 5. Resources are closed in reverse order, and traces are flushed.
 
-A watchdog thread kills the process if a step hangs. The exit status is 0 after a graceful shutdown, 1 after a failed
-start or a crash, and 2 for invalid settings. A second signal exits immediately with 128 plus the signal number.
+A watchdog thread kills the process if a step hangs, or when the grace period ends if the service `exits_within_grace`.
+The exit status is 0 after a graceful shutdown, 1 after a failed start or a crash, and 2 for invalid settings. A second
+signal exits immediately with 128 plus the signal number.
 """
 
 from __future__ import annotations
@@ -59,17 +60,24 @@ EXIT_OK, EXIT_FAILED, EXIT_SETTINGS = 0, 1, 2
 _CRASH_GRACE_S = 3.0
 _CLOSE_TIMEOUT_S = 5.0
 _WATCHDOG_SLACK_S = 30.0
+_EXIT_MARGIN_S = 0.5
 
 log = get_logger(__name__)
 
 
 class Service:
-    """A running service, with which `build` registers its servicers, background tasks and resources."""
+    """A running service, with which `build` registers its servicers, background tasks and resources.
+
+    Attributes:
+        exits_within_grace: Exit before `shutdown_grace_s` is over, even if resources are still being closed. The drain
+            callbacks must then leave time for closing.
+    """
 
     def __init__(self, settings: ServiceSettings, tasks: asyncio.TaskGroup) -> None:
         self.settings = settings
         self.transport = Transport.of(settings)
         self.metrics = Metrics(settings.service)
+        self.exits_within_grace = False
         self._grpc = GrpcServer(settings.listen, self.transport)
         self._started = False
         self._tasks = tasks
@@ -220,7 +228,10 @@ class Service:
         grace, delay = self.settings.shutdown_grace_s, self.settings.shutdown_delay_s
         if self._failure is not None:
             grace, delay = min(grace, _CRASH_GRACE_S), 0.0
-        _exit_after(delay + grace + _WATCHDOG_SLACK_S)
+        if self.exits_within_grace and self._failure is None:
+            _exit_after(delay + grace - min(_EXIT_MARGIN_S, grace / 50), EXIT_OK)
+        else:
+            _exit_after(delay + grace + _WATCHDOG_SLACK_S, EXIT_FAILED)
         self.metrics.set_ready("stopping")
         await self._grpc.begin_shutdown()
         if self._started:
@@ -339,12 +350,12 @@ def _log_loop_error(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -
     log.error("unhandled event loop error", detail=context.get("message", ""), exc_info=context.get("exception"))
 
 
-def _exit_after(seconds: float) -> None:
+def _exit_after(seconds: float, code: int) -> None:
     """Start the watchdog. It is a thread because a blocked event loop cannot run its own timeouts."""
 
     def force_exit() -> None:
         sys.stderr.write(f"shutdown is stuck after {seconds:g} s: exiting\n")
-        _exit_now(EXIT_FAILED)
+        _exit_now(code)
 
     watchdog = threading.Timer(seconds, force_exit)
     watchdog.daemon = True

@@ -22,6 +22,7 @@ from segue.controller.router.effects import (
     RecordDecision,
     RouterEffect,
     SendCancel,
+    SendHandOver,
     SendOffer,
     SetTimer,
     ShareCrash,
@@ -106,6 +107,8 @@ class Interpreter:
                 self._assignments.offer(effect)
             case SendCancel():
                 self._assignments.cancel(effect)
+            case SendHandOver():
+                self._assignments.hand_over(effect)
             case CloseRoute():
                 self._assignments.close(effect)
             case Deliver():

@@ -64,9 +64,11 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     async def shut_down(grace_s: float) -> None:
         if service.failed:
             worker.attach.close(crashed=True)
+            worker.drainer.linger_s = 0.0  # Routers have forgotten what this worker holds.
         await worker.drain_and_disconnect(grace_s)
 
     service.on_drain(shut_down)
+    service.exits_within_grace = True  # A spot node does not wait, and a hung disk or store must not delay the exit.
     await service.enter(worker)
     service.spawn(_exit_if_hung(worker, service), "engine watchdog")
     await service.start()

@@ -22,7 +22,7 @@ from segue.service.errors import StartError
 from segue.service.lifecycle import Service, main
 from segue.service.metrics import Metrics
 from segue.service.settings import ServiceSettings
-from segue.supervision import spawn
+from segue.supervision import run_to_completion, spawn
 
 
 class SampleSettings(ServiceSettings):
@@ -96,6 +96,9 @@ async def build(settings: SampleSettings, service: Service) -> None:
     service.add(None, register, "test.Sample")
     port = await service.start()
     report(f"port-{port}")
+    if fault == "stuck-close":
+        service.exits_within_grace = True
+        service.on_close("hung disk", partial(run_to_completion, asyncio.to_thread(threading.Event().wait)))
     if fault == "start-error":
         raise StartError("model not found", remedy="check the path")
     if fault == "not-ready":

@@ -173,6 +173,14 @@ async def test_hung_drain_is_cancelled_after_the_grace_period() -> None:
         assert "drain timed out" in await service.errors()
 
 
+async def test_a_service_can_exit_within_the_grace_period_although_a_resource_never_closes() -> None:
+    async with sample("--shutdown-grace-s=0.25", fault="stuck-close") as service:
+        await wait_until_ready(service)
+        service.process.send_signal(signal.SIGTERM)
+        assert await service.wait_for_exit() == 0
+        assert "shutdown is stuck after 0.245 s" in await service.errors()
+
+
 async def test_second_signal_exits_immediately() -> None:
     async with sample("--shutdown-grace-s=600", fault="stuck-drain") as service:
         await wait_until_ready(service)

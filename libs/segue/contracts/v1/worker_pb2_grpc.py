@@ -92,8 +92,8 @@ class WorkerServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Drain(self, request, context):
-        """Stops admission, finishes running assignments, flushes checkpoints and deregisters. Returns when that is done or
-        the grace period is over. A second call waits for the same drain.
+        """Stops admission, flushes checkpoints, finishes or hands over running assignments, and deregisters. Returns when that
+        is done or the grace period is over. A second call waits for the same drain, and can only shorten it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

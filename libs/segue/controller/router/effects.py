@@ -13,6 +13,7 @@ from segue.controller.protocol import (
     DeclineReason,
     Delivery,
     GenerationRequest,
+    HandOver,
     Offer,
     Pruned,
     RankedCandidate,
@@ -130,6 +131,13 @@ class SendOffer:
 
 
 @dataclass(frozen=True, slots=True)
+class SendHandOver:
+    """Send the message on the assignment's route. Drop it if that is not possible; the attempt then runs on."""
+
+    hand_over: HandOver
+
+
+@dataclass(frozen=True, slots=True)
 class SendCancel:
     """Send a cancel on the assignment's route or any tunnel to that process. Drop it if there is none."""
 
@@ -186,6 +194,7 @@ RouterEffect = (
     PlanRequested
     | SendOffer
     | SendCancel
+    | SendHandOver
     | CloseRoute
     | SetTimer
     | CancelTimer

@@ -118,6 +118,15 @@ class CapacityFreed:
 
 
 @dataclass(frozen=True, slots=True)
+class RoomFound:
+    """A worker process is handing over, and other workers have room for these of `RouterMachine.movable`'s requests."""
+
+    worker: str
+    epoch: int
+    request_ids: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class WorkerConnected:
     """A worker process sent a heartbeat with a full snapshot, as it does after every reconnect."""
 
@@ -148,4 +157,5 @@ RouterEvent = (
     | DeadlineReached
     | RequestCancelled
     | CapacityFreed
+    | RoomFound
 )

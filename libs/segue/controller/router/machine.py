@@ -22,6 +22,9 @@ request whose predicted wait is too long is shed (see `backlog`). A request that
 whose worker failed, except that nothing counts against it. An `unresumable` request is retried only until its first
 token, and fails if it is interrupted later.
 
+A draining worker is asked to pause a request only when another worker has room for it (a *handover*). The draining
+worker is then the last candidate of each plan, so that the request returns there if the room has gone.
+
 Request ids can repeat, so each submission has its own number, its *origin*. Whatever workers and the network do, each
 submission gets:
 
@@ -49,18 +52,22 @@ from segue.controller.protocol import (
     AttemptReport,
     Cancel,
     CancelledDelivery,
+    Candidate,
     CompletedDelivery,
     DeclineReason,
     Delta,
     ErrorDelivery,
     FinishReason,
+    HandOver,
     Offer,
     OfferReply,
     Process,
+    RankedCandidate,
     Result,
     ResultStatus,
     StatusCode,
     Submission,
+    Tier,
     TokensDelivery,
 )
 from segue.controller.router.backlog import Backlog
@@ -74,6 +81,7 @@ from segue.controller.router.effects import (
     RecordDecision,
     RouterEffect,
     SendCancel,
+    SendHandOver,
     SendOffer,
     SetTimer,
     ShareCrash,
@@ -92,6 +100,7 @@ from segue.controller.router.events import (
     ReplyReceived,
     RequestCancelled,
     ResultReceived,
+    RoomFound,
     RouteDropped,
     RouterEvent,
     Submitted,
@@ -102,6 +111,7 @@ from segue.controller.router.offer_windows import OfferWindows
 from segue.controller.router.quarantine import CrashHistory, Quarantine, Verdict, prompt_key
 from segue.controller.router.state import Attempt, Phase, RequestState
 from segue.controller.routing.bursts import PrefixHolds
+from segue.controller.routing.handover import Movable
 from segue.controller.routing.plan import Demand, HeldPrefix, Hold, ObstacleKind
 
 
@@ -123,7 +133,7 @@ class Trigger(StrEnum):
     RESULT_SHORT = "result-short"  # The worker completed, but some of its tokens never arrived.
     RESULT_FAILED = "result-failed"
     RESULT_CANCELLED = "result-cancelled"  # The worker cancelled on its own, for example in a drain.
-    RESULT_PAUSED = "result-paused"  # The worker needs the room for another tenant.
+    RESULT_PAUSED = "result-paused"  # For a handover, or because the worker needs the room for another tenant.
     WORKER_LOST = "worker-lost"
     WORKER_RETIRED = "worker-retired"
     ROUTE_DROPPED = "route-dropped"
@@ -180,6 +190,7 @@ CAPACITY_DECLINES = frozenset({DeclineReason.INSUFFICIENT_PAGES, DeclineReason.Q
 
 _MAX_LAST_ATTEMPT = 1 << 31  # Later attempt numbers must still fit their 32-bit field.
 _MAX_OFFER_TIMEOUT_FACTOR = 8
+_HANDOVER_BACKOFF_MS = 2_000.0  # A request that has returned to its draining worker runs there at least this long.
 _MAX_RETRY_AFTER_MS = 60_000  # The official clients ignore a longer one.
 # A queue this short is a burst, such as one agent's parallel requests on a slow device, and is never shed.
 MIN_REQUESTS_AHEAD = 16
@@ -245,6 +256,20 @@ class RouterMachine:
             counts[state.phase] += 1
         return counts
 
+    def movable(self, process: Process, now_ms: float) -> list[Movable]:
+        """Return the requests that are being handed over from any worker, then those that could leave `process`."""
+        moving = [
+            Movable(state.request, state.way_back.candidate.fingerprint)
+            for state in self._requests.values()
+            if state.way_back is not None and state.resumable
+        ]
+        states = (self._requests[request_id] for request_id in self._by_process.get(process, ()))
+        return moving + [
+            Movable(state.request, _active_attempt(state).candidate.fingerprint)
+            for state in states
+            if _may_hand_over(state, now_ms)
+        ]
+
     # --- Events ---
 
     def handle(self, event: RouterEvent, now_ms: float) -> list[RouterEffect]:
@@ -285,6 +310,8 @@ class RouterMachine:
                 self._on_deadline(event)
             case CapacityFreed():
                 self._start_wake_round(event.slots)
+            case RoomFound():
+                self._on_room_found(event)
         self._wake_held()
         for state, before, trigger in self._transitions:
             self.reached[before, trigger, state.phase] += 1
@@ -332,6 +359,9 @@ class RouterMachine:
             self._convict(state, verdict, event)
             return
         plan = event.plan
+        if state.way_back is not None:
+            ranked = (*plan.ranked[: self.knobs.ranked_recorded - 1], state.way_back)
+            plan = replace(plan, ranked=ranked, obstacle=None)
         if plan.obstacle is None:
             if not plan.ranked:
                 raise ControllerBugError(state.phase.value, "Planned", "neither candidates nor an obstacle")
@@ -482,7 +512,9 @@ class RouterMachine:
         elif result.status is ResultStatus.PAUSED:
             if self._begin_or_fence(state, Trigger.RESULT_PAUSED, event):
                 self._store_result(attempt, result)
-                self._end_attempt(state, Outcome.PAUSED, "paused for another tenant", count_failure=False)
+                handed_over = state.way_back is not None
+                detail = "handed over by a draining worker" if handed_over else "paused for another tenant"
+                self._end_attempt(state, Outcome.PAUSED, detail, count_failure=False, avoid=handed_over)
                 state.remaining = []  # The plan is as old as the attempt.
                 self._offer_next(state)
         elif result.status is not ResultStatus.COMPLETED:
@@ -509,8 +541,9 @@ class RouterMachine:
             if state.first_usage is None or has_late_hits:
                 state.first_usage = result.usage
             self._store_result(attempt, result)
-            # Predictions cover neither a prefix that is not advertised yet nor the work of prompt logprobs.
-            if not (state.request.preferred_worker or state.request.scores_prompt):
+            # Predictions cover neither a prefix that is not advertised yet, the work of prompt logprobs, nor the way
+            # back from a handover.
+            if not (state.request.preferred_worker or state.request.scores_prompt) and state.handed_over_ms is None:
                 self._effects.append(_measurement(attempt, result))
             self._complete(state, result.finish_reason)
 
@@ -538,6 +571,15 @@ class RouterMachine:
             state = self._requests[request_id]
             if self._begin_or_fence(state, Trigger.PREFIX_UPDATED, event):
                 self._replan_held(state)
+
+    def _on_room_found(self, event: RoomFound) -> None:
+        active_there = self._by_process.get((event.worker, event.epoch), {})
+        for state in (self._requests[request_id] for request_id in event.request_ids if request_id in active_there):
+            if _may_hand_over(state, self._now):
+                attempt = _active_attempt(state)
+                back = Candidate(event.worker, event.epoch, attempt.candidate.fingerprint, Tier.NONE)
+                state.way_back, state.handed_over_ms = RankedCandidate(back), self._now
+                self._effects.append(SendHandOver(HandOver(attempt.assignment, event.epoch)))
 
     def _on_route_dropped(self, event: RouteDropped) -> None:
         state = self._find_by_attempt(event, event.assignment, event.worker, event.epoch)
@@ -642,7 +684,7 @@ class RouterMachine:
         finish_reason = state.finished_early()
         if finish_reason is not None:
             self._complete(state, finish_reason)
-        elif state.request.unresumable and state.delivered:
+        elif not state.resumable:
             text = (
                 f"the answer was interrupted after {state.delivered} tokens ({state.last_failure or 'router lost'}), "
                 "and this model's engine cannot resume its grammar, penalties or seed; send the request again"
@@ -801,7 +843,7 @@ class RouterMachine:
         state.plan = replace(state.plan, prompt=NO_PROMPT)  # The fleet has it, and a stream may run for minutes.
         attempt = _active_attempt(state)
         self._windows.answered((attempt.candidate.worker, attempt.candidate.epoch))
-        state.phase, state.admitted = Phase.ACCEPTED, True
+        state.phase, state.admitted, state.way_back = Phase.ACCEPTED, True, None
         self._leave_queue(state)
         timer = TimerId(TimerKind.OFFER, attempt.assignment.request_id, attempt.assignment.attempt)
         self._effects += [CancelTimer(timer), OfferAccepted(attempt.assignment)]
@@ -831,6 +873,8 @@ class RouterMachine:
         attempt = _active_attempt(state)
         assignment, candidate = attempt.assignment, attempt.candidate
         state.active = None
+        if outcome is not Outcome.PAUSED and state.way_back and state.way_back.candidate.worker == candidate.worker:
+            state.way_back = None
         self._quarantine.attempt_ended(state.crashes)
         state.last_failure = detail
         state.failed_attempts += count_failure
@@ -1000,6 +1044,11 @@ def _waiter(state: RequestState) -> Waiter:
     cost = float(len(request.tokens) + request.predicted_limit)
     order = (not state.interrupted, -request.priority, state.arrival)
     return Waiter(*order, request.request_id, request.model, request.tenant, cost, state.admitted)
+
+
+def _may_hand_over(state: RequestState, now_ms: float) -> bool:
+    is_due = state.handed_over_ms is None or now_ms >= state.handed_over_ms + _HANDOVER_BACKOFF_MS
+    return state.phase in (Phase.ACCEPTED, Phase.STREAMING) and state.resumable and state.way_back is None and is_due
 
 
 def _fatal_status(state: RequestState, obstacle: ObstacleKind) -> StatusCode | None:

@@ -117,6 +117,9 @@ class RequestState:
     held: HeldPrefix | None = None  # Its wait budget counts from `held_at_ms`.
     held_at_ms: float = 0.0  # Start of the first hold.
     held_ms: float = 0.0  # Total time held before the current plan.
+    # Leaving a draining worker.
+    handed_over_ms: float | None = None  # When the latest handover was requested.
+    way_back: RankedCandidate | None = None  # The draining worker, until it fails the request or any worker accepts.
     # Reported to the client.
     first_usage: Usage | None = None  # Usage of the first attempt that delivered tokens.
     workers: tuple[str, ...] = ()
@@ -126,6 +129,11 @@ class RequestState:
     def interrupted(self) -> bool:
         """Whether the stream was paused or lost its worker or router. The end of a slice is no interruption."""
         return self.request.interrupted or bool(self.generated)
+
+    @property
+    def resumable(self) -> bool:
+        """Whether another attempt could continue the answer."""
+        return not (self.request.unresumable and self.delivered)
 
     @property
     def delivered(self) -> int:

@@ -22,6 +22,7 @@ from segue.controller.wire.convert import fill_proto, from_proto, unknown_field
 _TUNNEL_FIELDS: dict[type, str] = {
     protocol.Offer: "offer",
     protocol.Cancel: "cancel",
+    protocol.HandOver: "hand_over",
     protocol.OfferReply: "offer_reply",
     protocol.Delta: "delta",
     protocol.Result: "result",

@@ -38,6 +38,7 @@ PROTOS: dict[type, type[Message]] = {
     protocol.Candidate: common_pb2.Candidate,
     protocol.Offer: worker_pb2.Offer,
     protocol.Cancel: worker_pb2.Cancel,
+    protocol.HandOver: worker_pb2.HandOver,
     protocol.Pages: worker_pb2.Pages,
     protocol.Load: worker_pb2.Load,
     protocol.OfferReply: worker_pb2.OfferReply,

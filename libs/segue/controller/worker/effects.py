@@ -80,11 +80,4 @@ class Release:
     assignment: AssignmentId
 
 
-@dataclass(frozen=True, slots=True)
-class Drained:
-    """The drain is complete. `cancelled` counts the assignments that outlasted the grace period."""
-
-    cancelled: int
-
-
-WorkerEffect = Reserve | Reply | StartRestore | StartRun | Stop | EmitDelta | EmitResult | Release | Drained
+WorkerEffect = Reserve | Reply | StartRestore | StartRun | Stop | EmitDelta | EmitResult | Release

@@ -14,6 +14,7 @@ from segue.controller.protocol import (
     Cancel,
     DeclineReason,
     FinishReason,
+    HandOver,
     Offer,
     Pages,
     PromptLogprobs,
@@ -45,6 +46,13 @@ class CancelReceived:
     """A router cancelled an assignment."""
 
     cancel: Cancel
+
+
+@dataclass(frozen=True, slots=True)
+class HandOverReceived:
+    """A router asked for an assignment to be paused, so that it can continue on another worker."""
+
+    hand_over: HandOver
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,7 +170,12 @@ class TunnelLost:
 
 @dataclass(frozen=True, slots=True)
 class DrainRequested:
-    """The worker must stop accepting offers. `Drained` is emitted when the last assignment has ended."""
+    """The worker must stop accepting offers."""
+
+
+@dataclass(frozen=True, slots=True)
+class HandoverDue:
+    """The drain has little time left, so heartbeats must ask routers to move the assignments."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +193,7 @@ class Restarted:
 WorkerEvent = (
     OfferReceived
     | CancelReceived
+    | HandOverReceived
     | ReservationMade
     | ReservationRefused
     | FetchStarted
@@ -193,6 +207,7 @@ WorkerEvent = (
     | Quiesced
     | TunnelLost
     | DrainRequested
+    | HandoverDue
     | DrainExpired
     | Restarted
 )

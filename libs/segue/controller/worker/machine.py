@@ -18,6 +18,9 @@ next, and which assignments to *pause* for a tenant that has less than its share
 PAUSED, after which the router resumes the request. An offer that needs the paused assignments' pages is CLAIMING until
 they are released.
 
+A draining worker declines offers. While it is `handing_over`, it pauses each assignment for which a router has found
+room elsewhere, and accepts that request again if the other workers decline it after all.
+
 `TABLE` lists the legal transitions. A local event without a row is a bug and raises, unless the assignment has already
 ended or been cancelled. Late events are normal then, and are ignored and counted (fenced).
 
@@ -52,7 +55,6 @@ from segue.controller.protocol import (
     Timings,
 )
 from segue.controller.worker.effects import (
-    Drained,
     EmitDelta,
     EmitResult,
     Release,
@@ -69,6 +71,8 @@ from segue.controller.worker.events import (
     DrainRequested,
     FetchStarted,
     Finished,
+    HandoverDue,
+    HandOverReceived,
     LaneGranted,
     OfferReceived,
     PrefillDone,
@@ -171,6 +175,7 @@ class WorkerMachine:
         self.tokenizer = tokenizer
         self.fence = fence if fence is not None else Fence()
         self.draining = False
+        self.handing_over = False
         self.reached: Counter[tuple[Phase, Trigger, Phase]] = Counter()  # Read by the simulator's coverage.
         self.declines: Counter[DeclineReason] = Counter()
         self._contexts = dict(contexts)
@@ -181,8 +186,7 @@ class WorkerMachine:
         # The highest attempt seen per (request id, tunnel), oldest first. The tunnel is part of the key because a
         # router that takes over a request numbers its attempts from 1 again.
         self._attempts: dict[tuple[str, int | None], int] = {}
-        self._cancelled_by_drain = 0
-        self._drained_emitted = False
+        self._handed_over: set[str] = set()  # The ids of the requests that may come back.
         self._effects: list[WorkerEffect] = []
         self._now = 0.0
 
@@ -223,6 +227,8 @@ class WorkerMachine:
                 self._on_offer(event)
             case CancelReceived():
                 self._on_cancel(event, event.cancel)
+            case HandOverReceived():
+                self._on_hand_over(event)
             case TunnelLost():
                 affected = [state for state in self._assignments.values() if state.tunnel == event.tunnel]
                 self.fence.stops(WorkerFence.NO_TUNNEL, not affected, event)
@@ -231,16 +237,17 @@ class WorkerMachine:
             case DrainRequested():
                 if not self.fence.stops(WorkerFence.ALREADY_DRAINING, self.draining, event):
                     self.draining = True
+            case HandoverDue():
+                self.handing_over = self.draining
             case DrainExpired():
                 if not self.fence.stops(WorkerFence.NOT_DRAINING, not self.draining, event):
+                    self._handed_over.clear()
                     for state in tuple(self._assignments.values()):
-                        self._cancelled_by_drain += self._cancel(
-                            state, Trigger.CANCEL, event, "the worker's grace period is over"
-                        )
+                        self._cancel(state, Trigger.CANCEL, event, "the worker's grace period is over")
             case Restarted():
                 # Pages and tunnels ended with the old process, so there is nothing to release or send.
-                self.epoch, self.draining = event.epoch, False
-                self._cancelled_by_drain, self._drained_emitted = 0, False
+                self.epoch, self.draining, self.handing_over = event.epoch, False, False
+                self._handed_over.clear()
                 self._assignments.clear()
                 self._attempts.clear()
                 self._shares, self._claims = TenantShares(self.knobs), []
@@ -249,9 +256,6 @@ class WorkerMachine:
         if not isinstance(event, TokensSampled):  # Most events are tokens, and they free nothing.
             self._fill_lanes()
             self._retry_claims()
-        if self.draining and not self._assignments and not self._drained_emitted:
-            self._drained_emitted = True
-            self._effects.append(Drained(self._cancelled_by_drain))
         return self._effects
 
     def _on_local_event(self, event: WorkerEvent) -> None:
@@ -354,7 +358,7 @@ class WorkerMachine:
         known = max(self._attempts.get((request.request_id, tunnel), 0) for tunnel in (event.tunnel, _ANY_TUNNEL))
         if offer.assignment.attempt <= known or offer.assignment in self._assignments:
             return DeclineReason.DUPLICATE, f"attempt {max(known, offer.assignment.attempt)} was already seen"
-        if self.draining:
+        if self.draining and request.request_id not in self._handed_over:
             return DeclineReason.DRAINING, "the worker is draining"
         # The router offers a paused request again at once, and it must not take back the pages that it is giving up.
         if any(paused.request.tenant == request.tenant for claim in self._claims for paused in claim.paused_for_it):
@@ -367,7 +371,7 @@ class WorkerMachine:
         predicted = offer.candidate.queue_ms
         margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms)
         # A stream that has begun is not sent on, because it would wait for another plan and lose its cached prefix.
-        if event.queue_ms > predicted + margin and not request.resumed:
+        if event.queue_ms > predicted + margin and not (request.resumed or self.draining):
             return DeclineReason.QUEUE_LONGER, f"the queue is {event.queue_ms:.0f} ms, predicted {predicted:.0f}"
         return None
 
@@ -461,16 +465,30 @@ class WorkerMachine:
             return
         self._cancel(state, Trigger.CANCEL, event)
 
+    def _on_hand_over(self, event: HandOverReceived) -> None:
+        state = self._assignments.get(event.hand_over.assignment)
+        stops = self.fence.stops
+        if stops(WorkerFence.WRONG_EPOCH, event.hand_over.epoch != self.epoch, event):
+            return
+        if state is None:
+            self.fence.count(WorkerFence.UNKNOWN_ASSIGNMENT, event)
+            return
+        if stops(WorkerFence.NOT_DRAINING, not self.draining, event):
+            return
+        # The router cannot know of a result or a first token that is still on its way.
+        if state.phase in (*RUNNING, Phase.WAITING) and state.pausable:
+            self._handed_over.add(state.offer.request.request_id)
+            self._pause(state)
+
     # --- Actions ---
 
-    def _cancel(self, state: AssignmentState, trigger: Trigger, event: WorkerEvent, error: str = "") -> bool:
-        """Cancel the assignment. Return False if it had already ended or been cancelled."""
+    def _cancel(self, state: AssignmentState, trigger: Trigger, event: WorkerEvent, error: str = "") -> None:
+        """Cancel the assignment, unless it has already ended or been cancelled."""
         if self.fence.stops(WorkerFence.FENCED, (state.phase, trigger) not in TABLE, event):
-            return False
+            return
         if trigger is Trigger.CANCEL:
             self._emit_result(state, ResultStatus.CANCELLED, error=error)
         self._stop(state, trigger)
-        return True
 
     def _pause(self, state: AssignmentState) -> None:
         self._emit_result(state, ResultStatus.PAUSED)

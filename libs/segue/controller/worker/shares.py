@@ -189,7 +189,7 @@ class TenantShares:
             else:
                 has_run = any(last.generated_tokens >= MIN_RUN_TOKENS for last in holders)
                 may_pause = name == majority and has_run and not request.resumed
-            pausable = [one for one in holders if not (one.offer.request.unresumable and one.generated_tokens)]
+            pausable = [one for one in holders if one.pausable]
             if not (may_pause and pausable):
                 del donors[name]
                 continue

@@ -54,6 +54,11 @@ class AssignmentState:
         request = self.offer.request
         return len(request.tokens) - request.output_start + self.generated_tokens
 
+    @property
+    def pausable(self) -> bool:
+        """Whether another attempt could continue the answer."""
+        return not (self.offer.request.unresumable and self.generated_tokens)
+
     @cached_property
     def chunk_keys(self) -> tuple[int, ...]:
         """A key for each full chunk of the input. Inputs with a common prefix have the same keys for it."""

@@ -55,6 +55,7 @@ class WorkerChecker:
         self._spec = spec
         self._epoch = 0
         self._draining = False
+        self._handed_over: set[str] = set()
 
     def check(self, event: events.WorkerEvent, effects: list[WorkerEffect]) -> None:
         """Check the machine's reaction to `event` and update the model. Raises `ViolationError`."""
@@ -66,13 +67,20 @@ class WorkerChecker:
                 self.assignments[event.assignment].restoring = False
             case events.ReservationMade() | events.ReservationRefused():
                 self.assignments[event.assignment].reserving = False
-            case events.CancelReceived() | events.DrainExpired() if effects and not cancelled:
+            case events.CancelReceived() | events.HandOverReceived() | events.DrainExpired() if (
+                effects and not cancelled
+            ):
                 raise self._violation(f"{event} applies to no assignment but caused {effects}")
+            case events.HandOverReceived():
+                self._handed_over.update(key.request_id for key in cancelled)
+            case events.DrainExpired():
+                self._handed_over.clear()
             case events.DrainRequested():
                 self._draining = True
             case events.Restarted():
                 self._epoch, self._draining = event.epoch, False
                 self.assignments.clear()
+                self._handed_over.clear()
         before = dict(self.assignments)
         if isinstance(event, events.TunnelLost):
             for key in cancelled:
@@ -93,7 +101,7 @@ class WorkerChecker:
                 del self.assignments[key]
         if not all(before[key].pausable for key in _pauses(effects)):
             raise Invariant.UNRESUMABLE.violated(f"{event} paused an unresumable answer among {_pauses(effects)}")
-        self._check_shares({before[key].tenant for key in _pauses(effects)})
+        self._check_shares({before[key].tenant for key in _pauses(effects) if key not in cancelled})
 
     def _check_shares(self, paused_tenants: set[str]) -> None:
         live = [state for state in self.assignments.values() if not state.closed]
@@ -119,6 +127,9 @@ class WorkerChecker:
                 return offer.epoch == self._epoch and same_request and offer.assignment.attempt > key.attempt
             case events.CancelReceived(cancel):
                 return cancel.epoch == self._epoch and cancel.assignment == key
+            case events.HandOverReceived(hand_over):
+                applies = self._draining and state.accepted and state.pausable
+                return applies and hand_over.epoch == self._epoch and hand_over.assignment == key
             case events.TunnelLost():
                 return event.tunnel == state.tunnel
             case events.DrainExpired():
@@ -134,7 +145,7 @@ class WorkerChecker:
         offer, spec = event.offer, self._spec
         answers = [effect for effect in effects if isinstance(effect, Reply) or effect == Reserve(offer)]
         margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
-        is_new = len(offer.request.tokens) == offer.request.output_start
+        is_new = len(offer.request.tokens) == offer.request.output_start and not self._draining
         suspects = {state.suspect for state in self.assignments.values()}
         has_other_suspect = bool(offer.suspect and suspects - {0, offer.suspect})
         conditions = {
@@ -143,7 +154,7 @@ class WorkerChecker:
             DeclineReason.CONTEXT_EXCEEDED: len(offer.request.tokens) + offer.request.max_new_tokens > spec.context,
             DeclineReason.DEADLINE_PASSED: offer.request.deadline_ms < 1,
             DeclineReason.DUPLICATE: offer.assignment in self.assignments,
-            DeclineReason.DRAINING: self._draining,
+            DeclineReason.DRAINING: self._draining and offer.request.request_id not in self._handed_over,
             DeclineReason.QUEUE_FULL: len(self.assignments) >= spec.max_requests or has_other_suspect,
             DeclineReason.QUEUE_LONGER: is_new and event.queue_ms > offer.candidate.queue_ms + margin_ms,
         }

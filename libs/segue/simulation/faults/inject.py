@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from segue.controller.router.events import CapacityFreed, DeadlineReached, RequestCancelled
-from segue.controller.worker.events import DrainExpired, DrainRequested
 from segue.simulation.core.schedule import OBJECT_STORE, Fault, FaultKind
 from segue.simulation.faults import bad_messages
 from segue.simulation.nodes.cluster import Cluster
@@ -110,9 +109,7 @@ def _inject_worker_fault(worker: WorkerNode, fault: Fault) -> bool:
         case FaultKind.CRASH:
             worker.crash(fault.duration_ms)
         case FaultKind.DRAIN:
-            worker.feed(DrainRequested())
-            worker.send_heartbeats_soon()
-            worker.call_later(fault.duration_ms, worker.feed, DrainExpired())
+            worker.drain(fault.duration_ms)
         case FaultKind.DEVICE_ERROR:
             return worker.engine.inject_error(fault.n)
         case FaultKind.PRESSURE:

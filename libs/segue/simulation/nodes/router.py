@@ -33,6 +33,7 @@ from segue.controller.router.effects import (
     PlanRequested,
     RouterEffect,
     SendCancel,
+    SendHandOver,
     SendOffer,
     SetTimer,
     ShareCrash,
@@ -42,6 +43,7 @@ from segue.controller.router.effects import (
 from segue.controller.router.machine import RouterMachine
 from segue.controller.routing.bursts import updated_prefixes
 from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.handover import fitting_elsewhere
 from segue.controller.routing.knobs import RoutingKnobs
 from segue.simulation.checks.crashes import CrashChecker
 from segue.simulation.checks.heartbeats import HeartbeatChecker
@@ -181,6 +183,10 @@ class RouterNode(SimulatedProcess):
                         self.feed(events.WorkerConnected(heartbeat.worker, heartbeat.epoch))
                     if prefixes := updated_prefixes(heartbeat, self.machine.awaited_prefixes):
                         self.feed(events.PrefixesReported(heartbeat.worker, heartbeat.epoch, prefixes))
+                    if heartbeat.handing_over:
+                        process = (heartbeat.worker, heartbeat.epoch)
+                        movable = self.machine.movable(process, self.env.queue.now)
+                        self.feed(events.RoomFound(*process, fitting_elsewhere(self.fleet, movable)))
                     if self.machine.waiting and not heartbeat.draining:
                         self.feed(events.CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))
                 case discovery.WorkerRemoved():
@@ -239,6 +245,8 @@ class RouterNode(SimulatedProcess):
                 self._send_offer(effect)
             case SendCancel(cancel=cancel) if cancel.assignment in self._cancel_tunnels:
                 self.send(self._cancel_tunnels[cancel.assignment], cancel)
+            case SendHandOver(hand_over) if hand_over.assignment in self._routes:
+                self.send(self._routes[hand_over.assignment][0], hand_over)
             case CloseRoute():
                 self._routes.pop(effect.assignment, None)
 

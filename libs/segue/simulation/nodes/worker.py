@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 
 from segue.controller.catalog_facts import Chunk
 from segue.controller.inbox import Inbox
@@ -13,6 +14,7 @@ from segue.controller.protocol import (
     Cancel,
     DeclineReason,
     ElectTunnel,
+    HandOver,
     Offer,
     SnapshotRequest,
     Tier,
@@ -20,7 +22,6 @@ from segue.controller.protocol import (
 )
 from segue.controller.worker import events
 from segue.controller.worker.effects import (
-    Drained,
     EmitDelta,
     EmitResult,
     Release,
@@ -51,6 +52,8 @@ _SSD_WRITE_MS = 3.0
 _UPLOAD_MS = 8.0
 _PUBLISH_RETRY_MS = 200.0
 _PUBLISH_ATTEMPTS = 3
+_HANDOVER_MS = 300.0
+_LINGER_MS = 50.0
 _DOWNTIME_AFTER_DRAIN_MS = 500.0
 
 
@@ -89,6 +92,24 @@ class WorkerNode(SimulatedProcess):
         self.engine.shut_down()
         del self.env.storage.ram[self.name]
 
+    def drain(self, grace_ms: float) -> None:
+        """Drain as the real worker does, on a shorter time scale, and then restart."""
+        self.feed(events.DrainRequested())
+        self.send_heartbeats_soon()
+        self.call_later(max(0.0, grace_ms - _HANDOVER_MS), self._begin_handover)
+        self.call_later(grace_ms, self.feed, events.DrainExpired())
+        self._exit_when_idle()
+
+    def _begin_handover(self) -> None:
+        self.feed(events.HandoverDue())
+        self.send_heartbeats_soon()
+
+    def _exit_when_idle(self, was_idle: bool = False) -> None:
+        if was_idle and not len(self.machine):
+            self.crash(_DOWNTIME_AFTER_DRAIN_MS, orderly=True)
+        else:
+            self.call_later(_LINGER_MS, self._exit_when_idle, not len(self.machine))
+
     def change_epoch(self) -> bool:
         """Take a new epoch without restarting or closing tunnels. Return False unless the worker is idle."""
         if len(self.machine) or self.machine.draining:
@@ -122,6 +143,8 @@ class WorkerNode(SimulatedProcess):
                 self.feed(events.OfferReceived(message, tunnel.id, self.engine.queue_ms(), self.cache.pages()))
             case Cancel():
                 self.feed(events.CancelReceived(message))
+            case HandOver():
+                self.feed(events.HandOverReceived(message))
             case ElectTunnel():
                 if message.term > stream.term:
                     stream.term, stream.tunnel_id, stream.reported = message.term, tunnel.id, None
@@ -169,11 +192,6 @@ class WorkerNode(SimulatedProcess):
             case Release():
                 self.engine.release(effect.assignment)
                 self.checkpoint(self.cache.release(effect.assignment))
-            case Drained():
-                self.call_later(1.0, self._exit_after_drain)
-
-    def _exit_after_drain(self) -> None:
-        self.crash(_DOWNTIME_AFTER_DRAIN_MS, orderly=True)
 
     def _reserve(self, offer: Offer) -> None:
         """Reserve pages now but report the outcome later, so that a cancel can arrive in between."""
@@ -221,6 +239,7 @@ class WorkerNode(SimulatedProcess):
         for stream in streams:
             if stream.tunnel_id in self.tunnels:
                 heartbeat = stream.next_heartbeat(self.machine.epoch, self.machine.draining, load, prefixes, held)
+                heartbeat = replace(heartbeat, handing_over=self.machine.handing_over)
                 self.env.network.send_heartbeat(self.tunnels[stream.tunnel_id], heartbeat)
 
     # --- Checkpoints ---

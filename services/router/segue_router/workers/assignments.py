@@ -25,7 +25,7 @@ from segue.controller.protocol import (
     TraceContext,
     TunnelValue,
 )
-from segue.controller.router.effects import CloseRoute, SendCancel, SendOffer
+from segue.controller.router.effects import CloseRoute, SendCancel, SendHandOver, SendOffer
 from segue.controller.router.events import DeltaReceived, ReplyReceived, ResultReceived, RouteDropped, RouterEvent
 from segue.controller.routing.fleet import Fleet
 from segue.controller.wire.codec import TunnelCodec
@@ -72,7 +72,7 @@ class _Assignment:
 
 
 class Assignments:
-    """Perform the state machine's `SendOffer`, `SendCancel` and `CloseRoute` effects, with one task per assignment.
+    """Perform the state machine's effects on routes, such as `SendOffer`, with one task per assignment.
 
     Attributes:
         settle_s: The delay before a route on a broken tunnel is reported as dropped. A dying worker's tunnels break
@@ -125,6 +125,13 @@ class Assignments:
                 assignment.route.close(CloseReason.CANCELLED)  # A close bypasses the full queue and also cancels.
             except RouteClosedError:
                 return
+
+    def hand_over(self, effect: SendHandOver) -> None:
+        """Ask a draining worker to pause an assignment. A direct call cannot carry the message, and runs on."""
+        assignment = self._active.get(effect.hand_over.assignment)
+        if assignment is not None and assignment.route is not None:
+            with suppress(ChannelFullError, RouteClosedError):
+                assignment.route.try_send(self._codec.encode(effect.hand_over))
 
     def close(self, effect: CloseRoute) -> None:
         """Release the route or direct call of an assignment that has ended."""

@@ -29,10 +29,11 @@ from segue.controller.discovery import (
 from segue.controller.errors import WireError
 from segue.controller.knobs import DiscoveryKnobs
 from segue.controller.protocol import ElectTunnel, Heartbeat, SnapshotRequest
-from segue.controller.router.events import CapacityFreed, PrefixesReported, RouterEvent, WorkerConnected
+from segue.controller.router.events import CapacityFreed, PrefixesReported, RoomFound, RouterEvent, WorkerConnected
 from segue.controller.router.machine import RouterMachine
 from segue.controller.routing.bursts import updated_prefixes
 from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.handover import fitting_elsewhere
 from segue.controller.wire.codec import TunnelCodec
 from segue.pool.model import WorkerTarget
 from segue.pool.pool import TunnelPool
@@ -188,6 +189,9 @@ class WorkerMonitor:
         view = self.fleet.view(heartbeat.worker)
         if view is not None and (view.draining or not self._covered.issuperset(heartbeat.models)):
             self._replan_if_uncovered()
+        if heartbeat.handing_over:
+            process = (heartbeat.worker, heartbeat.epoch)
+            self._feed(RoomFound(*process, fitting_elsewhere(self.fleet, self._machine.movable(process, now_ms()))))
         if self._machine.waiting:
             # Wake at least one request on every heartbeat. A needless wake-up only costs one plan.
             self._feed(CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))

@@ -1,8 +1,8 @@
 """Serves `Worker.Attach`: the long-lived tunnels on which routers send requests.
 
-A tunnel multiplexes one route per assignment. The first message on a route is the offer, and a cancel may follow.
-Closing a route cancels its assignment, and losing a tunnel cancels all of its assignments. Control messages, which
-belong to no route, configure the heartbeats.
+A tunnel multiplexes one route per assignment. The first message on a route is the offer, and a cancel or a handover
+may follow. Closing a route cancels its assignment, and losing a tunnel cancels all of its assignments. Control
+messages, which belong to no route, configure the heartbeats.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any, Self, cast
 
 from segue.controller.errors import UnknownFieldError, WireError
-from segue.controller.protocol import AssignmentId, Cancel, ElectTunnel, Offer, SnapshotRequest
+from segue.controller.protocol import AssignmentId, Cancel, ElectTunnel, HandOver, Offer, SnapshotRequest
 from segue.controller.wire.codec import TunnelCodec
 from segue.controller.wire.merging import merge_deltas
 from segue.service.logs import get_logger
@@ -161,5 +161,7 @@ class AttachServer:
                 return
             if isinstance(message, Cancel):
                 self._interpreter.cancel(message.assignment, message.epoch)
+            elif isinstance(message, HandOver):
+                self._interpreter.hand_over(message)
             else:
                 self.ignored_messages += 1

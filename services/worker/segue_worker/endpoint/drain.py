@@ -1,11 +1,22 @@
-"""Graceful drain: decline new offers, finish running requests, flush checkpoints, then leave the catalog."""
+"""Graceful drain: everything that a worker does between a notice and the end of its grace period.
+
+    time left   step
+    all         Decline new offers, and upload checkpoints at full speed, reused prefixes first.
+    30 s        Ask routers to move the requests for which other workers have room. The others run on.
+    5 s         Cancel the remaining requests, which routers resume as soon as they can.
+    2.5 s       Stop uploading and leave the catalog, so that the process can close its resources.
+
+The last two times are a fifth and a tenth of a grace period below 25 s. The drain ends early when no request or upload
+is left and peers have stopped fetching. The engine, heartbeats and `FetchChunk` work until then.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from segue.service.logs import get_logger
@@ -16,10 +27,15 @@ from segue_worker.kv_transfer.base import Checkpointer
 
 log = get_logger(__name__)
 
-_CANCEL_TIMEOUT_S = 10.0
-"""How long cancelled assignments may take to finish their current step."""
-_CHECKPOINT_SHARE = 0.25
-"""The fraction of the grace period reserved for flushing checkpoints."""
+_HANDOVER_S = 30.0
+"""In this time, peers can fetch the 60 GB of a GPU's KV cache over a network of 25 Gbit/s."""
+_HANDOVER_DELAY_S = 0.5
+"""Workers that are stopped together must all report it before a router chooses one of them as a destination."""
+_CAPTURE_WAIT_S = 1.0
+_LINGER_S = 2.0
+_RESERVE_S = 2.5
+_MIN_DEREGISTER_S = 1.0
+_POLL_S = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +51,13 @@ class DrainResult:
 
 
 class Drainer:
-    """Drains the worker at most once. `on_start` is awaited as soon as the worker has stopped accepting offers."""
+    """Drains the worker at most once. `on_start` is awaited as soon as the worker has stopped accepting offers.
+
+    Attributes:
+        linger_s: How long the worker stays after its last request or fetch. A stream that has left, by a handover or at
+            the end of a slice, may return or fetch its KV cache from here.
+        capture_wait_s: The longest that a paused stream waits for its newest chunks to reach the RAM tier.
+    """
 
     def __init__(
         self,
@@ -45,18 +67,40 @@ class Drainer:
         default_grace_s: float,
         on_start: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        self.linger_s = _LINGER_S
+        self.capture_wait_s = _CAPTURE_WAIT_S
         self._interpreter = interpreter
         self._checkpointer = checkpointer
         self._registration = registration
         self._default_grace_s = default_grace_s
         self._on_start = on_start
         self._task: asyncio.Task[DrainResult] | None = None
+        self._deadline = math.inf
+        self._reserve_s = _RESERVE_S
+        self._fetches = 0
+        self._last_fetch = self._last_request = -math.inf
 
     async def drain(self, grace_s: float | None = None) -> DrainResult:
-        """Start the drain, or wait for the one already started. The first caller's grace period applies."""
+        """Start the drain, or wait for the one already started. The earliest deadline of all callers applies."""
+        if grace_s is None:
+            grace_s = self._default_grace_s if self._task is None else math.inf
+        if (deadline := time.monotonic() + grace_s) < self._deadline:
+            self._deadline, self._reserve_s = deadline, min(_RESERVE_S, grace_s / 10)
+            log.info("draining", grace_s=round(grace_s, 1), assignments=len(self._interpreter.machine))
         if self._task is None:
-            self._task = spawn(self._run(self._default_grace_s if grace_s is None else grace_s), name="drain")
+            self._task = spawn(self._run(), name="drain")
         return await asyncio.shield(self._task)
+
+    @contextmanager
+    def serving_peer(self) -> Iterator[None]:
+        """Keep a drain from ending early while a peer fetches an object."""
+        self._fetches += 1
+        try:
+            yield
+        finally:
+            self._fetches -= 1
+            if self._task is not None:
+                self._last_fetch = time.monotonic()
 
     async def aclose(self) -> None:
         """Abort a running drain."""
@@ -64,26 +108,65 @@ class Drainer:
             self._task.cancel()
             await asyncio.wait({self._task})
 
-    async def _run(self, grace_s: float) -> DrainResult:
-        deadline = time.monotonic() + grace_s
-        log.info("draining", grace_s=grace_s, assignments=len(self._interpreter.machine))
+    async def _run(self) -> DrainResult:
         self._interpreter.drain()
         self._checkpointer.begin_drain()
         if self._on_start is not None:
             await self._on_start()
-        if not await self._wait_for_assignments(grace_s * (1 - _CHECKPOINT_SHARE)):
-            self._interpreter.expire_drain()
-            if not await self._wait_for_assignments(_CANCEL_TIMEOUT_S):
-                log.error("cancelled assignments did not stop", assignments=len(self._interpreter.machine))
-        unpublished = await self._checkpointer.drain(max(0.0, deadline - time.monotonic()))
-        await self._registration.deregister()
-        result = DrainResult(self._interpreter.cancelled_by_drain, unpublished)
-        log.info("drained", cancelled=result.cancelled, unpublished=result.unpublished)
-        return result
+        async with asyncio.TaskGroup() as tasks:
+            handovers = tasks.create_task(self._hand_over(), name="handovers")
+            await self._wait(self._requests_have_left, reserves=2)
+            handovers.cancel()
+        self._interpreter.finish_handovers(tuple(self._interpreter.handovers))
+        cancelled = self._interpreter.expire_drain()
+        await self._wait(lambda: not len(self._interpreter.machine))  # A release adds the last checkpoints.
+        unpublished = await self._flush()
+        await self._wait(lambda: not self._fetches and time.monotonic() >= self._last_fetch + self.linger_s)
+        await self._registration.deregister(max(_MIN_DEREGISTER_S, self._left_s(reserves=0.5)))
+        log.info("drained", cancelled=cancelled, unpublished=unpublished)
+        return DrainResult(cancelled, unpublished)
 
-    async def _wait_for_assignments(self, timeout_s: float) -> bool:
-        """Return whether all assignments ended in time."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self._interpreter.drained.wait()
-        return self._interpreter.drained.is_set()
+    def _requests_have_left(self) -> bool:
+        if not self._interpreter.idle:
+            self._last_request = time.monotonic()
+            return False
+        return time.monotonic() >= self._last_request + self.linger_s
+
+    async def _hand_over(self) -> None:
+        """Ask for handovers when it is time, and report each paused request once peers can fetch its KV cache."""
+        await asyncio.sleep(_HANDOVER_DELAY_S)
+        await self._wait(lambda: self._left_s(reserves=0) <= _HANDOVER_S)
+        self._interpreter.begin_handover()
+        while await self._wait(lambda: bool(self._interpreter.handovers)):
+            await self._finish_handovers()
+
+    async def _finish_handovers(self) -> None:
+        paused, give_up_at = tuple(self._interpreter.handovers), time.monotonic() + self.capture_wait_s
+
+        def is_captured() -> bool:
+            return set(paused).isdisjoint(self._interpreter.machine.assignments())
+
+        await self._wait(lambda: is_captured() or time.monotonic() >= give_up_at)
+        self._interpreter.finish_handovers(paused)
+        log.info("handed over", requests=len(paused))
+
+    async def _flush(self) -> int:
+        """Upload for as long as the deadline allows, and return the number of chunks that are not durable."""
+        async with asyncio.TaskGroup() as tasks:
+            flush = tasks.create_task(self._checkpointer.drain(self._left_s(reserves=1)), name="flush")
+            await asyncio.sleep(0)
+            if await self._wait(flush.done, reserves=0.8):
+                return flush.result()
+            flush.cancel()  # A later caller has brought the deadline forward.
+        return self._checkpointer.status().pending
+
+    def _left_s(self, reserves: float) -> float:
+        return max(0.0, self._deadline - reserves * self._reserve_s - time.monotonic())
+
+    async def _wait(self, condition: Callable[[], bool], reserves: float = 1) -> bool:
+        """Return True once `condition` holds, or False when only this many reserves are left of the grace period."""
+        while not condition():
+            if not self._left_s(reserves):
+                return False
+            await asyncio.sleep(_POLL_S)
+        return True

@@ -9,9 +9,8 @@ Memory safety rests on one rule: the machine releases a reservation only after `
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from segue.controller.inbox import Inbox
@@ -19,6 +18,7 @@ from segue.controller.protocol import (
     AssignmentId,
     Cancel,
     DeclineReason,
+    HandOver,
     Offer,
     OfferReply,
     Pages,
@@ -27,7 +27,6 @@ from segue.controller.protocol import (
     Tier,
 )
 from segue.controller.worker.effects import (
-    Drained,
     EmitDelta,
     EmitResult,
     Release,
@@ -43,6 +42,8 @@ from segue.controller.worker.events import (
     DrainExpired,
     DrainRequested,
     Finished,
+    HandoverDue,
+    HandOverReceived,
     LaneGranted,
     OfferReceived,
     PrefillDone,
@@ -95,8 +96,7 @@ class Interpreter:
     Attributes:
         accepted: Offers accepted since startup.
         results: Results since startup, by status.
-        drained: Set once a drain has started and no assignment is left.
-        cancelled_by_drain: Assignments cancelled because the drain's grace period ended.
+        handovers: The results of the assignments that were paused in a drain, until `finish_handovers` sends them.
     """
 
     def __init__(
@@ -111,8 +111,7 @@ class Interpreter:
     ) -> None:
         self.machine = machine
         self.results = {status.name.lower(): 0 for status in ResultStatus if status}
-        self.drained = asyncio.Event()
-        self.cancelled_by_drain = 0
+        self.handovers: dict[AssignmentId, tuple[ResponseSink, Result]] = {}
         self._engine = engine
         self._restores = restores
         self._checkpointer = checkpointer
@@ -128,7 +127,7 @@ class Interpreter:
     @property
     def idle(self) -> bool:
         """Whether no assignment, reservation or response stream is left."""
-        return not (len(self.machine) or self._admitted or self._sinks)
+        return not (len(self.machine) or self._admitted or self._sinks or self.handovers)
 
     # --- Commands ---
 
@@ -173,13 +172,31 @@ class Interpreter:
         self._inbox.feed(TunnelLost(tunnel_id))
 
     def drain(self) -> None:
-        """Decline all further offers, and set `drained` when the running assignments have ended."""
+        """Decline all further offers."""
         self._inbox.feed(DrainRequested())
-        self._heartbeats.send_soon()
+        self._heartbeats.send_now()
 
-    def expire_drain(self) -> None:
-        """Cancel the assignments that have outlived the drain's grace period."""
+    def begin_handover(self) -> None:
+        """Ask routers to move the assignments of this draining worker to other workers."""
+        self._inbox.feed(HandoverDue())
+        self._heartbeats.send_now()
+
+    def hand_over(self, message: HandOver) -> None:
+        """Pause an assignment at its router's request. Its result waits in `handovers`."""
+        self._inbox.feed(HandOverReceived(message))
+
+    def finish_handovers(self, assignments: Iterable[AssignmentId]) -> None:
+        """Advertise the cached chunks, and then send these results from `handovers`, on which routers plan again."""
+        self._heartbeats.send_now()
+        for sink, result in map(self.handovers.pop, assignments):
+            sink.send(result)
+            sink.close()
+
+    def expire_drain(self) -> int:
+        """Cancel the assignments that have outlived the drain's grace period, and return their number."""
+        before = self.results["cancelled"]
         self._inbox.feed(DrainExpired())
+        return self.results["cancelled"] - before
 
     # --- Engine events ---
 
@@ -269,9 +286,6 @@ class Interpreter:
                 self._send_result(effect.result)
             case Release():
                 self._release(effect.assignment)
-            case Drained():
-                self.cancelled_by_drain = effect.cancelled
-                self.drained.set()
 
     def _reserve(self, offer: Offer) -> ReservationMade | ReservationRefused:
         assignment, trace = offer.assignment, AssignmentTrace(offer)
@@ -304,7 +318,9 @@ class Interpreter:
         if admitted := self._admitted.get(result.assignment):
             admitted.trace.finish(result)
         sink = self._sinks.pop(result.assignment)
-        if self._held_results is not None:
+        if result.status is ResultStatus.PAUSED and self.machine.handing_over:
+            self.handovers[result.assignment] = (sink, result)
+        elif self._held_results is not None:
             self._held_results.append((sink, result))
         else:
             sink.send(result)

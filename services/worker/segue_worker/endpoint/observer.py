@@ -105,6 +105,7 @@ class Observer:
             epoch=self._machine.epoch,
             sequence=sequence,
             draining=self._machine.draining,
+            handing_over=self._machine.handing_over,
             load=self.load(),
             lanes=self.info.lanes,
             page_tokens=self.info.page_size,

@@ -177,14 +177,14 @@ class Registration:
             except grpc.aio.AioRpcError as error:
                 log.warning("cannot confirm that the bucket has the model's bundle", error=_status(error))
 
-    async def deregister(self) -> None:
+    async def deregister(self, timeout_s: float = _CALL_TIMEOUT_S) -> None:
         """Remove the endpoint without waiting for its lease to expire. A failure is only logged."""
         if self._deregistered or self._lease is None:
             return
         self._deregistered = True
         request = registration_pb2.DeregisterRequest(worker=self.worker_id, epoch=self._lease.epoch)
         try:
-            await self._stub.Deregister(request, timeout=_CALL_TIMEOUT_S)
+            await self._stub.Deregister(request, timeout=min(timeout_s, _CALL_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
             log.warning("deregistration failed; the lease will expire instead", error=_status(error))
 

@@ -67,9 +67,10 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         return pb.DrainResponse(clean=result.clean, cancelled=result.cancelled, unpublished=result.unpublished)
 
     async def FetchChunk(self, request: pb.FetchChunkRequest, context: Any) -> AsyncIterator[pb.FetchChunkResponse]:
-        async with aclosing(fetch_chunk(request, self._interpreter.machine.epoch, self._chunks)) as pieces:
-            async for piece in pieces:
-                yield piece
+        with self._drainer.serving_peer():
+            async with aclosing(fetch_chunk(request, self._interpreter.machine.epoch, self._chunks)) as pieces:
+                async for piece in pieces:
+                    yield piece
 
     def _require_registration(self) -> None:
         if not self._interpreter.machine.epoch:

@@ -264,7 +264,7 @@ def test_cancel_stops_output_at_once_and_releases_after_quiescence(stage: str, c
         driver.feed(events.CancelReceived(Cancel(ASSIGNMENT, 7)))
         assert len(driver.log) == before
         driver.feed(events.Quiesced(ASSIGNMENT))
-    assert [type(effect) for effect in driver.log[before:]] in ([effects.Release], [effects.Release, effects.Drained])
+    assert [type(effect) for effect in driver.log[before:]] == [effects.Release]
     assert driver.machine.phase(ASSIGNMENT) is Phase.GONE
     assert driver.feed(events.Quiesced(ASSIGNMENT)) == []
 
@@ -284,12 +284,12 @@ def test_cancel_of_an_earlier_attempt_does_not_affect_a_later_one() -> None:
     assert driver.machine.fence.counts["CancelReceived", WorkerFence.UNKNOWN_ASSIGNMENT] == 1
 
 
-def test_drain_completes_once_after_running_assignments_finish() -> None:
+def test_drain_lets_running_assignments_finish() -> None:
     driver = driver_in_phase("decoding")
     assert driver.feed(events.DrainRequested()) == []
     assert driver.feed(events.DrainRequested()) == []
     driver.feed(events.Finished(ASSIGNMENT, FinishReason.LENGTH))
-    assert driver.feed(events.Quiesced(ASSIGNMENT)) == [effects.Release(ASSIGNMENT), effects.Drained(0)]
+    assert driver.feed(events.Quiesced(ASSIGNMENT)) == [effects.Release(ASSIGNMENT)]
     assert driver.feed(events.DrainExpired()) == []
 
 
