@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
-from segue.controller.protocol import Pages
+from segue.controller.protocol import AssignmentId, Pages
 from segue.simulation.checks.invariants import Invariant
 
 
@@ -61,8 +61,8 @@ class PageChecker:
             raise Invariant.PAGE_SAFETY.violated(f"{operation} was released before it quiesced")
 
     def check_counts(self, pages: Pages) -> None:
-        """Check that the pool's counts leave room for the pages in use, which are neither free nor evictable."""
-        in_use = len({page for used in self._in_use.values() for page in used})
+        """Check that the pool's counts leave room for the assignments' pages. A checkpoint's may be evictable."""
+        in_use = len({page for user, used in self._in_use.items() if isinstance(user, AssignmentId) for page in used})
         if in_use > pages.total - pages.free - pages.evictable:
             raise Invariant.PAGE_SAFETY.violated(f"{in_use} pages are in use, but the pool reports {pages}")
 
