@@ -53,8 +53,9 @@ async def build(settings: WorkerSettings, service: Service) -> None:
         # vLLM chooses its batch size by the GPU, and the default limit would leave most of a batch empty.
         settings = settings.model_copy(update={"max_requests": max(settings.max_requests, 2 * engine.describe().lanes)})
     bundle = await asyncio.to_thread(_read_bundle, settings, engine.describe().folder)
-    storage = await _open_storage(settings, service, engine, catalog)
-    registration = Registration(catalog, settings.catalog, settings.worker_id or socket.gethostname(), bundle)
+    worker_id = settings.worker_id or socket.gethostname()
+    storage = await _open_storage(settings, service, engine, catalog, worker_id)
+    registration = Registration(catalog, settings.catalog, worker_id, bundle)
     mark_unready = partial(service.set_ready, "drain requested; restart the worker to serve again")
     worker = Worker(settings, engine, storage, registration, on_drain=mark_unready)
 
@@ -138,15 +139,16 @@ def _read_bundle(settings: WorkerSettings, folder: Path | None) -> Bundle:
 
 
 async def _open_storage(
-    settings: WorkerSettings, service: Service, engine: Engine, catalog: grpc.aio.Channel
+    settings: WorkerSettings, service: Service, engine: Engine, catalog: grpc.aio.Channel, worker_id: str
 ) -> KVStorage:
     if settings.engine in ("echo", "remote"):
         return NullStorage(engine)
     # Imported here so that those engines run without the S3 client.
-    from segue_worker.kv_transfer.storage import open_storage, storage_settings
+    from segue_worker.kv_transfer.settings import storage_settings
+    from segue_worker.kv_transfer.storage import open_storage
 
     storage = await open_storage(
-        storage_settings(settings, engine.describe().layout),
+        storage_settings(settings, engine.describe().layout, worker_id),
         engine=engine,
         layout=engine.describe().layout,
         fingerprint=engine.describe().model.fingerprint,

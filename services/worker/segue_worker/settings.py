@@ -138,8 +138,12 @@ class WorkerSettings(ServiceSettings):
         description="Sequence length in tokens used to divide the KV cache between full and sliding-window layers",
     )
 
-    ram_bytes: Annotated[ByteSize, LOCAL_TIERS] = Field(
-        ByteSize(512 << 20), ge=0, description="Size of the RAM tier in bytes; 0 disables it"
+    ram_bytes: Annotated[ByteSize | None, LOCAL_TIERS] = Field(
+        None,
+        ge=0,
+        description="Size of the RAM tier in bytes; 0 disables it; unset: together with the memory for transfers, "
+        "half of what the loaded engine leaves of the container's memory limit, "
+        "or without a limit 1/16 of the machine's memory",
     )
     chunk_dir: Annotated[Path | None, LOCAL_TIERS] = Field(
         None, description="Folder of the SSD tier; unset: no SSD tier"
@@ -170,29 +174,22 @@ class WorkerSettings(ServiceSettings):
         "", description="KMS key for aws:kms, in place of the store's default key"
     )
 
-    upload_concurrency: Annotated[int, TRANSFER] = Field(
-        4, ge=1, le=128, description="Maximum chunks being uploaded to the object store at once"
+    upload_concurrency: Annotated[int | None, TRANSFER] = Field(
+        None,
+        ge=1,
+        le=128,
+        description="Maximum chunks being uploaded to the object store at once; "
+        "unset: half the cores, from 4 to 16, and fewer for very large chunks",
     )
     upload_bytes_per_s: Annotated[ByteSize, TRANSFER] = Field(
         ByteSize(0), ge=0, description="Maximum average bytes uploaded per second, except during a drain; 0: no limit"
     )
-    fetch_concurrency: Annotated[int, TRANSFER] = Field(
-        4,
+    fetch_concurrency: Annotated[int | None, TRANSFER] = Field(
+        None,
         ge=1,
         le=128,
-        description="Maximum chunk objects being read at once from peers and S3, and as many from RAM and SSD",
-    )
-    staging_bytes: Annotated[ByteSize | None, TRANSFER] = Field(
-        None,
-        ge=0,
-        description="Maximum bytes of host memory for checkpoints being captured or uploaded; "
-        "unset: upload_concurrency + 4 chunks, or recurrent states if those are larger, and at least 256 MiB",
-    )
-    fetch_bytes: Annotated[ByteSize | None, TRANSFER] = Field(
-        None,
-        ge=1 << 20,
-        description="Maximum bytes of host memory for fetched chunks waiting to be copied to the device; "
-        "unset: fetch_concurrency + 1 chunks and one recurrent state, and at least 256 MiB",
+        description="Maximum chunk objects being read at once from each of the SSD, peers and S3; "
+        "unset: the cores, from 4 to 16, and fewer for very large chunks",
     )
     min_hedge_delay_ms: Annotated[float, TRANSFER] = Field(
         100.0,

@@ -1,12 +1,13 @@
 """The interface of a storage tier for KV cache chunks.
 
-A `Source` can be read, and a `StorageTier` can also be written. Every implementation guarantees the following, which
-tests/libs/chunks/tiers/test_conformance.py checks:
+A `Source` can be read into the RAM tier, and a `StorageTier` can also be written. Every implementation guarantees the
+following, which tests/libs/chunks/tiers/test_conformance.py checks:
 
 - Methods are blocking and thread-safe.
 - A call returns or raises a `TierError` within `timeout_s`, plus at most one stalled system call.
 - Writes are atomic: a concurrent read sees the whole object or none of it.
-- Reads return unchecked bytes. Use `segue.chunks.verification.open_verified` to get bytes that are safe to use.
+- Nothing writes to a buffer after its read has returned or raised.
+- Reads deliver unchecked bytes. Use `segue.chunks.verification.read_into_ram` to get bytes that are safe to use.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from segue.chunks.cost import CostMeter
+from segue.chunks.errors import SizeMismatchError
 from segue.continuation.errors import ObjectError
 from segue.continuation.hashing import Tokens
 from segue.continuation.keys import ObjectKey
@@ -28,6 +30,9 @@ from segue.continuation.objects import object_key
 
 Parts = Sequence[memoryview]
 """An object's bytes as consecutive C-contiguous buffers, so that writing needs no concatenation."""
+
+ANY_CONTENT = "0" * 64
+"""A content id that asks a peer for whichever copy of an object it has."""
 
 
 class TierKind(enum.Enum):
@@ -81,21 +86,15 @@ class ExpectedObject:
 
 
 class Transfer(threading.Event):
-    """A handle for cancelling a read and following its progress from another thread.
+    """A handle for cancelling a read from another thread.
 
-    Setting the event makes the read raise `AbortedError`. `received_bytes` stays valid after a failure or cancellation.
+    Setting the event makes the read raise `AbortedError`.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self.received_bytes = 0
         self._callbacks: list[Callable[[], object]] = []
         self._lock = threading.Lock()
-
-    def add_received(self, count: int) -> None:
-        """Record that `count` more bytes have arrived."""
-        with self._lock:
-            self.received_bytes += count
 
     def set(self) -> None:
         """Cancel the read. Idempotent."""
@@ -119,58 +118,26 @@ class Transfer(threading.Event):
                 self._callbacks.remove(callback)
 
 
-class ObjectBuffer(Protocol):
-    """An object's bytes, which stay valid and unchanged until `release`, even if the object is removed."""
-
-    @property
-    def data(self) -> memoryview: ...
-
-    @property
-    def verified(self) -> bool:
-        """Whether these bytes already passed verification in this process."""
-        ...
-
-    def mark_verified(self) -> None:
-        """Record that the bytes passed verification."""
-        ...
-
-    def release(self) -> None:
-        """Allow the tier to evict the bytes. Idempotent."""
-        ...
-
-
-class OwnedBuffer:
-    """An `ObjectBuffer` for downloaded bytes, which belong to the reader alone."""
-
-    def __init__(self, data: memoryview) -> None:
-        self.data = data
-        self.verified = False
-
-    def mark_verified(self) -> None:
-        self.verified = True
-
-    def release(self) -> None:
-        """Drop this reference to the bytes, because the buffer object may outlive its share of a memory budget."""
-        self.data = memoryview(b"")
-
-
 class Source(Protocol):
     """A place from which objects can be read."""
 
     @property
     def kind(self) -> TierKind: ...
 
-    def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
-        """Return an object's bytes. The caller must release the buffer.
+    def read_into(
+        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
+    ) -> ObjectKey:
+        """Fill a buffer with an object's bytes, and return its key, which differs from `key` only for `ANY_CONTENT`.
 
         Args:
             key: The object to read.
-            size: Expected size in bytes. Remote tiers allocate and enforce it, and local tiers ignore it.
+            buffer: Writable bytes of the object's expected size.
             timeout_s: Time limit for the whole call.
             abort: Lets another thread cancel the read.
 
         Raises:
             MissingObjectError: If the tier does not have the object.
+            SizeMismatchError: If the object has another size.
         """
         ...
 
@@ -178,13 +145,13 @@ class Source(Protocol):
         """Describe an object, or return None if the tier does not have it."""
         ...
 
-    def reject(self, key: ObjectKey, error: ObjectError) -> None:
-        """Report that an object failed verification. Local tiers stop serving it, and remote tiers only count it."""
+    def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
+        """Report that an object failed verification."""
         ...
 
     @property
     def meter(self) -> CostMeter:
-        """The tier's read cost estimate, which `open_verified` updates."""
+        """The tier's read cost estimate, which `read_into_ram` updates."""
         ...
 
     def close(self) -> None:
@@ -206,7 +173,7 @@ class StorageTier(Source, Protocol):
         ...
 
     def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
-        """Delete an object if it exists. Buffers that readers hold stay valid."""
+        """Delete an object if it exists. Reads in progress may still succeed."""
         ...
 
 

@@ -14,19 +14,15 @@ from segue.chunks.tiers.eviction import EvictionOrder
 from segue.chunks.tiers.metrics import Occupancy
 from segue.continuation.keys import ObjectKey
 
-ChangeStamp = tuple[int, int, int]
-"""Detects changed bytes cheaply: (inode, size, mtime in ns) for a file, and (0, size, checksum) in RAM."""
-
 
 @dataclass(slots=True)
 class Entry:
-    """A cached object. `verified_stamp` is the stamp that its bytes had when they passed verification."""
+    """A cached object."""
 
     key: ObjectKey
     size: int
     readers: int = 0
     removed: bool = False
-    verified_stamp: ChangeStamp | None = None
 
 
 class CacheIndex:
@@ -83,11 +79,11 @@ class CacheIndex:
         self._order.add(key, size, time.monotonic() - idle_s)
         return entry
 
-    def borrow(self, entry: Entry) -> None:
-        """Protect an entry from eviction until `release`, and count the use."""
+    def borrow(self, entry: Entry, *, is_use: bool = True) -> None:
+        """Protect an entry from eviction until `release`. Entries with more uses stay longer."""
         self._readers += 1
         entry.readers += 1
-        self._order.protect(entry.key)
+        self._order.protect(entry.key, is_use=is_use)
 
     def release(self, entry: Entry) -> bool:
         """End a read. Return True if the entry was removed meanwhile and the caller must now `free` it."""
@@ -130,9 +126,13 @@ class CacheIndex:
         if key is None:
             return None
         entry = self._entries[key]
+        self.evict(entry)
+        return entry
+
+    def evict(self, entry: Entry) -> None:
+        """Remove an entry that has no readers, and count that as an eviction. The caller must `free` it."""
         self._evictions += 1
         self.remove(entry)
-        return entry
 
 
 def _chunk_id(key: ObjectKey) -> tuple[str, str, str, str]:

@@ -92,11 +92,11 @@ class EvictionOrder:
         tenant.size += size
         self.unprotect(key, used_at)
 
-    def protect(self, key: ObjectKey) -> None:
-        """Count a use, and exempt the object from eviction. It still counts against its tenant's share."""
+    def protect(self, key: ObjectKey, *, is_use: bool = True) -> None:
+        """Exempt an object from eviction, usually for a use. It still counts against its tenant's share."""
         tenant = self._tenants[key.owner]
         usage = tenant.objects[key]
-        usage.uses = min(_MAX_USES, usage.uses + 1)
+        usage.uses = min(_MAX_USES, usage.uses + is_use)
         tenant.evictable.discard(key)
         self._rank_tenant(key.owner)
 

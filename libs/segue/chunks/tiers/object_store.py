@@ -20,8 +20,6 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import TypeVar
 
-import numpy as np
-
 from segue.backoff import Backoff
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.chunks.errors import (
@@ -36,7 +34,7 @@ from segue.chunks.errors import (
     TierTimeoutError,
     UnreachableError,
 )
-from segue.chunks.tiers.base import ObjectBuffer, OwnedBuffer, Parts, StoredObject, TierKind, Transfer
+from segue.chunks.tiers.base import Parts, StoredObject, TierKind, Transfer
 from segue.chunks.tiers.metrics import TierCounts
 from segue.continuation.errors import ObjectError
 from segue.continuation.keys import ObjectKey
@@ -160,13 +158,16 @@ class ObjectStoreTier:
             operation = _Operation(f"read of {key}", timeout_s)
             for _ in range(2):
                 with self.meter.reading() as read:
-                    read.bytes = self._read(key, size, operation).nbytes
+                    self._read(key, memoryview(bytearray(size)), operation)
+                    read.bytes = size
 
-    def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
-        """Download an object into a new buffer. Raises `SizeMismatchError` unless it is `size` bytes long."""
-        data = self._read(key.text, size, _Operation(f"read of {key.text}", timeout_s, abort))
-        self.counts.record_read(size)
-        return OwnedBuffer(data)
+    def read_into(
+        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
+    ) -> ObjectKey:
+        """Download an object. Raises `SizeMismatchError` unless it is as long as the buffer."""
+        self._read(key.text, buffer, _Operation(f"read of {key.text}", timeout_s, abort))
+        self.counts.record_read(buffer.nbytes)
+        return key
 
     def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
         """Return the object's size and ETag, or None if it does not exist."""
@@ -184,7 +185,7 @@ class ObjectStoreTier:
         """Delete an object if it exists."""
         self._request(_Operation(f"removal of {key.text}", timeout_s), lambda: self._client.remove(key.text))
 
-    def reject(self, key: ObjectKey, error: ObjectError) -> None:
+    def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
         """Count a corrupt object. Deleting it is left to the catalog's garbage collector."""
         self.counts.errors["corrupt"] += 1
 
@@ -195,9 +196,9 @@ class ObjectStoreTier:
         self._writers.shutdown(wait=True, cancel_futures=True)
         self._client.close()
 
-    def _read(self, key: str, size: int, operation: _Operation) -> memoryview:
+    def _read(self, key: str, buffer: memoryview, operation: _Operation) -> None:
         self._check_open()
-        buffer = np.empty(size, np.uint8).data
+        size = buffer.nbytes
         # Equal ranges avoid spending a request on a small remainder.
         num_ranges = min(max(1, round(size / self._range_bytes)), MAX_RANGES)
         bounds = [size * index // num_ranges for index in range(num_ranges + 1)]
@@ -207,7 +208,6 @@ class ObjectStoreTier:
 
         jobs = [partial(read_with_retries, start, end) for start, end in itertools.pairwise(bounds)]
         operation.run_parallel(self._readers, jobs)
-        return buffer
 
     def _read_range(self, key: str, buffer: memoryview, start: int, end: int, operation: _Operation) -> None:
         """Fill `buffer[start:end]` with the same range of the object, in one request."""
@@ -229,7 +229,6 @@ class ObjectStoreTier:
                     raise UnreachableError(f"{key} was cut off after {offset} of {size} bytes", remedy="retry")
                 buffer[offset : offset + len(block)] = block
                 offset += len(block)
-                operation.transfer.add_received(len(block))
 
     def _stat(self, key: str, timeout_s: float) -> StoredObject | None:
         stat = self._request(_Operation(f"stat of {key}", timeout_s), lambda: self._client.stat(key))

@@ -14,10 +14,10 @@ import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import grpc
-import numpy as np
 
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.chunks.errors import (
@@ -32,8 +32,7 @@ from segue.chunks.errors import (
     TierTimeoutError,
     UnreachableError,
 )
-from segue.chunks.gate import ByteGate
-from segue.chunks.tiers.base import ObjectBuffer, OwnedBuffer, StoredObject, TierKind, Transfer
+from segue.chunks.tiers.base import ANY_CONTENT, StoredObject, TierKind, Transfer
 from segue.chunks.tiers.metrics import TierCounts
 from segue.continuation.errors import ObjectError
 from segue.continuation.keys import ObjectKey
@@ -63,19 +62,12 @@ class _Connection:
 class PeerClient:
     """The gRPC client for all peers. Create it on the event loop that will run its calls.
 
-    Args:
-        open_channel: Opens a channel to HOST:PORT.
-        max_calls: Maximum number of concurrent fetches.
-        limit: Maximum total bytes of the objects being fetched.
+    `open_channel` opens a channel to HOST:PORT.
     """
 
-    def __init__(
-        self, open_channel: Callable[[str], grpc.aio.Channel], *, max_calls: int = 8, limit: int = 128 << 20
-    ) -> None:
+    def __init__(self, open_channel: Callable[[str], grpc.aio.Channel]) -> None:
         self._open_channel = open_channel
         self._loop = asyncio.get_running_loop()
-        self._slots = asyncio.Semaphore(max_calls)
-        self._gate = ByteGate(limit)
         self._connections: dict[str, _Connection] = {}  # By address, least recently used first.
         self._closed = False
         self.meter = CostMeter(_INITIAL_COST)
@@ -91,24 +83,15 @@ class PeerClient:
         if await self.stat(peer, _PROBE_KEY, timeout_s) is None:
             self.meter.observe(1, (time.monotonic() - started) * 1e3)
 
-    async def fetch(
-        self, peer: Peer, key: ObjectKey, size: int, timeout_s: float, transfer: Transfer | None
-    ) -> memoryview:
-        """Download an object. The timeout includes waiting for the limits. May raise `TierError`."""
-        operation = f"read of {key.text} from {peer.address}"
-        async with _timeout(timeout_s, operation), self._slots:
-            await self._gate.acquire(size)
-            try:
-                data = await self._receive(peer, key, size, timeout_s, transfer)
-            finally:
-                self._gate.release(size)
-        self.counts.record_read(size)
-        return data
+    async def fetch(self, peer: Peer, key: ObjectKey, buffer: memoryview, timeout_s: float) -> ObjectKey:
+        """Download an object into `buffer`, and return its key. May raise `TierError`."""
+        async with _timeout(timeout_s, f"read of {key.text} from {peer.address}"):
+            key = await self._receive(peer, key, buffer, timeout_s)
+        self.counts.record_read(buffer.nbytes)
+        return key
 
-    async def _receive(
-        self, peer: Peer, key: ObjectKey, size: int, timeout_s: float, transfer: Transfer | None
-    ) -> memoryview:
-        buffer = np.empty(size, np.uint8).data
+    async def _receive(self, peer: Peer, key: ObjectKey, buffer: memoryview, timeout_s: float) -> ObjectKey:
+        size, content = buffer.nbytes, key.content_id
         offset = 0
         with self._stub(peer) as stub:
             call = stub.FetchChunk(_request(peer, key), timeout=timeout_s)
@@ -127,8 +110,7 @@ class PeerClient:
                         )
                     buffer[offset : offset + count] = piece.data
                     offset += count
-                    if transfer is not None:
-                        transfer.add_received(count)
+                    content = piece.content_id or content
             except grpc.aio.AioRpcError as error:
                 raise self._translate_error(error, peer, key) from error
             finally:
@@ -137,7 +119,7 @@ class PeerClient:
             raise UnreachableError(
                 f"{peer.address} ended {key.text} after {offset} of {size} bytes", remedy="try another tier"
             )
-        return buffer
+        return replace(key, content_id=content)
 
     async def stat(self, peer: Peer, key: ObjectKey, timeout_s: float) -> StoredObject | None:
         """Return an object's size by fetching its first byte, or None if the peer does not have it."""
@@ -238,20 +220,21 @@ class Peer:
         """The cost estimate shared by all peers. Hedged reads deal with an individual slow peer."""
         return self._client.meter
 
-    def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
-        """Download an object into a new buffer."""
+    def read_into(
+        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
+    ) -> ObjectKey:
+        """Download an object, or with `ANY_CONTENT` any copy of it."""
         self._check_open()
         operation = f"read of {key.text} from {self.address}"
         if abort is not None and abort.is_set():
             raise AbortedError(f"{operation} was cancelled")
         try:
-            data = self._client.run_blocking(
-                lambda: self._client.fetch(self, key, size, timeout_s, abort), timeout_s, operation, abort
+            return self._client.run_blocking(
+                lambda: self._client.fetch(self, key, buffer, timeout_s), timeout_s, operation, abort
             )
         except TierTimeoutError:
             self._client.counts.errors["timeout"] += 1
             raise
-        return OwnedBuffer(data)
 
     def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
         """Return the object's size, or None if the peer does not have it."""
@@ -259,7 +242,7 @@ class Peer:
         operation = f"stat of {key.text} at {self.address}"
         return self._client.run_blocking(lambda: self._client.stat(self, key, timeout_s), timeout_s, operation, None)
 
-    def reject(self, key: ObjectKey, error: ObjectError) -> None:
+    def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
         """Count a corrupt object. The peer discards its copy when it next verifies it."""
         self._client.counts.errors["corrupt"] += 1
 
@@ -295,5 +278,5 @@ def _request(peer: Peer, key: ObjectKey) -> pb.FetchChunkRequest:
         owner=key.owner,
         hash=key.hash,
         group=key.group,
-        content_id=key.content_id,
+        content_id="" if key.content_id == ANY_CONTENT else key.content_id,
     )

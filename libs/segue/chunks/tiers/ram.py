@@ -1,10 +1,10 @@
-"""The RAM tier: recently used KV cache chunks in the worker's host memory.
+"""The RAM tier: KV cache objects in the host memory that the engine copies from and to.
 
-Each object is one buffer, which readers borrow without copying. The capacity is exact: it also covers copies in
-progress and removed objects that are still being read.
+Every object passes through this tier. A writer takes an `Allocation`, fills it from the device or another tier, hashes
+it and commits it. Readers then borrow the object where it lies, and trust it: bytes are verified only on their way in.
 
-Memory has no modification time, so a 64-bit checksum detects changes to verified bytes. It is recomputed on each read,
-which is much cheaper than BLAKE3, and a mismatch triggers full verification.
+The memory is larger than the tier's capacity. The surplus lets transfers go on while everything else is borrowed, and
+leaves holes for objects of unusual size. Objects beyond the capacity are evicted as soon as they are released.
 """
 
 from __future__ import annotations
@@ -12,58 +12,68 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-
-import numpy as np
+from dataclasses import dataclass
+from typing import Self
 
 from segue.chunks.cost import CostMeter, ReadCost
-from segue.chunks.errors import AbortedError, MissingObjectError, TierClosedError, TierFullError, TierTimeoutError
-from segue.chunks.tiers.base import ObjectBuffer, Parts, StoredObject, TierKind, Transfer, size_of
-from segue.chunks.tiers.cache_index import CacheIndex, ChangeStamp, Entry
+from segue.chunks.errors import TierClosedError, TierFullError
+from segue.chunks.tiers.base import TierKind
+from segue.chunks.tiers.cache_index import CacheIndex, Entry
 from segue.chunks.tiers.eviction import EvictionOrder
+from segue.chunks.tiers.extents import Extents
 from segue.chunks.tiers.metrics import Occupancy, TierCounts
-from segue.continuation.errors import ObjectError
 from segue.continuation.keys import ObjectKey
+from segue.continuation.objects import ObjectView
 
-_INITIAL_COST = ReadCost(latency_ms=0.05, bytes_per_ms=5_000_000)
+# Borrowing moves no bytes, so there is nothing to measure.
+_BORROW_COST = ReadCost(latency_ms=0.05, bytes_per_ms=1e9, samples=1)
 _DEFAULT_RELOAD_COST = ReadCost(latency_ms=1.0, bytes_per_ms=500_000)
-_WORD_BYTES = 8
 # RAM holds few prompts, so the tenants that are active now must not have to share it with all of today's.
 _SHARE_HALF_LIFE_S = 600.0
 
 
+@dataclass(frozen=True, slots=True)
+class _Object:
+    entry: Entry
+    offset: int
+    view: ObjectView
+
+
 class RamTier:
-    """A `StorageTier` in host memory. The callbacks run on the calling thread, outside the tier's lock.
+    """Objects in one block of memory. Thread-safe, and only `allocate` can block.
 
     Args:
-        cap: Capacity in bytes.
+        memory: Page-aligned, writable bytes, which the tier alone divides.
+        cap: Bytes to keep of the objects that are not borrowed.
         reload_ms: Predicts the time to fetch an evicted object of a given size again. It sets the eviction order.
-        on_added: Called after an object is stored.
-        on_removed: Called after an object is evicted, removed or rejected.
+        on_changed: Told whether an object is present, after it has come or gone. It runs under the tier's lock.
     """
 
     kind = TierKind.RAM
 
     def __init__(
         self,
+        memory: memoryview,
         cap: int,
         *,
         reload_ms: Callable[[int], float] = _DEFAULT_RELOAD_COST.predict_ms,
-        on_added: Callable[[ObjectKey], None] = lambda key: None,
-        on_removed: Callable[[ObjectKey], None] = lambda key: None,
+        on_changed: Callable[[ObjectKey, bool], None] = lambda key, present: None,
     ) -> None:
-        self._index = CacheIndex(cap, EvictionOrder(reload_ms, _SHARE_HALF_LIFE_S))
-        self._data: dict[ObjectKey, memoryview] = {}
-        self._on_added, self._on_removed = on_added, on_removed
-        self.meter = CostMeter(_INITIAL_COST)
-        self._lock = threading.Lock()
-        self._copy_finished = threading.Condition(self._lock)
-        self._copying: set[ObjectKey] = set()
-        self._closed = False
+        self.meter = CostMeter(_BORROW_COST)
         self.counts = TierCounts()
+        self._memory = memory
+        self._extents = Extents(memory.nbytes)
+        self._index = CacheIndex(cap, EvictionOrder(reload_ms, _SHARE_HALF_LIFE_S))
+        self._by_key: dict[ObjectKey, _Object] = {}
+        self._by_offset: dict[int, _Object] = {}
+        self._on_changed = on_changed
+        self._lock = threading.Lock()
+        self._released = threading.Condition(self._lock)
+        self._closed = False
 
     @property
     def used(self) -> int:
-        """Bytes counted against the cap."""
+        """Bytes of objects and allocations."""
         return self._index.used
 
     @property
@@ -76,221 +86,169 @@ class RamTier:
     def objects(self) -> tuple[ObjectKey, ...]:
         """Return the keys of all stored objects."""
         with self._lock:
-            return tuple(entry.key for entry in self._index)
+            return tuple(self._by_key)
 
     def find(self, fingerprint: str, owner: str, chunk_hash: str, group: str) -> tuple[ObjectKey, ...]:
         """Return the keys stored for one layer group of a chunk, with any content id."""
         with self._lock:
             return self._index.find(fingerprint, owner, chunk_hash, group)
 
-    def holds(self, key: ObjectKey) -> bool:
-        """Return whether the object is stored."""
+    def borrow(self, key: ObjectKey, *, is_use: bool = True) -> BorrowedObject | None:
+        """Return an object, or None if it is not stored. A copy to another tier does not count as a use."""
         with self._lock:
-            return key in self._index
+            if (stored := self._by_key.get(key)) is None:
+                return None
+            if is_use:
+                self.counts.record_read(stored.entry.size)
+            return self._borrow(stored, is_use=is_use)
 
-    def peek(self, key: ObjectKey) -> memoryview | None:
-        """Return an object's unverified bytes, or None, without borrowing them or counting a use."""
-        with self._lock:
-            return self._data.get(key)
-
-    def probe(self, size: int = 8 << 20) -> None:
-        """Measure memory read speed to initialize the cost estimate."""
-        data = np.ones(size, np.uint8).data
-        for count in (4096, size):
-            started = time.monotonic()
-            _checksum(data[:count])
-            self.meter.observe(count, (time.monotonic() - started) * 1e3)
-
-    def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
-        """Borrow an object's buffer without copying it."""
-        if abort is not None and abort.is_set():
-            raise AbortedError(f"read of {key.text} was cancelled")
-        with self._lock:
-            self._check_open()
-            entry = self._index.get(key)
-            if entry is None:
-                raise MissingObjectError(f"{key.text} is not in host memory", remedy="try another tier")
-            self._index.borrow(entry)
-            data = self._data[key]
-            self.counts.record_read(data.nbytes)
-        if abort is not None:
-            abort.add_received(data.nbytes)
-        return _BorrowedBuffer(self, entry, data)
-
-    def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
-        """Return the object's size, or None if it is not stored."""
-        with self._lock:
-            self._check_open()
-            entry = self._index.get(key)
-            return None if entry is None else StoredObject(entry.size)
-
-    def _release(self, entry: Entry) -> None:
-        with self._lock:
-            if self._index.release(entry):
-                self._index.free(entry)
-
-    def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
-        """Copy an object into the tier unless it is already stored."""
-        size = size_of(parts)
-        with self._lock:
-            if not self._copy_finished.wait_for(lambda: key not in self._copying, timeout_s):
-                raise TierTimeoutError(f"{key.text} is being copied by another thread", remedy="try again")
-            existing, removed, refusal = self._make_room(key, size)
-            if existing is None and refusal is None:
-                self._index.reserve(size)
-                self._copying.add(key)
-        self._notify_removed(removed)
-        if refusal is not None:
-            raise refusal
-        if existing is not None:
-            return existing
-        data: memoryview | None = None
-        try:
-            data = _concatenate(parts, size)
-        finally:
-            with self._lock:
-                self._index.unreserve(size)
-                self._copying.discard(key)
-                self._copy_finished.notify_all()
-                if data is not None and not self._closed:
-                    self._add(key, data, None)
-        self._on_added(key)
-        return StoredObject(size, created=True)
-
-    def adopt(self, key: ObjectKey, data: memoryview, *, verified: bool) -> StoredObject:
-        """Store a buffer without copying it.
-
-        Args:
-            key: The object's key.
-            data: The whole object. The caller must not modify it afterwards.
-            verified: Whether the caller has already hashed these bytes, so that readers need not.
+    def allocate(self, size: int, *, timeout_s: float) -> Allocation:
+        """Set aside `size` contiguous bytes, evicting objects as necessary.
 
         Raises:
-            TierFullError: If eviction cannot make room.
+            TierFullError: If borrowed objects and other allocations leave no room within `timeout_s`.
+            TierClosedError: If the tier is closed.
         """
-        stamp = (0, data.nbytes, _checksum(data)) if verified else None
+        deadline = time.monotonic() + timeout_s
         with self._lock:
-            existing, removed, refusal = self._make_room(key, data.nbytes)
-            if key in self._copying:
-                existing = StoredObject(data.nbytes)
-            if existing is None and refusal is None:
-                self._add(key, data, stamp)
-        self._notify_removed(removed)
-        if refusal is not None:
-            raise refusal
-        if existing is not None:
-            return existing
-        self._on_added(key)
-        return StoredObject(data.nbytes, created=True)
+            while (offset := self._make_room(size)) is None:
+                if not self._released.wait(deadline - time.monotonic()):
+                    self.counts.errors["full"] += 1
+                    raise TierFullError(
+                        f"transfers leave no room for {size} bytes in {self._memory.nbytes} bytes of host memory",
+                        remedy="raise the setting ram_bytes",
+                    )
+            self._index.reserve(size)
+        return Allocation(self, offset, self._memory[offset : offset + size])
 
-    def _make_room(self, key: ObjectKey, size: int) -> tuple[StoredObject | None, list[Entry], TierFullError | None]:
-        """Evict until a new object fits.
-
-        Returns:
-            The existing object if there is one, the evicted entries, and an error if space is still short. The caller
-            raises that error after it has released the lock and reported the evictions.
-        """
-        self._check_open()
-        entry = self._index.get(key)
-        if entry is not None:
-            return StoredObject(entry.size), [], None
-        removed: list[Entry] = []
-        while size <= self.cap < self.used + size and (victim := self._index.pop_victim()) is not None:
-            self._free(victim)
-            removed.append(victim)
-        if self.used + size <= self.cap:
-            return None, removed, None
-        self.counts.errors["full"] += 1
-        return (
-            None,
-            removed,
-            TierFullError(
-                f"host memory has no room for {size} bytes of {key.text} ({self.used} of {self.cap} used)",
-                remedy="raise the setting ram_bytes",
-            ),
-        )
-
-    def _add(self, key: ObjectKey, data: memoryview, stamp: ChangeStamp | None) -> None:
-        entry = self._index.add(key, data.nbytes)
-        entry.verified_stamp = stamp
-        self._data[key] = data
-        self.counts.record_write(data.nbytes)
-
-    def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
-        """Remove an object if it is stored."""
-        self._remove(key)
-
-    def reject(self, key: ObjectKey, error: ObjectError) -> None:
-        """Drop a corrupt object. Current readers keep their buffers."""
-        self._remove(key, corrupt=True)
-
-    def _remove(self, key: ObjectKey, *, corrupt: bool = False) -> None:
+    def remove(self, key: ObjectKey) -> None:
+        """Remove an object if it is stored. Its borrowers keep their bytes."""
         with self._lock:
-            entry = self._index.get(key)
-            if entry is None:
-                return
-            self.counts.errors["corrupt"] += corrupt
-            if self._index.remove(entry):
-                self._free(entry)
-            else:
-                self._data.pop(key, None)
-        self._notify_removed([entry])
-
-    def _free(self, entry: Entry) -> None:
-        """Free a removed entry that has no readers."""
-        if entry.key not in self._index:
-            self._data.pop(entry.key, None)
-        self._index.free(entry)
-
-    def _notify_removed(self, removed: list[Entry]) -> None:
-        for entry in removed:
-            self._on_removed(entry.key)
-
-    def _check_open(self) -> None:
-        if self._closed:
-            raise TierClosedError("the RAM tier is closed")
+            if (stored := self._by_key.get(key)) is not None:
+                self._index.remove(stored.entry)
+                self._forget(stored)
 
     def close(self) -> None:
-        """Drop all objects. Borrowed buffers stay valid until they are released."""
+        """Refuse further allocations. Borrowed objects stay valid."""
         with self._lock:
             self._closed = True
-            for entry in list(self._index):
-                if self._index.remove(entry):
-                    self._free(entry)
-            self._data.clear()
+            self._released.notify_all()
+
+    def _make_room(self, size: int) -> int | None:
+        if self._closed:
+            raise TierClosedError("the RAM tier is closed")
+        if size <= self.cap:  # A larger object only passes through, and must not empty the tier.
+            self._evict_down_to(self.cap - size)
+        if (offset := self._extents.take(size)) is not None:
+            return offset
+        for neighbour in self._extents.in_the_way(size, self._is_evictable):
+            self._evict(self._by_offset[neighbour])
+        return self._extents.take(size)
+
+    def _is_evictable(self, offset: int) -> bool:
+        return offset in self._by_offset and not self._by_offset[offset].entry.readers
+
+    def _evict_down_to(self, limit: int) -> None:
+        while self.used > limit and (victim := self._index.pop_victim()) is not None:
+            self._forget(self._by_key[victim.key])
+
+    def _evict(self, stored: _Object) -> None:
+        self._index.evict(stored.entry)
+        self._forget(stored)
+
+    def _forget(self, stored: _Object) -> None:
+        """Finish the removal of an object that has left the index."""
+        del self._by_key[stored.entry.key]
+        self._on_changed(stored.entry.key, False)
+        if not stored.entry.readers:
+            self._free(stored)
+
+    def _free(self, stored: _Object) -> None:
+        del self._by_offset[stored.offset]
+        self._index.free(stored.entry)
+        self._extents.free(stored.offset)
+        self._released.notify_all()
+
+    def _borrow(self, stored: _Object, *, is_use: bool) -> BorrowedObject:
+        self._index.borrow(stored.entry, is_use=is_use)
+        return BorrowedObject(self, stored)
+
+    def _release(self, stored: _Object) -> None:
+        entry = stored.entry
+        with self._lock:
+            if self._index.release(entry):
+                self._free(stored)
+            elif not entry.readers:
+                if entry.size > self.cap:
+                    self._evict(stored)
+                self._evict_down_to(self.cap)
+                self._released.notify_all()
+
+    def _commit(self, offset: int, key: ObjectKey, view: ObjectView) -> BorrowedObject:
+        size = view.data.nbytes
+        with self._lock:
+            self._index.unreserve(size)
+            if (stored := self._by_key.get(key)) is None:
+                stored = _Object(self._index.add(key, size), offset, view)
+                self._by_key[key] = self._by_offset[offset] = stored
+                self.counts.record_write(size)
+                self._on_changed(key, True)
+            else:
+                self._extents.free(offset)
+                self._released.notify_all()
+            return self._borrow(stored, is_use=False)
+
+    def _discard(self, offset: int, size: int) -> None:
+        with self._lock:
+            self._index.unreserve(size)
+            self._extents.free(offset)
+            self._released.notify_all()
 
 
-class _BorrowedBuffer:
-    """An `ObjectBuffer` that protects its object from eviction until it is released."""
+class Allocation:
+    """Memory for one object, in `data`. As a context manager, it frees the memory unless the object was committed."""
 
-    def __init__(self, tier: RamTier, entry: Entry, data: memoryview) -> None:
-        self._tier, self._entry, self.data = tier, entry, data
+    def __init__(self, tier: RamTier, offset: int, data: memoryview) -> None:
+        self.data = data
+        self._tier, self._offset, self._size = tier, offset, data.nbytes
+        self._committed = False
+
+    def commit(self, key: ObjectKey, view: ObjectView) -> BorrowedObject:
+        """Store the object that `view` shows in `data`, whose hash is `key.content_id`, unless it is stored already."""
+        self._committed = True
+        return self._tier._commit(self._offset, key, view)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        if not self._committed:
+            self._tier._discard(self._offset, self._size)
+
+
+class BorrowedObject:
+    """A verified object, whose bytes stay in place until `release` or the end of a `with` block.
+
+    Attributes:
+        view: The object's tensors. All borrowers share the view, so none may write to it or release it.
+    """
+
+    def __init__(self, tier: RamTier, stored: _Object) -> None:
+        self.key, self.view = stored.entry.key, stored.view
+        self._tier, self._stored = tier, stored
         self._released = threading.Lock()
 
     @property
-    def verified(self) -> bool:
-        stamp = self._entry.verified_stamp
-        return stamp is not None and stamp == (0, self.data.nbytes, _checksum(self.data))
-
-    def mark_verified(self) -> None:
-        self._entry.verified_stamp = (0, self.data.nbytes, _checksum(self.data))
+    def size(self) -> int:
+        return self._stored.entry.size
 
     def release(self) -> None:
+        """Allow the tier to reuse the memory. Idempotent."""
         if self._released.acquire(blocking=False):
-            self._tier._release(self._entry)
+            self._tier._release(self._stored)
 
+    def __enter__(self) -> Self:
+        return self
 
-def _concatenate(parts: Parts, size: int) -> memoryview:
-    data = np.empty(size, np.uint8).data
-    offset = 0
-    for part in parts:
-        data[offset : offset + part.nbytes] = part.cast("B")
-        offset += part.nbytes
-    return data
-
-
-def _checksum(data: memoryview) -> int:
-    """Sum the bytes as 64-bit words, modulo 2^64. Any single flipped bit changes the result."""
-    aligned_bytes = data.nbytes // _WORD_BYTES * _WORD_BYTES
-    words = int(np.frombuffer(data[:aligned_bytes], np.uint64).sum(dtype=np.uint64)) if aligned_bytes else 0
-    return (words + int.from_bytes(data[aligned_bytes:], "little")) % (1 << 64)
+    def __exit__(self, *exc_info: object) -> None:
+        self.release()

@@ -1,6 +1,6 @@
 """The SSD tier: KV cache chunks as files in the worker's chunk directory.
 
-A read borrows and memory-maps the file, which protects it from eviction. A write evicts other files until
+A read borrows the file, which protects it from eviction. A write evicts other files until
 it fits both the tier's capacity and the file system's free space. If it cannot fit, it is refused. Files that fail
 verification are set aside for inspection.
 
@@ -24,15 +24,16 @@ from segue.chunks.errors import (
     AbortedError,
     DirectoryError,
     MissingObjectError,
+    SizeMismatchError,
     TierClosedError,
     TierFullError,
     TierTimeoutError,
 )
-from segue.chunks.tiers.base import ObjectBuffer, Parts, StoredObject, TierKind, Transfer, size_of
+from segue.chunks.tiers.base import Parts, StoredObject, TierKind, Transfer, size_of
 from segue.chunks.tiers.cache_index import CacheIndex, Entry
 from segue.chunks.tiers.eviction import EvictionOrder
 from segue.chunks.tiers.metrics import Occupancy, TierCounts
-from segue.chunks.tiers.ssd_files import DirectoryFiles, MappedFile, drop_page_cache, read_and_discard, sync_folder
+from segue.chunks.tiers.ssd_files import DirectoryFiles, drop_page_cache, read_and_discard, sync_folder
 from segue.continuation.errors import ObjectError
 from segue.continuation.keys import ObjectKey
 
@@ -54,8 +55,7 @@ class SsdTier:
         cap: Capacity in bytes, including writes in progress.
         keep_free: Bytes of the file system to leave free for other users.
         reload_ms: Predicts the time to fetch an evicted object of a given size again. It sets the eviction order.
-        on_removed: Called after a file is evicted, rejected, removed or lost. It runs on the calling thread,
-            outside the tier's lock.
+        on_changed: Told whether a file is present, for each file at the start and after one has come or gone.
         full_cooldown_s: How long writes are refused after one fails on a full disk.
 
     Raises:
@@ -71,12 +71,12 @@ class SsdTier:
         cap: int,
         keep_free: int = 0,
         reload_ms: Callable[[int], float] = _DEFAULT_RELOAD_COST.predict_ms,
-        on_removed: Callable[[ObjectKey], None] = lambda key: None,
+        on_changed: Callable[[ObjectKey, bool], None] = lambda key, present: None,
         full_cooldown_s: float = FULL_COOLDOWN_S,
     ) -> None:
         self._files = DirectoryFiles(root)
         self._index = CacheIndex(cap, EvictionOrder(reload_ms, _SHARE_HALF_LIFE_S))
-        self._keep_free, self._on_removed, self._full_cooldown_s = keep_free, on_removed, full_cooldown_s
+        self._keep_free, self._on_changed, self._full_cooldown_s = keep_free, on_changed, full_cooldown_s
         self.meter = CostMeter(_INITIAL_COST)
         self._lock = threading.Lock()
         self._write_finished = threading.Condition(self._lock)
@@ -122,6 +122,7 @@ class SsdTier:
                 self._files.set_aside(file.path, "unknown")
             else:
                 self._index.add(file.key, file.size, idle_s=max(0, now_ns - file.used_ns) / 1e9)
+                self._on_changed(file.key, True)
         with self._lock:
             removed = self._evict_down_to(self.cap)
         self._notify_removed(removed)
@@ -181,8 +182,17 @@ class SsdTier:
         finally:
             path.unlink(missing_ok=True)
 
-    def get(self, key: ObjectKey, size: int, *, timeout_s: float, abort: Transfer | None = None) -> ObjectBuffer:
-        """Borrow and memory-map an object's file. Verification, not this method, detects a truncated file."""
+    def read_into(
+        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
+    ) -> ObjectKey:
+        """Read an object's file. Raises `SizeMismatchError` unless it is as long as the buffer."""
+        if (size := self.read_range(key, 0, buffer, abort=abort)) != buffer.nbytes:
+            raise SizeMismatchError(f"{key.text} has {size} bytes, expected {buffer.nbytes}", remedy="try another tier")
+        self.counts.record_read(size)
+        return key
+
+    def read_range(self, key: ObjectKey, offset: int, buffer: memoryview, *, abort: Transfer | None = None) -> int:
+        """Fill a buffer from `offset` on, as far as the file goes, and return the size of the whole file."""
         if abort is not None and abort.is_set():
             raise AbortedError(f"read of {key.text} was cancelled")
         with self._lock:
@@ -190,9 +200,9 @@ class SsdTier:
             entry = self._index.get(key)
             if entry is None:
                 raise MissingObjectError(f"{key.text} is not in the chunk directory", remedy="try another tier")
-            self._index.borrow(entry)
+            self._index.borrow(entry, is_use=offset == 0)
         try:
-            mapped = self._files.map(key)
+            size = self._files.read(key, offset, buffer)
         except OSError as error:
             if isinstance(error, FileNotFoundError):
                 with suppress(DirectoryError):
@@ -203,10 +213,8 @@ class SsdTier:
             raise MissingObjectError(
                 f"{key.text} cannot be opened ({error.strerror})", remedy="try another tier"
             ) from error
-        self.counts.record_read(mapped.data.nbytes)
-        if abort is not None:
-            abort.add_received(mapped.data.nbytes)
-        return _BorrowedFile(self, entry, mapped)
+        self._release(entry)
+        return size
 
     def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
         """Return the object's size from the index, or None if it is not stored."""
@@ -260,6 +268,7 @@ class SsdTier:
                 self._unreserve(key, size)
                 self._index.add(key, size)
                 self.counts.record_write(size)
+                self._on_changed(key, True)
         except BaseException as error:
             with suppress(OSError):
                 temporary.unlink()
@@ -354,8 +363,8 @@ class SsdTier:
                 self._free(entry)
         self._notify_removed([entry])
 
-    def reject(self, key: ObjectKey, error: ObjectError) -> None:
-        """Set a corrupt file aside. Current readers keep their mappings."""
+    def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
+        """Set a corrupt file aside."""
         with self._lock:
             entry = self._index.get(key)
             if entry is None:
@@ -377,38 +386,14 @@ class SsdTier:
 
     def _notify_removed(self, entries: list[Entry]) -> None:
         for entry in entries:
-            self._on_removed(entry.key)
+            self._on_changed(entry.key, False)
 
     def _check_open(self) -> None:
         if self._closed:
             raise TierClosedError(f"chunk directory {self._files.root} is closed")
 
     def close(self) -> None:
-        """Unlock the directory. Borrowed files stay mapped until they are released."""
+        """Unlock the directory."""
         with self._lock:
             self._closed = True
         self._files.close()
-
-
-class _BorrowedFile:
-    """An `ObjectBuffer` that protects a mapped file from eviction until it is released."""
-
-    def __init__(self, directory: SsdTier, entry: Entry, mapped: MappedFile) -> None:
-        self._directory, self._entry, self._mapped = directory, entry, mapped
-        self._released = threading.Lock()
-
-    @property
-    def data(self) -> memoryview:
-        return self._mapped.data
-
-    @property
-    def verified(self) -> bool:
-        return self._entry.verified_stamp == self._mapped.stamp
-
-    def mark_verified(self) -> None:
-        self._entry.verified_stamp = self._mapped.stamp
-
-    def release(self) -> None:
-        if self._released.acquire(blocking=False):
-            self._mapped.close()
-            self._directory._release(self._entry)

@@ -13,7 +13,6 @@ leaves either the complete file or no file.
 from __future__ import annotations
 
 import fcntl
-import mmap
 import os
 import time
 import uuid
@@ -24,7 +23,6 @@ from pathlib import Path
 
 from segue.chunks.errors import DirectoryError, DirectoryInUseError
 from segue.chunks.tiers.base import Parts
-from segue.chunks.tiers.cache_index import ChangeStamp
 from segue.continuation.errors import IdentityError
 from segue.continuation.keys import KEY_VERSION, ObjectKey, parse_key
 
@@ -40,22 +38,6 @@ class ScannedFile:
     key: ObjectKey | None
     size: int
     used_ns: int
-
-
-@dataclass(frozen=True, slots=True)
-class MappedFile:
-    """A copy-on-write mapping of a file. Tensor libraries need writable memory, but writes never reach the disk."""
-
-    map: mmap.mmap | None
-    data: memoryview
-    stamp: ChangeStamp
-
-    def close(self) -> None:
-        """Unmap the file. If an array still references it, it is unmapped when that array is freed."""
-        with suppress(BufferError):
-            self.data.release()
-            if self.map is not None:
-                self.map.close()
 
 
 class DirectoryFiles:
@@ -209,21 +191,19 @@ class DirectoryFiles:
                 folder.rmdir()
                 folder = folder.parent
 
-    def map(self, key: ObjectKey) -> MappedFile:
-        """Memory-map an object's file and start read-ahead. May raise `OSError`."""
+    def read(self, key: ObjectKey, offset: int, buffer: memoryview) -> int:
+        """Fill a buffer from `offset` on, as far as the file goes, and return the file's size. May raise `OSError`."""
         fd = os.open(self.path(key), os.O_RDONLY | os.O_CLOEXEC)
         try:
             stat = os.fstat(fd)
-            stamp = (stat.st_ino, stat.st_size, stat.st_mtime_ns)
             with suppress(OSError):  # Eviction needs the access time after a restart, but most mounts do not keep it.
                 os.utime(fd, ns=(time.time_ns(), stat.st_mtime_ns))
-            if stat.st_size == 0:
-                return MappedFile(None, memoryview(b""), stamp)
-            mapping = mmap.mmap(fd, stat.st_size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ | mmap.PROT_WRITE)
+            done = 0
+            while done < buffer.nbytes and (count := os.preadv(fd, [buffer[done:]], offset + done)):
+                done += count
         finally:
             os.close(fd)
-        mapping.madvise(mmap.MADV_WILLNEED)
-        return MappedFile(mapping, memoryview(mapping), stamp)
+        return stat.st_size
 
     def free_bytes(self) -> int:
         """Return the file system's free space for unprivileged users."""

@@ -309,7 +309,7 @@ class DescribeRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class DescribeResponse(_message.Message):
-    __slots__ = ("endpoint", "models", "observation", "pages", "disk_bytes", "disk_cap_bytes", "checkpoints_pending", "checkpoints_deferred", "assignments")
+    __slots__ = ("endpoint", "models", "observation", "pages", "disk_bytes", "disk_cap_bytes", "checkpoints_pending", "assignments")
     class PagesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -324,7 +324,6 @@ class DescribeResponse(_message.Message):
     DISK_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_CAP_BYTES_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINTS_PENDING_FIELD_NUMBER: _ClassVar[int]
-    CHECKPOINTS_DEFERRED_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     endpoint: _registration_pb2.Endpoint
     models: _containers.RepeatedCompositeFieldContainer[_registration_pb2.Model]
@@ -333,9 +332,8 @@ class DescribeResponse(_message.Message):
     disk_bytes: int
     disk_cap_bytes: int
     checkpoints_pending: int
-    checkpoints_deferred: int
     assignments: _containers.RepeatedCompositeFieldContainer[_common_pb2.AssignmentId]
-    def __init__(self, endpoint: _Optional[_Union[_registration_pb2.Endpoint, _Mapping]] = ..., models: _Optional[_Iterable[_Union[_registration_pb2.Model, _Mapping]]] = ..., observation: _Optional[_Union[Heartbeat, _Mapping]] = ..., pages: _Optional[_Mapping[str, Pages]] = ..., disk_bytes: _Optional[int] = ..., disk_cap_bytes: _Optional[int] = ..., checkpoints_pending: _Optional[int] = ..., checkpoints_deferred: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[_common_pb2.AssignmentId, _Mapping]]] = ...) -> None: ...
+    def __init__(self, endpoint: _Optional[_Union[_registration_pb2.Endpoint, _Mapping]] = ..., models: _Optional[_Iterable[_Union[_registration_pb2.Model, _Mapping]]] = ..., observation: _Optional[_Union[Heartbeat, _Mapping]] = ..., pages: _Optional[_Mapping[str, Pages]] = ..., disk_bytes: _Optional[int] = ..., disk_cap_bytes: _Optional[int] = ..., checkpoints_pending: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[_common_pb2.AssignmentId, _Mapping]]] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ("grace_ms",)

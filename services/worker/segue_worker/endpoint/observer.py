@@ -128,7 +128,7 @@ class Observer:
     def describe(self) -> worker_pb2.DescribeResponse:
         """Build the response to `Worker.Describe`."""
         snapshot, _ = self.heartbeat(0, ResidencyCursor())
-        disk, checkpoints = self._storage.disk_usage(), self._storage.checkpointer.status()
+        disk = self._storage.disk_usage()
         response = worker_pb2.DescribeResponse(
             endpoint=cast(registration_pb2.Endpoint, to_proto(self.endpoint())),
             models=[cast(registration_pb2.Model, to_proto(self.info.model))],
@@ -136,8 +136,7 @@ class Observer:
             pages={name: cast(worker_pb2.Pages, to_proto(pages)) for name, pages in self._engine.stats().pages.items()},
             disk_bytes=disk.used,
             disk_cap_bytes=disk.cap,
-            checkpoints_pending=checkpoints.pending,
-            checkpoints_deferred=checkpoints.deferred,
+            checkpoints_pending=self._storage.checkpointer.pending,
         )
         for assignment in self._machine.assignments():
             response.assignments.add(request_id=assignment.request_id, attempt=assignment.attempt)

@@ -107,7 +107,7 @@ class Outcome(enum.Enum):
     EVICTED = "evicted"
     """The engine evicted the chunk while it waited for capture."""
     NOT_RESIDENT = "not resident"
-    """The capture found the chunk gone."""
+    """When its turn to be uploaded came, the chunk had left the device, RAM and the SSD."""
     FAILED = "failed"
     """Capturing or writing raised an unexpected error."""
     MISSING_PARENT = "missing parent"
@@ -117,24 +117,12 @@ class Outcome(enum.Enum):
     TIMED_OUT = "timed out"
     ORPHAN = "orphan"
     QUEUE_FULL = "queue full"
+    PURGED = "purged"
     CLOSED = "closed"
 
     @property
     def durable(self) -> bool:
         return self in (Outcome.PUBLISHED, Outcome.ALREADY_DURABLE)
-
-
-@dataclass(frozen=True, slots=True)
-class CheckpointStatus:
-    """A summary of checkpointing for `Worker.Describe`.
-
-    Attributes:
-        pending: Enqueued ranges that are neither durable nor dropped yet.
-        deferred: Ranges since startup that had to wait for staging memory.
-    """
-
-    pending: int
-    deferred: int
 
 
 class Checkpointer(Protocol):
@@ -149,11 +137,12 @@ class Checkpointer(Protocol):
         ...
 
     def begin_drain(self) -> None:
-        """Lift the upload bandwidth limit, so that the backlog shrinks while the last requests finish."""
+        """Lift the upload bandwidth limit, and from now on save every tenant's reused chunks before all others."""
         ...
 
-    def status(self) -> CheckpointStatus:
-        """Return the current backlog."""
+    @property
+    def pending(self) -> int:
+        """The number of enqueued ranges that are neither durable nor dropped yet."""
         ...
 
     async def drain(self, timeout_s: float) -> int:

@@ -34,20 +34,17 @@ class CheckpointCounts:
     pending: int = gauge("Distinct chunks in the checkpoint queue")
     durable: dict[str, int] = counter_by("outcome", _DURABLE_OUTCOMES, "Chunks that are in the object store")
     dropped: dict[str, int] = counter_by("reason", _DROP_REASONS, "Chunks that were not saved")
-    retries: dict[str, int] = counter_by("cause", ("reuse", "backfill", "drain"), "Chunks that were enqueued again")
+    retries: dict[str, int] = counter_by("cause", ("reuse", "restore", "backfill", "drain"), "Chunks enqueued again")
     errors: dict[str, int] = counter_by("target", ("store", "catalog"), "Calls that failed and will be repeated")
-    deferred: int = counter("Chunks that had to wait for staging memory")
-    spilled: int = counter("Chunks that left staging memory to wait for their upload in RAM or on SSD")
-    captured_bytes: int = counter("Bytes of KV cache captured for upload")
-    staged_bytes: int = gauge("Bytes of host memory holding chunks that are waiting to be uploaded")
+    captured_bytes: int = counter("Bytes of KV cache copied from the device")
     uploading: int = gauge("Chunks being uploaded")
 
 
 @dataclass
 class LocalCacheCounts:
-    """Metrics of writing to the RAM and SSD tiers."""
+    """Metrics of writing to the SSD tier."""
 
-    fills_dropped: int = counter("Optional local copies skipped because the queue was full or an error occurred")
+    ssd_writes_dropped: int = counter("Objects that were not written to the SSD because it was behind, full or failing")
 
 
 @dataclass
@@ -58,14 +55,6 @@ class PeerServerCounts:
     served_bytes: int = counter("Bytes sent to peers")
 
 
-@dataclass
-class ReplicaCounts:
-    """Metrics of reporting the SSD tier's contents to the catalog."""
-
-    updates: dict[str, int] = counter_by("outcome", ("recorded", "unknown_chunk", "dropped"), "Replica updates")
-    waiting: int = gauge("Replica updates waiting to be sent")
-
-
 @dataclass(frozen=True)
 class StorageCounts:
     """All of the above. Each field name is a metric prefix, as in `segue_worker_restore_waiting`."""
@@ -74,4 +63,3 @@ class StorageCounts:
     checkpoint: CheckpointCounts = field(default_factory=CheckpointCounts)
     local_cache: LocalCacheCounts = field(default_factory=LocalCacheCounts)
     peer_server: PeerServerCounts = field(default_factory=PeerServerCounts)
-    replicas: ReplicaCounts = field(default_factory=ReplicaCounts)

@@ -9,7 +9,6 @@ from segue.contracts.v1 import worker_pb2
 from segue.controller.protocol import TierCost
 from segue_worker.engines.base import CheckpointRange, KVConnector
 from segue_worker.kv_transfer.base import (
-    CheckpointStatus,
     DiskUsage,
     JournalCursor,
     JournalReport,
@@ -49,6 +48,8 @@ class _NullRestorer:
 
 
 class _NullCheckpointer:
+    pending = 0
+
     def __init__(self, engine: KVConnector) -> None:
         self._engine = engine
 
@@ -60,9 +61,6 @@ class _NullCheckpointer:
 
     def begin_drain(self) -> None:
         pass
-
-    def status(self) -> CheckpointStatus:
-        return CheckpointStatus(pending=0, deferred=0)
 
     async def drain(self, timeout_s: float) -> int:
         return 0

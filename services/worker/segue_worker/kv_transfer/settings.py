@@ -1,14 +1,26 @@
-"""Limits and timeouts of KV cache transfer. `storage.storage_settings` fills in those that an operator can set."""
+"""Limits and timeouts of KV cache transfer, and their defaults for a machine and a model (docs/sizing.md)."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from segue.s3.settings import S3Config
+from segue.chunks.tiers.extents import aligned
+from segue.continuation.layout import Group, Layout
+from segue.s3.settings import S3Config, to_s3_config
+from segue.service import machine
+from segue_worker.settings import WorkerSettings
 
-CACHE_THREADS = 2
-"""Captured chunks that are written to RAM and SSD concurrently."""
+TOKEN_ID_BYTES = 4
+"""Each stored object contains its token ids next to the keys and values."""
+
+_MIN_BUFFER_BYTES = 128 << 20
+_MAX_THREADS = 16
+_BYTES_PER_THREAD_POOL = 1 << 30
+"""Fewer threads are used for chunks so large that they would hold more than this."""
+_MACHINE_SHARE = 16
+"""Without a memory limit, one worker per GPU of an eight-GPU machine together take half of its memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,18 +37,22 @@ class RestoreSettings:
     """Limits shared by all restores of a worker.
 
     Attributes:
-        read_threads: Threads for reading local tiers. Remote tiers get the same number.
-        fetch_bytes: Maximum bytes being fetched or waiting to be copied to the device.
-        fetch_timeout_s: Time limit for one object, over all its sources. Above 32 MiB it grows with the size.
+        read_threads: Threads for reading each of the SSD, peers and S3.
+        concurrent_loads: Chunks of one restore that are being copied to the device at once.
+        fetch_bytes: Maximum bytes being fetched or, once fetched, waiting to be copied to the device.
+        read_timeout_s: Time limit for a read of no bytes from one source, counted from when a thread starts it.
+        min_read_bytes_per_s: The time limit grows with the object's size at this rate.
         cooldown_s: How long a source is skipped after it failed or stalled.
-        max_hedges: Maximum reads beyond one per object, including cancelled reads that are still running.
+        max_hedges: Maximum reads beyond one per object, including cancelled remote reads that are still running.
         min_hedge_delay_ms: Minimum time before a slow read is also sent to the next source.
         slack_ms: How far a restore may always fall behind both its prediction and prefill without being abandoned.
     """
 
     read_threads: int = 4
-    fetch_bytes: int = 256 << 20
-    fetch_timeout_s: float = 3.0
+    concurrent_loads: int = 3
+    fetch_bytes: int = _MIN_BUFFER_BYTES
+    read_timeout_s: float = 3.0
+    min_read_bytes_per_s: float = 2 << 20
     cooldown_s: float = 5.0
     max_hedges: int = 2
     min_hedge_delay_ms: float = 100.0
@@ -48,16 +64,15 @@ class CheckpointSettings:
     """Limits of the checkpointer.
 
     Attributes:
-        staging_bytes: Maximum host memory for chunks between capture and upload. It must hold at least two.
-        max_pending: Maximum chunks in the queue.
-        timeout_s: A chunk is dropped if it waits this long for its upload, or is not durable this long after the
-            upload began. Reused chunks get longer.
+        capture_threads: Chunks that are copied from the device and hashed concurrently.
+        max_pending: Maximum chunks that wait for their capture, and maximum captured chunks that are not yet durable.
+        timeout_s: A chunk that was not reused is dropped if it waits this long for its upload, or for its publication.
         upload_concurrency: Chunks uploaded concurrently.
         upload_bytes_per_s: Maximum average upload rate, or 0 for no limit.
         put_timeout_s: Time limit for one attempt to upload an object. Above 16 MiB it grows with the size.
     """
 
-    staging_bytes: int = 256 << 20
+    capture_threads: int = 2
     max_pending: int = 4_096
     timeout_s: float = 60.0
     upload_concurrency: int = 4
@@ -72,17 +87,89 @@ class StorageSettings:
     Attributes:
         s3: The object store and bucket.
         ssd: The SSD tier, or None to run without one.
-        ram_bytes: Capacity of the RAM tier, or 0 to run without one.
-        fill_queue_bytes: Maximum bytes of restored objects waiting to be cached in RAM and on SSD.
+        worker_id: The worker's own id, which is no peer.
+        ram_bytes: Capacity of the RAM tier. With 0, restores and peers do not use it.
+        write_buffer_bytes: RAM in which captured objects can wait for the SSD and S3, however low `ram_bytes` is.
         startup_wait_s: How long to wait for the object store at startup.
         catalog_timeout_s: Time limit for one catalog call.
     """
 
     s3: S3Config
     ssd: SsdSettings | None
+    worker_id: str = ""
     ram_bytes: int = 0
-    fill_queue_bytes: int = 128 << 20
+    write_buffer_bytes: int = _MIN_BUFFER_BYTES
     startup_wait_s: float = 30.0
     catalog_timeout_s: float = 3.0
     restore: RestoreSettings = field(default_factory=RestoreSettings)
     checkpoint: CheckpointSettings = field(default_factory=CheckpointSettings)
+
+    def host_memory_bytes(self, layout: Layout) -> int:
+        """Return the size of the engine's host memory: the RAM tier, and room for all transfers in progress."""
+        threads = self.checkpoint.capture_threads + self.checkpoint.upload_concurrency + self.restore.max_hedges
+        transfers = self.restore.fetch_bytes + self.write_buffer_bytes + threads * max_checkpoint_bytes(layout)
+        return aligned(self.ram_bytes + transfers)
+
+
+def max_header_bytes(group: Group) -> int:
+    """Return an upper bound on the safetensors header of a layer group's objects."""
+    return 1_024 + 256 * len(group.layers)
+
+
+def max_chunk_bytes(layout: Layout, skip_groups: Collection[str] = ()) -> int:
+    """Return an upper bound on the host memory that the objects of a full chunk take."""
+    tokens = layout.chunking.chunk_tokens
+    return sum(
+        aligned(group.stored_bytes(tokens) + tokens * TOKEN_ID_BYTES + max_header_bytes(group))
+        for group in layout.groups
+        if group.name not in skip_groups
+    )
+
+
+def max_checkpoint_bytes(layout: Layout) -> int:
+    """Return the most memory that one checkpoint needs: for a full chunk, or for a recurrent state if that is more."""
+    chunk_bytes = max_chunk_bytes(layout, layout.state_groups)
+    return max(chunk_bytes, max_chunk_bytes(layout) - chunk_bytes)
+
+
+def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = "") -> StorageSettings:
+    """Extract the storage configuration from the worker's settings. Call it once the engine has taken its memory."""
+    cores = machine.usable_cores()
+    chunk_bytes = max_chunk_bytes(layout, layout.state_groups)
+    state_bytes = max_chunk_bytes(layout) - chunk_bytes
+    # A restore reads one recurrent state, but all checkpoints in progress may be states.
+    checkpoint_bytes = max_checkpoint_bytes(layout)
+
+    def threads(wanted: int, size: int) -> int:
+        return max(2, min(wanted, _MAX_THREADS, _BYTES_PER_THREAD_POOL // size))
+
+    # Reads and uploads also wait for devices and the network, so even two cores keep four of them busy.
+    restore = RestoreSettings(
+        read_threads=settings.fetch_concurrency or threads(max(4, cores), chunk_bytes),
+        slack_ms=settings.restore_slack_ms,
+        min_hedge_delay_ms=settings.min_hedge_delay_ms,
+    )
+    fetch_bytes = (restore.read_threads + restore.concurrent_loads) * chunk_bytes + state_bytes
+    checkpoint = CheckpointSettings(
+        capture_threads=threads(cores // 2, checkpoint_bytes),
+        upload_concurrency=settings.upload_concurrency or threads(max(4, cores // 2), checkpoint_bytes),
+        upload_bytes_per_s=int(settings.upload_bytes_per_s),
+    )
+    ssd = None
+    if settings.chunk_dir is not None:
+        ssd = SsdSettings(settings.chunk_dir.expanduser(), int(settings.chunk_dir_cap), int(settings.chunk_dir_free))
+    without_ram = StorageSettings(
+        s3=to_s3_config(settings),
+        ssd=ssd,
+        worker_id=worker_id,
+        write_buffer_bytes=max(_MIN_BUFFER_BYTES, checkpoint.capture_threads * checkpoint_bytes + chunk_bytes),
+        startup_wait_s=settings.startup_wait_s,
+        restore=replace(restore, fetch_bytes=max(_MIN_BUFFER_BYTES, fetch_bytes)),
+        checkpoint=checkpoint,
+    )
+    if settings.ram_bytes is not None:
+        return replace(without_ram, ram_bytes=int(settings.ram_bytes))
+    free = machine.memory_below_limit()
+    budget = machine.physical_memory() // _MACHINE_SHARE if free is None else free // 2
+    ram_bytes = max(budget - without_ram.host_memory_bytes(layout), chunk_bytes + state_bytes)
+    return replace(without_ram, ram_bytes=ram_bytes)

@@ -11,33 +11,29 @@ import grpc
 from segue.chunks.errors import TierError
 from segue.continuation.layout import Layout
 from segue.controller.protocol import PrefillCost, TierCost
-from segue.s3.settings import to_s3_config
 from segue.service.errors import StartError
+from segue.service.logs import get_logger
 from segue.service.metrics import Metrics
 from segue.supervision import spawn
-from segue_worker.engines.base import KVConnector
-from segue_worker.kv_transfer.base import DiskUsage
+from segue_worker.engines.base import ChunkLoad, KVConnector
+from segue_worker.kv_transfer.base import DiskUsage, RestorePlan
 from segue_worker.kv_transfer.catalog.client import CatalogClient
-from segue_worker.kv_transfer.catalog.replicas import ReplicaReporter
 from segue_worker.kv_transfer.catalog.usage import UsageReporter
-from segue_worker.kv_transfer.checkpoint.capture import max_checkpoint_bytes, max_encoded_bytes
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.metrics import StorageCounts
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
+from segue_worker.kv_transfer.restore.hedged_read import ReadPool
 from segue_worker.kv_transfer.restore.restorer import ChunkRestorer
 from segue_worker.kv_transfer.settings import (
-    CACHE_THREADS,
-    CheckpointSettings,
-    RestoreSettings,
-    SsdSettings,
     StorageSettings,
 )
+from segue_worker.kv_transfer.tiers.journal import TierJournal
 from segue_worker.kv_transfer.tiers.peer_server import PeerServer
 from segue_worker.kv_transfer.tiers.tier_set import TierSet, open_tiers
-from segue_worker.settings import WorkerSettings
+
+log = get_logger(__name__)
 
 _FINAL_FLUSH_TIMEOUT_S = 2.0
-_MIN_DEFAULT_BUDGET_BYTES = 256 << 20
 
 
 class StorageError(StartError):
@@ -55,24 +51,31 @@ class Storage:
         prefill: Callable[[], Sequence[PrefillCost]],
         tiers: TierSet,
         catalog: CatalogClient,
-        replicas: ReplicaReporter,
         counts: StorageCounts,
     ) -> None:
         self.tiers = tiers
         self.counts = counts
         self.volume_id = tiers.local.volume_id
         self.journal = tiers.local.journal
-        self.replicas = replicas
         self.usage = UsageReporter(catalog)
         self._costs = RestoreCosts(layout, tiers.meters(), engine.load_meter, prefill)
-        self.restorer = ChunkRestorer(engine, layout, tiers, self._costs, self.usage, settings.restore, counts.restore)
-        self.checkpointer = ChunkCheckpointer(engine, layout, tiers, catalog, settings.checkpoint, counts.checkpoint)
+        self._reads = ReadPool(tiers.local.ram, settings.restore, counts.restore)
+        self.checkpointer = ChunkCheckpointer(
+            engine, layout, tiers, self._reads, catalog, settings.checkpoint, counts.checkpoint
+        )
+        self.restorer = ChunkRestorer(engine, layout, tiers, self._reads, self._costs, self._on_restored)
         self.peer_server = PeerServer(tiers.local.tiers, counts.peer_server)
         self._tasks = [
             spawn(tiers.peers.run(catalog), name="peer discovery"),
-            spawn(replicas.run(), name="replica reporter"),
             spawn(self.usage.run(), name="usage reporter"),
         ]
+
+    def _on_restored(self, plan: RestorePlan, load: ChunkLoad) -> None:
+        chunk, groups = load.entry.chunk, {part.group for part in load.ranges}
+        self.usage.record(plan.fingerprint, chunk.hash)
+        if not (chunk.receipts and chunk.has_groups(groups)):
+            # It came from a cache, and the worker that computed it may never upload it.
+            self.checkpointer.enqueue_restored(plan, load)
 
     def disk_usage(self) -> DiskUsage:
         """Return the SSD tier's usage, or zeros without one."""
@@ -93,6 +96,7 @@ class Storage:
         """Stop everything that uses the tiers, close them, and send the last updates to the catalog."""
         await self.checkpointer.aclose()
         await self.restorer.aclose()
+        await self._reads.aclose()
         await self.peer_server.aclose()
         for task in self._tasks:
             task.cancel()
@@ -100,7 +104,6 @@ class Storage:
         await self.tiers.aclose()
         with suppress(TimeoutError):
             async with asyncio.timeout(_FINAL_FLUSH_TIMEOUT_S):
-                await self.replicas.flush()
                 await self.usage.flush()
 
 
@@ -108,8 +111,8 @@ async def open_storage(
     settings: StorageSettings,
     *,
     engine: KVConnector,
-    layout: Layout,
     fingerprint: str,
+    layout: Layout,
     catalog: grpc.aio.Channel,
     prefill: Callable[[], Sequence[PrefillCost]],
     open_peer: Callable[[str], grpc.aio.Channel],
@@ -119,65 +122,29 @@ async def open_storage(
     Args:
         settings: Tiers and limits.
         engine: The engine whose KV cache is saved and restored.
+        fingerprint: The model variant that the engine runs.
         layout: The layer groups of that KV cache.
-        fingerprint: The model variant that computes it.
         catalog: A channel to the catalog. The caller closes it after the storage.
         prefill: Returns the engine's current prefill costs, with which restores compete.
         open_peer: Opens a channel to another worker's HOST:PORT.
 
     Raises:
-        StorageError: If the bucket or the SSD directory is unusable, or the staging memory is less than two chunks.
+        StartError: If the bucket, the SSD directory or the host memory is unusable.
     """
-    capture_bytes = 2 * max_checkpoint_bytes(layout)
-    if settings.checkpoint.staging_bytes < capture_bytes:
-        raise StorageError(
-            f"staging_bytes is {settings.checkpoint.staging_bytes}, too small to capture a chunk of this model",
-            remedy=f"set it to at least {capture_bytes}",
-        )
+    size = settings.host_memory_bytes(layout)
+    log.info(
+        "allocating host memory",
+        total_bytes=size,
+        ram_bytes=settings.ram_bytes,
+        capture_threads=settings.checkpoint.capture_threads,
+        upload_concurrency=settings.checkpoint.upload_concurrency,
+        fetch_concurrency=settings.restore.read_threads,
+    )
+    memory = await engine.allocate_host_memory(size)
     counts = StorageCounts()
     client = CatalogClient(catalog, settings.catalog_timeout_s)
-    replicas = ReplicaReporter(client, counts.replicas)
     try:
-        tiers = await open_tiers(settings, layout, fingerprint, replicas, counts.local_cache, open_peer)
+        tiers = await open_tiers(settings, memory, TierJournal(layout, fingerprint), counts.local_cache, open_peer)
     except TierError as error:
         raise StorageError(error.message, remedy=error.remedy) from error
-    return Storage(settings, engine, layout, prefill, tiers, client, replicas, counts)
-
-
-def storage_settings(settings: WorkerSettings, layout: Layout) -> StorageSettings:
-    """Extract the storage configuration from the worker's settings, and size unset budgets for the model's chunks."""
-
-    def budget(configured: int | None, needed: int) -> int:
-        return max(_MIN_DEFAULT_BUDGET_BYTES, needed) if configured is None else int(configured)
-
-    tokens = layout.chunking.chunk_tokens
-    chunk_bytes = max_encoded_bytes(layout, tokens, layout.state_groups)
-
-    # In each direction, one more chunk is being copied to or from the device. A capture holds its chunk twice.
-    # A restore reads one recurrent state, but all checkpoints in progress may be states.
-    fetch_bytes = budget(
-        settings.fetch_bytes, settings.fetch_concurrency * chunk_bytes + max_encoded_bytes(layout, tokens)
-    )
-    checkpoints = settings.upload_concurrency + CACHE_THREADS + 2
-    staging_bytes = budget(settings.staging_bytes, checkpoints * max_checkpoint_bytes(layout))
-    ssd = None
-    if settings.chunk_dir is not None:
-        ssd = SsdSettings(settings.chunk_dir.expanduser(), int(settings.chunk_dir_cap), int(settings.chunk_dir_free))
-    return StorageSettings(
-        s3=to_s3_config(settings),
-        ssd=ssd,
-        ram_bytes=int(settings.ram_bytes),
-        fill_queue_bytes=fetch_bytes,
-        startup_wait_s=settings.startup_wait_s,
-        restore=RestoreSettings(
-            read_threads=settings.fetch_concurrency,
-            fetch_bytes=fetch_bytes,
-            slack_ms=settings.restore_slack_ms,
-            min_hedge_delay_ms=settings.min_hedge_delay_ms,
-        ),
-        checkpoint=CheckpointSettings(
-            staging_bytes=staging_bytes,
-            upload_concurrency=settings.upload_concurrency,
-            upload_bytes_per_s=int(settings.upload_bytes_per_s),
-        ),
-    )
+    return Storage(settings, engine, layout, prefill, tiers, client, counts)

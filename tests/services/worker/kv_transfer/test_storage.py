@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import pytest
+from segue_worker.kv_transfer.catalog.replicas import ReplicaReporter
 
 from segue.controller.protocol import Tier
 from segue_worker.kv_transfer.base import DiskUsage
-from segue_worker.kv_transfer.catalog.replicas import ReplicaReporter
 from segue_worker.kv_transfer.catalog.usage import UsageReporter
 from segue_worker.kv_transfer.checkpoint.capture import max_encoded_bytes
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer

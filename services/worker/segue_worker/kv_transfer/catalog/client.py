@@ -76,24 +76,10 @@ class CatalogClient:
         entries = [*reply.entries, reply.tail] if reply.HasField("tail") else reply.entries
         return {entry.chunk.hash: frozenset(receipt.group for receipt in entry.chunk.receipts) for entry in entries}
 
-    async def publish(self, fingerprint: str, chunks: Sequence[Chunk], volume_id: str) -> None:
-        """Record uploaded chunks, which makes them visible to routers.
-
-        Args:
-            fingerprint: The model variant that computed the chunks.
-            chunks: The chunks, parents first.
-            volume_id: An SSD that holds a replica of every one of their objects, or empty.
-        """
+    async def publish(self, fingerprint: str, chunks: Sequence[Chunk]) -> None:
+        """Record a model variant's uploaded chunks, parents first, so that routers find them in S3."""
         messages = [cast(chunks_pb2.Chunk, to_proto(chunk)) for chunk in chunks]
-        request = chunks_pb2.PublishRequest(fingerprint=fingerprint, volume_id=volume_id, chunks=messages)
-        await self._call(self._stub.Publish, request)
-
-    async def set_replicas(self, updates: Sequence[chunks_pb2.ReplicaUpdate]) -> frozenset[str]:
-        """Record replica states. Return the hashes of unknown chunks, whose updates the catalog ignored."""
-        reply: chunks_pb2.SetReplicaResponse = await self._call(
-            self._stub.SetReplica, chunks_pb2.SetReplicaRequest(updates=updates)
-        )
-        return frozenset(reply.unknown)
+        await self._call(self._stub.Publish, chunks_pb2.PublishRequest(fingerprint=fingerprint, chunks=messages))
 
     async def record_use(self, chunks: Iterable[ChunkId]) -> None:
         """Mark chunks as recently used, which protects them from garbage collection."""

@@ -1,14 +1,17 @@
 """Saves computed KV cache chunks in the background. Each chunk passes through four steps:
 
-1. **Look up** the chunk in the catalog, and skip the layer groups that are already stored.
-2. **Capture** it from the engine into *staging*, a bounded amount of host memory, and write it to RAM and SSD.
+1. **Capture** it from the engine into the RAM tier, from which it is written to the SSD. No other service is involved.
+2. **Look up** the chunk in the catalog, and skip the layer groups that are already stored.
 3. **Upload** it to S3, within the limits on concurrency and bandwidth and in the order of `queue`'s write policy.
 4. **Publish** it in the catalog. This comes last, so that a crash never leaves a record without its bytes.
 
+A chunk holds no memory between the steps. Its upload takes it from RAM, or else from the device or the SSD.
+
 Catalog and S3 failures are retried until the chunk times out. Checkpoints never block admission, so a chunk can also be
-evicted before its capture. A dropped chunk has three more chances:
+evicted before its capture. A chunk that is not durable has four more chances:
 
 - *Reuse:* when a new prompt contains it, it is queued again, ahead of the chunks that were used only once.
+- *Restore:* the same happens when it is restored from a cache, even if another process has computed it.
 - *Backfill:* when a gap in a stored prefix is found, the engine enqueues the sequence again from its start.
 - *Drain:* before shutdown, recently dropped chunks are retried, since no other worker may have them.
 
@@ -22,33 +25,29 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
 from segue.chunks.errors import TierError
+from segue.chunks.tiers.ram import BorrowedObject
 from segue.continuation.chain import plan, root
 from segue.continuation.hashing import tokens_sha256
-from segue.continuation.keys import ObjectKey
-from segue.continuation.layout import Layout
-from segue.contracts.v1 import chunks_pb2
+from segue.continuation.layout import Group, Layout
+from segue.continuation.tenancy import owner
 from segue.controller.catalog_facts import Chunk, Receipt
+from segue.controller.protocol import AssignmentId
 from segue.service.logs import get_logger
 from segue.supervision import run_to_completion, spawn
-from segue_worker.engines.base import CheckpointRange, KVConnector
-from segue_worker.kv_transfer.base import CheckpointStatus, Outcome
+from segue_worker.engines.base import CheckpointRange, ChunkLoad, KVConnector
+from segue_worker.kv_transfer.base import Outcome, RestorePlan
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError, CatalogUnavailableError
-from segue_worker.kv_transfer.checkpoint.capture import (
-    Capturer,
-    StagedObject,
-    max_checkpoint_bytes,
-    max_encoded_bytes,
-    total_bytes,
-)
-from segue_worker.kv_transfer.checkpoint.limits import Staging, UploadPacer
+from segue_worker.kv_transfer.checkpoint.capture import capture, object_metadata
+from segue_worker.kv_transfer.checkpoint.pacer import UploadPacer
 from segue_worker.kv_transfer.checkpoint.queue import (
     Checkpoint,
     CheckpointQueue,
@@ -59,10 +58,11 @@ from segue_worker.kv_transfer.checkpoint.queue import (
 )
 from segue_worker.kv_transfer.checkpoint.tracing import CheckpointTracer
 from segue_worker.kv_transfer.metrics import CheckpointCounts
+from segue_worker.kv_transfer.restore.hedged_read import FetchedObject, HedgedRead, ReadPool
 from segue_worker.kv_transfer.retry import RetryDelay
-from segue_worker.kv_transfer.settings import CACHE_THREADS, CheckpointSettings
+from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.threads import background_executor
-from segue_worker.kv_transfer.tiers.tier_set import TierSet
+from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
 log = get_logger(__name__)
 
@@ -71,9 +71,10 @@ T = TypeVar("T")
 # Chunks per catalog call. Requests are built on the event loop, so they must stay small.
 _BATCH_SIZE = 16
 _EXPIRY_INTERVAL_S = 0.5
-_MAX_CACHE_ONLY_RANGES = 256
 _PUT_TIMEOUT_BYTES = 16 << 20
 _MAX_RETRYABLE = 4_096
+_NO_SEQUENCE = -1
+"""The sequence id of a range that the engine has not announced, and therefore ignores."""
 _RETRYABLE = frozenset({Outcome.TIMED_OUT, Outcome.ORPHAN, Outcome.QUEUE_FULL, Outcome.FAILED})
 # An immediate second attempt can fix these, unlike a stalled object store or a full queue.
 _BACKFILL_AFTER = frozenset(
@@ -89,14 +90,15 @@ class ChunkCheckpointer:
         engine: KVConnector,
         layout: Layout,
         tiers: TierSet,
+        reads: ReadPool,
         catalog: CatalogClient,
         settings: CheckpointSettings,
         counts: CheckpointCounts,
     ) -> None:
         self._engine = engine
         self._layout = layout
-        self._cache = tiers.local
-        self._store = tiers.store
+        self._tiers = tiers
+        self._reads = reads
         self._catalog = catalog
         self._settings = settings
         self._counts = counts
@@ -104,21 +106,11 @@ class ChunkCheckpointer:
             settings.max_pending, [group.name for group in layout.groups], layout.state_groups
         )
         self._join = SettlementJoin()
-        self._capturer = Capturer(engine, layout, tiers.local)
         self._tracer = CheckpointTracer()
-        self._capture_executor = background_executor(1, "capture")
-        self._cache_executor = background_executor(CACHE_THREADS, "cache-write")
-        # The chunk being captured exists twice until it is encoded, so one chunk is set aside for the engine's copy.
-        staging_bytes = settings.staging_bytes - max_checkpoint_bytes(layout)
-        self._max_uploads = _max_uploads(settings.upload_concurrency, staging_bytes, layout)
-        self._uploads = 0
-        self._upload_awaits_memory = False
-        self._upload_executor = background_executor(self._max_uploads, "upload")
-        self._staging = Staging(staging_bytes, counts, can_spill=bool(tiers.local.tiers))
+        self._capture_executor = background_executor(settings.capture_threads, "capture")
+        self._upload_executor = background_executor(settings.upload_concurrency, "upload")
         self._pacer = UploadPacer(settings.upload_bytes_per_s)
-        # Chunks that were already in S3. They are copied to RAM and SSD when nothing else awaits capture.
-        # Their settlements wait for the copy, because an engine need not capture a settled range.
-        self._cache_only: deque[Settlement] = deque()
+        self._copying: Counter[str] = Counter()  # Captures and uploads in progress, by owner.
         self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()  # By checkpoint key.
         self._dropped_during_drain: set[str] | None = None
         self._changed = asyncio.Event()
@@ -126,8 +118,8 @@ class ChunkCheckpointer:
         self._uploads_failing = False  # Only the first of a series of failures is logged.
         self._tasks = {
             spawn(self._lookup_loop(), name="checkpoint lookup"),
-            spawn(self._capture_loop(), name="checkpoint capture"),
-            spawn(self._upload_loop(), name="checkpoint upload"),
+            *(spawn(self._capture_loop(), name="checkpoint capture") for _ in range(settings.capture_threads)),
+            *(spawn(self._upload_loop(), name="checkpoint upload") for _ in range(settings.upload_concurrency)),
             spawn(self._publish_loop(), name="checkpoint publish"),
             spawn(self._expiry_loop(), name="checkpoint expiry"),
         }
@@ -149,9 +141,23 @@ class ChunkCheckpointer:
         if self._queue.all_durable:
             return
         chunking = self._layout.chunking
-        hashes = [node.hash for node in plan(root(fingerprint, tenant_salt, chunking), tokens, chunking).nodes]
-        for key in self._queue.mark_reused(hashes):
-            self._retry(key, "reuse")
+        nodes = {node.hash: node for node in plan(root(fingerprint, tenant_salt, chunking), tokens, chunking).nodes}
+        for key in self._queue.mark_reused(list(nodes)):
+            if key in self._retryable:
+                self._retry(key, "reuse")
+            elif (node := nodes.get(key)) is not None:  # The engine has forgotten it, but RAM or the SSD may have it.
+                chunk = Chunk(node.hash, node.parent, node.start, node.end, tail=node.is_tail)
+                chunk_tokens = tuple(tokens[node.start : node.end])
+                self._enqueue_again(_unannounced(fingerprint, owner(tenant_salt), chunk, chunk_tokens), "reuse")
+
+    def enqueue_restored(self, restore: RestorePlan, load: ChunkLoad) -> None:
+        """Queue, as reused, a restored chunk that has no receipt, unless it is pending or known to be durable."""
+        chunk = load.entry.chunk
+        with_state = any(part.group in self._layout.state_groups for part in load.ranges)
+        keys = [checkpoint_key(chunk.hash, is_state) for is_state in {False, with_state}]
+        if [key for key in keys if self._queue.needs_saving(key)]:
+            token_range = _unannounced(restore.fingerprint, restore.owner, chunk, load.tokens)
+            self._enqueue_again(replace(token_range, with_state=with_state), "restore")
 
     def _retry(self, key: str, reason: str) -> None:
         """Queue a dropped checkpoint again, if it is worth retrying."""
@@ -165,16 +171,31 @@ class ChunkCheckpointer:
         self.enqueue(token_range)
 
     def begin_drain(self) -> None:
-        """Lift the bandwidth limit for good, and give the backlog a new timeout."""
+        """Lift the bandwidth limit for good, put reused chunks first, and give the backlog a new timeout."""
         self._pacer = UploadPacer(0)
+        self._queue.draining = True
         for checkpoint in self._queue.pending():
             checkpoint.waiting_since = time.monotonic()
+        for key in sorted(filter(self._queue.was_reused, self._retryable), key=lambda key: self._retryable[key].start):
+            self._retry(key, "drain")
         self._changed.set()
 
-    def status(self) -> CheckpointStatus:
-        """Return the current backlog."""
-        pending = sum(len(checkpoint.ranges) for checkpoint in self._queue.pending())
-        return CheckpointStatus(pending + len(self._cache_only), self._counts.deferred)
+    @property
+    def pending(self) -> int:
+        """The number of enqueued ranges that are neither durable nor dropped yet."""
+        return sum(len(checkpoint.ranges) for checkpoint in self._queue.pending())
+
+    async def drop_owner(self, owner_id: str) -> None:
+        """Drop a tenant's checkpoints, and wait until none of its chunks is being captured or uploaded."""
+        # Children go first, so that none is kept for a retry as an orphan.
+        for checkpoint in sorted(self._queue.pending(), key=lambda other: (-other.range.start, not other.is_state)):
+            if checkpoint.range.owner == owner_id:
+                self._settle(checkpoint, Outcome.PURGED)
+        for key in [key for key, token_range in self._retryable.items() if token_range.owner == owner_id]:
+            del self._retryable[key]
+        self._queue.forget_history()
+        while self._copying[owner_id]:
+            await self._wait_for_change()
 
     async def drain(self, timeout_s: float) -> int:
         """Finish the pending checkpoints, retry dropped ones, and return how many are still not durable."""
@@ -203,14 +224,65 @@ class ChunkCheckpointer:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        for executor in (self._capture_executor, self._cache_executor, self._upload_executor):
+        for executor in (self._capture_executor, self._upload_executor):
             await asyncio.to_thread(executor.shutdown)
         for checkpoint in self._queue.pending():
             self._settle(checkpoint, Outcome.CLOSED)
-        while self._cache_only:
-            self._apply([self._cache_only.popleft()])
 
-    # --- Step 1: look up ---
+    # --- Step 1: capture ---
+
+    async def _capture_loop(self) -> None:
+        while True:
+            self._drop_evicted()
+            if (checkpoint := self._queue.start_capture()) is None:
+                await self._wait_for_change()
+                continue
+            # If RAM has no room now, the upload tries again.
+            with self._copy_of(checkpoint) as held, suppress(TierError):
+                for cached in await self._gather(checkpoint, held):
+                    self._tiers.local.write_behind(cached)
+            self._apply(self._queue.finish_capture(checkpoint))
+            await asyncio.sleep(0)  # Chunks that are in RAM already involve no wait, and there may be hundreds.
+
+    @contextmanager
+    def _copy_of(self, checkpoint: Checkpoint) -> Iterator[ExitStack]:
+        """Track a capture or an upload, release the objects that it has borrowed, and drop the chunk after an error."""
+        owners = Counter([checkpoint.range.owner])
+        self._copying += owners
+        try:
+            with ExitStack() as held:
+                yield held
+        except Exception as error:  # For example, a copy from the device failed. Other chunks may still succeed.
+            log.error("checkpoint failed", chunk=checkpoint.range.hash, stage=checkpoint.stage.value, exc_info=error)
+            self._settle(checkpoint, Outcome.FAILED)
+        finally:
+            self._copying -= owners
+            self._changed.set()
+
+    async def _gather(self, checkpoint: Checkpoint, held: ExitStack) -> list[BorrowedObject]:
+        """Borrow a checkpoint's objects from RAM, after capturing those that are only on the device."""
+        ids = (_request(checkpoint, group).id for group in self._missing_groups(checkpoint, ()))
+        in_ram = (self._tiers.local.borrow(object_id, is_use=False) for object_id in ids)
+        objects = [held.enter_context(cached) for cached in in_ram if cached is not None]
+        for token_range in list(checkpoint.ranges):
+            can_capture = token_range.sequence_id != _NO_SEQUENCE and not checkpoint.settled
+            if can_capture and (missing := self._missing_groups(checkpoint, objects)):
+                work = partial(capture, self._engine, self._tiers.local.ram, token_range, missing, held)
+                # An upload captures on its own thread, so that it does not hold up new chunks.
+                executor = self._capture_executor if checkpoint.stage is Stage.CAPTURING else self._upload_executor
+                captured = await _run_on(executor, work)
+                size = sum(cached.size for cached in captured)
+                checkpoint.size += size
+                self._counts.captured_bytes += size
+                self._tracer.record_capture(checkpoint)
+                objects += captured
+        return objects
+
+    def _missing_groups(self, checkpoint: Checkpoint, objects: Sequence[BorrowedObject]) -> list[Group]:
+        names = self._queue.groups_to_save(checkpoint).difference(cached.key.group for cached in objects)
+        return [group for group in self._layout.groups if group.name in names]
+
+    # --- Step 2: look up ---
 
     async def _lookup_loop(self) -> None:
         retry = RetryDelay()
@@ -232,190 +304,69 @@ class ChunkCheckpointer:
                 stored = {}
             retry.reset()
             for checkpoint in chain:
-                already_durable = self._queue.finish_lookup(checkpoint, stored.get(checkpoint.range.hash, ()))
-                if already_durable and self._needs_local_copy(checkpoint):
-                    self._cache_only.append(already_durable.pop(0))
-                self._apply(already_durable)
-
-    def _needs_local_copy(self, checkpoint: Checkpoint) -> bool:
-        if not self._cache.tiers or len(self._cache_only) >= _MAX_CACHE_ONLY_RANGES:
-            return False
-        # A chunk that is announced again for the sake of its state is usually cached already.
-        token_range = checkpoint.range
-        return not token_range.with_state or not all(
-            self._cache.holds(token_range.fingerprint, token_range.owner, token_range.hash, group)
-            for group in checkpoint.stored_groups
-        )
-
-    # --- Step 2: capture ---
-
-    async def _capture_loop(self) -> None:
-        while True:
-            self._drop_evicted()
-            self._start_uploads()  # Otherwise a steady flow of captures could take all the memory that becomes free.
-            checkpoint = self._queue.next_to_capture()
-            if checkpoint is not None:
-                if reserved := self._reserve_staging(checkpoint.range, self._queue.groups_to_skip(checkpoint)):
-                    await self._stage(checkpoint, reserved)
-                    continue
-                if not checkpoint.deferred:
-                    checkpoint.deferred = True
-                    self._counts.deferred += 1
-            elif self._cache_only:
-                durable = self._cache_only[0]
-                skip_groups = self._queue.other_groups(durable.is_state)
-                if reserved := self._reserve_staging(durable.range, skip_groups):
-                    await self._cache_durable_chunk(durable.range, skip_groups, reserved)
-                    self._apply([self._cache_only.popleft()])
-                    continue
-            await self._wait_for_change()
-
-    async def _stage(self, checkpoint: Checkpoint, reserved_bytes: int) -> None:
-        """Capture a chunk, and hand it and the staging memory it really uses to a task that caches it."""
-        checkpoint.stage = Stage.CAPTURING
-        used_bytes = 0
-        try:
-            objects = await self._capture(checkpoint.range, self._queue.groups_to_skip(checkpoint))
-        except Exception as error:
-            # For example, the device ran out of memory during the copy. Other chunks may still succeed.
-            self._fail(checkpoint, error)
-        else:
-            if not objects:
-                # An empty list means that only sliding windows or a state are missing, and the engine has freed them.
-                nothing_to_add = objects is not None and checkpoint.stored_groups
-                self._settle(checkpoint, Outcome.ALREADY_DURABLE if nothing_to_add else Outcome.NOT_RESIDENT)
-            elif not checkpoint.settled:  # An ancestor may have been dropped during the capture.
-                used_bytes = checkpoint.size = total_bytes(objects)
-                self._counts.captured_bytes += used_bytes
-                self._tracer.record_capture(checkpoint)
-                checkpoint.stage = Stage.CACHING
-                self._spawn(self._cache_chunk(checkpoint, objects), f"cache {checkpoint.range.hash[:12]}")
-        finally:
-            self._release_staging(reserved_bytes - used_bytes)
-
-    async def _cache_chunk(self, checkpoint: Checkpoint, objects: list[StagedObject]) -> None:
-        try:
-            await _run_on(self._cache_executor, partial(self._store_locally, objects))
-        except Exception as error:
-            self._fail(checkpoint, error)
-        finally:
-            if checkpoint.settled:
-                self._staging.release(checkpoint.size)
-            else:
-                checkpoint.stage = Stage.AWAITING_UPLOAD
-                self._staging.hold(checkpoint, objects)
-            self._changed.set()
-
-    async def _cache_durable_chunk(
-        self, token_range: CheckpointRange, skip_groups: Collection[str], reserved_bytes: int
-    ) -> None:
-        """Copy a chunk that needs no upload to RAM and SSD, so that its next restore is local."""
-        try:
-            objects = await self._capture(token_range, skip_groups) or []
-            for key in await _run_on(self._cache_executor, partial(self._store_locally, objects)):
-                self._cache.report_replica(key, chunks_pb2.REPLICA_STATE_READY)
-        except Exception as error:
-            self._cache.counts.fills_dropped += 1
-            log.error("local copy of a durable chunk failed", chunk=token_range.hash, exc_info=error)
-        finally:
-            self._release_staging(reserved_bytes)
-
-    async def _capture(self, token_range: CheckpointRange, skip_groups: Collection[str]) -> list[StagedObject] | None:
-        return await _run_on(self._capture_executor, partial(self._capturer.capture, token_range, skip_groups))
-
-    def _store_locally(self, objects: Sequence[StagedObject]) -> tuple[ObjectKey, ...]:
-        """Write objects to RAM and SSD, and return the keys that reached the SSD."""
-        return tuple(staged.key for staged in objects if self._cache.store(staged.key, staged.data))
-
-    def _reserve_staging(self, token_range: CheckpointRange, skip_groups: Collection[str]) -> int:
-        """Reserve memory for a chunk. Return the bytes reserved, or 0 if it does not fit now."""
-        if self._upload_awaits_memory:  # Small chunks would keep a large state, and all uploads behind it, waiting.
-            return 0
-        size = max_encoded_bytes(self._layout, token_range.end - token_range.start, skip_groups)
-        return size if self._staging.reserve(size) else 0
-
-    def _release_staging(self, size: int) -> None:
-        self._staging.release(size)
-        self._changed.set()
+                self._apply(self._queue.finish_lookup(checkpoint, stored.get(checkpoint.range.hash, ())))
 
     # --- Step 3: upload ---
 
     async def _upload_loop(self) -> None:
-        while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._start_uploads()):
-                    await self._wait_for_change()
-
-    def _start_uploads(self) -> float | None:
-        """Start the uploads that the limits allow. If bandwidth is the limit, return the seconds until the next."""
-        self._upload_awaits_memory = False
-        while self._uploads < self._max_uploads:
-            now = time.monotonic()
-            if delay_s := self._pacer.delay_s(now):
-                return delay_s
-            if (checkpoint := self._queue.next_to_upload()) is None:
-                break
-            objects = self._staging.take(checkpoint)
-            if objects is None and not self._staging.reserve(checkpoint.size):
-                self._upload_awaits_memory = True
-                break
-            self._pacer.charge(checkpoint.size, now)
-            # The oldest chunk of a backlog is about to time out. Without a new timeout, every upload would be wasted.
-            checkpoint.stage, checkpoint.waiting_since = Stage.UPLOADING, now
-            self._add_uploads(1)
-            self._spawn(self._upload(checkpoint, objects), f"upload {checkpoint.range.hash[:12]}")
-        return None
-
-    def _add_uploads(self, change: int) -> None:
-        self._uploads += change
-        self._counts.uploading = self._uploads
-
-    async def _upload(self, checkpoint: Checkpoint, objects: list[StagedObject] | None) -> None:
         retry = RetryDelay()
-        try:
-            objects = objects or await self._read_spilled(checkpoint)
-            if not objects:
-                self._pacer.refund(checkpoint.size)
-                self._settle(checkpoint, Outcome.NOT_RESIDENT)
-                return
-            while checkpoint.record is None and not checkpoint.settled:
-                try:
-                    checkpoint.record = await _run_on(
-                        self._upload_executor, partial(self._put, checkpoint.range, objects)
-                    )
-                    self._uploads_failing = False
-                except TierError as error:
-                    if not self._uploads_failing:
-                        log.warning("checkpoint upload failed; retrying", error=str(error))
-                    self._uploads_failing = True
-                    self._counts.errors["store"] += 1
-                    await retry.wait()
-            if not checkpoint.settled:
-                checkpoint.on_ssd = tuple(staged.key for staged in objects if self._cache.is_on_ssd(staged.key))
-                checkpoint.stage = Stage.UPLOADED
-        except Exception as error:
-            self._fail(checkpoint, error)
-        finally:
-            self._add_uploads(-1)
-            self._release_staging(checkpoint.size)
+        while True:
+            if delay_s := self._pacer.delay_s(time.monotonic()):
+                await asyncio.sleep(min(delay_s, _EXPIRY_INTERVAL_S))  # A drain may lift the limit meanwhile.
+            elif (checkpoint := self._queue.start_upload()) is None:
+                await self._wait_for_change()
+            elif await self._try_upload(checkpoint):
+                retry.reset()
+            else:
+                self._queue.retry([checkpoint])
+                await retry.wait()
 
-    async def _read_spilled(self, checkpoint: Checkpoint) -> list[StagedObject] | None:
-        """Read a chunk back from RAM or SSD, or capture it again if they have evicted any of it."""
-        skip_groups = self._queue.groups_to_skip(checkpoint)
-        read = partial(self._capturer.read_from_cache, checkpoint.range, skip_groups)
-        objects = await _run_on(self._upload_executor, read)
-        if objects and total_bytes(objects) >= checkpoint.size:
-            return objects
-        return await self._capture(checkpoint.range, skip_groups)
+    async def _try_upload(self, checkpoint: Checkpoint) -> bool:
+        """Upload or drop a chunk. Return False if it must be tried again."""
+        self._counts.uploading += 1
+        with self._copy_of(checkpoint) as held:
+            try:
+                await self._upload(checkpoint, held)
+            except TierError as error:
+                if not self._uploads_failing:
+                    log.warning("checkpoint upload failed; retrying", error=str(error))
+                self._uploads_failing = True
+                self._counts.errors["store"] += 1
+                return False
+            finally:
+                self._counts.uploading -= 1
+        return True
 
-    def _put(self, token_range: CheckpointRange, objects: Sequence[StagedObject]) -> Chunk:
+    async def _upload(self, checkpoint: Checkpoint, held: ExitStack) -> None:
+        sizes = {group: _request(checkpoint, group).size for group in self._missing_groups(checkpoint, ())}
+        self._pacer.charge(sum(sizes.values()), time.monotonic())
+        objects = await self._gather(checkpoint, held)
+        for group in self._missing_groups(checkpoint, objects):
+            request = _request(checkpoint, group)
+            result = await HedgedRead(self._reads, request, self._tiers.candidates(request)).run()
+            if isinstance(result, FetchedObject):
+                objects.append(held.enter_context(result.cached))
+        missing = self._missing_groups(checkpoint, objects)
+        # The engine frees sliding windows and states early, but a chunk is useless without its full-attention layers.
+        is_useless = any(not group.window for group in missing)
+        if is_useless or not objects or checkpoint.settled:
+            self._pacer.refund(sum(sizes.values()))
+            nothing_to_add = checkpoint.stored_groups and not is_useless
+            self._settle(checkpoint, Outcome.ALREADY_DURABLE if nothing_to_add else Outcome.NOT_RESIDENT)
+            return
+        self._pacer.refund(sum(sizes[group] for group in missing))
+        record = await _run_on(self._upload_executor, partial(self._put, checkpoint.range, objects))
+        self._uploads_failing = False
+        self._queue.finish_upload(checkpoint, record, time.monotonic())
+
+    def _put(self, token_range: CheckpointRange, objects: Sequence[BorrowedObject]) -> Chunk:
         """Upload objects to S3 and return the chunk's catalog record. It is safe to repeat after a `TierError`."""
-        receipts: list[Receipt] = []
-        for staged in objects:
-            key, size = staged.key, staged.data.nbytes
+        store, receipts = self._tiers.store, []
+        for cached in objects:
+            key, size = cached.key, cached.size
             timeout_s = self._settings.put_timeout_s * max(1.0, size / _PUT_TIMEOUT_BYTES)
-            stored = self._store.put(key, [staged.data], timeout_s=timeout_s)
-            receipts.append(Receipt(key.group, self._store.bucket, key.text, stored.etag, size, key.content_id))
+            stored = store.put(key, [cached.view.data], timeout_s=timeout_s)
+            receipts.append(Receipt(key.group, store.bucket, key.text, stored.etag, size, key.content_id))
         return Chunk(
             hash=token_range.hash,
             parent=token_range.parent,
@@ -447,19 +398,11 @@ class ChunkCheckpointer:
 
     async def _publish(self, batch: Sequence[Checkpoint]) -> None:
         records = [checkpoint.record for checkpoint in batch if checkpoint.record is not None]
-        on_ssd = [key for checkpoint in batch for key in checkpoint.on_ssd]
-        # The call can record SSD replicas too, but only for all of its objects or none.
-        all_on_ssd = len(on_ssd) == sum(len(record.receipts) for record in records)
         try:
-            await self._catalog.publish(
-                batch[0].range.fingerprint, records, self._cache.volume_id if all_on_ssd else ""
-            )
+            await self._catalog.publish(batch[0].range.fingerprint, records)
         except CatalogRefusedError as error:
             await self._handle_refusal(batch, error)
             return
-        if not all_on_ssd:
-            for key in on_ssd:
-                self._cache.report_replica(key, chunks_pb2.REPLICA_STATE_READY)
         for checkpoint in batch:
             self._settle(checkpoint, Outcome.PUBLISHED)
 
@@ -497,10 +440,6 @@ class ChunkCheckpointer:
         if settlements:
             self._apply(settlements)
 
-    def _fail(self, checkpoint: Checkpoint, error: Exception) -> None:
-        log.error("checkpoint failed", chunk=checkpoint.range.hash, stage=checkpoint.stage.value, exc_info=error)
-        self._settle(checkpoint, Outcome.FAILED)
-
     def _settle(self, checkpoint: Checkpoint, outcome: Outcome) -> None:
         self._apply(self._queue.settle(checkpoint, outcome))
 
@@ -513,8 +452,6 @@ class ChunkCheckpointer:
             if (durable := self._join.add(settlement)) is not None:
                 self._engine.settle_checkpoint(settlement.range, durable=durable)
         # The first settlement is the cause; any others are its duplicates and descendants.
-        if settlements and not settlements[0].outcome.durable:
-            self._staging.discard_dropped()
         chunks = [settlement for settlement in settlements if not settlement.is_state]  # A lost state leaves no gap.
         if chunks and chunks[0].outcome in _BACKFILL_AFTER:
             for settlement in chunks:
@@ -522,7 +459,7 @@ class ChunkCheckpointer:
                     self._enqueue_again(token_range, "backfill")
                     if not token_range.with_state:
                         self._retry(checkpoint_key(token_range.hash, is_state=True), "backfill")
-        self._counts.pending = len(self._queue) + len(self._cache_only)
+        self._counts.pending = len(self._queue)
         self._changed.set()
 
     def _count(self, outcome: Outcome) -> None:
@@ -543,27 +480,35 @@ class ChunkCheckpointer:
             else:
                 self._dropped_during_drain.add(key)
 
-    def _spawn(self, work: Coroutine[object, object, None], name: str) -> None:
-        task = spawn(work, name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
     async def _wait_for_change(self) -> None:
-        """Sleep until the queue or the staging memory changes. Do not await between checking them and this call."""
+        """Sleep until the queue changes. Do not await between checking it and this call."""
         self._changed.clear()
         await self._changed.wait()
 
     async def _wait_until_empty(self) -> None:
-        while self._queue or self._cache_only:
+        while self._queue:
             await self._wait_for_change()
 
 
-def _max_uploads(concurrency: int, staging_bytes: int, layout: Layout) -> int:
-    """Limit the concurrency so that stalled uploads leave staging memory for one capture."""
-    fitting = max(1, staging_bytes // max_checkpoint_bytes(layout) - 1)
-    if fitting < concurrency:
-        log.warning("staging_bytes is too small for upload_concurrency; raise or unset it", concurrent_uploads=fitting)
-    return min(fitting, concurrency)
+def _unannounced(fingerprint: str, owner_id: str, chunk: Chunk, tokens: tuple[int, ...]) -> CheckpointRange:
+    assignment = AssignmentId("", 0)
+    return CheckpointRange(
+        _NO_SEQUENCE,
+        assignment,
+        fingerprint,
+        owner_id,
+        chunk.parent,
+        chunk.hash,
+        chunk.start,
+        chunk.end,
+        chunk.tail,
+        tokens,
+    )
+
+
+def _request(checkpoint: Checkpoint, group: Group) -> ObjectRequest:
+    """Describe a checkpoint's object, with no source outside this worker."""
+    return ObjectRequest(object_metadata(checkpoint.range, group), group, checkpoint.range.tokens)
 
 
 async def _run_on(executor: Executor, work: Callable[[], T]) -> T:

@@ -1,56 +1,57 @@
 """Tracks each pending KV cache checkpoint through its stages. This module does no I/O and reads no clock.
 
-    ENQUEUED → LOOKING_UP → AWAITING_CAPTURE → CAPTURING → CACHING
-            → AWAITING_UPLOAD → UPLOADING → UPLOADED → PUBLISHING → SETTLED
+    AWAITING_CAPTURE → CAPTURING → AWAITING_LOOKUP → LOOKING_UP
+                     → AWAITING_UPLOAD → UPLOADING → UPLOADED → PUBLISHING → SETTLED
 
 A checkpoint is *settled* when its chunk is durable or dropped, which can happen at any stage. The rules are:
 
 - Every enqueued range gets exactly one `Settlement`. Ranges of the same chunk share one checkpoint.
+- Nothing that happens after a capture keeps another chunk from its capture, so the local tiers never wait for S3.
 - A chunk is published only after its parent, the preceding chunk of its prefix.
-- A chunk is useless without its parent, so dropping one also drops its descendants as *orphans*. That includes
-  descendants enqueued later, until the dropped chunk itself is enqueued again.
+- In S3, a chunk is useless without its parent, so dropping one also drops its descendants as *orphans*, each once it is
+  captured. That includes descendants enqueued later, until the dropped chunk itself is enqueued again.
 - A chunk's recurrent state is a checkpoint of its own, whose parent is the chunk and which has no children. It can
   therefore be added at any time, and dropping it affects nothing else.
 
-The *write policy* matters when the object store cannot keep up. A chunk is *reused* if it appears in the prompt of a
-request that arrives after the chunk was first enqueued.
+The *write policy* matters when the object store cannot keep up, which is normal beside a GPU. A chunk is *reused* if it
+appears in the prompt of a request that arrives after the chunk was first enqueued.
 
-- Tenants take turns to capture and to upload a chunk.
+- Tenants take turns to capture, to look up and to upload a chunk. In a drain, only those with reused chunks do, if any.
 - A tenant's reused chunks go first. Otherwise its oldest goes first, so parents precede their children.
 - A tenant's states are captured before all its chunks, because the engine evicts them sooner.
-- Reused chunks may wait several times as long before they time out.
-- A full queue makes room at the expense of the tenant with the longest backlog, by dropping the end of its oldest
-  prefix that was not reused. To admit another tenant's chunk, it drops a reused one if it must.
+- Reused chunks never time out, so they outlast an outage.
+- A full queue makes room at the expense of the tenant with the longest backlog. Before the capture, it drops that
+  tenant's newest chunk. After it, it drops the end of the oldest prefix that was not reused, or else a reused one.
+
+The queue is always full when S3 is the bottleneck, so the operations for one chunk do not scan it.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import count, islice
-from operator import attrgetter
-from typing import Any
+from itertools import chain, islice
 
 from cachetools import LRUCache
 
-from segue.continuation.keys import ObjectKey
 from segue.controller.catalog_facts import Chunk
 from segue_worker.engines.base import CheckpointRange
 from segue_worker.kv_transfer.base import Outcome
 
 _MAX_REMEMBERED_HASHES = 32_768
-_REUSED_TIMEOUT_FACTOR = 5
+_MAX_RANGES = 64
+"""Ranges that may share a checkpoint. During a long outage, any number of requests could recompute one chunk."""
 
 
 class Stage(enum.Enum):
     """A checkpoint's position in the pipeline."""
 
-    ENQUEUED = "enqueued"
-    LOOKING_UP = "looking up"
     AWAITING_CAPTURE = "awaiting capture"
     CAPTURING = "capturing"
-    CACHING = "caching"
+    AWAITING_LOOKUP = "awaiting lookup"
+    LOOKING_UP = "looking up"
     AWAITING_UPLOAD = "awaiting upload"
     UPLOADING = "uploading"
     UPLOADED = "uploaded"
@@ -58,8 +59,12 @@ class Stage(enum.Enum):
     SETTLED = "settled"
 
 
-_BEFORE_CAPTURE = (Stage.ENQUEUED, Stage.LOOKING_UP, Stage.AWAITING_CAPTURE)
-_RETRY_STAGE = {Stage.LOOKING_UP: Stage.ENQUEUED, Stage.PUBLISHING: Stage.UPLOADED}
+_WAITING_STAGES = (Stage.AWAITING_CAPTURE, Stage.AWAITING_LOOKUP, Stage.AWAITING_UPLOAD, Stage.UPLOADED)
+_RETRY_STAGE = {
+    Stage.LOOKING_UP: Stage.AWAITING_LOOKUP,
+    Stage.UPLOADING: Stage.AWAITING_UPLOAD,
+    Stage.PUBLISHING: Stage.UPLOADED,
+}
 
 
 def checkpoint_key(chunk_hash: str, is_state: bool) -> str:
@@ -85,29 +90,25 @@ class Checkpoint:
     """One chunk, or the recurrent state at its end, in the queue.
 
     Attributes:
-        ranges: Every range that was enqueued for this chunk. The first one is captured.
-        waiting_since: When its timeout began, in seconds: with its first range, and again with its upload or a drain.
+        ranges: Every range that was enqueued for this chunk. Any of them can be captured.
+        waiting_since: When its timeout began, in seconds: with its first range, its upload's end or a drain.
         reused: Whether the write policy prefers this chunk.
         is_state: Whether it saves the recurrent state, rather than all other layer groups.
         stored_groups: Those of its layer groups that the lookup found in S3 already.
-        deferred: Whether the chunk has had to wait for staging memory.
-        size: Total bytes of the captured objects.
+        size: Total bytes of the objects that were copied from the device.
         record: The catalog record to publish. Set after the upload.
-        on_ssd: The uploaded objects that were also written to SSD.
-        children: Queued chunks that directly follow this one, and its state.
+        children: Captured chunks that directly follow this one, and its state.
     """
 
     ranges: list[CheckpointRange]
     waiting_since: float
     reused: bool = False
     is_state: bool = False
-    stage: Stage = Stage.ENQUEUED
+    stage: Stage = Stage.AWAITING_CAPTURE
     stored_groups: frozenset[str] = frozenset()
-    deferred: bool = False
     size: int = 0
     record: Chunk | None = None
-    on_ssd: tuple[ObjectKey, ...] = ()
-    children: list[Checkpoint] = field(default_factory=list)
+    children: dict[Checkpoint, None] = field(default_factory=dict)
 
     @property
     def range(self) -> CheckpointRange:
@@ -126,28 +127,70 @@ class Checkpoint:
         return self.stage is Stage.SETTLED
 
 
-@dataclass(slots=True)
-class _Backlog:
-    """One tenant's checkpoints by key, oldest first, and its place in the line for capture and for upload."""
+class _Line:
+    """The checkpoints that wait in one stage. Tenants take turns, and a tenant's most urgent checkpoint goes first."""
 
-    turns: dict[Stage, int]
-    checkpoints: dict[str, Checkpoint] = field(default_factory=dict)
+    def __init__(self, *, states_first: bool) -> None:
+        self._states_first = states_first
+        self._tenants: dict[str, list[dict[Checkpoint, None]]] = {}  # In turn, each by rank and then by arrival.
+        self.lengths: Counter[str] = Counter()
+
+    def __iter__(self) -> Iterator[Checkpoint]:
+        return chain.from_iterable(chain.from_iterable(self._tenants.values()))
+
+    def add(self, checkpoint: Checkpoint) -> None:
+        owner = checkpoint.range.owner
+        if owner not in self._tenants:
+            self._tenants[owner] = [{}, {}, {}, {}]
+        self._tenants[owner][self._rank(checkpoint)][checkpoint] = None
+        self.lengths[owner] += 1
+
+    def remove(self, checkpoint: Checkpoint) -> None:
+        owner = checkpoint.range.owner
+        del self._tenants[owner][self._rank(checkpoint)][checkpoint]
+        self.lengths[owner] -= 1
+        if not self.lengths[owner]:
+            del self._tenants[owner], self.lengths[owner]
+
+    def of(self, owner: str, *, reused: bool) -> Iterator[Checkpoint]:
+        """Yield a tenant's checkpoints of one kind, least urgent first. Oldest first, unless they were reused."""
+        for rank in (2, 0) if reused else (3, 1):
+            waiting = self._tenants[owner][rank] if owner in self._tenants else {}
+            yield from reversed(waiting) if reused else waiting
+
+    def newest(self, owner: str) -> Checkpoint:
+        """Return the last checkpoint that a tenant would be served."""
+        return next(chain.from_iterable(map(reversed, reversed(self._tenants[owner]))))
+
+    def take_turn(self, *, reused_only: bool = False) -> Checkpoint | None:
+        """Return the next checkpoint without removing it, and send its tenant to the back."""
+        for owner, ranks in self._tenants.items():
+            for waiting in ranks[::2] if reused_only else ranks:
+                if waiting:
+                    self._tenants[owner] = self._tenants.pop(owner)
+                    return next(iter(waiting))
+        return None
+
+    def _rank(self, checkpoint: Checkpoint) -> int:
+        return 2 * (self._states_first and not checkpoint.is_state) + (not checkpoint.reused)
 
 
 class CheckpointQueue:
-    """Up to `max_pending` checkpoints in order of arrival.
+    """Up to `max_pending` checkpoints that wait for their capture, and as many that wait for S3 or the catalog.
 
     `groups` names all layer groups of the model, and `state_groups` those among them that hold recurrent state.
+
+    Attributes:
+        draining: Whether reused chunks go before those of all tenants.
     """
 
     def __init__(self, max_pending: int, groups: Collection[str], state_groups: Collection[str] = ()) -> None:
+        self.draining = False
         self._max_pending = max_pending
         self._groups = frozenset(groups)
         self._state_groups = frozenset(state_groups)
         self._pending: dict[str, Checkpoint] = {}
-        self._backlogs: dict[str, _Backlog] = {}
-        self._turns = count()
-        self._offered: dict[Stage, Checkpoint] = {}
+        self._lines = {stage: _Line(states_first=stage is Stage.AWAITING_CAPTURE) for stage in _WAITING_STAGES}
         self._dropped_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
         self._durable_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
         self._reused_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
@@ -159,52 +202,38 @@ class CheckpointQueue:
         """Return all unsettled checkpoints."""
         return list(self._pending.values())
 
-    def other_groups(self, is_state: bool) -> frozenset[str]:
-        """Return the layer groups that a checkpoint of this kind leaves to the other kind."""
-        return self._groups - self._state_groups if is_state else self._state_groups
-
-    def groups_to_skip(self, checkpoint: Checkpoint) -> frozenset[str]:
-        """Return the layer groups that a checkpoint does not capture."""
-        return self.other_groups(checkpoint.is_state) | checkpoint.stored_groups
+    def groups_to_save(self, checkpoint: Checkpoint) -> frozenset[str]:
+        """Return the layer groups that belong to a checkpoint and are not known to be in S3."""
+        own = self._state_groups if checkpoint.is_state else self._groups - self._state_groups
+        return own - checkpoint.stored_groups
 
     def enqueue(self, token_range: CheckpointRange, now: float, *, is_state: bool = False) -> list[Settlement]:
         """Queue a chunk or its state, and return what was dropped: itself, or a checkpoint that made room for it."""
         checkpoint = Checkpoint([token_range], now, is_state=is_state)
         key = checkpoint.key
         if (existing := self._pending.get(key)) is not None:
+            if len(existing.ranges) == _MAX_RANGES:
+                return [Settlement(token_range, Outcome.QUEUE_FULL, is_state)]
             existing.ranges.append(token_range)
             return []
-        parent = self._pending.get(checkpoint.parent_key)
-        is_orphan = parent is None and checkpoint.parent_key in self._dropped_hashes
         checkpoint.reused = key in self._reused_hashes
-        displaced = [] if is_orphan else self._make_room(token_range.owner, parent, for_reused=checkpoint.reused)
-        if is_orphan or len(self._pending) >= self._max_pending:
-            self._mark_dropped(key)
-            return [Settlement(token_range, Outcome.ORPHAN if is_orphan else Outcome.QUEUE_FULL, is_state)]
         self._dropped_hashes.pop(key, None)
         self._pending[key] = checkpoint
-        if token_range.owner not in self._backlogs:
-            turns = dict.fromkeys((Stage.AWAITING_CAPTURE, Stage.AWAITING_UPLOAD), next(self._turns))
-            self._backlogs[token_range.owner] = _Backlog(turns)
-        self._backlogs[token_range.owner].checkpoints[key] = checkpoint
-        if parent is not None:
-            parent.children.append(checkpoint)
-        return displaced
-
-    def _make_room(self, owner: str, parent: Checkpoint | None, *, for_reused: bool) -> list[Settlement]:
-        """If the queue is full, drop one chunk of the tenant with the longest backlog, or else one of `owner`."""
-        if len(self._pending) < self._max_pending:
+        line = self._lines[Stage.AWAITING_CAPTURE]
+        line.add(checkpoint)
+        if line.lengths.total() <= self._max_pending:
             return []
-        own = self._backlogs[owner].checkpoints if owner in self._backlogs else {}
-        longest = max((backlog.checkpoints for backlog in self._backlogs.values()), key=len)
-        if len(longest) > len(own) + 1:
-            ends = _prefix_ends(longest.values(), (Stage.AWAITING_UPLOAD, *_BEFORE_CAPTURE))
-            victim = min(ends, key=attrgetter("reused"), default=None)
-        else:
-            # Within a tenant, only a reused chunk displaces one that is not yet in RAM and on SSD.
-            ends = _prefix_ends(own.values(), (Stage.AWAITING_UPLOAD, *(_BEFORE_CAPTURE if for_reused else ())))
-            victim = next((end for end in ends if not end.reused and end is not parent), None)
-        return [] if victim is None else self.settle(victim, Outcome.QUEUE_FULL)
+        return self.settle(line.newest(_longest(line.lengths, token_range.owner)), Outcome.QUEUE_FULL)
+
+    def needs_saving(self, key: str) -> bool:
+        """Note that a restore has used a chunk, and return whether it is neither pending nor known to be durable."""
+        self._reused_hashes[key] = None
+        if (checkpoint := self._pending.get(key)) is not None:
+            self._prefer(checkpoint)
+        return checkpoint is None and key not in self._durable_hashes
+
+    def was_reused(self, key: str) -> bool:
+        return key in self._reused_hashes
 
     @property
     def all_durable(self) -> bool:
@@ -225,91 +254,113 @@ class CheckpointQueue:
         for key in prefix:
             self._reused_hashes[key] = None
             if (checkpoint := self._pending.get(key)) is not None:
-                checkpoint.reused = True
+                self._prefer(checkpoint)
         return [key for key in prefix if key in self._dropped_hashes]
 
     def _is_unsaved(self, key: str) -> bool:
         return key in self._pending or key in self._dropped_hashes
 
+    def _prefer(self, checkpoint: Checkpoint) -> None:
+        if not checkpoint.reused:
+            line = self._lines.get(checkpoint.stage)
+            if line is not None:
+                line.remove(checkpoint)
+            checkpoint.reused = True
+            if line is not None:
+                line.add(checkpoint)
+
+    def start_capture(self) -> Checkpoint | None:
+        """Take the checkpoint to capture next."""
+        return self._start(Stage.AWAITING_CAPTURE, Stage.CAPTURING)
+
+    def finish_capture(self, checkpoint: Checkpoint) -> list[Settlement]:
+        """Queue a checkpoint for its lookup, and return what was dropped, as `enqueue` does."""
+        if checkpoint.settled:
+            return []
+        parent = self._pending.get(checkpoint.parent_key)
+        if parent is not None:
+            parent.children[checkpoint] = None
+        elif checkpoint.parent_key in self._dropped_hashes:
+            return self.settle(checkpoint, Outcome.ORPHAN)
+        self._move(checkpoint, Stage.AWAITING_LOOKUP)
+        lines = [self._lines[stage] for stage in (Stage.AWAITING_UPLOAD, Stage.AWAITING_LOOKUP, Stage.UPLOADED)]
+        if sum(line.lengths.total() for line in lines) <= self._max_pending:
+            return []
+        owner = _longest(sum((line.lengths for line in lines), Counter[str]()), checkpoint.range.owner)
+        waiting = (other for reused in (False, True) for line in lines[:2] for other in line.of(owner, reused=reused))
+        return self.settle(next((other for other in waiting if not other.children), checkpoint), Outcome.QUEUE_FULL)
+
     def start_lookup(self, max_chunks: int) -> list[Checkpoint]:
-        """Take the oldest enqueued chunk and a chain of its descendants, which one catalog lookup can cover."""
-        chain: list[Checkpoint] = []
-        for checkpoint in self._in_stage(Stage.ENQUEUED):
-            if not chain or (checkpoint.parent_key == chain[-1].range.hash and not chain[-1].range.tail):
-                checkpoint.stage = Stage.LOOKING_UP
-                chain.append(checkpoint)
-                if len(chain) == max_chunks:
-                    break
-        return chain
+        """Take the next captured chunk and a chain of its descendants, which one catalog lookup can cover."""
+        first = self._start(Stage.AWAITING_LOOKUP, Stage.LOOKING_UP)
+        batch = [] if first is None else [first]
+        while 0 < len(batch) < max_chunks:
+            waiting = (child for child in batch[-1].children if child.stage is Stage.AWAITING_LOOKUP)
+            if (child := min(waiting, key=lambda child: (child.is_state, not child.reused), default=None)) is None:
+                break
+            self._move(child, Stage.LOOKING_UP)
+            batch.append(child)
+        return batch
 
     def finish_lookup(self, checkpoint: Checkpoint, stored_groups: Collection[str]) -> list[Settlement]:
         """Record which layer groups are already stored, and settle the checkpoint if all of them are."""
         if checkpoint.settled:
             return []
-        checkpoint.stored_groups = frozenset(stored_groups) - self.other_groups(checkpoint.is_state)
-        if self.groups_to_skip(checkpoint) >= self._groups:
+        checkpoint.stored_groups = self.groups_to_save(checkpoint).intersection(stored_groups)
+        if not self.groups_to_save(checkpoint):
             return self.settle(checkpoint, Outcome.ALREADY_DURABLE)
-        checkpoint.stage = Stage.AWAITING_CAPTURE
+        self._move(checkpoint, Stage.AWAITING_UPLOAD)
         return []
 
-    def next_to_capture(self) -> Checkpoint | None:
-        """Return the checkpoint to capture next. The caller advances its stage up to AWAITING_UPLOAD."""
-        return self._most_urgent(Stage.AWAITING_CAPTURE, attrgetter("is_state", "reused"))
+    def start_upload(self) -> Checkpoint | None:
+        """Take the checkpoint to upload next."""
+        return self._start(Stage.AWAITING_UPLOAD, Stage.UPLOADING)
 
-    def next_to_upload(self) -> Checkpoint | None:
-        """Return the checkpoint to upload next. The caller advances its stage up to UPLOADED."""
-        return self._most_urgent(Stage.AWAITING_UPLOAD, attrgetter("reused"))
-
-    def _most_urgent(self, stage: Stage, urgency: Callable[[Checkpoint], Any]) -> Checkpoint | None:
-        # The caller may lack the memory to start what it was offered. A turn ends only once the chunk has moved on.
-        offered = self._offered.pop(stage, None)
-        if offered and offered.stage is not stage and (served := self._backlogs.get(offered.range.owner)):
-            served.turns[stage] = next(self._turns)
-        for backlog in sorted(self._backlogs.values(), key=lambda backlog: backlog.turns[stage]):
-            waiting = (checkpoint for checkpoint in backlog.checkpoints.values() if checkpoint.stage is stage)
-            if urgent := max(waiting, key=urgency, default=None):  # Ties go to the oldest.
-                self._offered[stage] = urgent
-                return urgent
-        return None
+    def finish_upload(self, checkpoint: Checkpoint, record: Chunk, now: float) -> None:
+        """Queue an uploaded chunk for its publication."""
+        if not checkpoint.settled:
+            checkpoint.record, checkpoint.waiting_since = record, now
+            self._move(checkpoint, Stage.UPLOADED)
 
     def start_publish(self, max_chunks: int) -> list[Checkpoint]:
         """Take uploaded chunks of one model whose parents have left the queue or come earlier in the batch."""
         batch: dict[str, Checkpoint] = {}
         fingerprint = ""
-        for checkpoint in self._in_stage(Stage.UPLOADED):
+        for checkpoint in sorted(self._lines[Stage.UPLOADED], key=lambda other: (other.range.start, other.is_state)):
             token_range = checkpoint.range
             waits_for_parent = checkpoint.parent_key in self._pending and checkpoint.parent_key not in batch
             if waits_for_parent or (batch and token_range.fingerprint != fingerprint):
                 continue
             fingerprint = token_range.fingerprint
-            checkpoint.stage = Stage.PUBLISHING
+            self._move(checkpoint, Stage.PUBLISHING)
             batch[checkpoint.key] = checkpoint
             if len(batch) == max_chunks:
                 break
         return list(batch.values())
 
     def retry(self, checkpoints: Iterable[Checkpoint]) -> None:
-        """Undo `start_lookup` or `start_publish` after the catalog call failed."""
+        """Undo the start of a lookup, an upload or a publication that failed."""
         for checkpoint in checkpoints:
             if not checkpoint.settled:
-                checkpoint.stage = _RETRY_STAGE[checkpoint.stage]
+                self._move(checkpoint, _RETRY_STAGE[checkpoint.stage])
 
     def overdue(self, now: float, timeout_s: float) -> list[Checkpoint]:
-        """Return the checkpoints that have timed out, except one that the capture thread is reading."""
+        """Return the checkpoints that have timed out, except those that a thread is copying."""
         return [
             checkpoint
             for checkpoint in self._pending.values()
-            if now - checkpoint.waiting_since > timeout_s * (_REUSED_TIMEOUT_FACTOR if checkpoint.reused else 1)
-            and checkpoint.stage is not Stage.CAPTURING
+            if not checkpoint.reused
+            and now - checkpoint.waiting_since > timeout_s
+            and checkpoint.stage not in (Stage.CAPTURING, Stage.UPLOADING)
         ]
 
     def drop_evicted(self, token_range: CheckpointRange) -> list[Settlement]:
-        """Drop an evicted chunk, unless its capture has begun or will read another request's copy.
+        """Drop an evicted chunk, unless its capture has begun or can read another request's copy.
 
         Of a range `with_state`, only the state is dropped. If the chunk is gone too, its capture finds that out.
         """
         checkpoint = self._pending.get(checkpoint_key(token_range.hash, token_range.with_state))
-        if checkpoint is None or checkpoint.range != token_range or checkpoint.stage not in _BEFORE_CAPTURE:
+        if checkpoint is None or checkpoint.ranges != [token_range] or checkpoint.stage is not Stage.AWAITING_CAPTURE:
             return []
         return self.settle(checkpoint, Outcome.EVICTED)
 
@@ -321,28 +372,42 @@ class CheckpointQueue:
             checkpoint, outcome = stack.pop()
             if checkpoint.settled:
                 continue
-            checkpoint.stage = Stage.SETTLED
+            self._move(checkpoint, Stage.SETTLED)
             del self._pending[checkpoint.key]
-            backlog = self._backlogs[checkpoint.range.owner]
-            del backlog.checkpoints[checkpoint.key]
-            if not backlog.checkpoints:
-                del self._backlogs[checkpoint.range.owner]
+            if (parent := self._pending.get(checkpoint.parent_key)) is not None:
+                parent.children.pop(checkpoint, None)
             settlements += (Settlement(token_range, outcome, checkpoint.is_state) for token_range in checkpoint.ranges)
             if outcome.durable:
                 self._durable_hashes[checkpoint.key] = None
-            else:
-                self._mark_dropped(checkpoint.key)
+            # Dropping a repeated range of a durable chunk must not orphan its descendants.
+            elif checkpoint.key not in self._durable_hashes:
+                self._dropped_hashes[checkpoint.key] = None
                 stack += ((child, Outcome.ORPHAN) for child in checkpoint.children)
-            checkpoint.children = []
+            checkpoint.children = {}
         return settlements
 
-    def _mark_dropped(self, key: str) -> None:
-        # Dropping a repeated range of a durable chunk must not orphan its later descendants.
-        if key not in self._durable_hashes:
-            self._dropped_hashes[key] = None
+    def forget_history(self) -> None:
+        """Forget which chunks are durable, after some have been deleted from S3."""
+        self._durable_hashes.clear()
 
-    def _in_stage(self, stage: Stage) -> Iterator[Checkpoint]:
-        return (checkpoint for checkpoint in self._pending.values() if checkpoint.stage is stage)
+    def _start(self, waiting: Stage, running: Stage) -> Checkpoint | None:
+        line = self._lines[waiting]
+        checkpoint = (line.take_turn(reused_only=True) if self.draining else None) or line.take_turn()
+        if checkpoint is not None:
+            self._move(checkpoint, running)
+        return checkpoint
+
+    def _move(self, checkpoint: Checkpoint, stage: Stage) -> None:
+        if checkpoint.stage in self._lines:
+            self._lines[checkpoint.stage].remove(checkpoint)
+        checkpoint.stage = stage
+        if stage in self._lines:
+            self._lines[stage].add(checkpoint)
+
+
+def _longest(backlogs: Counter[str], newcomer: str) -> str:
+    """Return the tenant with the longest backlog. A tie goes against the tenant whose chunk has just been added."""
+    return max(backlogs, key=lambda owner: (backlogs[owner], owner == newcomer))
 
 
 class SettlementJoin:
@@ -364,10 +429,3 @@ class SettlementJoin:
         if not waiting:
             del self._first_halves[token_range]
         return other.outcome.durable and settlement.outcome.durable
-
-
-def _prefix_ends(checkpoints: Iterable[Checkpoint], stages: Collection[Stage]) -> Iterator[Checkpoint]:
-    """Yield the checkpoints in one of `stages` that can be dropped without orphaning another."""
-    for checkpoint in checkpoints:
-        if checkpoint.stage in stages and all(child.settled for child in checkpoint.children):
-            yield checkpoint

@@ -1,7 +1,7 @@
 """Records a `worker.checkpoint` span for each chunk, in the trace of the request that computed it.
 
 The span lasts from `enqueue` until the chunk is durable or dropped, so it may outlive the request. `segue.bytes` is 0
-if the chunk was already stored or was uploaded on behalf of another request. A recurrent state has a span of its own.
+if the chunk was already in RAM or was captured on behalf of another request. A recurrent state has a span of its own.
 """
 
 from __future__ import annotations

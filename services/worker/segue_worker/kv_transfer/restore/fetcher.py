@@ -1,7 +1,7 @@
-"""Fetches KV cache objects into host memory for all restores, within one byte limit.
+"""Brings KV cache objects into RAM for all restores, within one byte limit.
 
-Concurrent restores of the same prefix share each fetch. An object counts against the limit from the start of its fetch
-until its last user releases it. Fetched objects are also queued for the RAM and SSD tiers.
+An object that is in RAM already is borrowed at once. Concurrent restores of the same prefix share each other fetch,
+which counts against the limit until its last user releases it.
 
 Restores cannot deadlock on the limit. Each reserves all objects of a chunk at once, in prompt order, so the memory it
 holds always belongs to chunks that it can load and release without reserving more.
@@ -21,7 +21,6 @@ from segue.chunks.tiers.base import TierKind
 from segue.chunks.verification import check_tokens
 from segue.continuation.errors import TokenMismatchError
 from segue_worker.kv_transfer.base import RestoreEnd
-from segue_worker.kv_transfer.metrics import RestoreCounts
 from segue_worker.kv_transfer.restore.hedged_read import (
     FetchedObject,
     FetchFailure,
@@ -29,26 +28,25 @@ from segue_worker.kv_transfer.restore.hedged_read import (
     HedgedRead,
     ReadPool,
 )
-from segue_worker.kv_transfer.settings import RestoreSettings
-from segue_worker.kv_transfer.tiers.tier_set import ObjectId, ObjectRequest, TierSet, is_remote
+from segue_worker.kv_transfer.tiers.local_cache import ObjectId
+from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
 
 @dataclass(eq=False, slots=True)
 class SharedFetch:
-    """A running or finished fetch, with a count of the restores that hold it."""
+    """A running or finished fetch, with its share of the byte limit and a count of the restores that use it."""
 
-    request: ObjectRequest
-    read: HedgedRead
-    task: asyncio.Task[FetchResult]
+    id: ObjectId
+    future: asyncio.Future[FetchResult]
+    reserved_bytes: int = 0
     users: int = 0
 
     async def result(self, request: ObjectRequest) -> FetchResult:
         """Wait for the object on behalf of `request`. Cancelling the wait does not cancel the fetch."""
-        result = await asyncio.shield(self.task)
-        # The read verified only the token ids of the request that started it.
-        if isinstance(result, FetchedObject) and request is not self.request:
+        result = await asyncio.shield(self.future)
+        if isinstance(result, FetchedObject):
             try:
-                check_tokens(result.verified.view, request.tokens)
+                check_tokens(result.cached.view, request.tokens)  # Another prompt may have brought it into RAM.
             except TokenMismatchError as error:
                 return FetchFailure(RestoreEnd.CORRUPT, str(error))
         return result
@@ -57,11 +55,11 @@ class SharedFetch:
 class ObjectFetcher:
     """Starts, shares and frees fetches. Use it on the event loop only."""
 
-    def __init__(self, tiers: TierSet, settings: RestoreSettings, counts: RestoreCounts) -> None:
+    def __init__(self, tiers: TierSet, pool: ReadPool) -> None:
         self._tiers = tiers
-        self._counts = counts
-        self._pool = ReadPool(settings, counts)
-        self._gate = ByteGate(settings.fetch_bytes)
+        self._counts = pool.counts
+        self._pool = pool
+        self._gate = ByteGate(pool.settings.fetch_bytes)
         self._joinable: dict[ObjectId, SharedFetch] = {}
         self._running: set[SharedFetch] = set()
 
@@ -70,7 +68,7 @@ class ObjectFetcher:
         sizes: Counter[TierKind] = Counter()
         costs: dict[TierKind, ReadCost] = {}
         for request in requests:
-            if candidates := self._tiers.candidates(request):
+            if not self._tiers.local.in_ram(request.id) and (candidates := self._tiers.candidates(request)):
                 source = candidates[0].source
                 sizes[source.kind] += request.size
                 costs[source.kind] = source.meter.estimate()
@@ -81,23 +79,26 @@ class ObjectFetcher:
 
     async def acquire(self, requests: Sequence[ObjectRequest]) -> list[SharedFetch]:
         """Wait for memory for one chunk's objects, then start or join their fetches. `release` each exactly once."""
-        if any(request.id not in self._joinable for request in requests):
-            # Fetches start and end during the wait, so reserve for all objects and return the surplus afterwards.
-            self._counts.waiting += 1
-            try:
-                await self._gate.acquire(sum(request.size for request in requests))
-            finally:
-                self._counts.waiting -= 1
-            for request in requests:
-                if request.id in self._joinable:
-                    self._gate.release(request.size)
-                else:
-                    self._start(request)
-            self._counts.fetch_bytes = self._gate.used
-        fetches = [self._joinable[request.id] for request in requests]
-        for fetch in fetches:
-            fetch.users += 1
-        return fetches
+        local = self._tiers.local
+        if all(request.id in self._joinable or local.in_ram(request.id) for request in requests):
+            fetches = list(filter(None, map(self._join, requests)))
+            if len(fetches) == len(requests):
+                return fetches
+            for fetch in fetches:  # Another thread has just evicted an object.
+                self.release(fetch)
+        # Fetches start and end during the wait, so reserve for all objects and return the surplus afterwards.
+        self._counts.waiting += 1
+        try:
+            await self._gate.acquire(sum(request.size for request in requests))
+        finally:
+            self._counts.waiting -= 1
+        acquired = []
+        for request in requests:
+            if (joined := self._join(request)) is not None:
+                self._gate.release(request.size)
+            acquired.append(joined or self._start(request))
+        self._counts.fetch_bytes = self._gate.used
+        return acquired
 
     def release(self, fetch: SharedFetch) -> None:
         """Give up one hold on a fetch. The last release cancels it or frees its object."""
@@ -106,35 +107,35 @@ class ObjectFetcher:
             return
         self._stop_sharing(fetch)
         if fetch in self._running:
-            fetch.read.cancel()
+            fetch.future.cancel()
         else:
             self._free(fetch)
 
     async def aclose(self) -> None:
-        """Wait for cancelled fetches to end and stop the threads. All fetches must have been released."""
+        """Wait for cancelled fetches to end. All fetches must have been released."""
         if self._running:
-            await asyncio.wait([fetch.task for fetch in self._running])
-        await self._pool.aclose()
+            await asyncio.wait([fetch.future for fetch in self._running])
 
-    def _start(self, request: ObjectRequest) -> None:
+    def _join(self, request: ObjectRequest) -> SharedFetch | None:
+        """Take a hold on an object that needs no new read, or return None."""
+        fetch = self._joinable.get(request.id)
+        if fetch is None and (cached := self._tiers.local.borrow(request.id)) is not None:
+            fetch = SharedFetch(request.id, asyncio.get_running_loop().create_future())
+            fetch.future.set_result(FetchedObject(cached, TierKind.RAM))
+        if fetch is not None:
+            fetch.users += 1
+        return fetch
+
+    def _start(self, request: ObjectRequest) -> SharedFetch:
         read = HedgedRead(self._pool, request, self._tiers.candidates(request))
         # An error in this task reaches the restores that await it, which fall back to prefill.
-        task = asyncio.create_task(self._read_and_cache(read), name=f"fetch {request.metadata.hash[:12]}")
-        fetch = self._joinable[request.id] = SharedFetch(request, read, task)
+        task = asyncio.create_task(read.run(), name=f"fetch {request.metadata.hash[:12]}")
+        fetch = self._joinable[request.id] = SharedFetch(request.id, task, request.size, users=1)
         self._running.add(fetch)
         task.add_done_callback(partial(self._on_done, fetch))
+        return fetch
 
-    async def _read_and_cache(self, read: HedgedRead) -> FetchResult:
-        result = await read.run()
-        if isinstance(result, FetchedObject):
-            data = result.verified.buffer.data
-            if is_remote(result.kind):
-                self._tiers.local.fill(result.key, data)
-            elif result.kind is TierKind.SSD:
-                self._tiers.local.fill_ram_from_ssd(result.key, data.nbytes)
-        return result
-
-    def _on_done(self, fetch: SharedFetch, task: asyncio.Task[FetchResult]) -> None:
+    def _on_done(self, fetch: SharedFetch, task: asyncio.Future[FetchResult]) -> None:
         self._running.remove(fetch)
         if not isinstance(_result_or_none(task), FetchedObject):
             self._stop_sharing(fetch)  # The next restore should try again.
@@ -142,16 +143,16 @@ class ObjectFetcher:
             self._free(fetch)
 
     def _stop_sharing(self, fetch: SharedFetch) -> None:
-        if self._joinable.get(fetch.request.id) is fetch:
-            del self._joinable[fetch.request.id]
+        if self._joinable.get(fetch.id) is fetch:
+            del self._joinable[fetch.id]
 
     def _free(self, fetch: SharedFetch) -> None:
-        result = _result_or_none(fetch.task)
+        result = _result_or_none(fetch.future)
         if isinstance(result, FetchedObject):
-            result.verified.release()
-        self._gate.release(fetch.request.size)
+            result.cached.release()
+        self._gate.release(fetch.reserved_bytes)
         self._counts.fetch_bytes = self._gate.used
 
 
-def _result_or_none(task: asyncio.Task[FetchResult]) -> FetchResult | None:
+def _result_or_none(task: asyncio.Future[FetchResult]) -> FetchResult | None:
     return None if task.cancelled() or task.exception() is not None else task.result()

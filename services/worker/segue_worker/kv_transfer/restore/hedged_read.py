@@ -5,6 +5,9 @@ is only unusually slow, the read is *hedged*: the next source starts as well, th
 is cancelled.
 
 A source that failed or lost to a hedge is skipped for a cooldown period, so an outage delays one request and not all.
+
+Each read has its own time limit, which starts when a thread begins it and grows with the object's size. A read that is
+waiting for a thread has not failed, unless the reads ahead of it have overrun their limits.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import time
 from collections import deque
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from segue.chunks.errors import (
@@ -24,13 +27,14 @@ from segue.chunks.errors import (
     StaleEpochError,
     TierClosedError,
     TierError,
+    TierFullError,
 )
 from segue.chunks.hedging import HedgeDelay
 from segue.chunks.tiers.base import Source, TierKind, Transfer
 from segue.chunks.tiers.peer import Peer
-from segue.chunks.verification import VerifiedObject, open_verified
+from segue.chunks.tiers.ram import BorrowedObject, RamTier
+from segue.chunks.verification import read_into_ram
 from segue.continuation.errors import ObjectError
-from segue.continuation.keys import ObjectKey
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.metrics import RestoreCounts
 from segue_worker.kv_transfer.settings import RestoreSettings
@@ -40,18 +44,15 @@ from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate
 _HEDGE_POLL_S = 0.02
 # How long past the deadline a tier may take to report its own timeout.
 _TIMEOUT_GRACE_S = 0.2
-# The timeout applies to each of these many bytes of a larger object.
-_TIMEOUT_BYTES = 32 << 20
 # These errors return quickly and do not mean that the source is unhealthy.
-_NO_COOLDOWN_ERRORS = (AbortedError, BusyPeerError, StaleEpochError, TierClosedError)
+_NO_COOLDOWN_ERRORS = (AbortedError, BusyPeerError, StaleEpochError, TierClosedError, TierFullError)
 
 
 @dataclass(frozen=True, slots=True)
 class FetchedObject:
-    """A verified object in host memory, and the kind of tier it came from."""
+    """An object in RAM, and the kind of tier it came from."""
 
-    verified: VerifiedObject
-    key: ObjectKey
+    cached: BorrowedObject
     kind: TierKind
 
 
@@ -66,33 +67,73 @@ class FetchFailure:
 FetchResult = FetchedObject | FetchFailure
 
 
+class _Readers:
+    """The threads that read from one kind of tier, with the latest start and deadline of their reads."""
+
+    def __init__(self, threads: int, name: str) -> None:
+        self.executor = ThreadPoolExecutor(threads, thread_name_prefix=f"read-{name}")
+        self.last_start = self.last_deadline = 0.0
+
+
+@dataclass(eq=False, slots=True)
+class _Attempt:
+    """A read from one source. Times are in seconds on the monotonic clock, and `started` is 0 until a thread has it."""
+
+    candidate: ReadCandidate
+    readers: _Readers
+    timeout_s: float
+    predicted_ms: float
+    queued: float = field(default_factory=time.monotonic)
+    started: float = 0.0
+    transfer: Transfer = field(default_factory=Transfer)
+
+    @property
+    def waiting_since(self) -> float:
+        """When the read began or, while it is queued, when the queue last moved."""
+        return self.started or max(self.queued, self.readers.last_start)
+
+    @property
+    def deadline(self) -> float:
+        deadline = self.waiting_since + self.timeout_s
+        return (deadline if self.started else max(deadline, self.readers.last_deadline)) + _TIMEOUT_GRACE_S
+
+    def read(self, ram: RamTier) -> BorrowedObject:
+        if self.transfer.is_set():
+            raise AbortedError("the read was cancelled before it began")
+        self.started = self.readers.last_start = time.monotonic()
+        self.readers.last_deadline = max(self.readers.last_deadline, self.deadline)
+        source, expected = self.candidate
+        return read_into_ram(source, expected, ram, timeout_s=self.timeout_s, abort=self.transfer)
+
+
 class ReadPool:
     """The threads, cooldowns and hedge limit that all reads of a worker share. Use it on the event loop only."""
 
-    def __init__(self, settings: RestoreSettings, counts: RestoreCounts) -> None:
+    def __init__(self, ram: RamTier, settings: RestoreSettings, counts: RestoreCounts) -> None:
         self.settings = settings
         self.counts = counts
         self.hedge_delays = {kind: HedgeDelay(settings.min_hedge_delay_ms) for kind in TierKind}
+        self._ram = ram
         self._hedge_slots_in_use = 0
         self._cooldown_until: dict[str, float] = {}
-        # Stalled remote reads can occupy all their threads, so local reads and hedges each have their own.
-        self._local_executor = ThreadPoolExecutor(settings.read_threads, thread_name_prefix="read-local")
-        self._remote_executor = ThreadPoolExecutor(settings.read_threads, thread_name_prefix="read-remote")
-        self._hedge_executor = ThreadPoolExecutor(max(1, settings.max_hedges), thread_name_prefix="read-hedge")
-        self._running: set[asyncio.Future[VerifiedObject]] = set()
+        # A tier that stalls occupies all its threads, so each kind of tier has its own, and so do remote hedges.
+        kinds = (TierKind.SSD, TierKind.PEER, TierKind.OBJECT)
+        self._readers = {kind: _Readers(settings.read_threads, kind.value) for kind in kinds}
+        self._hedge_readers = _Readers(max(1, settings.max_hedges), "hedge")
+        self._running: set[asyncio.Future[BorrowedObject]] = set()
 
     def submit(
-        self, candidate: ReadCandidate, timeout_s: float, transfer: Transfer, *, is_hedge: bool
-    ) -> asyncio.Future[VerifiedObject]:
-        """Read and verify an object on a thread. Setting `transfer` cancels the read."""
-        executor = self._local_executor
-        if is_remote(candidate.source.kind):
-            executor = self._hedge_executor if is_hedge else self._remote_executor
-        read = partial(open_verified, candidate.source, candidate.expected, timeout_s=timeout_s, abort=transfer)
-        future = asyncio.get_running_loop().run_in_executor(executor, read)
+        self, candidate: ReadCandidate, size: int, *, is_hedge: bool
+    ) -> tuple[asyncio.Future[BorrowedObject], _Attempt]:
+        """Read an object of `size` bytes into RAM on a thread."""
+        source = candidate.source
+        readers = self._hedge_readers if is_hedge and is_remote(source.kind) else self._readers[source.kind]
+        timeout_s = self.settings.read_timeout_s + size / self.settings.min_read_bytes_per_s
+        attempt = _Attempt(candidate, readers, timeout_s, source.meter.estimate().predict_ms(size))
+        future = asyncio.get_running_loop().run_in_executor(readers.executor, attempt.read, self._ram)
         self._running.add(future)
         future.add_done_callback(self._running.discard)
-        return future
+        return future, attempt
 
     def can_hedge(self) -> bool:
         return self._hedge_slots_in_use < self.settings.max_hedges
@@ -115,70 +156,50 @@ class ReadPool:
         """Wait for all reads, including cancelled ones, and stop the threads."""
         while self._running:
             await asyncio.wait(self._running)
-        for executor in (self._local_executor, self._remote_executor, self._hedge_executor):
-            await asyncio.to_thread(executor.shutdown)
-
-
-@dataclass(frozen=True, slots=True)
-class _Attempt:
-    """A read from one source."""
-
-    candidate: ReadCandidate
-    transfer: Transfer
-    started: float
-    predicted_ms: float
-    is_hedge: bool
+        for readers in (*self._readers.values(), self._hedge_readers):
+            await asyncio.to_thread(readers.executor.shutdown)
 
 
 class HedgedRead:
-    """The read of one object from `candidates`, which are ordered best first. Its timeout starts on creation."""
+    """The read of one object into RAM from `candidates`, which are ordered best first."""
 
     def __init__(self, pool: ReadPool, request: ObjectRequest, candidates: Iterable[ReadCandidate]) -> None:
         self._pool = pool
         self._counts = pool.counts
         self._request = request
         self._untried = deque(candidates)
-        self._deadline = time.monotonic() + pool.settings.fetch_timeout_s * max(1.0, request.size / _TIMEOUT_BYTES)
-        self._attempts: dict[asyncio.Future[VerifiedObject], _Attempt] = {}
+        self._attempts: dict[asyncio.Future[BorrowedObject], _Attempt] = {}
         self._hedge_slots = 0
-        self._cancelled = False
         self._failures: list[FetchFailure] = []
 
-    def cancel(self) -> None:
-        """Abort all attempts, which makes `run` return a failure. Idempotent."""
-        self._cancelled = True
-        for attempt in self._attempts.values():
-            attempt.transfer.set()
-
     async def run(self) -> FetchResult:
-        """Return the object, which the caller must release. Storage failures are returned, never raised."""
+        """Return the object, which the caller must release. Storage failures are returned, never raised.
+
+        Cancelling the call aborts the reads, without waiting for their threads.
+        """
         try:
-            while not self._cancelled and (self._attempts or self._start_next()):
-                fetched = await self._wait_or_hedge()
-                if fetched is not None:
+            while self._attempts or self._start_next():
+                if (fetched := await self._wait_or_hedge()) is not None:
                     return fetched
-                if time.monotonic() >= self._deadline + _TIMEOUT_GRACE_S:
-                    self._failures.append(FetchFailure(RestoreEnd.UNAVAILABLE, "timed out"))
-                    break
+                self._abandon_overdue()
+                self._hold_hedge_slots(max(0, len(self._attempts) - 1))
             return self._summarize_failures()
         finally:
-            self._abandon_attempts()
+            for future in list(self._attempts):
+                self._abandon(future)
+            self._hold_hedge_slots(0)
 
     def _start_next(self) -> bool:
         """Start reading from the next source that is not in cooldown, and return whether there was one."""
         while self._untried:
             candidate = self._untried.popleft()
-            source = candidate.source
-            if self._pool.in_cooldown(source):
-                self._record_failure(RestoreEnd.UNAVAILABLE, source, "skipped after a recent failure")
+            if self._pool.in_cooldown(candidate.source):
+                self._record_failure(RestoreEnd.UNAVAILABLE, candidate.source, "skipped after a recent failure")
                 continue
-            now = time.monotonic()
-            predicted_ms = source.meter.estimate().predict_ms(self._request.size)
-            attempt = _Attempt(candidate, Transfer(), now, predicted_ms, is_hedge=bool(self._attempts))
-            timeout_s = max(0.001, self._deadline - now)
-            future = self._pool.submit(candidate, timeout_s, attempt.transfer, is_hedge=attempt.is_hedge)
+            is_hedge = bool(self._attempts)
+            future, attempt = self._pool.submit(candidate, self._request.size, is_hedge=is_hedge)
             self._attempts[future] = attempt
-            self._counts.hedged += attempt.is_hedge
+            self._counts.hedged += is_hedge
             self._hold_hedge_slots(len(self._attempts) - 1)
             return True
         return False
@@ -186,36 +207,37 @@ class HedgedRead:
     async def _wait_or_hedge(self) -> FetchedObject | None:
         """Start a hedge if one is due, or else wait for an attempt to end. Return the object once it has arrived."""
         now = time.monotonic()
-        wait_s = self._deadline + _TIMEOUT_GRACE_S - now
+        wait_s = min(attempt.deadline for attempt in self._attempts.values()) - now
         if self._untried:
             newest = next(reversed(self._attempts.values()))
             delay_ms = self._pool.hedge_delays[newest.candidate.source.kind].delay_ms(newest.predicted_ms)
-            until_hedge_s = newest.started + delay_ms / 1e3 - now
+            until_hedge_s = newest.waiting_since + delay_ms / 1e3 - now
             if until_hedge_s <= 0 and self._pool.can_hedge():
                 self._start_next()
                 return None
             wait_s = min(wait_s, until_hedge_s if until_hedge_s > 0 else _HEDGE_POLL_S)
 
         done, _ = await asyncio.wait(self._attempts, timeout=max(0.0, wait_s), return_when=asyncio.FIRST_COMPLETED)
-        fetched: FetchedObject | None = None
         for future in done:
             attempt = self._attempts.pop(future)
-            verified = self._take_result(future, attempt)
-            if verified is None:
-                continue
-            if fetched is None and not self._cancelled:
-                fetched = FetchedObject(verified, attempt.candidate.expected.key, attempt.candidate.source.kind)
+            if (cached := self._take_result(future, attempt)) is not None:
                 self._cool_down_overtaken(attempt)
-            else:
-                verified.release()
-        self._hold_hedge_slots(max(0, len(self._attempts) - 1))
-        return fetched
+                return FetchedObject(cached, attempt.candidate.source.kind)
+        return None
 
-    def _take_result(self, future: asyncio.Future[VerifiedObject], attempt: _Attempt) -> VerifiedObject | None:
+    def _abandon_overdue(self) -> None:
+        now = time.monotonic()
+        for future, attempt in list(self._attempts.items()):
+            if now >= attempt.deadline and not future.done():
+                self._record_failure(RestoreEnd.UNAVAILABLE, attempt.candidate.source, "timed out")
+                self._pool.start_cooldown(attempt.candidate.source)
+                self._abandon(future)
+
+    def _take_result(self, future: asyncio.Future[BorrowedObject], attempt: _Attempt) -> BorrowedObject | None:
         """Update the source's health from a finished attempt, and return its object if it succeeded."""
         source = attempt.candidate.source
         try:
-            verified = future.result()
+            cached = future.result()
         except (ObjectError, SizeMismatchError) as error:
             self._counts.corrupt += 1
             self._record_failure(RestoreEnd.CORRUPT, source, str(error))
@@ -226,14 +248,13 @@ class HedgedRead:
                 self._pool.start_cooldown(source)
             return None
         self._pool.end_cooldown(source)
-        if verified.hashed:  # Repeated reads skip hashing, and would make the hedge delay too short.
-            elapsed_ms = (time.monotonic() - attempt.started) * 1e3
-            self._pool.hedge_delays[source.kind].observe(attempt.predicted_ms, elapsed_ms)
-        return verified
+        elapsed_ms = (time.monotonic() - attempt.started) * 1e3
+        self._pool.hedge_delays[source.kind].observe(attempt.predicted_ms, elapsed_ms)
+        return cached
 
     def _cool_down_overtaken(self, winner: _Attempt) -> None:
         for attempt in self._attempts.values():
-            if attempt.started < winner.started:
+            if attempt.queued < winner.queued:
                 self._pool.start_cooldown(attempt.candidate.source)
 
     def _record_failure(self, reason: RestoreEnd, source: Source, detail: str) -> None:
@@ -244,22 +265,22 @@ class HedgedRead:
         severity = (RestoreEnd.GONE, RestoreEnd.UNAVAILABLE, RestoreEnd.CORRUPT)
         reason = max((failure.reason for failure in self._failures), key=severity.index, default=RestoreEnd.GONE)
         detail = "; ".join(failure.detail for failure in self._failures)
-        detail = detail or ("cancelled" if self._cancelled else "no source has it")
+        detail = detail or "no source has it"
         metadata = self._request.metadata
         return FetchFailure(reason, f"group {metadata.group} of chunk {metadata.hash}: {detail}")
 
-    def _abandon_attempts(self) -> None:
-        """Cancel the remaining attempts without waiting. Each counts against the hedge limit until its thread ends."""
-        self.cancel()
-        self._hold_hedge_slots(len(self._attempts))
-        for future in self._attempts:
-            future.add_done_callback(self._on_abandoned_attempt_done)
+    def _abandon(self, future: asyncio.Future[BorrowedObject]) -> None:
+        """Cancel an attempt without waiting. A remote one counts against the hedge limit until its thread ends."""
+        attempt = self._attempts.pop(future)
+        attempt.transfer.set()
+        slots = int(is_remote(attempt.candidate.source.kind))
+        self._pool.take_hedge_slots(slots)
+        future.add_done_callback(partial(self._on_abandoned_attempt_done, slots))
 
-    def _on_abandoned_attempt_done(self, future: asyncio.Future[VerifiedObject]) -> None:
-        del self._attempts[future]
+    def _on_abandoned_attempt_done(self, slots: int, future: asyncio.Future[BorrowedObject]) -> None:
         if not future.cancelled() and future.exception() is None:
             future.result().release()
-        self._hold_hedge_slots(len(self._attempts))
+        self._pool.take_hedge_slots(-slots)
 
     def _hold_hedge_slots(self, count: int) -> None:
         """Set this read's share of the worker-wide hedge limit."""

@@ -1,7 +1,8 @@
 """Runs one restore plan: fetches stored KV cache chunks and loads them into the engine in prompt order.
 
-Fetching runs as far ahead as the memory limit allows, so it overlaps with the copies to the device. The plan ends at
-the last loaded chunk if an object cannot be fetched, the caller stops it, or prefill has become the faster choice.
+Fetching runs as far ahead as the memory limit allows, so it overlaps with the copies to the device, and a few of those
+copies overlap each other. The plan ends at the last loaded chunk if an object cannot be fetched, the caller stops it,
+or prefill has become the faster choice.
 """
 
 from __future__ import annotations
@@ -9,24 +10,22 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Self
 
 from segue.continuation.errors import IdentityError
 from segue.continuation.layout import Layout
 from segue.continuation.object_format import ObjectMetadata
-from segue.controller.catalog_facts import ReplicaState
 from segue.controller.protocol import Tier
 from segue.service import telemetry
+from segue.supervision import run_to_completion
 from segue_worker.engines.base import ChunkLoad, KVConnector
 from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan
-from segue_worker.kv_transfer.catalog.usage import UsageReporter
-from segue_worker.kv_transfer.metrics import RestoreCounts
 from segue_worker.kv_transfer.restore.budget import RestoreBudget, resumable_positions
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
 from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher, SharedFetch
-from segue_worker.kv_transfer.restore.hedged_read import FetchedObject, FetchFailure
-from segue_worker.kv_transfer.settings import RestoreSettings
+from segue_worker.kv_transfer.restore.hedged_read import FetchedObject, FetchFailure, ReadPool
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
 _SKIPPED = "prefill is predicted to be faster"
@@ -36,25 +35,25 @@ _OUTCOME_LABELS = {_SKIPPED: "skipped", _TOO_SLOW: "too_slow"}
 
 
 class ChunkRestorer:
-    """The `Restorer` for real tiers. It runs any number of plans concurrently."""
+    """The `Restorer` for real tiers. It runs any number of plans concurrently, and tells `on_restored` each chunk."""
 
     def __init__(
         self,
         engine: KVConnector,
         layout: Layout,
         tiers: TierSet,
+        reads: ReadPool,
         costs: RestoreCosts,
-        usage: UsageReporter,
-        settings: RestoreSettings,
-        counts: RestoreCounts,
+        on_restored: Callable[[RestorePlan, ChunkLoad], None],
     ) -> None:
         self._engine = engine
         self._layout = layout
+        self._cache = tiers.local
         self._costs = costs
-        self._usage = usage
-        self._settings = settings
-        self._counts = counts
-        self._fetcher = ObjectFetcher(tiers, settings, counts)
+        self._on_restored = on_restored
+        self._settings = reads.settings
+        self._counts = reads.counts
+        self._fetcher = ObjectFetcher(tiers, reads)
         self._closing = asyncio.Event()
         self._active = 0
         self._idle = asyncio.Event()
@@ -78,7 +77,7 @@ class ChunkRestorer:
         return outcome
 
     async def aclose(self) -> None:
-        """Stop all plans after their current chunk. Nothing writes to the engine afterwards."""
+        """Stop all plans after their current chunks. Nothing writes to the engine afterwards."""
         self._closing.set()
         await self._idle.wait()
         await self._fetcher.aclose()
@@ -98,8 +97,16 @@ class ChunkRestorer:
         limit_ms = budget.limit_ms(position)
         total_bytes = sum(request.size for chunk_requests in requests for request in chunk_requests)
         bytes_by_tier: Counter[Tier] = Counter()
-        async with _Prefetcher(self._fetcher, requests, (stop, self._closing)) as prefetcher:
+
+        def report(chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> None:
+            on_loaded(self._account(plan, chunk, objects))
+
+        async with (
+            _Prefetcher(self._fetcher, requests, (stop, self._closing)) as prefetcher,
+            _Loader(partial(self._load, plan), report, self._settings.concurrent_loads) as loader,
+        ):
             for chunk in plan.chunks[: len(requests)]:
+                await loader.wait_for_turn()
                 elapsed_ms = plan.spent_ms + (time.monotonic() - started) * 1e3
                 try:
                     objects = await prefetcher.wait_for_chunk(
@@ -109,11 +116,9 @@ class ChunkRestorer:
                     return RestoreOutcome(RestoreEnd.UNAVAILABLE, position, _TOO_SLOW)
                 if isinstance(objects, FetchFailure):
                     return RestoreOutcome(objects.reason, position, objects.detail)
-                loaded = await self._load(plan, chunk, objects)
-                prefetcher.release_chunk()
-                on_loaded(loaded)
-                bytes_by_tier[loaded.tier] += loaded.bytes
-                position = loaded.end
+                loader.start(chunk, objects, prefetcher.take_chunk())
+                bytes_by_tier[_slowest_tier(objects)] += sum(fetched.cached.size for fetched in objects)
+                position = chunk.entry.chunk.end
                 if position in resumable:
                     fallback = position
                 elif total_bytes:
@@ -124,15 +129,21 @@ class ChunkRestorer:
         self._costs.observe(bytes_by_tier, (time.monotonic() - started) * 1e3)
         return RestoreOutcome(RestoreEnd.DONE, position)
 
-    async def _load(self, plan: RestorePlan, chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> LoadedChunk:
-        """Copy a fetched chunk to the device and account for it."""
-        views = [fetched.verified.view for fetched in objects]
-        await self._engine.load(plan.assignment, chunk, views)
-        self._usage.record(plan.fingerprint, chunk.entry.chunk.hash)
+    async def _load(self, plan: RestorePlan, chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> None:
         for fetched in objects:
-            self._counts.bytes[fetched.kind.value] += fetched.verified.view.data.nbytes
-        slowest = max((Tier[fetched.kind.name] for fetched in objects), default=Tier.UNSPECIFIED)
-        return LoadedChunk(chunk.entry.chunk.end, slowest, sum(view.data.nbytes for view in views))
+            self._cache.write_behind(fetched.cached)
+        await self._engine.load(plan.assignment, chunk, [fetched.cached.view for fetched in objects])
+
+    def _account(self, plan: RestorePlan, chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> LoadedChunk:
+        self._on_restored(plan, chunk)
+        for fetched in objects:
+            self._counts.bytes[fetched.kind.value] += fetched.cached.size
+        size = sum(fetched.cached.size for fetched in objects)
+        return LoadedChunk(chunk.entry.chunk.end, _slowest_tier(objects), size)
+
+
+def _slowest_tier(objects: Sequence[FetchedObject]) -> Tier:
+    return max((Tier[fetched.kind.name] for fetched in objects), default=Tier.UNSPECIFIED)
 
 
 def _plan_requests(plan: RestorePlan, layout: Layout) -> tuple[list[list[ObjectRequest]], IdentityError | None]:
@@ -153,10 +164,59 @@ def _object_request(plan: RestorePlan, load: ChunkLoad, layout: Layout, group: s
         layout.group(group),
         load.tokens,
         s3_content_id=next((receipt.content_id for receipt in chunk.receipts if receipt.group == group), ""),
-        replicas=tuple(
-            replica for replica in load.entry.replicas if replica.group == group and replica.state is ReplicaState.READY
-        ),
+        holders=tuple(replica.worker for replica in load.entry.replicas if replica.group == group),
     )
+
+
+class _Loader:
+    """Overlaps up to `limit` copies to the device, and reports them in order.
+
+    Leaving the context waits for the copies, and raises the first one's error. Leaving it with an error aborts them.
+    """
+
+    def __init__(
+        self,
+        load: Callable[[ChunkLoad, Sequence[FetchedObject]], Awaitable[None]],
+        report: Callable[[ChunkLoad, Sequence[FetchedObject]], None],
+        limit: int,
+    ) -> None:
+        self._load, self._report, self._limit = load, report, limit
+        self._tasks: deque[asyncio.Task[None]] = deque()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *exc_info: object) -> None:
+        try:
+            if kind is None:
+                await self._wait_until_at_most(0)
+        finally:
+            for task in self._tasks:
+                task.cancel()
+            await run_to_completion(asyncio.gather(*self._tasks, return_exceptions=True))
+
+    async def wait_for_turn(self) -> None:
+        """Wait until another copy may start. Raises the error of one that failed."""
+        await self._wait_until_at_most(self._limit - 1)
+
+    def start(self, chunk: ChunkLoad, objects: Sequence[FetchedObject], release: Callable[[], None]) -> None:
+        """Copy a chunk, and call `release` when its objects are no longer read."""
+        task = asyncio.create_task(self._run(chunk, objects, self._tasks[-1] if self._tasks else None), name="load")
+        task.add_done_callback(lambda _: release())
+        self._tasks.append(task)
+
+    async def _run(
+        self, chunk: ChunkLoad, objects: Sequence[FetchedObject], previous: asyncio.Task[None] | None
+    ) -> None:
+        await self._load(chunk, objects)
+        if previous is not None:
+            await previous
+        self._report(chunk, objects)
+
+    async def _wait_until_at_most(self, count: int) -> None:
+        while len(self._tasks) > count:
+            await self._tasks[0]
+            self._tasks.popleft()
 
 
 class _Prefetcher:
@@ -174,7 +234,7 @@ class _Prefetcher:
         self._fetcher = fetcher
         self._requests = requests
         self._stops = stops
-        # The chunks that are acquired and not yet released. The first is the current chunk.
+        # The chunks that are acquired and not yet taken. The first is the current chunk.
         self._held: deque[list[tuple[ObjectRequest, SharedFetch]]] = deque()
         self._acquired = asyncio.Semaphore(0)
 
@@ -191,7 +251,7 @@ class _Prefetcher:
             await asyncio.gather(*tasks, return_exceptions=True)
         finally:
             while self._held:
-                self.release_chunk()
+                self._release(self._held.popleft())
 
     async def wait_for_chunk(self, timeout_s: float | None) -> list[FetchedObject] | FetchFailure:
         """Wait for the current chunk's objects. A stop event ends the wait with a STOPPED failure.
@@ -211,9 +271,12 @@ class _Prefetcher:
             raise TimeoutError
         return result
 
-    def release_chunk(self) -> None:
-        """Free the current chunk's objects and move on to the next chunk."""
-        for _, fetch in self._held.popleft():
+    def take_chunk(self) -> Callable[[], None]:
+        """Move on to the next chunk, and return the function that frees the current one's objects."""
+        return partial(self._release, self._held.popleft())
+
+    def _release(self, chunk: Sequence[tuple[ObjectRequest, SharedFetch]]) -> None:
+        for _, fetch in chunk:
             self._fetcher.release(fetch)
 
     async def _acquire_all(self) -> None:

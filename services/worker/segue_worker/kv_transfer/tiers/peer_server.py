@@ -1,7 +1,6 @@
 """Streams KV cache objects from this worker's RAM and SSD to other workers, for the `FetchChunk` RPC.
 
-An object is borrowed while it is sent, so it cannot be evicted. Pieces are copied one at a time and on threads, because
-reading a memory-mapped file can block. The receiver verifies the bytes, so this side does not.
+Pieces are read one at a time and on threads. The receiver verifies the bytes, so this side does not.
 """
 
 from __future__ import annotations
@@ -12,12 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 
 from segue.chunks.errors import TierError
-from segue.chunks.tiers.base import ObjectBuffer
 from segue.chunks.tiers.peer import PIECE_BYTES
 from segue.chunks.tiers.ram import RamTier
 from segue.chunks.tiers.ssd import SsdTier
+from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import worker_pb2 as pb
-from segue.supervision import run_to_completion
 from segue_worker.kv_transfer.base import StreamLimitError
 from segue_worker.kv_transfer.metrics import PeerServerCounts
 
@@ -66,30 +64,34 @@ class PeerServer:
         self.counts.streams = self._streams
 
     async def _read_pieces(self, request: pb.FetchChunkRequest) -> AsyncGenerator[pb.FetchChunkResponse, None]:
-        loop = asyncio.get_running_loop()
-        borrowing = loop.run_in_executor(self._executor, self._borrow, request)
-        try:
-            buffer = await run_to_completion(borrowing)
-            size = buffer.data.nbytes
-            if size == 0:  # The file was truncated. The size lets the peer report it as corrupt.
-                yield pb.FetchChunkResponse(size=0)
-            end = min(size, request.offset + request.length) if request.length else size
-            for offset in range(request.offset, end, PIECE_BYTES):
-                copy = loop.run_in_executor(self._executor, _copy, buffer, offset, min(offset + PIECE_BYTES, end))
-                yield pb.FetchChunkResponse(offset=offset, data=await run_to_completion(copy), size=size)
-        finally:
-            # This also covers a peer that disconnected while the object was being borrowed.
-            if borrowing.exception() is None:
-                borrowing.result().release()
+        tier, key = self._find(request)
+        offset, end = request.offset, request.offset + request.length if request.length else None
+        while True:
+            length = PIECE_BYTES if end is None else min(PIECE_BYTES, end - offset)
+            data, size = await asyncio.get_running_loop().run_in_executor(
+                self._executor, _read, tier, key, offset, length
+            )
+            if data or not size:  # The size of an empty file lets the peer report it as corrupt.
+                yield pb.FetchChunkResponse(offset=offset, data=data, size=size, content_id=key.content_id)
+            offset += length
+            if offset >= min(size, end or size):
+                return
 
-    def _borrow(self, request: pb.FetchChunkRequest) -> ObjectBuffer:
+    def _find(self, request: pb.FetchChunkRequest) -> tuple[RamTier | SsdTier, ObjectKey]:
         for tier in self._tiers:
             for key in tier.find(request.fingerprint, request.owner, request.hash, request.group):
                 if request.content_id in ("", key.content_id):
-                    with suppress(TierError):
-                        return tier.get(key, 0, timeout_s=_BORROW_TIMEOUT_S)
+                    return tier, key
         raise KeyError(f"group {request.group} of chunk {request.hash}")
 
 
-def _copy(buffer: ObjectBuffer, start: int, end: int) -> bytes:
-    return bytes(buffer.data[start:end])
+def _read(tier: RamTier | SsdTier, key: ObjectKey, offset: int, length: int) -> tuple[bytes, int]:
+    if isinstance(tier, SsdTier):
+        buffer = bytearray(length)
+        with suppress(TierError):
+            size = tier.read_range(key, offset, memoryview(buffer))
+            return bytes(buffer[: max(0, size - offset)]), size
+    elif borrowed := tier.borrow(key, is_use=offset == 0):
+        with borrowed:
+            return bytes(borrowed.view.data[offset : offset + length]), borrowed.size
+    raise KeyError(f"group {key.group} of chunk {key.hash}")

@@ -1,8 +1,8 @@
 """Finds the peer worker from which a cached KV cache object can be read.
 
-The catalog records replicas by *volume id*, the UUID of an SSD directory, because a directory outlives its worker
-process. This module follows the catalog's list of workers to map each volume to its current process. During a catalog
-outage the last list stays in use. That is safe, since a restarted worker refuses requests that name its old epoch.
+An offer names the workers that hold each object. This module follows the catalog's list of workers to map each id to
+its current process. During a catalog outage the last list stays in use. That is safe, since a restarted worker refuses
+requests that name its old epoch.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ _PROBE_RETRY_S = 1.0
 
 
 class PeerDirectory:
-    """Maps the volume ids of other workers to readable sources."""
+    """Maps the ids of other workers to readable sources."""
 
-    def __init__(self, client: PeerClient, own_volume_id: str) -> None:
+    def __init__(self, client: PeerClient, own_id: str) -> None:
         self.client = client
-        self._own_volume_id = own_volume_id
+        self._own_id = own_id
         self._peers: dict[str, Peer] = {}
         self._peer_found = asyncio.Event()
 
-    def find(self, volume_id: str) -> Peer | None:
-        """Return the worker that serves a volume, or None if there is none or it is this worker."""
-        return self._peers.get(volume_id)
+    def find(self, worker: str) -> Peer | None:
+        """Return a worker by its id, or None if it is unknown or is this worker."""
+        return self._peers.get(worker)
 
     async def run(self, catalog: CatalogClient) -> None:
         """Follow the catalog's list of workers, and measure the latency to one of them, until cancelled."""
@@ -44,12 +44,12 @@ class PeerDirectory:
     def _on_endpoint_map(self, endpoint_map: registration_pb2.EndpointMap) -> None:
         peers: dict[str, Peer] = {}
         for endpoint in endpoint_map.endpoints:
-            if endpoint.volume_id in ("", self._own_volume_id):
+            if endpoint.worker == self._own_id:
                 continue
-            peer = self._peers.get(endpoint.volume_id)
+            peer = self._peers.get(endpoint.worker)
             if peer is None or (peer.address, peer.epoch) != (endpoint.address, endpoint.epoch):
                 peer = self.client.peer(endpoint.address, endpoint.epoch)
-            peers[endpoint.volume_id] = peer
+            peers[endpoint.worker] = peer
         self._peers = peers
         if peers:
             self._peer_found.set()

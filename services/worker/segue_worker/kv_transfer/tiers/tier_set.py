@@ -5,7 +5,7 @@ To add a tier:
 1. Implement it in `segue.chunks.tiers`, with a `TierKind` and a protocol `Tier` of the same name.
 2. Open it in `open_tiers`, and list it in `TierSet.candidates`, `meters`, `export` and `aclose`. Give a remote tier
    an entry in `_REMOTE_PENALTY`. Restores then read, verify and hedge it like any other.
-3. If it is a cache, fill it in `LocalCache.store`, which receives every checkpointed or downloaded object.
+3. If it is a cache, fill it in `LocalCache.write_behind`, which receives every checkpointed or downloaded object.
 """
 
 from __future__ import annotations
@@ -20,19 +20,18 @@ import grpc
 
 from segue.chunks.cost import CostMeter
 from segue.chunks.errors import TierError
-from segue.chunks.tiers.base import ExpectedObject, Source, TierKind
+from segue.chunks.tiers.base import ANY_CONTENT, ExpectedObject, Source, TierKind
 from segue.chunks.tiers.metrics import Occupancy, TierCounts
 from segue.chunks.tiers.object_store import ObjectStoreTier
 from segue.chunks.tiers.peer import PeerClient
-from segue.continuation.layout import Group, Layout
+from segue.continuation.layout import Group
 from segue.continuation.object_format import ObjectMetadata
-from segue.controller.catalog_facts import Replica
 from segue.controller.protocol import Tier
 from segue.service.metrics import Metrics
-from segue_worker.kv_transfer.catalog.replicas import ReplicaReporter
 from segue_worker.kv_transfer.metrics import LocalCacheCounts
-from segue_worker.kv_transfer.settings import StorageSettings
-from segue_worker.kv_transfer.tiers.local_cache import LocalCache
+from segue_worker.kv_transfer.settings import TOKEN_ID_BYTES, StorageSettings
+from segue_worker.kv_transfer.tiers.journal import TierJournal
+from segue_worker.kv_transfer.tiers.local_cache import LocalCache, ObjectId
 from segue_worker.kv_transfer.tiers.peers import PeerDirectory
 
 # A remote tier must be predicted faster by this factor to be preferred. Its reads load shared machines, and
@@ -41,12 +40,6 @@ _REMOTE_PENALTY = {TierKind.PEER: 2.0, TierKind.OBJECT: 4.0}
 
 # One S3 connection is slow, so each transfer of a large object may use about this many more for its ranges or parts.
 _REQUESTS_PER_OBJECT = 4
-
-TOKEN_ID_BYTES = 4
-"""Each stored object contains its token ids next to the keys and values."""
-
-ObjectId = tuple[str, str, str, str]
-"""Model fingerprint, owner, chunk hash and layer group: an object's key without its content id."""
 
 
 def is_remote(kind: TierKind) -> bool:
@@ -63,14 +56,14 @@ class ObjectRequest:
         group: The layers and tensor shape.
         tokens: The prompt's token ids in the chunk, for verification.
         s3_content_id: Hash of the bytes in the object store, or empty if the object is not there.
-        replicas: Ready copies on workers. A copy in a peer's RAM has no content id.
+        holders: The ids of workers that have a copy.
     """
 
     metadata: ObjectMetadata
     group: Group
     tokens: tuple[int, ...] = field(repr=False)
-    s3_content_id: str
-    replicas: tuple[Replica, ...] = ()
+    s3_content_id: str = ""
+    holders: tuple[str, ...] = ()
 
     @property
     def id(self) -> ObjectId:
@@ -102,21 +95,12 @@ class TierSet:
     store: ObjectStoreTier
 
     def candidates(self, request: ObjectRequest) -> list[ReadCandidate]:
-        """List the sources of an object, best first."""
+        """List the sources from which an object can be read into RAM, best first."""
         candidates: list[ReadCandidate] = []
-        # The catalog may lag behind, so local tiers are searched directly. Any computation of the object is valid,
-        # but copies that the catalog lists come first.
-        listed = [request.s3_content_id]
-        listed += [replica.content_id for replica in request.replicas if replica.volume_id == self.local.volume_id]
-        for tier in self.local.tiers:
-            cached = [key.content_id for key in tier.find(*request.id)]
-            ordered = [content_id for content_id in dict.fromkeys(listed + cached) if content_id in cached]
-            candidates += [ReadCandidate(tier, request.expect(content_id)) for content_id in ordered]
-        for replica in request.replicas:
-            peer = self.peers.find(replica.volume_id)
-            content_id = replica.content_id or request.s3_content_id
-            if peer is not None and content_id:
-                candidates.append(ReadCandidate(peer, request.expect(content_id)))
+        if (ssd := self.local.ssd) is not None:
+            candidates += [ReadCandidate(ssd, request.expect(key.content_id)) for key in ssd.find(*request.id)]
+        peers = filter(None, map(self.peers.find, request.holders))
+        candidates += [ReadCandidate(peer, request.expect(ANY_CONTENT)) for peer in peers]
         if request.s3_content_id:
             candidates.append(ReadCandidate(self.store, request.expect(request.s3_content_id)))
 
@@ -149,9 +133,8 @@ class TierSet:
 
 async def open_tiers(
     settings: StorageSettings,
-    layout: Layout,
-    fingerprint: str,
-    replicas: ReplicaReporter,
+    memory: memoryview,
+    journal: TierJournal,
     cache_counts: LocalCacheCounts,
     open_peer: Callable[[str], grpc.aio.Channel],
 ) -> TierSet:
@@ -169,9 +152,9 @@ async def open_tiers(
         await asyncio.to_thread(store.wait_until_reachable, settings.startup_wait_s)
         with suppress(TierError):  # The worker can start with the default cost estimate.
             await asyncio.to_thread(store.probe)
-        local = await asyncio.to_thread(LocalCache, settings, layout, fingerprint, store.meter, replicas, cache_counts)
+        local = await asyncio.to_thread(LocalCache, settings, memory, journal, store.meter, cache_counts)
     except TierError:
         await asyncio.to_thread(store.close)
         raise
-    peers = PeerDirectory(PeerClient(open_peer, limit=settings.restore.fetch_bytes), local.volume_id)
+    peers = PeerDirectory(PeerClient(open_peer), settings.worker_id)
     return TierSet(local, peers, store)

@@ -7,12 +7,12 @@ from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
+from segue_worker.kv_transfer.checkpoint.limits import UploadPacer
 
 from segue.continuation.layout import LayerSpec, Layout
 from segue.controller.protocol import Tier
 from segue_worker.engines.base import GroupKV
 from segue_worker.kv_transfer.checkpoint.capture import max_encoded_bytes
-from segue_worker.kv_transfer.checkpoint.limits import UploadPacer
 from segue_worker.kv_transfer.checkpoint.queue import Stage
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.storage import storage_settings

@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
+import io
 import itertools
+import mmap
 import random
 import secrets
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation import chain, tenancy
-from segue.continuation.layout import LayerSpec, Layout, OpaqueGroup
-from segue.continuation.object_format import PAGES_TENSOR
+from segue.continuation.layout import LayerSpec, Layout
+from segue.continuation.object_format import TOKENS_TENSOR
 from segue.continuation.objects import ObjectView
 from segue.contracts.v1 import registration_pb2
 from segue.controller.protocol import AssignmentId
 from segue.controller.wire.convert import to_proto
-from segue_worker.engines.base import CapturedKV, CheckpointRange, ChunkLoad, GroupKV, catalog_groups
+from segue_worker.engines.base import CheckpointRange, ChunkLoad, catalog_groups
 
 LAYOUT = Layout.from_layers(LayerSpec(layer, window, 2, 16, "float32") for layer, window in enumerate([512, None, 512]))
 WINDOWED, FULL = (group.name for group in LAYOUT.groups)
@@ -99,21 +101,17 @@ class FakeEngine:
         self.resident: dict[str, list[str]] = {}
         self.captures: Counter[str] = Counter()
         self.settled: list[tuple[CheckpointRange, bool]] = []
-        self.loaded: dict[tuple[str, str], CapturedKV] = {}
+        self.loaded: dict[tuple[str, str], bytes] = {}
 
     def compute(self, ranges: Iterable[CheckpointRange], without: Collection[str] = ()) -> None:
         """Make ranges available for capture, except in the layer groups named in `without`."""
         for token_range in ranges:
             self.resident[token_range.hash] = [group.name for group in self.layout.groups if group.name not in without]
 
-    def kv(self, chunk_hash: str, group_name: str, tokens: int) -> CapturedKV:
+    def kv(self, chunk_hash: str, group_name: str, tokens: int) -> bytes:
         """Return the KV cache that this engine computes for a chunk."""
-        group = self.layout.group(group_name)
-        rng = random.Random(self.seed + chunk_hash + group_name)
-        if isinstance(group, OpaqueGroup):
-            return memoryview(rng.randbytes(group.stored_bytes(tokens)))
-        size = tokens * group.bytes_per_token // (2 * len(group.layers))
-        return GroupKV(*({layer: rng.randbytes(size) for layer in group.layers} for _ in "kv"))
+        size = self.layout.group(group_name).stored_bytes(tokens)
+        return random.Random(self.seed + chunk_hash + group_name).randbytes(size)
 
     def outcomes(self, ranges: Iterable[CheckpointRange]) -> list[bool]:
         """Return whether each range became durable, and check that each was settled exactly once."""
@@ -125,17 +123,21 @@ class FakeEngine:
         for group_range, view in zip(chunk.ranges, objects, strict=True):
             self.loaded[chunk.entry.chunk.hash, group_range.group] = read_kv(view)
 
-    def capture(self, token_range: CheckpointRange, skip_groups: Collection[str] = ()) -> dict[str, CapturedKV] | None:
+    async def allocate_host_memory(self, size: int) -> memoryview:
+        return memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
+
+    def capture(self, token_range: CheckpointRange, targets: Mapping[str, ObjectView]) -> Collection[str] | None:
         groups = self.resident.get(token_range.hash)
         # Like the paged engine, this one refuses a settled range even while its KV cache is resident.
         if groups is None or any(settled == token_range for settled, _ in self.settled):
             return None
         self.captures[token_range.hash] += 1
-        if not token_range.with_state:
-            skip_groups = {*skip_groups, *self.layout.state_groups}
-        return {
-            name: self.kv(token_range.hash, name, len(token_range.tokens)) for name in groups if name not in skip_groups
-        }
+        filled = [name for name in targets if name in groups]
+        for name in filled:
+            kv = io.BytesIO(self.kv(token_range.hash, name, len(token_range.tokens)))
+            for tensor in _kv_tensors(targets[name]):
+                kv.readinto(tensor)
+        return filled
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         self.settled.append((token_range, durable))
@@ -147,8 +149,10 @@ class FakeEngine:
         return ()
 
 
-def read_kv(view: ObjectView) -> CapturedKV:
+def read_kv(view: ObjectView) -> bytes:
     """Copy the keys and values, or the opaque pages, out of a stored object."""
-    if isinstance(view.group, OpaqueGroup):
-        return memoryview(bytes(view.raw(PAGES_TENSOR)))
-    return GroupKV(*({layer: bytes(view.raw(f"{kind}.{layer}")) for layer in view.group.layers} for kind in "kv"))
+    return b"".join(_kv_tensors(view))
+
+
+def _kv_tensors(view: ObjectView) -> list[memoryview]:
+    return [view.raw(slot.name) for slot in view.format.slots if slot.name != TOKENS_TENSOR]

@@ -27,7 +27,7 @@ from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, FakeEn
 
 TIMEOUT_S = 30.0
 RAM_BYTES = 64 << 20
-RESTORE = RestoreSettings(fetch_timeout_s=2 * TIMEOUT_S, min_hedge_delay_ms=1e6, cooldown_s=3_600)
+RESTORE = RestoreSettings(read_timeout_s=2 * TIMEOUT_S, min_hedge_delay_ms=1e6, cooldown_s=3_600)
 """Settings under which no read times out or is hedged before the test's own deadline."""
 _FIXED_LATENCY_MS = {Tier.RAM: 0.1, Tier.SSD: 1.0, Tier.PEER: 2.0, Tier.OBJECT: 5.0}
 
@@ -61,7 +61,7 @@ class StorageWorker:
         await self._channel.close()
         restore = self.counts.restore
         assert restore.waiting == restore.fetch_bytes == restore.hedging == 0
-        assert all(tier.occupancy().readers == 0 for tier in self.storage.tiers.local.tiers)
+        assert all(tier.occupancy().readers == 0 for tier in (self.ram, self.ssd) if tier)
 
     async def register(self, address: str = "127.0.0.1:1") -> int:
         """Register the worker and return its epoch. Lookups list only the replicas of registered workers."""
@@ -189,12 +189,18 @@ async def open_worker(
     """
     engine = engine or FakeEngine(model.layout, folder.name)
     ssd = SsdSettings(folder, ssd_bytes, keep_free_bytes=0) if ssd_bytes else None
-    settings = replace(StorageSettings(s3, ssd, catalog_timeout_s=TIMEOUT_S, restore=RESTORE), **overrides)
+    settings = replace(StorageSettings(s3, ssd, folder.name, catalog_timeout_s=TIMEOUT_S, restore=RESTORE), **overrides)
     prefill = [PrefillCost(1 << 20, prefill_ms_per_token)] if prefill_ms_per_token else []
     connect = partial(open_channel, transport=Transport())
     channel = connect(catalog)
     storage = await open_storage(
-        settings, engine=engine, layout=model.layout, catalog=channel, prefill=prefill.copy, open_peer=connect
+        settings,
+        engine=engine,
+        fingerprint=model.fingerprint,
+        layout=model.layout,
+        catalog=channel,
+        prefill=prefill.copy,
+        open_peer=connect,
     )
     if not measure_costs:
         fix_tier_order(storage)

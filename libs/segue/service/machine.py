@@ -1,0 +1,57 @@
+"""The cores and the memory that this process may use, from its control groups (v1 or v2) and the machine."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+_ROOT = Path("/")
+
+
+def physical_memory() -> int:
+    """Return the machine's memory in bytes."""
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+
+
+def usable_cores(root: Path = _ROOT) -> int:
+    """Return the cores that the process may run on, or its CPU limit rounded up if that is lower."""
+    cores = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    for folder in _control_groups("cpu", root):
+        words = _read(folder / "cpu.max") or _read(folder / "cpu.cfs_quota_us") + _read(folder / "cpu.cfs_period_us")
+        if len(words) == 2 and words[0].isdecimal():
+            cores.append(math.ceil(int(words[0]) / int(words[1])))
+    return min(cores)
+
+
+def memory_below_limit(root: Path = _ROOT) -> int | None:
+    """Return the bytes left below the container's memory limit, or None if it has none.
+
+    The page cache counts as free, because the kernel gives it up. Loading a model fills it with the weights.
+    """
+    left = []
+    for folder in _control_groups("memory", root):
+        limit = "".join(_read(folder / "memory.max") or _read(folder / "memory.limit_in_bytes"))
+        if limit.isdecimal() and int(limit) < physical_memory():
+            words = _read(folder / "memory.stat")
+            stat = dict(zip(words[::2], map(int, words[1::2]), strict=True))
+            names = ("anon", "shmem") if "anon" in stat else ("total_rss", "total_shmem")
+            left.append(max(0, int(limit) - sum(stat.get(name, 0) for name in names)))
+    return min(left, default=None)
+
+
+def _control_groups(controller: str, root: Path) -> Iterator[Path]:
+    """Yield the process's control group and its ancestors. A container may see only the last of them."""
+    for line in _read(root / "proc/self/cgroup"):
+        controllers, _, path = line.partition(":")[2].partition(":")
+        if not controllers or controller in controllers.split(","):
+            group = Path(path.lstrip("/"))
+            yield from (root / "sys/fs/cgroup" / controllers / folder for folder in (group, *group.parents))
+
+
+def _read(path: Path) -> list[str]:
+    with suppress(OSError):
+        return path.read_text().split()
+    return []
