@@ -144,7 +144,8 @@ class Drainer:
         paused, give_up_at = tuple(self._interpreter.handovers), time.monotonic() + self.capture_wait_s
 
         def is_captured() -> bool:
-            return set(paused).isdisjoint(self._interpreter.machine.assignments())
+            is_released = set(paused).isdisjoint(self._interpreter.machine.assignments())
+            return is_released and not self._checkpointer.is_capturing
 
         await self._wait(lambda: is_captured() or time.monotonic() >= give_up_at)
         self._interpreter.finish_handovers(paused)
@@ -154,11 +155,10 @@ class Drainer:
         """Upload for as long as the deadline allows, and return the number of chunks that are not durable."""
         async with asyncio.TaskGroup() as tasks:
             flush = tasks.create_task(self._checkpointer.drain(self._left_s(reserves=1)), name="flush")
-            await asyncio.sleep(0)
             if await self._wait(flush.done, reserves=0.8):
                 return flush.result()
             flush.cancel()  # A later caller has brought the deadline forward.
-        return self._checkpointer.status().pending
+        return self._checkpointer.pending
 
     def _left_s(self, reserves: float) -> float:
         return max(0.0, self._deadline - reserves * self._reserve_s - time.monotonic())

@@ -302,7 +302,10 @@ class Interpreter:
         except AdmissionError as error:
             return ReservationRefused(assignment, error.reason, str(error), queue_ms, self._page_counts())
         self._admitted[assignment] = _Admitted(offer, reservation, trace)
-        self._checkpointer.note_prompt(offer.fingerprint, offer.request.tenant_salt, offer.request.tokens)
+        request = offer.request
+        # Otherwise every long answer would count as a reused prefix, and compete with those in a drain.
+        if not (request.resumed or request.interrupted or request.choice_index):
+            self._checkpointer.note_prompt(offer.fingerprint, request.tenant_salt, request.tokens)
         return ReservationMade(assignment, reservation.cached_tokens, queue_ms, self._page_counts())
 
     def _send_reply(self, reply: OfferReply) -> None:

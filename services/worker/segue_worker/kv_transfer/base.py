@@ -145,6 +145,11 @@ class Checkpointer(Protocol):
         """The number of enqueued ranges that are neither durable nor dropped yet."""
         ...
 
+    @property
+    def is_capturing(self) -> bool:
+        """Whether an enqueued range has yet to reach the RAM tier, from which peers can fetch it."""
+        ...
+
     async def drain(self, timeout_s: float) -> int:
         """Finish the pending checkpoints, retry dropped ones, and return how many chunks are still not durable."""
         ...

@@ -49,6 +49,7 @@ class _NullRestorer:
 
 class _NullCheckpointer:
     pending = 0
+    is_capturing = False
 
     def __init__(self, engine: KVConnector) -> None:
         self._engine = engine

@@ -69,6 +69,24 @@ async def test_running_and_queued_requests_are_handed_over_but_unresumable_ones_
         await worker.wait_idle()
 
 
+async def test_a_router_learns_of_a_pause_only_after_the_newest_chunks_are_captured() -> None:
+    async with running(paused=True, lanes=1, heartbeat_s=0.02) as worker, connect(worker) as router:
+        router.elect()
+        _, leaving = [await router.offer(PROMPT) for _ in range(2)]
+        draining = await begin_handover(worker)
+        worker.storage.checkpointer.is_capturing = True
+        ask_to_hand_over(leaving)
+        await worker.wait_for_phase(leaving, Phase.GONE)
+        result = asyncio.create_task(leaving.finish())
+        for _ in range(3):
+            before = await router.next_heartbeat()
+        assert not result.done()
+        worker.storage.checkpointer.is_capturing = False
+        assert (await result).heartbeat > before.sequence
+        worker.engine.resume()
+        assert (await draining).clean
+
+
 async def test_a_request_that_was_handed_over_may_return() -> None:
     async with running(paused=True, lanes=1) as worker, connect(worker) as router:
         _, leaving = [await router.offer(PROMPT) for _ in range(2)]

@@ -118,6 +118,8 @@ async def test_the_checkpointer_learns_of_prompts_and_of_a_drain_while_requests_
         checkpointer = worker.storage.checkpointer
         checkpointer.note_prompt, checkpointer.begin_drain = Mock(), Mock()
         await router.offer(PROMPT)
+        for continuation in ({"output_start": 30}, {"interrupted": True}, {"choice_index": 1}):  # These are no reuse.
+            assert (await router.offer(PROMPT, **continuation)).reply.accepted
         checkpointer.note_prompt.assert_called_once_with(worker.engine.describe().model.fingerprint, ANY, PROMPT)
         drain = worker.stub.Drain(worker_pb2.DrainRequest())
         await until(lambda: worker.machine.draining)

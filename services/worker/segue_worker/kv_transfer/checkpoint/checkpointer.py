@@ -185,6 +185,11 @@ class ChunkCheckpointer:
         """The number of enqueued ranges that are neither durable nor dropped yet."""
         return sum(len(checkpoint.ranges) for checkpoint in self._queue.pending())
 
+    @property
+    def is_capturing(self) -> bool:
+        """Whether an enqueued range has yet to reach the RAM tier."""
+        return any(other.stage in (Stage.AWAITING_CAPTURE, Stage.CAPTURING) for other in self._queue.pending())
+
     async def drop_owner(self, owner_id: str) -> None:
         """Drop a tenant's checkpoints, and wait until none of its chunks is being captured or uploaded."""
         # Children go first, so that none is kept for a retry as an orphan.
