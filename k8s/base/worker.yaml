@@ -25,6 +25,7 @@ spec:
         prometheus.io/port: "9100"
     spec:
       # Must exceed shutdown_delay_s + shutdown_grace_s, or the pod is killed while it drains.
+      # A node that shuts down may allow less, whatever this says (docs/deploy.md, "Spot nodes").
       terminationGracePeriodSeconds: 180
       serviceAccountName: segue-worker
       automountServiceAccountToken: false
@@ -96,6 +97,7 @@ spec:
                   name: segue-worker-s3
                   key: secret-key
                   optional: true
+          # The RAM tier takes half of the memory that is free once the model has loaded.
           resources:
             requests:
               cpu: 4

@@ -49,12 +49,20 @@ def test_cuda_worker_has_room_for_an_8b_model() -> None:
     (shm,) = (volume["emptyDir"] for volume in pod.spec["volumes"] if volume["name"] == mounts["/dev/shm"])
     limits = container["resources"]["limits"]
     assert shm["medium"] == "Memory" and limits["nvidia.com/gpu"] == 1
-    transfers = CHUNK_BYTES * (settings.upload_concurrency + 3 + 2 * (settings.fetch_concurrency + 1))
-    buffers = settings.ram_bytes + transfers + size(shm["sizeLimit"])
-    assert buffers + WEIGHT_BYTES <= size(limits["memory"])
+    # Even if the engine kept its weights in host memory, half of the rest would hold the RAM tier and half /dev/shm.
+    half_of_free = (size(limits["memory"]) - WEIGHT_BYTES) // 2
+    assert half_of_free >= max(CHUNK_BYTES * 131_072 // 256, size(shm["sizeLimit"]))
 
     (volume,) = pod.workload["spec"]["volumeClaimTemplates"]
     assert size(volume["spec"]["resources"]["requests"]["storage"]) * 0.9 >= settings.chunk_dir_cap + 2 * WEIGHT_BYTES
+
+
+@pytest.mark.parametrize("name", OVERLAYS)
+def test_the_ram_tier_follows_the_workers_memory_limit(name: str) -> None:
+    rendering = overlay(name)
+    assert load(WorkerSettings, [], variables(rendering, "worker")).ram_bytes is None
+    resources = pods(rendering)["worker"].containers[0]["resources"]
+    assert resources["requests"]["memory"] == resources["limits"]["memory"], "the node must have what the tier takes"
 
 
 @pytest.mark.parametrize("name", ["cuda", "production"])

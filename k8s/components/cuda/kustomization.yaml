@@ -17,8 +17,7 @@ configMapGenerator:
       - SEGUE_WORKER_DEVICE=cuda
       - SEGUE_WORKER_MODEL=Qwen/Qwen3-8B@b968826d9c46dd6066d109eabc6255188de91218
       - SEGUE_WORKER_SERVED_MODEL_NAME=Qwen/Qwen3-8B
-      # The RAM tier holds 230,000 tokens, and the SSD tier 3.2 million.
-      - SEGUE_WORKER_RAM_BYTES=32GiB
+      # The SSD tier holds 3.2 million tokens. The RAM tier follows the memory limit in worker.yaml.
       - SEGUE_WORKER_CHUNK_DIR_CAP=440GiB
       # For a network of 25 Gbit/s (docs/sizing.md).
       - SEGUE_WORKER_UPLOAD_CONCURRENCY=12

@@ -21,7 +21,7 @@ spec:
               value: /data/flashinfer
             - name: FLASHINFER_CUBIN_DIR
               value: /data/flashinfer/cubins
-          # The RAM tier, the transfer buffers and /dev/shm take up to 38 GiB. The rest is for vLLM and the worker.
+          # The RAM tier takes half of the memory that is free once vLLM has loaded, so raise the limit to enlarge it.
           resources:
             requests:
               cpu: 8

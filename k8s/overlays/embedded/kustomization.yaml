@@ -16,9 +16,6 @@ configMapGenerator:
       - SEGUE_WORKER_THREADS=2
       # At 45 KiB per token, this holds the model's whole context of 8,192 tokens.
       - SEGUE_WORKER_KV_CACHE_BYTES=400MiB
-      - SEGUE_WORKER_RAM_BYTES=128MiB
-      - SEGUE_WORKER_STAGING_BYTES=80MiB
-      - SEGUE_WORKER_FETCH_BYTES=64MiB
       - SEGUE_WORKER_CHUNK_DIR_CAP=2GiB
       - SEGUE_ROUTER_FACT_CACHE_SIZE=20000
 patches:
