@@ -1,0 +1,126 @@
+"""A worker on a spot node gets SIGTERM in mid-stream, with 25 s of grace and a store that cannot take everything."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Mapping, Sequence
+
+import pytest
+
+from segue.continuation.tenancy import DEFAULT_TENANT, salt
+from segue.contracts.v1 import chunks_pb2, router_pb2
+from segue.controller.catalog_facts import Model
+from segue.controller.wire.convert import from_proto
+from segue_cli.demo.admin_client import describe
+from segue_cli.embedded.children import ChildSpec
+from segue_cli.embedded.polling import poll
+from segue_cli.embedded.services import ServiceAddress, service_spec
+from segue_cli.exactness import Generation, ReferenceModel
+from tests.e2e.support import SAMPLED, TIMEOUT_S, deploy_tiny, random_prompt, wait_for_pool
+from tests.support import spot_node
+from tests.support.deployment import Deployment
+from tests.support.fault_proxy import Direction, FaultProxy
+from tests.support.streams import RecordedStream, record_stream
+
+GRACE_S = 25
+CHUNK_TOKENS = 256
+PREFIX_CHUNKS = 3
+UPLOAD_CONCURRENCY = 2
+OUTPUT_TOKENS = 400  # The spot worker needs more than the grace period for them.
+
+
+async def durable_chunks(deployment: Deployment, model: Model, tokens: Sequence[int]) -> int:
+    tenant_salt = salt(DEFAULT_TENANT, bytes.fromhex(deployment.cluster.tenant_secret))
+    lookup = chunks_pb2.LookupRequest(fingerprint=model.fingerprint, tenant_salt=tenant_salt, tokens=tokens)
+    return len((await deployment.admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)).entries)
+
+
+async def withhold(deployment: Deployment, worker: str, *, resume: bool = False) -> None:
+    request = router_pb2.DrainEndpointRequest(worker=worker, resume=resume)
+    await deployment.admin.router.DrainEndpoint(request, timeout=TIMEOUT_S)
+
+
+@pytest.mark.slow
+async def test_a_short_notice_loses_no_stream_and_no_reused_prefix(
+    reference: ReferenceModel, monkeypatch: pytest.MonkeyPatch, soak: bool
+) -> None:
+    store = FaultProxy("127.0.0.1", 0)
+
+    def spec(service: str, address: ServiceAddress, settings: Mapping[str, str], **options) -> ChildSpec:
+        if options["name"] != "worker-0":
+            return service_spec(service, address, settings, **options)
+        store.targets = [("127.0.0.1", int(settings["s3_endpoint"].rpartition(":")[2]))]
+        own = {
+            "s3_endpoint": f"http://{store.address}",
+            "shutdown_grace_s": str(GRACE_S),
+            "upload_bytes_per_s": "1",  # Only the first chunk is uploaded before the drain.
+            "upload_concurrency": str(UPLOAD_CONCURRENCY),
+            "lanes": "2",
+        }
+        return spot_node.on_spot_node(service_spec(service, address, {**settings, **own}, **options))
+
+    monkeypatch.setattr("segue_cli.embedded.cluster.service_spec", spec)
+    async with store, deploy_tiny(restart=False) as deployment:
+        spot, other = deployment.cluster.workers.values()
+        model = from_proto(Model, (await describe(spot.target)).models[0])
+        await withhold(deployment, other.name)
+        # The prompts that are used once come first, so that uploading the oldest chunks would save none of the others.
+        used_once = [random_prompt(6 * CHUNK_TOKENS + 1, seed) for seed in (9_000, 9_001)]
+        reused = [random_prompt(PREFIX_CHUNKS * CHUNK_TOKENS, seed) for seed in (9_002, 9_003)]
+        for prompt in (*used_once, *([*prefix, turn] for turn in (7, 8) for prefix in reused)):
+            assert (await deployment.api.complete(prompt, 1)).served.worker == spot.name
+
+        decoding: set[str] = set()
+
+        async def note(stream: RecordedStream) -> None:
+            decoding.add(stream.request_id)
+
+        # Two streams decode, and the third waits for a lane.
+        samplings = [{}, SAMPLED, {}]
+        fields = {"max_tokens": OUTPUT_TOKENS, "ignore_eos": True}
+        async with asyncio.TaskGroup() as tasks:
+            prompts = [random_prompt(2 * CHUNK_TOKENS + 8, 9_004 + n) for n in range(3)]
+            recordings = [
+                tasks.create_task(record_stream(deployment, prompt, {**fields, **sampling}, note))
+                for prompt, sampling in zip(prompts, samplings, strict=True)
+            ]
+            async for _ in poll("the streams have reached the spot worker"):
+                if len(decoding) == 2 and len((await describe(spot.target)).assignments) == 3:
+                    break
+            await withhold(deployment, other.name, resume=True)
+            await wait_for_pool(deployment, lambda pool: all(endpoint.active for endpoint in pool.endpoints))
+            assert [await durable_chunks(deployment, model, prefix) for prefix in reused] == [0, 0]
+
+            # The spare chunks cover the headers, and the uploads that run beside the last reused one.
+            chunk_bytes = sum(group.stored_bytes(CHUNK_TOKENS) for group in model.groups)
+            budget = (len(reused) * PREFIX_CHUNKS + 2 * UPLOAD_CONCURRENCY) * chunk_bytes
+            store.cut_after(budget, frozenset({Direction.UP}))
+            spot.child.kill(signal.SIGTERM)
+
+        streams = [recording.result() for recording in recordings]
+        for stream in streams:
+            stream.assert_complete()
+            assert (len(stream.tokens), stream.served["worker"]) == (OUTPUT_TOKENS, other.name)
+        moved = [stream.served["attempt_details"][-1] for stream in streams if stream.request_id in decoding]
+        moved = [attempt for attempt in moved if attempt["resumed_at"]]
+        assert len(moved) >= 2 and all(attempt["tier"] == "peer" for attempt in moved), moved
+        for prefix in reused:
+            await deployment.admin.wait_until_durable(prefix)
+
+        if not soak:
+            spot.child.kill(spot_node.END_GRACE)
+        await spot.child.wait_ended(TIMEOUT_S)
+        assert spot.child.exit_code == 0
+        assert any("drained" in line and "cancelled=0" in line for line in spot.child.tail), spot.child.tail
+        assert sum([await durable_chunks(deployment, model, prompt) for prompt in used_once]) < 12
+
+        answers = [await deployment.api.complete([*prefix, 9], 8) for prefix in reused]
+        for answer in answers:
+            restored = {tier: share.tokens for tier, share in answer.served.restored_by_tier.items()}
+            assert (answer.served.worker, restored) == (other.name, {"object": PREFIX_CHUNKS * CHUNK_TOKENS})
+        generations = [
+            Generation(stream.request_id, stream.prompt, stream.tokens, sampling)
+            for stream, sampling in zip(streams, samplings, strict=True)
+        ]
+        assert not await reference.errors([*generations, *(answer.generation for answer in answers)])

@@ -1,0 +1,52 @@
+"""Run a worker that cannot finish its streams in a drain: `python -m tests.support.spot_node -m segue_worker`.
+
+Each step of the native engine that only decodes takes `DECODE_STEP_S` longer. `END_GRACE` moves the drain's clock past
+its deadline, so that a test need not wait for that.
+"""
+
+from __future__ import annotations
+
+import runpy
+import signal
+import sys
+import time
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import TYPE_CHECKING
+
+from tests.support.paths import REPO_ROOT
+
+if TYPE_CHECKING:
+    from segue_cli.embedded.children import ChildSpec
+
+END_GRACE = signal.SIGWINCH  # Other processes of the group ignore it.
+DECODE_STEP_S = 0.1
+
+
+def on_spot_node(spec: ChildSpec) -> ChildSpec:
+    """Wrap a worker that is started with `python -m MODULE`."""
+    python, *arguments = spec.argv
+    return replace(spec, argv=(python, "-m", __name__, *arguments), env={**spec.env, "PYTHONPATH": str(REPO_ROOT)})
+
+
+def _install() -> None:
+    from segue_worker.endpoint import drain
+    from segue_worker.engines.native.runtime.loop import DeviceLoop
+
+    forward = DeviceLoop._forward
+
+    def slow_forward(loop, decodes, prefills):
+        time.sleep(0 if prefills else DECODE_STEP_S)
+        return forward(loop, decodes, prefills)
+
+    def end_grace(_signum: int, _frame: object) -> None:
+        drain.time = SimpleNamespace(monotonic=lambda: time.monotonic() + 3_600)
+
+    DeviceLoop._forward = slow_forward
+    signal.signal(END_GRACE, end_grace)
+
+
+if __name__ == "__main__":
+    _install()
+    del sys.argv[:2]
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
