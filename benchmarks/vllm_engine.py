@@ -23,7 +23,7 @@ from benchmarks.support.report import spread, write_report
 from benchmarks.support.servers import plain_vllm, wait_for_checkpoints
 from benchmarks.support.streams import Client, Stream, decode_rate
 from segue.continuation.chunking import CHUNK_TOKENS
-from segue_cli.demo.admin_client import describe, read_metric
+from segue_cli.demo.admin_client import read_metric
 from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.cluster import available_cores
 from segue_cli.embedded.models import DEMO_MODEL
@@ -95,8 +95,7 @@ class Comparison:
         rounds, recomputed = [], []
         for number, history in enumerate(histories):
             if keep_ssd:
-                volume_id = (await describe(self._worker.target)).endpoint.volume_id
-                await self._segue.admin.wait_until_durable(history, volume_id)
+                await self._segue.admin.wait_until_durable(history, self._worker)
             before = await self._counter("prefilled_tokens")
             rounds.append(await self._round(number, [history + self._text.continuation(NEW_TURN_TOKENS)], 1))
             recomputed.append(await self._counter("prefilled_tokens") - before - NEW_TURN_TOKENS)

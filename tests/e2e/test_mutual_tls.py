@@ -83,11 +83,11 @@ class Secured:
                 return
 
     async def store_prompt(self, seed: int) -> tuple[list[int], str, list[chunks_pb2.ChunkEntry]]:
-        """Checkpoint a prompt of two chunks. Return its tokens, the worker whose SSD has it, and its chunks."""
+        """Checkpoint a prompt of two chunks. Return its tokens, the worker that holds it, and its chunks."""
         admin, prompt = self.deployment.admin, random_prompt(515, seed)
         home = (await self.deployment.api.complete(prompt, 2)).served.worker
         endpoint = await self.endpoint(home)
-        await admin.wait_until_durable(prompt, endpoint.volume_id)
+        await admin.wait_until_durable(prompt)
         lookup = chunks_pb2.LookupRequest(fingerprint=endpoint.models[0], tenant_salt=self.tenant.salt, tokens=prompt)
         return prompt, home, list((await admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)).entries)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from google.protobuf.message import Message
@@ -21,11 +21,6 @@ def stored_bytes(chunk: chunks_pb2.Chunk) -> int:
     return sum(receipt.size for receipt in chunk.receipts)
 
 
-def ready_volumes(listed: chunks_pb2.ListedChunk) -> set[str]:
-    """Return the SSD volumes that hold a readable copy of at least one of the chunk's layer groups."""
-    return {replica.volume_id for replica in listed.replicas}
-
-
 def reason_label(item: maintenance_pb2.Collected) -> str:
     return str(maintenance_pb2.CollectReason.Name(item.reason)).removeprefix("COLLECT_REASON_").lower()
 
@@ -38,7 +33,6 @@ class OwnerSummary:
         chunks: Number of full chunks.
         tails: Number of partial chunks.
         use_days: Sum, over all chunks, of the number of days on which each was used.
-        replicas: Number of chunks with a readable copy, by SSD volume.
     """
 
     fingerprint: str
@@ -50,7 +44,6 @@ class OwnerSummary:
     pinned: int = 0
     use_days: int = 0
     last_use_day: int = 0
-    replicas: dict[str, int] = field(default_factory=dict)
 
     def add(self, listed: chunks_pb2.ListedChunk) -> None:
         chunk = listed.chunk
@@ -61,8 +54,6 @@ class OwnerSummary:
         self.pinned += listed.HasField("pin")
         self.use_days += listed.use_days
         self.last_use_day = max(self.last_use_day, listed.last_use_day)
-        for volume_id in sorted(ready_volumes(listed)):
-            self.replicas[volume_id] = self.replicas.get(volume_id, 0) + 1
 
     def to_json(self) -> dict[str, Any]:
         document = asdict(self)
@@ -93,10 +84,6 @@ def chunk_to_json(listed: chunks_pb2.ListedChunk) -> dict[str, Any]:
         "use_days": listed.use_days,
         "pin": pin_fields if listed.HasField("pin") else None,
         "objects": [fields_to_json(receipt) for receipt in chunk.receipts],
-        "replicas": [
-            {"volume_id": replica.volume_id, "group": replica.group, "content_id": replica.content_id}
-            for replica in listed.replicas
-        ],
     }
 
 

@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.table import Table
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
-from segue_cli.cache.inventory import OwnerSummary, format_day, ready_volumes, reason_label, stored_bytes
+from segue_cli.cache.inventory import OwnerSummary, format_day, reason_label, stored_bytes
 
 if TYPE_CHECKING:
     from segue_cli.cache.verify import Fault
@@ -46,13 +46,12 @@ def print_summaries(summaries: Iterable[OwnerSummary]) -> None:
         if index:
             typer.echo()
         typer.echo(f"model {fingerprint}")
-        table = _table(["owner"], ["chunks", "size", "on SSD", "pins", "last use"])
+        table = _table(["owner"], ["chunks", "size", "pins", "last use"])
         for row in rows:
             table.add_row(
                 row.owner,
                 str(row.chunks + row.tails),
                 format_size(row.bytes),
-                str(sum(row.replicas.values())),
                 str(row.pinned),
                 format_day(row.last_use_day),
             )
@@ -67,13 +66,12 @@ def print_chunks(chunks: Iterable[chunks_pb2.ListedChunk]) -> None:
         if index:
             typer.echo()
         typer.echo(f"model {fingerprint}\nowner {owner}")
-        table = _table(["hash", "tokens"], ["size", "on SSD", "pinned", "last use"])
+        table = _table(["hash", "tokens"], ["size", "pinned", "last use"])
         for row in rows:
             table.add_row(
                 row.chunk.hash[:_HASH_DIGITS],
                 _token_range(row.chunk),
                 format_size(stored_bytes(row.chunk)),
-                str(len(ready_volumes(row))),
                 "yes" if row.HasField("pin") else "-",
                 format_day(row.last_use_day),
             )
@@ -97,8 +95,6 @@ def print_chunk_details(listed: chunks_pb2.ListedChunk, chain: Sequence[chunks_p
         table.add_row("pinned by", f"{listed.pin.pinned_by or '-'} ({listed.pin.reason or 'no reason given'})")
     for receipt in chunk.receipts:
         table.add_row("object", f"{receipt.group}, {format_size(receipt.size)}\ns3://{receipt.bucket}/{receipt.key}")
-    for replica in listed.replicas:
-        table.add_row("on SSD", f"{replica.volume_id} {replica.group}")
     table.add_row("chain", " → ".join(link.hash[:8] for link in chain))
     _print(table)
 
@@ -151,9 +147,7 @@ def _kind(item: maintenance_pb2.Collected) -> str:
         return "upload"
     if item.key.startswith("responses/"):
         return "response"
-    if item.key:
-        return "object"
-    return "replica" if item.volume_id else "chunk"
+    return "object" if item.key else "chunk"
 
 
 def _token_range(chunk: chunks_pb2.Chunk) -> str:

@@ -1,14 +1,13 @@
 """Immutable values that describe models, workers and stored KV cache chunks. They mirror `catalog.proto`.
 
-A record in the catalog is called a fact. A chunk's fact only ever gains layer groups, while its SSD replicas come and
-go, so `ChunkEntry` keeps the two apart.
+A record in the catalog is called a fact. A chunk's fact only ever gains layer groups. The workers that hold the chunk
+change often and are known only to routers, so `ChunkEntry` keeps the two apart.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from enum import IntEnum
 
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking, common_chunking
 from segue.continuation.layout import DTYPES, STATE_WINDOW, OpaqueGroup
@@ -18,14 +17,6 @@ MAX_CRASH_REPORTS = 256
 MAX_PROMPTS_PER_CRASH = 1_024
 REMOTE_DEVICE = "remote"
 """The first part of `Model.variant` if the model runs in a server whose KV cache Segue cannot reach."""
-
-
-class ReplicaState(IntEnum):
-    """State of an SSD replica. The numbers match the proto."""
-
-    UNSPECIFIED = 0
-    READY = 2
-    REMOVED = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,9 +120,6 @@ class Replica:
 
     worker: str
     group: str
-    volume_id: str = ""
-    state: ReplicaState = ReplicaState.UNSPECIFIED
-    content_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +146,7 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class ChunkEntry:
-    """One link of a prefix's hash chain: a chunk and its ready replicas (`ChunkEntry` in the proto)."""
+    """One link of a prefix's hash chain: a chunk and, in an offer, some of the workers that hold it."""
 
     chunk: Chunk
     replicas: tuple[Replica, ...] = ()

@@ -66,7 +66,6 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     # Catalog: chunks
     "/segue.v1.Catalog/Lookup": {Role.ROUTER, Role.WORKER, Role.OPERATOR},
     "/segue.v1.Catalog/Publish": {Role.WORKER},
-    "/segue.v1.Catalog/SetReplica": {Role.WORKER},
     "/segue.v1.Catalog/RecordUse": {Role.WORKER},
     "/segue.v1.Catalog/ListChunks": {Role.OPERATOR},
     # Catalog: maintenance

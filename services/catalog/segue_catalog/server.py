@@ -62,7 +62,6 @@ def create_servicer(
     """Wire the components together. The caller must run the servicer's two watches and close the clients."""
     keys = Keys(settings.etcd_prefix)
     endpoint_watcher = EndpointWatcher(etcd, keys, metrics)
-    claimed_volumes = endpoint_watcher.claimed_volumes
     models = ModelRegistry(etcd, keys)
     retentions = Retentions(etcd, keys, RetentionLimits(settings.gc_idle_days, settings.gc_max_age_days))
     cleanup = Cleanup(etcd, keys, retentions, now_ms=now_ms)
@@ -77,15 +76,13 @@ def create_servicer(
         endpoint_watcher=endpoint_watcher,
         models=models,
         bundles=BundleStore(store),
-        lookup=PrefixLookup(etcd, keys, models, metrics, claimed_volumes=claimed_volumes),
+        lookup=PrefixLookup(etcd, keys, models, metrics),
         publisher=Publisher(etcd, keys, store, models, metrics, now_ms=now_ms),
         cleanup=cleanup,
         pins=Pins(etcd, keys, now_ms=now_ms),
         usage=UsageRecorder(etcd, keys, now_ms=now_ms),
         retentions=retentions,
-        collector=Collector(
-            etcd, keys, store, metrics, retentions, cleanup, policy, claimed_volumes=claimed_volumes, now_ms=now_ms
-        ),
+        collector=Collector(etcd, keys, store, metrics, retentions, cleanup, policy, now_ms=now_ms),
         responses=ResponseStore(store, ResponseBytes(etcd, keys), response_ms, now_ms=now_ms),
         crashes=CrashLog(etcd, keys, now_ms=now_ms),
         decisions=DecisionLog(etcd, keys, store, now_ms=now_ms),

@@ -47,11 +47,11 @@ def segue(catalog: RunningCatalog, s3_server: MinioServer) -> CacheCommand:
 async def test_ls_and_show_describe_the_stored_chunks(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
 ) -> None:
-    chunks = await catalog.checkpoint(tenant, TOKENS, VOLUME)
+    chunks = await catalog.checkpoint(tenant, TOKENS)
     (row,) = await segue.json("ls")
     size = sum(map(len, tenant.bodies.values()))
     assert (row["chunks"], row["tails"], row["tokens"], row["bytes"]) == (3, 1, 3 * 256 + 32, size)
-    assert (row["owner"], row["replicas"]) == (tenant.owner, {VOLUME: 4})
+    assert row["owner"] == tenant.owner
     assert {row["hash"] for row in await segue.json("ls", "--chunks", "--owner", tenant.owner)} == set(hashes(chunks))
     assert tenant.owner in await segue("ls")
     assert chunks[2].hash[:16] in await segue("ls", "--chunks")
@@ -65,7 +65,7 @@ async def test_ls_and_show_describe_the_stored_chunks(
 async def test_purge_respects_pins_and_asks_for_confirmation(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
 ) -> None:
-    pinned = (await catalog.checkpoint(tenant, TOKENS, VOLUME))[1].hash
+    pinned = (await catalog.checkpoint(tenant, TOKENS))[1].hash
     assert await segue.json("pin", pinned[:12], "--by", "ann", "--reason", "demo") == {"pinned": [pinned]}
     assert (await segue.json("show", pinned))["pin"]["pinned_by"] == "ann"
     predicted = await segue.json("purge", tenant.owner, "--dry-run")

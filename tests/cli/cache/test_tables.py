@@ -10,8 +10,6 @@ from segue_cli.cache.inventory import OwnerSummary
 from segue_cli.cache.verify import Fault
 from tests.services.catalog.support.factories import FULL, TOKENS, Tenant, hex_id
 
-VOLUME_ID = "3f2b8c1e-5d47-4a09-9c63-7e1f0a2b4d58"
-
 
 @pytest.fixture(autouse=True)
 def narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,11 +21,8 @@ def listed() -> chunks_pb2.ListedChunk:
     tenant = Tenant()
     chunk = tenant.chain(TOKENS)[-1]
     chunk.start, chunk.end, chunk.receipts[0].size = 1_048_320, 1_048_560, 1_000 << 20
-    replica = tenant.replica_update(chunk.hash, VOLUME_ID).replica
     pin = chunks_pb2.PinFact(pinned_by="ann", reason="[/not markup]")
-    return chunks_pb2.ListedChunk(
-        fingerprint=tenant.fingerprint, chunk=chunk, replicas=[replica], pin=pin, last_use_day=20_000
-    )
+    return chunks_pb2.ListedChunk(fingerprint=tenant.fingerprint, chunk=chunk, pin=pin, last_use_day=20_000)
 
 
 def printed_lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
@@ -38,14 +33,12 @@ def printed_lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
 
 
 def test_summary_has_one_line_per_owner_with_complete_ids(capsys: pytest.CaptureFixture[str]) -> None:
-    summary = OwnerSummary(
-        hex_id(), hex_id(16), chunks=9_999_999, bytes=1_000 << 30, pinned=999, replicas={VOLUME_ID: 9_999_999}
-    )
+    summary = OwnerSummary(hex_id(), hex_id(16), chunks=9_999_999, bytes=1_000 << 30, pinned=999)
     tables.print_summaries([summary])
     assert printed_lines(capsys) == [
         f"model {summary.fingerprint}",
-        "owner chunks size on SSD pins last use",
-        f"{summary.owner} 9999999 1000.0 GiB 9999999 999 1970-01-01",
+        "owner chunks size pins last use",
+        f"{summary.owner} 9999999 1000.0 GiB 999 1970-01-01",
     ]
 
 
@@ -53,7 +46,7 @@ def test_chunk_listing_has_one_line_per_chunk(
     listed: chunks_pb2.ListedChunk, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tables.print_chunks([listed])
-    assert printed_lines(capsys)[3:] == [f"{listed.chunk.hash[:16]} 1048320-1048560 tail 1000.0 MiB 1 yes 2024-10-04"]
+    assert printed_lines(capsys)[3:] == [f"{listed.chunk.hash[:16]} 1048320-1048560 tail 1000.0 MiB yes 2024-10-04"]
 
 
 def test_chunk_details_are_complete(listed: chunks_pb2.ListedChunk, capsys: pytest.CaptureFixture[str]) -> None:
@@ -67,7 +60,6 @@ def test_removals_are_summed_by_kind_and_reason(capsys: pytest.CaptureFixture[st
     items = [
         *[maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_IDLE, bytes=768)] * 2,
         maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_ORPHANED, key="key", bytes=5),
-        maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_UNCLAIMED, volume_id=VOLUME_ID),
         maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_UNFINISHED_UPLOAD, key="key"),
     ]
     tables.print_removals(items, dry_run=True)
@@ -75,7 +67,6 @@ def test_removals_are_summed_by_kind_and_reason(capsys: pytest.CaptureFixture[st
         "kind reason would remove size",
         "chunk idle 2 1.5 KiB",
         "object orphaned 1 5 B",
-        "replica unclaimed 1 -",
         "upload unfinished upload 1 -",
     ]
 

@@ -12,10 +12,9 @@ from segue.contracts.v1 import chunks_pb2, cleanup_pb2, decisions_pb2, maintenan
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from tests.services.catalog.support.etcd_servers import disposable_etcd
-from tests.services.catalog.support.factories import TOKENS, Tenant, hex_id, registration
+from tests.services.catalog.support.factories import TOKENS, Tenant, registration
 from tests.services.catalog.support.server import (
     TIMEOUT_S,
-    VOLUME,
     RunningCatalog,
     expect_error,
     job_result,
@@ -59,7 +58,6 @@ def valid_requests() -> list[Message]:
         registration_pb2.ListModelsRequest(),
         tenant.lookup(TOKENS),
         chunks_pb2.PublishRequest(fingerprint=tenant.fingerprint, chunks=chunks),
-        chunks_pb2.SetReplicaRequest(updates=[tenant.replica_update(hex_id(), VOLUME)]),
         cleanup_pb2.GetCleanupRulesRequest(),
         cleanup_pb2.ConfirmPurgesRequest(worker="w"),
         cleanup_pb2.ListPinnedChunksRequest(),

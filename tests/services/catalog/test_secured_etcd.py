@@ -19,7 +19,6 @@ from segue_cli.embedded.minio import MinioServer
 from tests.services.catalog.support.etcd_servers import SecuredEtcd, etcd_client, secured_etcd
 from tests.services.catalog.support.factories import TOKENS, hashes, hex_id, registration
 from tests.services.catalog.support.server import (
-    VOLUME,
     catalog_settings,
     expect_error,
     found_hashes,
@@ -98,13 +97,12 @@ async def test_two_catalogs_share_their_state_with_permissions_on_the_prefix_onl
         tenant = await first.register_tenant()
         chunks = tenant.chain(TOKENS)
         await first.upload(tenant, chunks)
-        results = await gather(catalog.publish(tenant, chunks, VOLUME) for catalog in (first, second) * 2)
+        results = await gather(catalog.publish(tenant, chunks) for catalog in (first, second) * 2)
         assert sum(published.created for result in results for published in result) == len(chunks)
         for catalog in (first, second):
             await catalog.wait_for_workers("w")
             response = await catalog.stub.Lookup(tenant.lookup(TOKENS))
             assert found_hashes(response) == hashes(chunks)
-            assert {replica.volume_id for replica in response.entries[0].replicas} == {VOLUME}
 
         old = await first.stub.Register(registration("w"))
         new = await second.stub.Register(registration("w"))

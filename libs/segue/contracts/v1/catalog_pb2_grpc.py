@@ -100,11 +100,6 @@ class CatalogStub:
                 request_serializer=segue_dot_v1_dot_chunks__pb2.PublishRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_chunks__pb2.PublishResponse.FromString,
                 _registered_method=True)
-        self.SetReplica = channel.unary_unary(
-                '/segue.v1.Catalog/SetReplica',
-                request_serializer=segue_dot_v1_dot_chunks__pb2.SetReplicaRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_chunks__pb2.SetReplicaResponse.FromString,
-                _registered_method=True)
         self.Pin = channel.unary_unary(
                 '/segue.v1.Catalog/Pin',
                 request_serializer=segue_dot_v1_dot_chunks__pb2.PinRequest.SerializeToString,
@@ -301,7 +296,7 @@ class CatalogServicer:
     def Lookup(self, request, context):
         """Chunks (chunks.proto)
 
-        Lookup returns the longest stored prefix of a token sequence, with the SSD replicas of each chunk.
+        Lookup returns the longest prefix of a token sequence that is in the object store.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -314,13 +309,6 @@ class CatalogServicer:
         The call fails with FAILED_PRECONDITION if an object is missing or has the wrong size (reason NOT_DURABLE), if a
         parent is unknown or has lost a full-attention object (MISSING_PARENT), or if garbage collection is deleting an
         object (BEING_COLLECTED). It fails with ALREADY_EXISTS if a hash is recorded with different tokens.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def SetReplica(self, request, context):
-        """SetReplica records the state of chunk copies on workers' SSD volumes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -348,7 +336,7 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListChunks(self, request, context):
-        """ListChunks returns one page of chunks with their replicas, pins and usage.
+        """ListChunks returns one page of chunks with their pins and usage.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -371,9 +359,9 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CollectGarbage(self, request, context):
-        """CollectGarbage removes expired chunks, superseded tails, orphaned objects, replica records of unclaimed volumes and
-        old decisions and responses, and streams its progress. It fails with ABORTED while another collection, purge or
-        repair is running. It can be cancelled and restarted at any point.
+        """CollectGarbage removes expired chunks, superseded tails, orphaned objects, and old decisions and responses, and
+        streams its progress. It fails with ABORTED while another collection, purge or repair is running.
+        It can be cancelled and restarted at any point.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -564,11 +552,6 @@ def add_CatalogServicer_to_server(servicer, server):
                     servicer.Publish,
                     request_deserializer=segue_dot_v1_dot_chunks__pb2.PublishRequest.FromString,
                     response_serializer=segue_dot_v1_dot_chunks__pb2.PublishResponse.SerializeToString,
-            ),
-            'SetReplica': grpc.unary_unary_rpc_method_handler(
-                    servicer.SetReplica,
-                    request_deserializer=segue_dot_v1_dot_chunks__pb2.SetReplicaRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_chunks__pb2.SetReplicaResponse.SerializeToString,
             ),
             'Pin': grpc.unary_unary_rpc_method_handler(
                     servicer.Pin,
@@ -988,33 +971,6 @@ class Catalog:
             '/segue.v1.Catalog/Publish',
             segue_dot_v1_dot_chunks__pb2.PublishRequest.SerializeToString,
             segue_dot_v1_dot_chunks__pb2.PublishResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def SetReplica(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/segue.v1.Catalog/SetReplica',
-            segue_dot_v1_dot_chunks__pb2.SetReplicaRequest.SerializeToString,
-            segue_dot_v1_dot_chunks__pb2.SetReplicaResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -24,59 +24,51 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/chunks.proto\x12\x08segue.v1\"\x7f\n\rLookupRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x13\n\x0btenant_salt\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\x12\x0e\n\x06tokens\x18\x04 \x03(\r\x12\r\n\x05start\x18\x05 \x01(\r\x12\x16\n\x0everify_objects\x18\x06 \x01(\x08\"e\n\x07Receipt\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0c\n\x04\x65tag\x18\x04 \x01(\t\x12\x0c\n\x04size\x18\x05 \x01(\x04\x12\x12\n\ncontent_id\x18\x06 \x01(\t\"v\n\x07Replica\x12\x11\n\tvolume_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12%\n\x05state\x18\x03 \x01(\x0e\x32\x16.segue.v1.ReplicaState\x12\x12\n\ncontent_id\x18\x04 \x01(\t\x12\x0e\n\x06worker\x18\x05 \x01(\t\"\xae\x01\n\x05\x43hunk\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0e\n\x06parent\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\r\x12\x0b\n\x03\x65nd\x18\x04 \x01(\r\x12\x15\n\rtokens_sha256\x18\x05 \x01(\t\x12\r\n\x05owner\x18\x06 \x01(\t\x12#\n\x08receipts\x18\x07 \x03(\x0b\x32\x11.segue.v1.Receipt\x12\x12\n\ncreated_ms\x18\x08 \x01(\x04\x12\x0c\n\x04tail\x18\t \x01(\x08\"Q\n\nChunkEntry\x12\x1e\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12#\n\x08replicas\x18\x02 \x03(\x0b\x32\x11.segue.v1.Replica\"m\n\x0eLookupResponse\x12%\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x14.segue.v1.ChunkEntry\x12\"\n\x04tail\x18\x02 \x01(\x0b\x32\x14.segue.v1.ChunkEntry\x12\x10\n\x08revision\x18\x03 \x01(\x03\"Y\n\x0ePublishRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1f\n\x06\x63hunks\x18\x02 \x03(\x0b\x32\x0f.segue.v1.Chunk\x12\x11\n\tvolume_id\x18\x03 \x01(\t\":\n\tPublished\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08J\x04\x08\x03\x10\x04R\x08receipts\"F\n\x0fPublishResponse\x12#\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x13.segue.v1.PublishedJ\x04\x08\x02\x10\x03R\x08revision\"V\n\rReplicaUpdate\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\x12\"\n\x07replica\x18\x03 \x01(\x0b\x32\x11.segue.v1.Replica\"=\n\x11SetReplicaRequest\x12(\n\x07updates\x18\x01 \x03(\x0b\x32\x17.segue.v1.ReplicaUpdate\"5\n\x12SetReplicaResponse\x12\x0f\n\x07unknown\x18\x02 \x03(\tJ\x04\x08\x01\x10\x02R\x08revision\",\n\x07\x43hunkId\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\"^\n\x07PinFact\x12\x11\n\tpinned_by\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x11\n\tpinned_ms\x18\x05 \x01(\x04J\x04\x08\x01\x10\x02J\x04\x08\x02\x10\x03R\x0b\x66ingerprintR\x04hash\"R\n\nPinRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\x12\x11\n\tpinned_by\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\".\n\x0bPinResponse\x12\x0f\n\x07unknown\x18\x01 \x03(\tJ\x04\x08\x02\x10\x03R\x08revision\"1\n\x0cUnpinRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\".\n\rUnpinResponseJ\x04\x08\x01\x10\x02J\x04\x08\x02\x10\x03R\x07removedR\x08revision\"5\n\x10RecordUseRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\"2\n\x11RecordUseResponseJ\x04\x08\x01\x10\x02J\x04\x08\x02\x10\x03R\x07writtenR\x08revision\"s\n\x11ListChunksRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x13\n\x0bhash_prefix\x18\x03 \x01(\t\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\"\xaf\x01\n\x0bListedChunk\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1e\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12#\n\x08replicas\x18\x03 \x03(\x0b\x32\x11.segue.v1.Replica\x12\x1e\n\x03pin\x18\x04 \x01(\x0b\x32\x11.segue.v1.PinFact\x12\x14\n\x0clast_use_day\x18\x05 \x01(\r\x12\x10\n\x08use_days\x18\x06 \x01(\r\"d\n\x12ListChunksResponse\x12%\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x15.segue.v1.ListedChunk\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\tJ\x04\x08\x03\x10\x04R\x08revision*\x9a\x01\n\x0cReplicaState\x12\x1d\n\x19REPLICA_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13REPLICA_STATE_READY\x10\x02\x12\x19\n\x15REPLICA_STATE_REMOVED\x10\x04\"\x04\x08\x01\x10\x01\"\x04\x08\x03\x10\x03*\x15REPLICA_STATE_COPYING*\x14REPLICA_STATE_FAILEDb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/chunks.proto\x12\x08segue.v1\"\x7f\n\rLookupRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x13\n\x0btenant_salt\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\x12\x0e\n\x06tokens\x18\x04 \x03(\r\x12\r\n\x05start\x18\x05 \x01(\r\x12\x16\n\x0everify_objects\x18\x06 \x01(\x08\"e\n\x07Receipt\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0c\n\x04\x65tag\x18\x04 \x01(\t\x12\x0c\n\x04size\x18\x05 \x01(\x04\x12\x12\n\ncontent_id\x18\x06 \x01(\t\"X\n\x07Replica\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0e\n\x06worker\x18\x05 \x01(\tJ\x04\x08\x01\x10\x02J\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05R\tvolume_idR\x05stateR\ncontent_id\"\xae\x01\n\x05\x43hunk\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0e\n\x06parent\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\r\x12\x0b\n\x03\x65nd\x18\x04 \x01(\r\x12\x15\n\rtokens_sha256\x18\x05 \x01(\t\x12\r\n\x05owner\x18\x06 \x01(\t\x12#\n\x08receipts\x18\x07 \x03(\x0b\x32\x11.segue.v1.Receipt\x12\x12\n\ncreated_ms\x18\x08 \x01(\x04\x12\x0c\n\x04tail\x18\t \x01(\x08\"Q\n\nChunkEntry\x12\x1e\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12#\n\x08replicas\x18\x02 \x03(\x0b\x32\x11.segue.v1.Replica\"m\n\x0eLookupResponse\x12%\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x14.segue.v1.ChunkEntry\x12\"\n\x04tail\x18\x02 \x01(\x0b\x32\x14.segue.v1.ChunkEntry\x12\x10\n\x08revision\x18\x03 \x01(\x03\"W\n\x0ePublishRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1f\n\x06\x63hunks\x18\x02 \x03(\x0b\x32\x0f.segue.v1.ChunkJ\x04\x08\x03\x10\x04R\tvolume_id\":\n\tPublished\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08J\x04\x08\x03\x10\x04R\x08receipts\"F\n\x0fPublishResponse\x12#\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x13.segue.v1.PublishedJ\x04\x08\x02\x10\x03R\x08revision\",\n\x07\x43hunkId\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\"^\n\x07PinFact\x12\x11\n\tpinned_by\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x11\n\tpinned_ms\x18\x05 \x01(\x04J\x04\x08\x01\x10\x02J\x04\x08\x02\x10\x03R\x0b\x66ingerprintR\x04hash\"R\n\nPinRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\x12\x11\n\tpinned_by\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\".\n\x0bPinResponse\x12\x0f\n\x07unknown\x18\x01 \x03(\tJ\x04\x08\x02\x10\x03R\x08revision\"1\n\x0cUnpinRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\".\n\rUnpinResponseJ\x04\x08\x01\x10\x02J\x04\x08\x02\x10\x03R\x07removedR\x08revision\"5\n\x10RecordUseRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\"2\n\x11RecordUseResponseJ\x04\x08\x01\x10\x02J\x04\x08\x02\x10\x03R\x07writtenR\x08revision\"s\n\x11ListChunksRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x13\n\x0bhash_prefix\x18\x03 \x01(\t\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\"\x9a\x01\n\x0bListedChunk\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1e\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12\x1e\n\x03pin\x18\x04 \x01(\x0b\x32\x11.segue.v1.PinFact\x12\x14\n\x0clast_use_day\x18\x05 \x01(\r\x12\x10\n\x08use_days\x18\x06 \x01(\rJ\x04\x08\x03\x10\x04R\x08replicas\"d\n\x12ListChunksResponse\x12%\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x15.segue.v1.ListedChunk\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\tJ\x04\x08\x03\x10\x04R\x08revisionb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'segue.v1.chunks_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_REPLICASTATE']._serialized_start=2065
-  _globals['_REPLICASTATE']._serialized_end=2219
   _globals['_LOOKUPREQUEST']._serialized_start=35
   _globals['_LOOKUPREQUEST']._serialized_end=162
   _globals['_RECEIPT']._serialized_start=164
   _globals['_RECEIPT']._serialized_end=265
   _globals['_REPLICA']._serialized_start=267
-  _globals['_REPLICA']._serialized_end=385
-  _globals['_CHUNK']._serialized_start=388
-  _globals['_CHUNK']._serialized_end=562
-  _globals['_CHUNKENTRY']._serialized_start=564
-  _globals['_CHUNKENTRY']._serialized_end=645
-  _globals['_LOOKUPRESPONSE']._serialized_start=647
-  _globals['_LOOKUPRESPONSE']._serialized_end=756
-  _globals['_PUBLISHREQUEST']._serialized_start=758
-  _globals['_PUBLISHREQUEST']._serialized_end=847
-  _globals['_PUBLISHED']._serialized_start=849
-  _globals['_PUBLISHED']._serialized_end=907
-  _globals['_PUBLISHRESPONSE']._serialized_start=909
-  _globals['_PUBLISHRESPONSE']._serialized_end=979
-  _globals['_REPLICAUPDATE']._serialized_start=981
-  _globals['_REPLICAUPDATE']._serialized_end=1067
-  _globals['_SETREPLICAREQUEST']._serialized_start=1069
-  _globals['_SETREPLICAREQUEST']._serialized_end=1130
-  _globals['_SETREPLICARESPONSE']._serialized_start=1132
-  _globals['_SETREPLICARESPONSE']._serialized_end=1185
-  _globals['_CHUNKID']._serialized_start=1187
-  _globals['_CHUNKID']._serialized_end=1231
-  _globals['_PINFACT']._serialized_start=1233
-  _globals['_PINFACT']._serialized_end=1327
-  _globals['_PINREQUEST']._serialized_start=1329
-  _globals['_PINREQUEST']._serialized_end=1411
-  _globals['_PINRESPONSE']._serialized_start=1413
-  _globals['_PINRESPONSE']._serialized_end=1459
-  _globals['_UNPINREQUEST']._serialized_start=1461
-  _globals['_UNPINREQUEST']._serialized_end=1510
-  _globals['_UNPINRESPONSE']._serialized_start=1512
-  _globals['_UNPINRESPONSE']._serialized_end=1558
-  _globals['_RECORDUSEREQUEST']._serialized_start=1560
-  _globals['_RECORDUSEREQUEST']._serialized_end=1613
-  _globals['_RECORDUSERESPONSE']._serialized_start=1615
-  _globals['_RECORDUSERESPONSE']._serialized_end=1665
-  _globals['_LISTCHUNKSREQUEST']._serialized_start=1667
-  _globals['_LISTCHUNKSREQUEST']._serialized_end=1782
-  _globals['_LISTEDCHUNK']._serialized_start=1785
-  _globals['_LISTEDCHUNK']._serialized_end=1960
-  _globals['_LISTCHUNKSRESPONSE']._serialized_start=1962
-  _globals['_LISTCHUNKSRESPONSE']._serialized_end=2062
+  _globals['_REPLICA']._serialized_end=355
+  _globals['_CHUNK']._serialized_start=358
+  _globals['_CHUNK']._serialized_end=532
+  _globals['_CHUNKENTRY']._serialized_start=534
+  _globals['_CHUNKENTRY']._serialized_end=615
+  _globals['_LOOKUPRESPONSE']._serialized_start=617
+  _globals['_LOOKUPRESPONSE']._serialized_end=726
+  _globals['_PUBLISHREQUEST']._serialized_start=728
+  _globals['_PUBLISHREQUEST']._serialized_end=815
+  _globals['_PUBLISHED']._serialized_start=817
+  _globals['_PUBLISHED']._serialized_end=875
+  _globals['_PUBLISHRESPONSE']._serialized_start=877
+  _globals['_PUBLISHRESPONSE']._serialized_end=947
+  _globals['_CHUNKID']._serialized_start=949
+  _globals['_CHUNKID']._serialized_end=993
+  _globals['_PINFACT']._serialized_start=995
+  _globals['_PINFACT']._serialized_end=1089
+  _globals['_PINREQUEST']._serialized_start=1091
+  _globals['_PINREQUEST']._serialized_end=1173
+  _globals['_PINRESPONSE']._serialized_start=1175
+  _globals['_PINRESPONSE']._serialized_end=1221
+  _globals['_UNPINREQUEST']._serialized_start=1223
+  _globals['_UNPINREQUEST']._serialized_end=1272
+  _globals['_UNPINRESPONSE']._serialized_start=1274
+  _globals['_UNPINRESPONSE']._serialized_end=1320
+  _globals['_RECORDUSEREQUEST']._serialized_start=1322
+  _globals['_RECORDUSEREQUEST']._serialized_end=1375
+  _globals['_RECORDUSERESPONSE']._serialized_start=1377
+  _globals['_RECORDUSERESPONSE']._serialized_end=1427
+  _globals['_LISTCHUNKSREQUEST']._serialized_start=1429
+  _globals['_LISTCHUNKSREQUEST']._serialized_end=1544
+  _globals['_LISTEDCHUNK']._serialized_start=1547
+  _globals['_LISTEDCHUNK']._serialized_end=1701
+  _globals['_LISTCHUNKSRESPONSE']._serialized_start=1703
+  _globals['_LISTCHUNKSRESPONSE']._serialized_end=1803
 # @@protoc_insertion_point(module_scope)

@@ -1,20 +1,10 @@
 from google.protobuf.internal import containers as _containers
-from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
-
-class ReplicaState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    REPLICA_STATE_UNSPECIFIED: _ClassVar[ReplicaState]
-    REPLICA_STATE_READY: _ClassVar[ReplicaState]
-    REPLICA_STATE_REMOVED: _ClassVar[ReplicaState]
-REPLICA_STATE_UNSPECIFIED: ReplicaState
-REPLICA_STATE_READY: ReplicaState
-REPLICA_STATE_REMOVED: ReplicaState
 
 class LookupRequest(_message.Message):
     __slots__ = ("fingerprint", "tenant_salt", "after", "tokens", "start", "verify_objects")
@@ -49,18 +39,12 @@ class Receipt(_message.Message):
     def __init__(self, group: _Optional[str] = ..., bucket: _Optional[str] = ..., key: _Optional[str] = ..., etag: _Optional[str] = ..., size: _Optional[int] = ..., content_id: _Optional[str] = ...) -> None: ...
 
 class Replica(_message.Message):
-    __slots__ = ("volume_id", "group", "state", "content_id", "worker")
-    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("group", "worker")
     GROUP_FIELD_NUMBER: _ClassVar[int]
-    STATE_FIELD_NUMBER: _ClassVar[int]
-    CONTENT_ID_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
-    volume_id: str
     group: str
-    state: ReplicaState
-    content_id: str
     worker: str
-    def __init__(self, volume_id: _Optional[str] = ..., group: _Optional[str] = ..., state: _Optional[_Union[ReplicaState, str]] = ..., content_id: _Optional[str] = ..., worker: _Optional[str] = ...) -> None: ...
+    def __init__(self, group: _Optional[str] = ..., worker: _Optional[str] = ...) -> None: ...
 
 class Chunk(_message.Message):
     __slots__ = ("hash", "parent", "start", "end", "tokens_sha256", "owner", "receipts", "created_ms", "tail")
@@ -103,14 +87,12 @@ class LookupResponse(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[_Union[ChunkEntry, _Mapping]]] = ..., tail: _Optional[_Union[ChunkEntry, _Mapping]] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
-    __slots__ = ("fingerprint", "chunks", "volume_id")
+    __slots__ = ("fingerprint", "chunks")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     CHUNKS_FIELD_NUMBER: _ClassVar[int]
-    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     chunks: _containers.RepeatedCompositeFieldContainer[Chunk]
-    volume_id: str
-    def __init__(self, fingerprint: _Optional[str] = ..., chunks: _Optional[_Iterable[_Union[Chunk, _Mapping]]] = ..., volume_id: _Optional[str] = ...) -> None: ...
+    def __init__(self, fingerprint: _Optional[str] = ..., chunks: _Optional[_Iterable[_Union[Chunk, _Mapping]]] = ...) -> None: ...
 
 class Published(_message.Message):
     __slots__ = ("hash", "created")
@@ -125,28 +107,6 @@ class PublishResponse(_message.Message):
     CHUNKS_FIELD_NUMBER: _ClassVar[int]
     chunks: _containers.RepeatedCompositeFieldContainer[Published]
     def __init__(self, chunks: _Optional[_Iterable[_Union[Published, _Mapping]]] = ...) -> None: ...
-
-class ReplicaUpdate(_message.Message):
-    __slots__ = ("fingerprint", "hash", "replica")
-    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
-    HASH_FIELD_NUMBER: _ClassVar[int]
-    REPLICA_FIELD_NUMBER: _ClassVar[int]
-    fingerprint: str
-    hash: str
-    replica: Replica
-    def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., replica: _Optional[_Union[Replica, _Mapping]] = ...) -> None: ...
-
-class SetReplicaRequest(_message.Message):
-    __slots__ = ("updates",)
-    UPDATES_FIELD_NUMBER: _ClassVar[int]
-    updates: _containers.RepeatedCompositeFieldContainer[ReplicaUpdate]
-    def __init__(self, updates: _Optional[_Iterable[_Union[ReplicaUpdate, _Mapping]]] = ...) -> None: ...
-
-class SetReplicaResponse(_message.Message):
-    __slots__ = ("unknown",)
-    UNKNOWN_FIELD_NUMBER: _ClassVar[int]
-    unknown: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, unknown: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ChunkId(_message.Message):
     __slots__ = ("fingerprint", "hash")
@@ -217,20 +177,18 @@ class ListChunksRequest(_message.Message):
     def __init__(self, fingerprint: _Optional[str] = ..., owner: _Optional[str] = ..., hash_prefix: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListedChunk(_message.Message):
-    __slots__ = ("fingerprint", "chunk", "replicas", "pin", "last_use_day", "use_days")
+    __slots__ = ("fingerprint", "chunk", "pin", "last_use_day", "use_days")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     CHUNK_FIELD_NUMBER: _ClassVar[int]
-    REPLICAS_FIELD_NUMBER: _ClassVar[int]
     PIN_FIELD_NUMBER: _ClassVar[int]
     LAST_USE_DAY_FIELD_NUMBER: _ClassVar[int]
     USE_DAYS_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     chunk: Chunk
-    replicas: _containers.RepeatedCompositeFieldContainer[Replica]
     pin: PinFact
     last_use_day: int
     use_days: int
-    def __init__(self, fingerprint: _Optional[str] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., pin: _Optional[_Union[PinFact, _Mapping]] = ..., last_use_day: _Optional[int] = ..., use_days: _Optional[int] = ...) -> None: ...
+    def __init__(self, fingerprint: _Optional[str] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ..., pin: _Optional[_Union[PinFact, _Mapping]] = ..., last_use_day: _Optional[int] = ..., use_days: _Optional[int] = ...) -> None: ...
 
 class ListChunksResponse(_message.Message):
     __slots__ = ("chunks", "next_page_token")

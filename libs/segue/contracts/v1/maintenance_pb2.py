@@ -24,17 +24,17 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1asegue/v1/maintenance.proto\x12\x08segue.v1\"C\n\tRetention\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x11\n\tidle_days\x18\x02 \x01(\r\x12\x14\n\x0cmax_age_days\x18\x03 \x01(\r\"L\n\x13SetRetentionRequest\x12&\n\tretention\x18\x01 \x01(\x0b\x32\x13.segue.v1.Retention\x12\r\n\x05reset\x18\x02 \x01(\x08\"&\n\x14SetRetentionResponseJ\x04\x08\x01\x10\x02R\x08revision\"\x17\n\x15ListRetentionsRequest\"}\n\x16ListRetentionsResponse\x12.\n\x11\x64\x65\x66\x61ult_retention\x18\x01 \x01(\x0b\x32\x13.segue.v1.Retention\x12#\n\x06owners\x18\x02 \x03(\x0b\x32\x13.segue.v1.RetentionJ\x04\x08\x03\x10\x04R\x08revision\"\x95\x01\n\tCollected\x12\'\n\x06reason\x18\x01 \x01(\x0e\x32\x17.segue.v1.CollectReason\x12\x13\n\x0b\x66ingerprint\x18\x02 \x01(\t\x12\x0c\n\x04hash\x18\x03 \x01(\t\x12\r\n\x05owner\x18\x04 \x01(\t\x12\x0b\n\x03key\x18\x05 \x01(\t\x12\x11\n\tvolume_id\x18\x06 \x01(\t\x12\r\n\x05\x62ytes\x18\x07 \x01(\x04\"\xeb\x02\n\rCollectTotals\x12\x17\n\x0f\x63hunks_examined\x18\x01 \x01(\x04\x12\x16\n\x0e\x63hunks_removed\x18\x02 \x01(\x04\x12\x1c\n\x14\x62ytes_pending_delete\x18\x03 \x01(\x04\x12\x18\n\x10objects_examined\x18\x04 \x01(\x04\x12\x17\n\x0fobjects_removed\x18\x05 \x01(\x04\x12\x15\n\rbytes_removed\x18\x06 \x01(\x04\x12\x17\n\x0fobjects_waiting\x18\x07 \x01(\x04\x12\x18\n\x10replicas_removed\x18\x08 \x01(\x04\x12\x19\n\x11\x64\x65\x63isions_removed\x18\t \x01(\x04\x12\r\n\x05raced\x18\n \x01(\x04\x12\x17\n\x0f\x66oreign_objects\x18\x0b \x01(\x04\x12\x17\n\x0fuploads_aborted\x18\x0c \x01(\x04\x12\x17\n\x0fuploads_waiting\x18\r \x01(\x04\x12\x19\n\x11responses_removed\x18\x0e \x01(\x04\"(\n\x15\x43ollectGarbageRequest\x12\x0f\n\x07\x64ry_run\x18\x01 \x01(\x08\"\xb5\x01\n\x16\x43ollectGarbageResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12&\n\tcollected\x18\x02 \x03(\x0b\x32\x13.segue.v1.Collected\x12\'\n\x06totals\x18\x03 \x01(\x0b\x32\x17.segue.v1.CollectTotals\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\x12\x1d\n\x15\x62ucket_owner_mismatch\x18\x06 \x01(\x08J\x04\x08\x05\x10\x06R\x08revision\"W\n\x0cPurgeRequest\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x16\n\x0einclude_pinned\x18\x03 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x04 \x01(\r\"Z\n\x0cPendingPurge\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\x11\n\tvolume_id\x18\x02 \x01(\t\x12\'\n\x06reason\x18\x03 \x01(\x0e\x32\x17.segue.v1.PendingReason\"\xd8\x01\n\rPurgeResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12&\n\tcollected\x18\x02 \x03(\x0b\x32\x13.segue.v1.Collected\x12\'\n\x06totals\x18\x03 \x01(\x0b\x32\x17.segue.v1.CollectTotals\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\x12\x0e\n\x06pinned\x18\x05 \x01(\x04\x12\'\n\x07pending\x18\x08 \x03(\x0b\x32\x16.segue.v1.PendingPurgeJ\x04\x08\x06\x10\x07J\x04\x08\x07\x10\x08R\x08revisionR\nvolume_ids\"D\n\rRepairRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"N\n\rMissingObject\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\t\x12\x0b\n\x03key\x18\x04 \x01(\t\"\xc8\x01\n\x0eRepairResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12(\n\x07missing\x18\x02 \x03(\x0b\x32\x17.segue.v1.MissingObject\x12&\n\tcollected\x18\x03 \x03(\x0b\x32\x13.segue.v1.Collected\x12\'\n\x06totals\x18\x04 \x01(\x0b\x32\x17.segue.v1.CollectTotals\x12\x0c\n\x04\x64one\x18\x05 \x01(\x08\x12\x0e\n\x06pinned\x18\x06 \x01(\x04J\x04\x08\x07\x10\x08R\x08revision\"6\n\x0eRebuildRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"=\n\x0eUnusableObject\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x03 \x01(\t\"\xb5\x01\n\x0fRebuildResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12\x0f\n\x07objects\x18\x02 \x01(\x04\x12\x0c\n\x04read\x18\x03 \x01(\x04\x12\x11\n\tpublished\x18\x04 \x01(\x04\x12\x17\n\x0f\x61lready_present\x18\x05 \x01(\x04\x12*\n\x08unusable\x18\x06 \x03(\x0b\x32\x18.segue.v1.UnusableObject\x12\x0c\n\x04\x64one\x18\x07 \x01(\x08J\x04\x08\x08\x10\tR\x08revision*\xe1\x02\n\rCollectReason\x12\x1e\n\x1a\x43OLLECT_REASON_UNSPECIFIED\x10\x00\x12\x17\n\x13\x43OLLECT_REASON_IDLE\x10\x01\x12\x16\n\x12\x43OLLECT_REASON_AGE\x10\x02\x12\x1d\n\x19\x43OLLECT_REASON_SUPERSEDED\x10\x03\x12\x19\n\x15\x43OLLECT_REASON_PURGED\x10\x04\x12\x1b\n\x17\x43OLLECT_REASON_ORPHANED\x10\x05\x12\x1c\n\x18\x43OLLECT_REASON_UNCLAIMED\x10\x06\x12 \n\x1c\x43OLLECT_REASON_OLD_DECISIONS\x10\x07\x12!\n\x1d\x43OLLECT_REASON_OBJECT_MISSING\x10\x08\x12$\n COLLECT_REASON_UNFINISHED_UPLOAD\x10\t\x12\x1f\n\x1b\x43OLLECT_REASON_OLD_RESPONSE\x10\n*\xa3\x01\n\rPendingReason\x12\x1e\n\x1aPENDING_REASON_UNSPECIFIED\x10\x00\x12\x1e\n\x1aPENDING_REASON_UNCONFIRMED\x10\x01\x12\x19\n\x15PENDING_REASON_IN_USE\x10\x02\x12\x17\n\x13PENDING_REASON_DISK\x10\x03\x12\x1e\n\x1aPENDING_REASON_WORKER_DOWN\x10\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1asegue/v1/maintenance.proto\x12\x08segue.v1\"C\n\tRetention\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x11\n\tidle_days\x18\x02 \x01(\r\x12\x14\n\x0cmax_age_days\x18\x03 \x01(\r\"L\n\x13SetRetentionRequest\x12&\n\tretention\x18\x01 \x01(\x0b\x32\x13.segue.v1.Retention\x12\r\n\x05reset\x18\x02 \x01(\x08\"&\n\x14SetRetentionResponseJ\x04\x08\x01\x10\x02R\x08revision\"\x17\n\x15ListRetentionsRequest\"}\n\x16ListRetentionsResponse\x12.\n\x11\x64\x65\x66\x61ult_retention\x18\x01 \x01(\x0b\x32\x13.segue.v1.Retention\x12#\n\x06owners\x18\x02 \x03(\x0b\x32\x13.segue.v1.RetentionJ\x04\x08\x03\x10\x04R\x08revision\"\x93\x01\n\tCollected\x12\'\n\x06reason\x18\x01 \x01(\x0e\x32\x17.segue.v1.CollectReason\x12\x13\n\x0b\x66ingerprint\x18\x02 \x01(\t\x12\x0c\n\x04hash\x18\x03 \x01(\t\x12\r\n\x05owner\x18\x04 \x01(\t\x12\x0b\n\x03key\x18\x05 \x01(\t\x12\r\n\x05\x62ytes\x18\x07 \x01(\x04J\x04\x08\x06\x10\x07R\tvolume_id\"\xe9\x02\n\rCollectTotals\x12\x17\n\x0f\x63hunks_examined\x18\x01 \x01(\x04\x12\x16\n\x0e\x63hunks_removed\x18\x02 \x01(\x04\x12\x1c\n\x14\x62ytes_pending_delete\x18\x03 \x01(\x04\x12\x18\n\x10objects_examined\x18\x04 \x01(\x04\x12\x17\n\x0fobjects_removed\x18\x05 \x01(\x04\x12\x15\n\rbytes_removed\x18\x06 \x01(\x04\x12\x17\n\x0fobjects_waiting\x18\x07 \x01(\x04\x12\x19\n\x11\x64\x65\x63isions_removed\x18\t \x01(\x04\x12\r\n\x05raced\x18\n \x01(\x04\x12\x17\n\x0f\x66oreign_objects\x18\x0b \x01(\x04\x12\x17\n\x0fuploads_aborted\x18\x0c \x01(\x04\x12\x17\n\x0fuploads_waiting\x18\r \x01(\x04\x12\x19\n\x11responses_removed\x18\x0e \x01(\x04J\x04\x08\x08\x10\tR\x10replicas_removed\"(\n\x15\x43ollectGarbageRequest\x12\x0f\n\x07\x64ry_run\x18\x01 \x01(\x08\"\xb5\x01\n\x16\x43ollectGarbageResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12&\n\tcollected\x18\x02 \x03(\x0b\x32\x13.segue.v1.Collected\x12\'\n\x06totals\x18\x03 \x01(\x0b\x32\x17.segue.v1.CollectTotals\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\x12\x1d\n\x15\x62ucket_owner_mismatch\x18\x06 \x01(\x08J\x04\x08\x05\x10\x06R\x08revision\"W\n\x0cPurgeRequest\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x16\n\x0einclude_pinned\x18\x03 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x04 \x01(\r\"Z\n\x0cPendingPurge\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12\x11\n\tvolume_id\x18\x02 \x01(\t\x12\'\n\x06reason\x18\x03 \x01(\x0e\x32\x17.segue.v1.PendingReason\"\xd8\x01\n\rPurgeResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12&\n\tcollected\x18\x02 \x03(\x0b\x32\x13.segue.v1.Collected\x12\'\n\x06totals\x18\x03 \x01(\x0b\x32\x17.segue.v1.CollectTotals\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\x12\x0e\n\x06pinned\x18\x05 \x01(\x04\x12\'\n\x07pending\x18\x08 \x03(\x0b\x32\x16.segue.v1.PendingPurgeJ\x04\x08\x06\x10\x07J\x04\x08\x07\x10\x08R\x08revisionR\nvolume_ids\"D\n\rRepairRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"N\n\rMissingObject\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\t\x12\x0b\n\x03key\x18\x04 \x01(\t\"\xc8\x01\n\x0eRepairResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12(\n\x07missing\x18\x02 \x03(\x0b\x32\x17.segue.v1.MissingObject\x12&\n\tcollected\x18\x03 \x03(\x0b\x32\x13.segue.v1.Collected\x12\'\n\x06totals\x18\x04 \x01(\x0b\x32\x17.segue.v1.CollectTotals\x12\x0c\n\x04\x64one\x18\x05 \x01(\x08\x12\x0e\n\x06pinned\x18\x06 \x01(\x04J\x04\x08\x07\x10\x08R\x08revision\"6\n\x0eRebuildRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"=\n\x0eUnusableObject\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x03 \x01(\t\"\xb5\x01\n\x0fRebuildResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12\x0f\n\x07objects\x18\x02 \x01(\x04\x12\x0c\n\x04read\x18\x03 \x01(\x04\x12\x11\n\tpublished\x18\x04 \x01(\x04\x12\x17\n\x0f\x61lready_present\x18\x05 \x01(\x04\x12*\n\x08unusable\x18\x06 \x03(\x0b\x32\x18.segue.v1.UnusableObject\x12\x0c\n\x04\x64one\x18\x07 \x01(\x08J\x04\x08\x08\x10\tR\x08revision*\xe3\x02\n\rCollectReason\x12\x1e\n\x1a\x43OLLECT_REASON_UNSPECIFIED\x10\x00\x12\x17\n\x13\x43OLLECT_REASON_IDLE\x10\x01\x12\x16\n\x12\x43OLLECT_REASON_AGE\x10\x02\x12\x1d\n\x19\x43OLLECT_REASON_SUPERSEDED\x10\x03\x12\x19\n\x15\x43OLLECT_REASON_PURGED\x10\x04\x12\x1b\n\x17\x43OLLECT_REASON_ORPHANED\x10\x05\x12 \n\x1c\x43OLLECT_REASON_OLD_DECISIONS\x10\x07\x12!\n\x1d\x43OLLECT_REASON_OBJECT_MISSING\x10\x08\x12$\n COLLECT_REASON_UNFINISHED_UPLOAD\x10\t\x12\x1f\n\x1b\x43OLLECT_REASON_OLD_RESPONSE\x10\n\"\x04\x08\x06\x10\x06*\x18\x43OLLECT_REASON_UNCLAIMED*\xa3\x01\n\rPendingReason\x12\x1e\n\x1aPENDING_REASON_UNSPECIFIED\x10\x00\x12\x1e\n\x1aPENDING_REASON_UNCONFIRMED\x10\x01\x12\x19\n\x15PENDING_REASON_IN_USE\x10\x02\x12\x17\n\x13PENDING_REASON_DISK\x10\x03\x12\x1e\n\x1aPENDING_REASON_WORKER_DOWN\x10\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'segue.v1.maintenance_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_COLLECTREASON']._serialized_start=2180
-  _globals['_COLLECTREASON']._serialized_end=2533
-  _globals['_PENDINGREASON']._serialized_start=2536
-  _globals['_PENDINGREASON']._serialized_end=2699
+  _globals['_COLLECTREASON']._serialized_start=2176
+  _globals['_COLLECTREASON']._serialized_end=2531
+  _globals['_PENDINGREASON']._serialized_start=2534
+  _globals['_PENDINGREASON']._serialized_end=2697
   _globals['_RETENTION']._serialized_start=40
   _globals['_RETENTION']._serialized_end=107
   _globals['_SETRETENTIONREQUEST']._serialized_start=109
@@ -46,29 +46,29 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTRETENTIONSRESPONSE']._serialized_start=252
   _globals['_LISTRETENTIONSRESPONSE']._serialized_end=377
   _globals['_COLLECTED']._serialized_start=380
-  _globals['_COLLECTED']._serialized_end=529
-  _globals['_COLLECTTOTALS']._serialized_start=532
-  _globals['_COLLECTTOTALS']._serialized_end=895
-  _globals['_COLLECTGARBAGEREQUEST']._serialized_start=897
-  _globals['_COLLECTGARBAGEREQUEST']._serialized_end=937
-  _globals['_COLLECTGARBAGERESPONSE']._serialized_start=940
-  _globals['_COLLECTGARBAGERESPONSE']._serialized_end=1121
-  _globals['_PURGEREQUEST']._serialized_start=1123
-  _globals['_PURGEREQUEST']._serialized_end=1210
-  _globals['_PENDINGPURGE']._serialized_start=1212
-  _globals['_PENDINGPURGE']._serialized_end=1302
-  _globals['_PURGERESPONSE']._serialized_start=1305
-  _globals['_PURGERESPONSE']._serialized_end=1521
-  _globals['_REPAIRREQUEST']._serialized_start=1523
-  _globals['_REPAIRREQUEST']._serialized_end=1591
-  _globals['_MISSINGOBJECT']._serialized_start=1593
-  _globals['_MISSINGOBJECT']._serialized_end=1671
-  _globals['_REPAIRRESPONSE']._serialized_start=1674
-  _globals['_REPAIRRESPONSE']._serialized_end=1874
-  _globals['_REBUILDREQUEST']._serialized_start=1876
-  _globals['_REBUILDREQUEST']._serialized_end=1930
-  _globals['_UNUSABLEOBJECT']._serialized_start=1932
-  _globals['_UNUSABLEOBJECT']._serialized_end=1993
-  _globals['_REBUILDRESPONSE']._serialized_start=1996
-  _globals['_REBUILDRESPONSE']._serialized_end=2177
+  _globals['_COLLECTED']._serialized_end=527
+  _globals['_COLLECTTOTALS']._serialized_start=530
+  _globals['_COLLECTTOTALS']._serialized_end=891
+  _globals['_COLLECTGARBAGEREQUEST']._serialized_start=893
+  _globals['_COLLECTGARBAGEREQUEST']._serialized_end=933
+  _globals['_COLLECTGARBAGERESPONSE']._serialized_start=936
+  _globals['_COLLECTGARBAGERESPONSE']._serialized_end=1117
+  _globals['_PURGEREQUEST']._serialized_start=1119
+  _globals['_PURGEREQUEST']._serialized_end=1206
+  _globals['_PENDINGPURGE']._serialized_start=1208
+  _globals['_PENDINGPURGE']._serialized_end=1298
+  _globals['_PURGERESPONSE']._serialized_start=1301
+  _globals['_PURGERESPONSE']._serialized_end=1517
+  _globals['_REPAIRREQUEST']._serialized_start=1519
+  _globals['_REPAIRREQUEST']._serialized_end=1587
+  _globals['_MISSINGOBJECT']._serialized_start=1589
+  _globals['_MISSINGOBJECT']._serialized_end=1667
+  _globals['_REPAIRRESPONSE']._serialized_start=1670
+  _globals['_REPAIRRESPONSE']._serialized_end=1870
+  _globals['_REBUILDREQUEST']._serialized_start=1872
+  _globals['_REBUILDREQUEST']._serialized_end=1926
+  _globals['_UNUSABLEOBJECT']._serialized_start=1928
+  _globals['_UNUSABLEOBJECT']._serialized_end=1989
+  _globals['_REBUILDRESPONSE']._serialized_start=1992
+  _globals['_REBUILDRESPONSE']._serialized_end=2173
 # @@protoc_insertion_point(module_scope)

@@ -15,7 +15,6 @@ class CollectReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COLLECT_REASON_SUPERSEDED: _ClassVar[CollectReason]
     COLLECT_REASON_PURGED: _ClassVar[CollectReason]
     COLLECT_REASON_ORPHANED: _ClassVar[CollectReason]
-    COLLECT_REASON_UNCLAIMED: _ClassVar[CollectReason]
     COLLECT_REASON_OLD_DECISIONS: _ClassVar[CollectReason]
     COLLECT_REASON_OBJECT_MISSING: _ClassVar[CollectReason]
     COLLECT_REASON_UNFINISHED_UPLOAD: _ClassVar[CollectReason]
@@ -34,7 +33,6 @@ COLLECT_REASON_AGE: CollectReason
 COLLECT_REASON_SUPERSEDED: CollectReason
 COLLECT_REASON_PURGED: CollectReason
 COLLECT_REASON_ORPHANED: CollectReason
-COLLECT_REASON_UNCLAIMED: CollectReason
 COLLECT_REASON_OLD_DECISIONS: CollectReason
 COLLECT_REASON_OBJECT_MISSING: CollectReason
 COLLECT_REASON_UNFINISHED_UPLOAD: CollectReason
@@ -80,25 +78,23 @@ class ListRetentionsResponse(_message.Message):
     def __init__(self, default_retention: _Optional[_Union[Retention, _Mapping]] = ..., owners: _Optional[_Iterable[_Union[Retention, _Mapping]]] = ...) -> None: ...
 
 class Collected(_message.Message):
-    __slots__ = ("reason", "fingerprint", "hash", "owner", "key", "volume_id", "bytes")
+    __slots__ = ("reason", "fingerprint", "hash", "owner", "key", "bytes")
     REASON_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     HASH_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
-    VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
     reason: CollectReason
     fingerprint: str
     hash: str
     owner: str
     key: str
-    volume_id: str
     bytes: int
-    def __init__(self, reason: _Optional[_Union[CollectReason, str]] = ..., fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., owner: _Optional[str] = ..., key: _Optional[str] = ..., volume_id: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, reason: _Optional[_Union[CollectReason, str]] = ..., fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., owner: _Optional[str] = ..., key: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class CollectTotals(_message.Message):
-    __slots__ = ("chunks_examined", "chunks_removed", "bytes_pending_delete", "objects_examined", "objects_removed", "bytes_removed", "objects_waiting", "replicas_removed", "decisions_removed", "raced", "foreign_objects", "uploads_aborted", "uploads_waiting", "responses_removed")
+    __slots__ = ("chunks_examined", "chunks_removed", "bytes_pending_delete", "objects_examined", "objects_removed", "bytes_removed", "objects_waiting", "decisions_removed", "raced", "foreign_objects", "uploads_aborted", "uploads_waiting", "responses_removed")
     CHUNKS_EXAMINED_FIELD_NUMBER: _ClassVar[int]
     CHUNKS_REMOVED_FIELD_NUMBER: _ClassVar[int]
     BYTES_PENDING_DELETE_FIELD_NUMBER: _ClassVar[int]
@@ -106,7 +102,6 @@ class CollectTotals(_message.Message):
     OBJECTS_REMOVED_FIELD_NUMBER: _ClassVar[int]
     BYTES_REMOVED_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_WAITING_FIELD_NUMBER: _ClassVar[int]
-    REPLICAS_REMOVED_FIELD_NUMBER: _ClassVar[int]
     DECISIONS_REMOVED_FIELD_NUMBER: _ClassVar[int]
     RACED_FIELD_NUMBER: _ClassVar[int]
     FOREIGN_OBJECTS_FIELD_NUMBER: _ClassVar[int]
@@ -120,14 +115,13 @@ class CollectTotals(_message.Message):
     objects_removed: int
     bytes_removed: int
     objects_waiting: int
-    replicas_removed: int
     decisions_removed: int
     raced: int
     foreign_objects: int
     uploads_aborted: int
     uploads_waiting: int
     responses_removed: int
-    def __init__(self, chunks_examined: _Optional[int] = ..., chunks_removed: _Optional[int] = ..., bytes_pending_delete: _Optional[int] = ..., objects_examined: _Optional[int] = ..., objects_removed: _Optional[int] = ..., bytes_removed: _Optional[int] = ..., objects_waiting: _Optional[int] = ..., replicas_removed: _Optional[int] = ..., decisions_removed: _Optional[int] = ..., raced: _Optional[int] = ..., foreign_objects: _Optional[int] = ..., uploads_aborted: _Optional[int] = ..., uploads_waiting: _Optional[int] = ..., responses_removed: _Optional[int] = ...) -> None: ...
+    def __init__(self, chunks_examined: _Optional[int] = ..., chunks_removed: _Optional[int] = ..., bytes_pending_delete: _Optional[int] = ..., objects_examined: _Optional[int] = ..., objects_removed: _Optional[int] = ..., bytes_removed: _Optional[int] = ..., objects_waiting: _Optional[int] = ..., decisions_removed: _Optional[int] = ..., raced: _Optional[int] = ..., foreign_objects: _Optional[int] = ..., uploads_aborted: _Optional[int] = ..., uploads_waiting: _Optional[int] = ..., responses_removed: _Optional[int] = ...) -> None: ...
 
 class CollectGarbageRequest(_message.Message):
     __slots__ = ("dry_run",)

@@ -30,7 +30,6 @@ from segue_catalog.facts.listing import list_chunks
 from segue_catalog.facts.lookup import PrefixLookup
 from segue_catalog.facts.models import ModelRegistry
 from segue_catalog.facts.publish import Publisher
-from segue_catalog.facts.replicas import set_replicas
 from segue_catalog.facts.retention import Pins, Retentions, UsageRecorder
 from segue_catalog.facts.schema import Keys
 from segue_catalog.facts.workers import WorkerRegistrar
@@ -140,10 +139,6 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     async def ListChunks(self, request: chunks_pb2.ListChunksRequest, context: Any) -> chunks_pb2.ListChunksResponse:
         with rpc_scope(self.metrics, "ListChunks"):
             return await list_chunks(self.etcd, self.keys, request)
-
-    async def SetReplica(self, request: chunks_pb2.SetReplicaRequest, context: Any) -> chunks_pb2.SetReplicaResponse:
-        with rpc_scope(self.metrics, "SetReplica"):
-            return await set_replicas(self.etcd, self.keys, request.updates)
 
     async def Pin(self, request: chunks_pb2.PinRequest, context: Any) -> chunks_pb2.PinResponse:
         with rpc_scope(self.metrics, "Pin"):

@@ -94,17 +94,9 @@ class Exists:
     key: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class PrefixUnchanged:
-    """Holds if no key under `prefix` was written after `revision`. It does not detect deletions."""
-
-    prefix: bytes
-    revision: int
-
-
 Read = Get | GetPrefix | GetRange
 Operation = Read | Put | Delete | DeletePrefix
-Comparison = Unchanged | Exists | PrefixUnchanged
+Comparison = Unchanged | Exists
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,14 +160,6 @@ def _build_comparison(comparison: Comparison) -> Any:
             return rpc.Compare(result=rpc.Compare.EQUAL, target=rpc.Compare.MOD, key=key, mod_revision=mod_revision)
         case Exists(key):
             return rpc.Compare(result=rpc.Compare.GREATER, target=rpc.Compare.CREATE, key=key, create_revision=0)
-        case PrefixUnchanged(prefix, revision):
-            return rpc.Compare(
-                result=rpc.Compare.LESS,
-                target=rpc.Compare.MOD,
-                key=prefix,
-                range_end=prefix_end(prefix),
-                mod_revision=revision + 1,
-            )
 
 
 def _fill_operation(message: Any, operation: Operation) -> None:

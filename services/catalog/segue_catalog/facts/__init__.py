@@ -2,7 +2,6 @@
 
 - Workers: `workers` (epochs and leases), `models` and `endpoints` (the live endpoint map).
 - Chunks: `publish`, `lookup` and `listing`.
-- SSD copies: `replicas` (where copies are).
 - Workers' caches: `cleanup` (the purges that workers must apply, and their progress).
 - Inputs to garbage collection: `retention` (limits, pins and usage) and `garbage` (objects awaiting deletion).
 - Routing history: `decisions`, and `crashes` (the input to the routers' quarantine).

@@ -54,7 +54,7 @@ async def retry_on_conflict(operation: str, attempt: Callable[[], Awaitable[T | 
 
 @dataclass(frozen=True, slots=True)
 class ChunkRecord:
-    """The etcd key of a record that belongs to a chunk, such as its pin or one of its replicas."""
+    """The etcd key of a record that belongs to a chunk, such as its pin."""
 
     fingerprint: str
     hash: str

@@ -28,16 +28,11 @@ class EndpointWatcher:
         self._keys = keys
         self._endpoints: dict[bytes, registration_pb2.Endpoint] = {}
         self._map: registration_pb2.EndpointMap | None = None
-        self._volumes: frozenset[str] = frozenset()
         self._changed = asyncio.Condition()
         self._closed = False
         self._disconnected_at: float | None = time.monotonic()
         self._last_error: EtcdError | None = None
         metrics.watch_lag.set_function(self._lag_s)
-
-    def claimed_volumes(self) -> frozenset[str]:
-        """Return the ids of the SSD volumes of all registered workers."""
-        return self._volumes
 
     async def run(self) -> None:
         """Apply changes from etcd until cancelled."""
@@ -102,7 +97,6 @@ class EndpointWatcher:
         if self._map is not None and list(self._map.endpoints) == endpoints:
             return
         self._map = registration_pb2.EndpointMap(endpoints=endpoints, revision=revision)
-        self._volumes = frozenset(endpoint.volume_id for endpoint in endpoints if endpoint.volume_id)
         async with self._changed:
             self._changed.notify_all()
 

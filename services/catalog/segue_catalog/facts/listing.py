@@ -1,4 +1,4 @@
-"""List chunks with their replicas, pins and usage for `segue cache`. Inference requests do not use this module."""
+"""List chunks with their pins and usage for `segue cache`. Inference requests do not use this module."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from segue.contracts.v1 import chunks_pb2
 from segue_catalog.errors import InvalidRequestError
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import Get, GetPrefix, GetRange, KeyValue, Read, prefix_end
-from segue_catalog.facts.replicas import decode_replicas
+from segue_catalog.etcd.transaction import Get, GetRange, KeyValue, Read, prefix_end
 from segue_catalog.facts.retention import ChunkUsage, decode_pin
 from segue_catalog.facts.schema import Keys, day_of
 from segue_catalog.facts.validation import check_at_most, check_filters
@@ -64,12 +63,11 @@ async def _add_details(etcd: EtcdClient, keys: Keys, chunks: Sequence[chunks_pb2
     reads: list[Read] = []
     for listed in chunks:
         chunk_id = (listed.fingerprint, listed.chunk.hash)
-        reads += [Get(keys.pin(*chunk_id)), Get(keys.use(*chunk_id)), GetPrefix(keys.replicas(*chunk_id))]
+        reads += [Get(keys.pin(*chunk_id)), Get(keys.use(*chunk_id))]
     result = await etcd.read(reads)
-    for listed, (pins, uses, replicas) in zip(chunks, batched(result.reads, 3), strict=True):
+    for listed, (pins, uses) in zip(chunks, batched(result.reads, 2), strict=True):
         usage = ChunkUsage.decode(uses[0].value if uses else None)
         listed.last_use_day = max(usage.last_day, day_of(listed.chunk.created_ms))
         listed.use_days = usage.days_used
-        listed.replicas.extend(decode_replicas(replicas))
         if pins:
             listed.pin.CopyFrom(decode_pin(pins[0].value))

@@ -4,7 +4,7 @@ Each chunk's hash covers its parent's hash and its own tokens, so the etcd keys 
 tokens. A chunk is published after its parent and collected before it, so the search can stop at the first gap.
 
 1. Read the first 200 full chunks (at least 51,200 tokens). While all of them exist, read twice as many more.
-2. Read the tails (partial chunks) that could follow, usually at most 15, and the SSD replicas of all candidates.
+2. Read the tails (partial chunks) that could follow, usually at most 15.
 
 Most lookups therefore take two round trips to etcd. A record that disagrees with the caller's tokens ends the prefix
 and is counted as a conflict.
@@ -13,7 +13,7 @@ and is counted as a conflict.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import islice
 
 import numpy as np
@@ -27,9 +27,8 @@ from segue.contracts.v1 import chunks_pb2
 from segue.service.logs import get_logger
 from segue_catalog.errors import InvalidRequestError, UnknownModelError
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import MAX_OPERATIONS, Get, GetPrefix, KeyValue, Read
+from segue_catalog.etcd.transaction import MAX_OPERATIONS, Get, KeyValue
 from segue_catalog.facts.models import ModelRegistry
-from segue_catalog.facts.replicas import decode_replicas
 from segue_catalog.facts.schema import Keys
 from segue_catalog.facts.validation import check_at_most, check_hex
 from segue_catalog.metrics import CatalogMetrics
@@ -41,22 +40,13 @@ _FIRST_READ_CHUNKS = 2 * MAX_OPERATIONS
 
 
 class PrefixLookup:
-    """Implements Lookup. `claimed_volumes` returns the volumes of registered workers, whose replicas can be read."""
+    """Implements Lookup."""
 
-    def __init__(
-        self,
-        etcd: EtcdClient,
-        keys: Keys,
-        models: ModelRegistry,
-        metrics: CatalogMetrics,
-        *,
-        claimed_volumes: Callable[[], frozenset[str]],
-    ) -> None:
+    def __init__(self, etcd: EtcdClient, keys: Keys, models: ModelRegistry, metrics: CatalogMetrics) -> None:
         self._etcd = etcd
         self._keys = keys
         self._models = models
         self._metrics = metrics
-        self._claimed_volumes = claimed_volumes
 
     async def longest_prefix(self, request: chunks_pb2.LookupRequest) -> chunks_pb2.LookupResponse:
         """Return the stored chunks and tail, with the oldest etcd revision at which any of them was read."""
@@ -91,21 +81,16 @@ class PrefixLookup:
         covered = len(chunks) * chunking.chunk_tokens
         tail_parent = chunks[-1].hash if chunks else parent
         tails = tails_after(tail_parent, tokens[covered:], start + covered, chunking)
-        hashes = [chunk.hash for chunk in chunks] + [tail.hash for tail in tails]
-        reads: list[Read] = [Get(keys.chunk(fingerprint, tail.hash)) for tail in tails]
-        reads += [GetPrefix(keys.replicas(fingerprint, chunk_hash)) for chunk_hash in hashes]
-        result = await self._etcd.read(reads)
+        result = await self._etcd.read([Get(keys.chunk(fingerprint, tail.hash)) for tail in tails])
         revisions.append(result.revision)
-        stored_tails = result.reads[: len(tails)]
-        replicas = dict(zip(hashes, result.reads[len(tails) :], strict=True))
 
         response = chunks_pb2.LookupResponse(revision=min(revisions))
         for chunk in chunks:
-            self._fill_entry(response.entries.add(), chunk, replicas[chunk.hash])
-        for tail, kvs in zip(reversed(tails), reversed(stored_tails), strict=True):  # The longest comes first.
+            response.entries.add(chunk=chunk)
+        for tail, kvs in zip(reversed(tails), reversed(result.reads), strict=True):  # The longest comes first.
             chunk = self._verified_chunk(tail, kvs, tokens, start)
             if chunk is not None:
-                self._fill_entry(response.tail, chunk, replicas[tail.hash])
+                response.tail.chunk.CopyFrom(chunk)
                 break
         return response
 
@@ -123,14 +108,6 @@ class PrefixLookup:
             log.error("chunk conflict: the record does not match the tokens looked up", hash=expected.hash)
             return None
         return chunk
-
-    def _fill_entry(
-        self, entry: chunks_pb2.ChunkEntry, chunk: chunks_pb2.Chunk, replica_kvs: Sequence[KeyValue]
-    ) -> None:
-        entry.chunk.CopyFrom(chunk)
-        for replica in decode_replicas(replica_kvs):
-            if replica.volume_id in self._claimed_volumes():
-                entry.replicas.append(replica)
 
 
 def _checked_parent(request: chunks_pb2.LookupRequest, chunking: Chunking) -> str:

@@ -48,18 +48,17 @@ from segue_catalog.etcd.transaction import (
 from segue_catalog.facts.access import retry_on_conflict
 from segue_catalog.facts.garbage import decode_garbage, garbage_write
 from segue_catalog.facts.models import ModelRegistry
-from segue_catalog.facts.replicas import replica_write
 from segue_catalog.facts.retention import ChunkUsage
 from segue_catalog.facts.schema import Keys, day_of, encode_proto
-from segue_catalog.facts.validation import check_at_most, check_hex, check_owner, check_volume_id
+from segue_catalog.facts.validation import check_at_most, check_hex, check_owner
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.parallel import gather
 
 log = get_logger(__name__)
 
 MAX_CHUNKS_PER_CALL = 500
-# A chunk can write its record, its garbage record, its replica and its parent's usage.
-_MAX_WRITES_PER_CHUNK = 4
+# A chunk can write its record, its garbage record and its parent's usage, and needs a comparison for each.
+_MAX_WRITES_PER_CHUNK = 3
 _IDENTITY_FIELDS = ("tokens_sha256", "parent", "start", "end", "owner")
 
 
@@ -95,8 +94,6 @@ class Publisher:
             BeingCollectedError: If garbage collection is deleting a new receipt's object.
         """
         check_hex("fingerprint", request.fingerprint)
-        if request.volume_id:
-            check_volume_id(request.volume_id)
         check_at_most("chunks", len(request.chunks), MAX_CHUNKS_PER_CALL)
         model = await self._models.model(request.fingerprint)
         groups, chunking = [group.name for group in model.groups], model.chunking
@@ -127,12 +124,10 @@ class _ChunkPlan:
     Attributes:
         chunk: The record as it should be stored.
         new_receipts: The elements of `chunk.receipts` that are not recorded yet. They are references, not copies.
-        replicas: The copies to record on the publisher's volume.
     """
 
     chunk: chunks_pb2.Chunk
     new_receipts: list[chunks_pb2.Receipt] = field(default_factory=list)
-    replicas: list[chunks_pb2.Replica] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -166,7 +161,6 @@ class _PublishCall:
         self._store = store
         self._fingerprint = request.fingerprint
         self._chunks = request.chunks
-        self._volume_id = request.volume_id
         self._required_groups = required_groups
         self._now_ms = now_ms
         self._hashes = {chunk.hash for chunk in request.chunks}
@@ -204,8 +198,6 @@ class _PublishCall:
             wanted.append(keys.chunk(fingerprint, chunk.hash))
             if chunk.start:
                 wanted.append(keys.chunk(fingerprint, chunk.parent))
-            if self._volume_id:
-                wanted.append(keys.replica(fingerprint, chunk.hash, self._volume_id))
             # Garbage records are rare. The first attempt assumes that there are none and conflicts if there are.
             if self._is_retry:
                 wanted.append(keys.garbage(fingerprint, chunk.hash))
@@ -276,12 +268,6 @@ class _PublishCall:
                 groups.add(receipt.group)
                 plan.chunk.receipts.append(receipt)
                 plan.new_receipts.append(plan.chunk.receipts[-1])
-            if self._volume_id:
-                plan.replicas.append(
-                    chunks_pb2.Replica(
-                        group=receipt.group, state=chunks_pb2.REPLICA_STATE_READY, content_id=receipt.content_id
-                    )
-                )
         if missing := self._required_groups - groups:
             raise MissingGroupError(requested.hash, sorted(missing))
 
@@ -314,8 +300,6 @@ class _PublishCall:
                 transactions.append(_Transaction())
             if plan.new_receipts:
                 self._add_chunk(transactions[-1], plan)
-            if plan.replicas:
-                self._add_replicas(transactions[-1], plan)
         return [transaction for transaction in transactions if transaction.writes]
 
     def _add_chunk(self, transaction: _Transaction, plan: _ChunkPlan) -> None:
@@ -333,17 +317,6 @@ class _PublishCall:
         if chunk.start and chunk.parent not in transaction.created:
             transaction.compare.append(Exists(keys.chunk(fingerprint, chunk.parent)))
             transaction.parents.add(chunk.parent)
-
-    def _add_replicas(self, transaction: _Transaction, plan: _ChunkPlan) -> None:
-        key = self._keys.replica(self._fingerprint, plan.chunk.hash, self._volume_id)
-        stored = self._stored.get(key)
-        write = replica_write(key, stored.value if stored else None, plan.replicas)
-        if write is None:
-            return
-        if not plan.new_receipts:
-            transaction.compare.append(Exists(self._keys.chunk(self._fingerprint, plan.chunk.hash)))
-        transaction.compare.append(Unchanged.since_read(key, stored))
-        transaction.writes.append(write)
 
     async def _usage_writes(self, parents: set[str]) -> list[Operation]:
         """Return writes that record a use of each parent.

@@ -7,11 +7,9 @@
     workers/<id>/epoch                         decimal number                             permanent
     workers/<id>/endpoint                      protobuf Endpoint                          lease
     chunks/<fingerprint>/<hash>                protobuf Chunk                             until collected
-    replicas/<fingerprint>/<hash>/<volume>     JSON {group: {state, content_id}}          until collected
     uses/<fingerprint>/<hash>                  JSON {day, days}                           until collected
     pins/<fingerprint>/<hash>                  JSON {who, why, pinned_ms}                 until unpinned
     garbage/<fingerprint>/<hash>               JSON {object key: deletion state}          until deleted
-    directories/<volume>                       last day a worker had the volume           7 days unclaimed
     retentions/<owner>                         JSON {idle_days, max_age_days}             permanent
     purges/<owner>                             protobuf PurgeRecord                       permanent
     cleanup-version                            random text, see CleanupRules              permanent
@@ -39,7 +37,7 @@ from google.protobuf.message import Message
 
 MS_PER_DAY = 86_400_000
 
-ChunkRecordKind = Literal["chunks", "replicas", "pins", "uses", "garbage"]
+ChunkRecordKind = Literal["chunks", "pins", "uses", "garbage"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,12 +80,6 @@ class Keys:
     def chunk(self, fingerprint: str, chunk_hash: str) -> bytes:
         return self._join("chunks", fingerprint, chunk_hash)
 
-    def replica(self, fingerprint: str, chunk_hash: str, volume_id: str) -> bytes:
-        return self._join("replicas", fingerprint, chunk_hash, volume_id)
-
-    def replicas(self, fingerprint: str, chunk_hash: str) -> bytes:
-        return self._join("replicas", fingerprint, chunk_hash, "")
-
     def use(self, fingerprint: str, chunk_hash: str) -> bytes:
         return self._join("uses", fingerprint, chunk_hash)
 
@@ -101,12 +93,10 @@ class Keys:
         """Return the prefix of one kind of per-chunk record, for one model or for all."""
         return self._join(kind, fingerprint, "") if fingerprint else self._join(kind, "")
 
-    def volume(self, volume_id: str) -> bytes:
-        return self._join("directories", volume_id)
-
     @property
-    def volumes(self) -> bytes:
-        return self._join("directories", "")
+    def obsolete(self) -> list[bytes]:
+        """The prefixes of the records that garbage collection deletes unread."""
+        return [self._join(kind, "") for kind in ("replicas", "directories", "removals")]
 
     def retention(self, owner: str) -> bytes:
         return self._join("retentions", owner)

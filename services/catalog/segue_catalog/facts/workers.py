@@ -23,7 +23,7 @@ from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.etcd.transaction import Delete, Get, Put, Unchanged
 from segue_catalog.facts.access import retry_on_conflict
 from segue_catalog.facts.models import bundle_value, check_model, model_value, name_value
-from segue_catalog.facts.schema import Keys, day_of, encode_json, encode_proto, last_part
+from segue_catalog.facts.schema import Keys, encode_json, encode_proto, last_part
 from segue_catalog.facts.validation import check_at_most, check_hex, check_served_name, check_volume_id, check_worker_id
 
 MAX_MODELS_PER_WORKER = 32  # Registration writes each model and its name in one transaction.
@@ -92,9 +92,6 @@ class WorkerRegistrar:
         endpoint.names[:] = fingerprints_by_name
         writes.append(Put(keys.endpoint(worker), encode_proto(endpoint), lease))
         writes += self._keep_bundles(endpoint)
-        if endpoint.volume_id:
-            # This claim stops garbage collection from dropping the records of the volume's replicas.
-            writes.append(Put(keys.volume(endpoint.volume_id), encode_json(day_of(self._now_ms()))))
 
         compare = [Unchanged.since_read(key, stored.get(key)) for key in read_keys]
         result = await self._etcd.transact(compare=compare, success=writes)

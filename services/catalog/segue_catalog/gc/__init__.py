@@ -4,10 +4,10 @@
 
 1. `chunks` removes the chunk records that `marking` selects, children first. `tails` finds superseded tails for it.
 2. `objects` finds orphaned objects, and deletes unreferenced objects after a grace period.
-3. `volumes` drops the replica records of SSD volumes that no worker uses any more.
-4. `decisions` deletes old routing decisions, and `responses` deletes expired responses.
-5. `objects` aborts abandoned multipart uploads.
-6. `confirmations` forgets the purge progress of workers and volumes that are gone.
+3. `decisions` deletes old routing decisions, and `responses` deletes expired responses.
+4. `objects` aborts abandoned multipart uploads.
+5. `confirmations` forgets the purge progress of workers and volumes that are gone.
+6. `obsolete` deletes kinds of records that are not in use.
 
 Records are removed before their objects, so a run can crash at any point and the next run finishes its work.
 

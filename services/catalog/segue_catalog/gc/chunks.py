@@ -16,12 +16,9 @@ from segue_catalog.etcd.transaction import (
     MAX_OPERATIONS,
     Comparison,
     Delete,
-    DeletePrefix,
     Get,
-    GetPrefix,
     KeyValue,
     Operation,
-    PrefixUnchanged,
     Read,
     Unchanged,
 )
@@ -32,7 +29,7 @@ from segue_catalog.gc.marking import ChunkInfo, MarkedChunk
 from segue_catalog.gc.run import Phase, Run, Step
 from segue_catalog.parallel import batched
 
-# Each chunk needs five comparisons.
+# Each chunk needs up to four comparisons.
 _CHUNKS_PER_TRANSACTION = 15
 
 
@@ -136,24 +133,17 @@ class ChunkRemover:
         reads: list[Read] = []
         for marked in batch:
             chunk_id = (self._fingerprint, marked.info.hash.hex())
-            reads += [Get(keys.chunk(*chunk_id)), Get(keys.garbage(*chunk_id)), GetPrefix(keys.replicas(*chunk_id))]
+            reads += [Get(keys.chunk(*chunk_id)), Get(keys.garbage(*chunk_id))]
         result = await self._run.etcd.read(reads)
         removals: dict[bytes, _Removal] = {}
-        for marked, (stored, garbage, replicas) in zip(batch, batched(result.reads, 3), strict=True):
+        for marked, (stored, garbage) in zip(batch, batched(result.reads, 2), strict=True):
             if stored and stored[0].mod_revision == marked.info.revision:
                 chunk = chunks_pb2.Chunk.FromString(stored[0].value)
                 garbage_record = garbage[0] if garbage else None
-                removals[marked.info.hash] = self._plan(marked, chunk, garbage_record, replicas, result.revision)
+                removals[marked.info.hash] = self._plan(marked, chunk, garbage_record)
         return removals
 
-    def _plan(
-        self,
-        marked: MarkedChunk,
-        chunk: chunks_pb2.Chunk,
-        garbage_record: KeyValue | None,
-        replicas: Sequence[KeyValue],
-        read_revision: int,
-    ) -> _Removal:
+    def _plan(self, marked: MarkedChunk, chunk: chunks_pb2.Chunk, garbage_record: KeyValue | None) -> _Removal:
         keys, chunk_id = self._run.keys, (self._fingerprint, marked.info.hash.hex())
         since_ms = 0 if self._skip_grace else self._run.now_ms
         garbage = decode_garbage(garbage_record)
@@ -163,7 +153,6 @@ class ChunkRemover:
             # Publishing a child rewrites the parent's usage record, so this also detects new children.
             Unchanged(keys.use(*chunk_id), marked.info.use_revision),
             Unchanged.since_read(keys.garbage(*chunk_id), garbage_record),
-            PrefixUnchanged(keys.replicas(*chunk_id), read_revision),
         ]
         writes: list[Operation] = [
             Delete(keys.chunk(*chunk_id)),
@@ -174,8 +163,6 @@ class ChunkRemover:
             compare.append(Unchanged(keys.pin(*chunk_id), 0))
         else:
             writes.append(Delete(keys.pin(*chunk_id)))
-        if replicas:
-            writes.append(DeletePrefix(keys.replicas(*chunk_id)))
         return _Removal(chunk, marked.reason, compare, writes)
 
     async def _commit(self, removals: Collection[_Removal]) -> bool:
@@ -200,9 +187,7 @@ class ChunkRemover:
                 reason=reason, fingerprint=self._fingerprint, hash=chunk.hash, owner=chunk.owner, bytes=size
             )
         )
-        if run.dry_run:
+        if run.dry_run and self._skip_grace:
             # The later phases cannot see this removal in etcd, so its consequences are accounted for here.
-            run.dry_run_removed.add((self._fingerprint, chunk.hash))
-            if self._skip_grace:
-                for receipt in chunk.receipts:
-                    run.report_object(receipt.key, receipt.size, reason)
+            for receipt in chunk.receipts:
+                run.report_object(receipt.key, receipt.size, reason)

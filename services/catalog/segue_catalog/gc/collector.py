@@ -36,12 +36,12 @@ from segue_catalog.gc.marking import (
     mark,
 )
 from segue_catalog.gc.objects import CHUNK_OBJECTS_PREFIX, abort_stale_uploads, delete_due_objects, record_orphans
+from segue_catalog.gc.obsolete import remove_obsolete_records
 from segue_catalog.gc.ownership import OWNER_MISMATCH_WARNING, BucketOwnership
 from segue_catalog.gc.repair import MissingObjectSearch
 from segue_catalog.gc.responses import remove_responses
 from segue_catalog.gc.run import GcPolicy, Phase, Run, Step
 from segue_catalog.gc.tails import find_superseded_tails
-from segue_catalog.gc.volumes import remove_unclaimed_volumes
 from segue_catalog.metrics import CatalogMetrics
 
 log = get_logger(__name__)
@@ -59,7 +59,6 @@ class Collector:
     `CollectionRunningError` if another job holds the lock and `CollectionInterruptedError` if it loses the lock.
 
     Args:
-        claimed_volumes: Returns the ids of the SSD volumes of all registered workers.
         now_ms: Returns the Unix time in milliseconds.
     """
 
@@ -73,7 +72,6 @@ class Collector:
         cleanup: Cleanup,
         policy: GcPolicy,
         *,
-        claimed_volumes: Callable[[], frozenset[str]],
         now_ms: Callable[[], int],
     ) -> None:
         self._etcd = etcd
@@ -83,7 +81,6 @@ class Collector:
         self._retentions = retentions
         self._cleanup = cleanup
         self._policy = policy
-        self._claimed_volumes = claimed_volumes
         self._now_ms = now_ms
         self._ownership = BucketOwnership(etcd, keys, store)
 
@@ -112,13 +109,13 @@ class Collector:
         if owns_bucket:
             yield "orphans", record_orphans(run)
         yield "objects", delete_due_objects(run)
-        yield "volumes", remove_unclaimed_volumes(run, self._claimed_volumes())
         yield "decisions", remove_expired_decisions(run)
         if owns_bucket:
             yield "decisions", remove_unindexed_decisions(run)
             yield "responses", remove_responses(run)
             yield "uploads", abort_stale_uploads(run)
         yield "confirmations", remove_old_confirmations(run)
+        yield "obsolete", remove_obsolete_records(run)
 
     async def _remove_expired_chunks(self, run: Run) -> Phase:
         overrides = await self._retentions.read_overrides()

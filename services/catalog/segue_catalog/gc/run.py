@@ -39,9 +39,6 @@ class Step(Enum):
     OBJECT_DELETED = auto()
     DELETION_RECORDED = auto()
     TOMBSTONE_DROPPED = auto()
-    CLAIMS_RECORDED = auto()
-    REPLICAS_REMOVED = auto()
-    VOLUME_REMOVED = auto()
     DECISIONS_UNINDEXED = auto()
     DECISIONS_DELETED = auto()
     UPLOAD_ABORTED = auto()
@@ -68,7 +65,6 @@ class Run:
         lock: The collection lock, or `None` in a dry run, which writes nothing.
         now_ms: Unix time at the start of the run. All ages are measured against it.
         totals: Running totals for progress messages.
-        dry_run_removed: The (fingerprint, hash) pairs that a real run would have removed by now.
     """
 
     etcd: EtcdClient
@@ -79,7 +75,6 @@ class Run:
     lock: HeldLock | None
     now_ms: int
     totals: maintenance_pb2.CollectTotals = field(default_factory=maintenance_pb2.CollectTotals)
-    dry_run_removed: set[tuple[str, str]] = field(default_factory=set)
     _unreported: list[maintenance_pb2.Collected] = field(default_factory=list)
 
     @property

@@ -16,7 +16,6 @@ from segue_catalog.etcd.transaction import (
     Exists,
     Get,
     GetPrefix,
-    PrefixUnchanged,
     Put,
     Unchanged,
     prefix_end,
@@ -35,8 +34,6 @@ async def test_transaction_runs_the_branch_that_its_comparisons_select(etcd: Etc
     assert second.reads[0][0].mod_revision == first.revision
     assert (await etcd.transact(compare=[Exists(key)])).succeeded
     assert not (await etcd.transact(compare=[Exists(key + b"?")])).succeeded
-    assert (await etcd.transact(compare=[PrefixUnchanged(prefix.encode(), first.revision)])).succeeded
-    assert not (await etcd.transact(compare=[PrefixUnchanged(prefix.encode(), first.revision - 1)])).succeeded
 
 
 @pytest.mark.parametrize("count", [0, 1, 99, 100, 101, 250])

@@ -13,7 +13,7 @@ from segue.continuation.chunking import CHUNK_TOKENS
 from segue.contracts.v1 import chunks_pb2
 from tests.services.catalog.support.factories import FULL, TOKENS, Tenant, hashes, hex_id, make_tokens
 from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog
-from tests.services.catalog.support.server import VOLUME, RunningCatalog, found_hashes, invalid_field
+from tests.services.catalog.support.server import RunningCatalog, found_hashes, invalid_field
 
 
 async def test_prefixes_around_the_read_batch_sizes_are_found_exactly(catalog: RunningCatalog) -> None:
@@ -105,24 +105,6 @@ async def test_mismatching_record_ends_the_prefix_and_counts_as_a_conflict(
     await catalog.write_records(tenant, chain)
     assert found_hashes(await catalog.stub.Lookup(tenant.lookup(TOKENS))) == [chain[0].hash]
     assert catalog.metric("segue_catalog_conflicts_total", where="lookup") == 1
-
-
-async def test_only_replicas_of_registered_workers_are_returned(
-    catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]
-) -> None:
-    async def volumes_after(*updates: chunks_pb2.ReplicaUpdate) -> list[list[str]]:
-        await catalog.stub.SetReplica(chunks_pb2.SetReplicaRequest(updates=updates))
-        response = await catalog.stub.Lookup(tenant.lookup(TOKENS))
-        return [[replica.volume_id for replica in entry.replicas] for entry in (*response.entries, response.tail)]
-
-    volumes = await volumes_after(
-        tenant.replica_update(chain[0].hash, VOLUME),
-        tenant.replica_update(chain[0].hash, "unclaimed"),
-        tenant.replica_update(chain[3].hash, VOLUME),
-    )
-    assert volumes == [[VOLUME], [], [], [VOLUME]]
-    volumes = await volumes_after(tenant.replica_update(chain[0].hash, VOLUME, chunks_pb2.REPLICA_STATE_REMOVED))
-    assert volumes == [[], [], [], [VOLUME]]
 
 
 async def test_long_prefix_takes_two_round_trips() -> None:

@@ -18,7 +18,7 @@ from tests.services.catalog.support.factories import (
     make_tokens,
     object_keys,
 )
-from tests.services.catalog.support.server import VOLUME, RunningCatalog, expect_error, found_hashes, invalid_field
+from tests.services.catalog.support.server import RunningCatalog, expect_error, found_hashes, invalid_field
 
 ONE_CHUNK = TOKENS[:256]
 
@@ -162,28 +162,15 @@ async def test_concurrent_publishers_on_two_instances_agree_on_one_winner(
         assert object_keys([recorded[winner.hash].chunk]) == object_keys([winner])
 
 
-async def test_replicas_on_the_publishers_volume_are_merged(catalog: RunningCatalog, tenant: Tenant) -> None:
-    full, windowed = tenant.chain(TOKENS, groups=[FULL]), tenant.chain(TOKENS, groups=[WINDOWED])
-    await catalog.upload(tenant, full + windowed)
-    await catalog.publish(tenant, full, VOLUME)
-    await gather(catalog.publish(tenant, windowed, VOLUME) for _ in range(3))
-    response = await catalog.stub.Lookup(tenant.lookup(TOKENS))
-    for entry in (*response.entries, response.tail):
-        assert [(replica.volume_id, replica.group) for replica in entry.replicas] == [
-            (VOLUME, FULL),
-            (VOLUME, WINDOWED),
-        ]
-
-
 async def test_long_chain_can_be_published_and_published_again_after_its_collection(
     catalog: RunningCatalog, tenant: Tenant
 ) -> None:
-    """The second call also updates garbage records, so it needs more writes per chunk than comparisons."""
+    """The second call also updates garbage records, so it needs more writes per chunk."""
     chunks = tenant.chain(make_tokens(range(120)), groups=[FULL])
     await catalog.upload(tenant, chunks)
     for _ in range(2):
-        assert all(created(await catalog.publish(tenant, chunks, VOLUME)))
-        assert [len(listed.replicas) for listed in (await catalog.chunks()).values()] == [1] * 120
+        assert all(created(await catalog.publish(tenant, chunks)))
+        assert len(await catalog.chunks()) == 120
         catalog.clock.advance(40 * DAY_MS)
         assert (await catalog.collect()).totals.chunks_removed == 120
 

@@ -84,8 +84,6 @@ async def test_chunk_listing_pages_and_filters(
 ) -> None:
     other_chunks = Tenant(tenant.fingerprint).chain(TOKENS)
     await catalog.write_records(tenant, other_chunks)
-    update = tenant.replica_update(chain[0].hash, "unclaimed")
-    await catalog.stub.SetReplica(chunks_pb2.SetReplicaRequest(updates=[update]))
     await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(chain[0]), pinned_by="ann"))
 
     async def list_all(**filters: str) -> list[chunks_pb2.ListedChunk]:
@@ -100,7 +98,7 @@ async def test_chunk_listing_pages_and_filters(
     assert [listed.chunk.hash for listed in await list_all()] == sorted(hashes(chain + other_chunks))
     assert [listed.chunk.hash for listed in await list_all(owner=tenant.owner)] == sorted(hashes(chain))
     (listed,) = await list_all(fingerprint=tenant.fingerprint, hash_prefix=chain[0].hash[:10])
-    assert (listed.chunk, list(listed.replicas), listed.pin.pinned_by) == (chain[0], [update.replica], "ann")
+    assert (listed.chunk, listed.pin.pinned_by) == (chain[0], "ann")
     assert await list_all(hash_prefix=chain[0].hash[:10]) == [listed]
     assert await invalid_field(list_all(page_token="wrong")) == "page_token"
     assert await invalid_field(catalog.stub.ListChunks(chunks_pb2.ListChunksRequest(page_size=501))) == "page_size"

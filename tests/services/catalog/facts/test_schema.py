@@ -12,7 +12,7 @@ async def test_stored_keys_and_values_are_stable() -> None:
     servicer, tenant, now_ms = cluster.process(), TENANTS[0], cluster.now_ms
     kept, collected = tenant.chain(OTHER_TOKENS, groups=[FULL])
     await servicer.workers.register(registration("w", make_model(FINGERPRINT), volume_id="v"))
-    await cluster.checkpoint([kept, collected], "v")
+    await cluster.checkpoint([kept, collected])
     await cluster.use(kept)
     await servicer.pins.pin(chunks_pb2.PinRequest(chunks=tenant.ids(kept), pinned_by="ann", reason="demo"))
     await servicer.retentions.set(
@@ -26,11 +26,9 @@ async def test_stored_keys_and_values_are_stable() -> None:
     expected = {
         "names/gemma": f'["{FINGERPRINT}"]',
         "workers/w/epoch": str(now_ms),
-        "directories/v": "20000",
         f"retentions/{tenant.owner}": '{"idle_days":1,"max_age_days":0}',
         f"uses/{kept_id}": '{"day":20000,"days":1}',
         f"pins/{kept_id}": f'{{"pinned_ms":{now_ms},"who":"ann","why":"demo"}}',
-        f"replicas/{kept_id}/v": f'{{"{FULL}":{{"content_id":"{kept.receipts[0].content_id}","state":"ready"}}}}',
         f"garbage/{collected_id}": f'{{"{garbage.key}":{{"since_ms":{cluster.now_ms},"size":{garbage.size}}}}}',
         "buckets/segue": cluster.objects["segue-owner"].body.decode(),
     }

@@ -29,7 +29,7 @@ from tests.services.catalog.support.factories import (
     make_tokens,
     object_keys,
 )
-from tests.services.catalog.support.server import VOLUME, RunningCatalog, job_result
+from tests.services.catalog.support.server import RunningCatalog, job_result
 
 
 async def start_upload(catalog: RunningCatalog, key: str) -> Upload:
@@ -122,13 +122,10 @@ async def test_collection_succeeds_without_the_permission_to_list_uploads(
 
 @pytest.mark.slow
 async def test_sigkill_at_every_step_leaves_a_consistent_cache(catalog: RunningCatalog, tenant: Tenant) -> None:
-    # Every phase gets work: expired and pinned chunks, an unclaimed volume, orphans, an upload and a decision.
-    await catalog.checkpoint(tenant, TOKENS, VOLUME)
-    pinned = await catalog.checkpoint(tenant, OTHER_TOKENS, VOLUME)
+    # Every phase gets work: expired and pinned chunks, orphans, an upload and a decision.
+    await catalog.checkpoint(tenant, TOKENS)
+    pinned = await catalog.checkpoint(tenant, OTHER_TOKENS)
     await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(pinned[1])))
-    await catalog.stub.SetReplica(
-        chunks_pb2.SetReplicaRequest(updates=[tenant.replica_update(pinned[1].hash, "unclaimed")])
-    )
     await catalog.upload(tenant, tenant.chain(make_tokens([4])) + tenant.chain(TOKENS[:256], seed=1))
     await start_upload(catalog, tenant.chain(make_tokens([5]))[0].receipts[0].key)
     record = decisions_pb2.DecisionRecord(request_id="r", decided_ms=unix_ms())
@@ -149,7 +146,6 @@ async def test_sigkill_at_every_step_leaves_a_consistent_cache(catalog: RunningC
         await catalog.assert_consistent()
     assert await catalog.objects() == object_keys(pinned)
     assert not (await catalog.stub.ListDecisions(decisions_pb2.ListDecisionsRequest())).records
-    assert not any(listed.replicas for listed in (await catalog.chunks()).values())
 
 
 @pytest.mark.slow

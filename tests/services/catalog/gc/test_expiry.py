@@ -1,17 +1,16 @@
-"""Which chunks, objects and replica records garbage collection and purge remove, and when."""
+"""Which chunks and objects garbage collection and purge remove, and when."""
 
 from __future__ import annotations
 
 import pytest
 
 from segue.contracts.v1 import maintenance_pb2
+from segue_catalog.etcd.transaction import Put
 from segue_catalog.facts.garbage import TOMBSTONE_MS
-from segue_catalog.facts.schema import last_part
 from segue_catalog.gc.marking import ChunkInfo, expire_owner, mark
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, hashes, object_keys
 from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog, chain_of
 from tests.services.catalog.support.memory_stores import MemoryObject
-from tests.services.catalog.support.server import VOLUME
 
 MAIN = chain_of("main")
 FORK = chain_of("early_fork")
@@ -83,35 +82,18 @@ async def test_corrupt_chunk_supersedes_no_tail(truncated: bool) -> None:
     assert not (await cluster.collect()).collected
 
 
-async def test_volumes_are_dropped_when_unclaimed() -> None:
-    cluster = MemoryCatalog(claimed={"a", "b"})
-    await cluster.checkpoint(FORK, "a")
-    await cluster.checkpoint(FORK[:1], "b")
-    await cluster.pin(FORK[0])
-
-    async def unclaimed_after(elapsed_ms: int) -> set[tuple[str, str]]:
-        cluster.now_ms += elapsed_ms
-        items = (await cluster.collect()).collected
-        return {
-            (item.volume_id, item.hash) for item in items if item.reason == maintenance_pb2.COLLECT_REASON_UNCLAIMED
-        }
-
-    assert not await unclaimed_after(0)
-    assert not await unclaimed_after(4 * DAY_MS)
-    cluster.claimed = {"b"}
-    assert not await unclaimed_after(7 * DAY_MS - 1)
-    assert await unclaimed_after(1) == {("a", FORK[0].hash)}
-    assert [last_part(kv.key) for kv in cluster.etcd.under(cluster.keys.records("replicas"))] == ["b"]
-
-
-async def test_dry_run_does_not_report_the_replicas_of_removed_chunks_separately() -> None:
+async def test_records_of_ssd_copies_are_ignored_and_deleted() -> None:
     cluster = MemoryCatalog()
-    await cluster.checkpoint(MAIN, VOLUME)
+    await cluster.checkpoint(MAIN)
     await cluster.collect()
-    cluster.now_ms += 9 * DAY_MS
-    predicted = (await cluster.collect(dry_run=True)).collected
-    assert len(predicted) == len(MAIN)
-    assert predicted == (await cluster.collect()).collected
+    before, chunk_id = set(cluster.etcd.keys), f"{TENANTS[0].fingerprint}/{MAIN[0].hash}"
+    names = ["directories/v", f"removals/v/{chunk_id}", *(f"replicas/{chunk_id}/v{index}" for index in range(150))]
+    for name in names:
+        cluster.etcd.transact((), [Put(f"{cluster.keys.prefix}{name}".encode(), b"{}")], ())
+    await cluster.collect(dry_run=True)
+    assert len(cluster.etcd.keys) == len(before) + len(names)
+    await cluster.collect()
+    assert set(cluster.etcd.keys) == before
 
 
 async def test_maximum_age_removes_younger_descendants_and_applies_to_one_owner() -> None:
@@ -131,9 +113,9 @@ async def test_maximum_age_removes_younger_descendants_and_applies_to_one_owner(
 
 
 async def test_purge_removes_one_owners_chunks_and_orphans_immediately() -> None:
-    cluster = MemoryCatalog(claimed={VOLUME})
+    cluster = MemoryCatalog()
     other_owners = chain_of("main", tenant=1) + chain_of("early_fork", tenant=1)
-    await cluster.checkpoint(MAIN + FORK + other_owners, VOLUME)
+    await cluster.checkpoint(MAIN + FORK + other_owners)
     cluster.upload(chain_of("late_fork", seed=1))
     await cluster.pin(FORK[1])
 

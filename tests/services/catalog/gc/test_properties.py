@@ -17,7 +17,6 @@ from segue_catalog.errors import CollectionRunningError
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS
 from tests.services.catalog.support.memory_catalog import SEQUENCES, MemoryCatalog, SimulatedCrash, chain_of
 from tests.services.catalog.support.memory_stores import Hook
-from tests.services.catalog.support.server import VOLUME
 
 TENANT = st.integers(0, 1)
 CHAIN = st.builds(chain_of, st.sampled_from(list(SEQUENCES)), TENANT, st.integers(0, 1))
@@ -43,12 +42,10 @@ class CatalogMachine(RuleBasedStateMachine):
     def upload(self, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         self.cluster.upload(chunks)
 
-    @rule(chunks=CHAIN_PREFIX, volume_id=st.sampled_from(["", VOLUME]), interruptions=INTERRUPTIONS)
-    def upload_and_publish(
-        self, chunks: Sequence[chunks_pb2.Chunk], volume_id: str, interruptions: list[Interruption]
-    ) -> None:
+    @rule(chunks=CHAIN_PREFIX, interruptions=INTERRUPTIONS)
+    def upload_and_publish(self, chunks: Sequence[chunks_pb2.Chunk], interruptions: list[Interruption]) -> None:
         self.cluster.upload(chunks)
-        self.run(self.cluster.publish(chunks, volume_id, self._hook(interruptions)))
+        self.run(self.cluster.publish(chunks, self._hook(interruptions)))
 
     @rule(chunks=CHAIN_PREFIX, interruptions=INTERRUPTIONS)
     def publish_without_uploading(self, chunks: Sequence[chunks_pb2.Chunk], interruptions: list[Interruption]) -> None:
@@ -61,10 +58,6 @@ class CatalogMachine(RuleBasedStateMachine):
     @rule(duration_ms=st.sampled_from([60_000, HOUR_MS, DAY_MS, 4 * DAY_MS, 9 * DAY_MS]))
     def advance_clock(self, duration_ms: int) -> None:
         self.cluster.now_ms += duration_ms
-
-    @rule(claimed=st.booleans())
-    def claim_or_release_volume(self, claimed: bool) -> None:
-        self.cluster.claimed = {VOLUME} if claimed else set()
 
     @rule(interruptions=INTERRUPTIONS)
     def collect(self, interruptions: list[Interruption]) -> None:
@@ -128,7 +121,7 @@ class CatalogMachine(RuleBasedStateMachine):
     async def _interrupt(self, operation: str, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         if operation == "publish":
             self.cluster.upload(chunks)
-            await self.cluster.publish(chunks, VOLUME)
+            await self.cluster.publish(chunks)
         elif operation == "collect":
             with suppress(CollectionRunningError):
                 await self.cluster.collect()

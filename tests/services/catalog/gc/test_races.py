@@ -22,7 +22,6 @@ from tests.services.catalog.support.memory_catalog import (
     crash,
 )
 from tests.services.catalog.support.memory_stores import Hook, no_hook
-from tests.services.catalog.support.server import VOLUME
 
 MAIN = chain_of("main")
 PARENTS, LEAF, CHILD = MAIN[:2], MAIN[1], MAIN[2]
@@ -31,7 +30,7 @@ PARENTS, LEAF, CHILD = MAIN[:2], MAIN[1], MAIN[2]
 async def expired_chain(cluster: MemoryCatalog) -> None:
     """PARENTS have expired, and the objects of CHILD are old orphans."""
     cluster.upload(MAIN)
-    assert await cluster.publish(PARENTS, VOLUME)
+    assert await cluster.publish(PARENTS)
     cluster.now_ms += 4 * DAY_MS
 
 
@@ -50,10 +49,6 @@ async def expired_parent(cluster: MemoryCatalog) -> None:
 
 async def publish_child(cluster: MemoryCatalog, hook: Hook = no_hook) -> None:
     await cluster.publish([CHILD], hook=hook)
-
-
-async def republish(cluster: MemoryCatalog, hook: Hook = no_hook) -> None:
-    await cluster.publish(PARENTS, "other-volume", hook)
 
 
 async def pin_leaf(cluster: MemoryCatalog) -> None:
@@ -89,10 +84,8 @@ collect = MemoryCatalog.collect
 RACES = {
     "leaf gets a child during collection": Race(expired_chain, collect, publish_child, ("uses",)),
     "leaf is pinned during collection": Race(expired_chain, collect, pin_leaf, ("pins",)),
-    "chain is republished during collection": Race(expired_parent, collect, republish, ("replicas",)),
     "orphan is published during collection": Race(old_orphan, collect, publish_child, ("chunks", "garbage")),
     "orphan is collected during publishing": Race(old_orphan, publish_child, collect, ("garbage",)),
-    "chain is collected during republishing": Race(expired_chain, republish, collect, ("chunks",)),
     "parent is collected during publishing": Race(expired_parent, publish_child, collect, ("chunks",)),
 }
 
@@ -144,10 +137,10 @@ async def test_publish_can_be_repeated_after_a_crash_at_any_request() -> None:
         cluster, hook = MemoryCatalog(), BeforeRequest(request, crash)
         cluster.upload(chunks)
         with suppress(SimulatedCrash):
-            assert await cluster.publish(chunks, VOLUME, hook)
+            assert await cluster.publish(chunks, hook)
             break
         cluster.assert_consistent()
-        assert await cluster.publish(chunks, VOLUME)
+        assert await cluster.publish(chunks)
         cluster.assert_consistent()
         assert len(cluster.chunks()) == len(chunks)
     assert request > 75
@@ -156,9 +149,9 @@ async def test_publish_can_be_repeated_after_a_crash_at_any_request() -> None:
 @pytest.mark.slow
 async def test_next_collection_finishes_the_work_after_a_crash_at_any_request() -> None:
     for request in itertools.count(1):
-        cluster = MemoryCatalog(claimed={VOLUME})
+        cluster = MemoryCatalog()
         for tenant, sequence in itertools.product((0, 1), ("main", "early_fork", "short")):
-            await cluster.checkpoint(chain_of(sequence, tenant), VOLUME)
+            await cluster.checkpoint(chain_of(sequence, tenant))
         cluster.upload(chain_of("late_fork", seed=1))
         await cluster.pin(chain_of("early_fork", tenant=1)[1])
         cluster.now_ms += 2 * DAY_MS
@@ -166,7 +159,6 @@ async def test_next_collection_finishes_the_work_after_a_crash_at_any_request() 
         cluster.now_ms += 2 * DAY_MS
         await cluster.collect()
         cluster.now_ms += 2 * DAY_MS
-        cluster.claimed.clear()
 
         with suppress(SimulatedCrash):
             await cluster.collect(BeforeRequest(request, crash))

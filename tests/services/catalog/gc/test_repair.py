@@ -14,7 +14,7 @@ from segue_catalog.gc.ownership import MARKER_KEY, BucketOwnership
 from segue_catalog.gc.run import Step
 from tests.services.catalog.support.crashing_collector import crashing_collector
 from tests.services.catalog.support.factories import OTHER_TOKENS, TOKENS, Tenant, hashes, make_tokens, object_keys
-from tests.services.catalog.support.server import VOLUME, RunningCatalog, expect_error, invalid_field, job_result
+from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field, job_result
 
 
 @pytest.fixture(autouse=True)
@@ -36,7 +36,7 @@ async def test_intact_cache_is_not_changed(catalog: RunningCatalog, tenant: Tena
 async def test_chunk_with_a_missing_object_is_removed_with_its_descendants_and_pins(
     catalog: RunningCatalog, tenant: Tenant
 ) -> None:
-    chunks = await catalog.checkpoint(tenant, TOKENS, VOLUME)
+    chunks = await catalog.checkpoint(tenant, TOKENS)
     unrelated = await catalog.checkpoint(tenant, OTHER_TOKENS)
     await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(chunks[2])))
     lost_key = chunks[1].receipts[1].key

@@ -125,16 +125,6 @@ class Tenant:
             start=start,
         )
 
-    def replica_update(
-        self,
-        chunk_hash: str,
-        volume_id: str,
-        state: chunks_pb2.ReplicaState = chunks_pb2.REPLICA_STATE_READY,
-        group: str = FULL,
-    ) -> chunks_pb2.ReplicaUpdate:
-        replica = chunks_pb2.Replica(volume_id=volume_id, group=group, state=state, content_id="cd" * 32)
-        return chunks_pb2.ReplicaUpdate(fingerprint=self.fingerprint, hash=chunk_hash, replica=replica)
-
     def _chunk(self, node: Node, tokens: Sequence[int], groups: Sequence[str], seed: int) -> chunks_pb2.Chunk:
         chunk = chunks_pb2.Chunk(
             hash=node.hash,

@@ -67,17 +67,15 @@ class BeforeRequest:
 
 @dataclass
 class MemoryCatalog:
-    """A cluster with one model. Chunks expire after 3 idle days, objects an hour later and volumes after 5 days.
+    """A cluster with one model. Chunks expire after 3 idle days, and objects an hour later.
 
     Attributes:
-        claimed: The volumes that count as having a registered worker.
         unchecked: Kinds of keys whose comparisons etcd skips, which lets a test show that they are necessary.
     """
 
     now_ms: int = 20_000 * DAY_MS
     etcd: EtcdState = field(default_factory=EtcdState)
     objects: dict[str, MemoryObject] = field(default_factory=dict)
-    claimed: set[str] = field(default_factory=set)
     unchecked: Collection[str] = ()
     keys = Keys(_SETTINGS.etcd_prefix)
 
@@ -88,28 +86,26 @@ class MemoryCatalog:
         """Return a fresh catalog instance that awaits `hook` before each storage request."""
         store = MemoryStore(self.objects, lambda: self.now_ms, hook)
         etcd = MemoryEtcd(self.etcd, hook, self.unchecked)
-        servicer = create_servicer(_SETTINGS, etcd, store, _METRICS, store.now_ms)
-        servicer.endpoint_watcher._volumes = frozenset(self.claimed)
-        return servicer
+        return create_servicer(_SETTINGS, etcd, store, _METRICS, store.now_ms)
 
     def upload(self, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         for tenant in TENANTS:
             for key in object_keys(chunk for chunk in chunks if chunk.owner == tenant.owner):
                 self.objects.setdefault(key, MemoryObject(tenant.bodies[key], self.now_ms))
 
-    async def publish(self, chunks: Sequence[chunks_pb2.Chunk], volume_id: str = "", hook: Hook = no_hook) -> bool:
+    async def publish(self, chunks: Sequence[chunks_pb2.Chunk], hook: Hook = no_hook) -> bool:
         """Return whether the catalog accepted the chunks."""
-        request = chunks_pb2.PublishRequest(fingerprint=FINGERPRINT, chunks=chunks, volume_id=volume_id)
+        request = chunks_pb2.PublishRequest(fingerprint=FINGERPRINT, chunks=chunks)
         try:
             await self.process(hook).publisher.publish(request)
         except ServiceError:
             return False
         return True
 
-    async def checkpoint(self, chunks: Sequence[chunks_pb2.Chunk], volume_id: str = "") -> None:
+    async def checkpoint(self, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         """Upload and publish the chunks, which must succeed."""
         self.upload(chunks)
-        assert await self.publish(chunks, volume_id)
+        assert await self.publish(chunks)
 
     async def collect(self, hook: Hook = no_hook, *, dry_run: bool = False) -> maintenance_pb2.CollectGarbageResponse:
         return await job_result(
@@ -153,5 +149,5 @@ class MemoryCatalog:
             if chunk.start:
                 assert chunk.parent in chunks, "inconsistent: a chunk has lost its parent"
                 assert chunks[chunk.parent].end == chunk.start and not chunks[chunk.parent].tail
-        for kind in ("pins", "uses", "replicas"):
+        for kind in ("pins", "uses"):
             assert self.hashes_with(kind) <= set(chunks), f"inconsistent: {kind} have outlived their chunk"

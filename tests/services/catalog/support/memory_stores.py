@@ -23,7 +23,6 @@ from segue_catalog.etcd.transaction import (
     GetRange,
     KeyValue,
     Operation,
-    PrefixUnchanged,
     Put,
     Read,
     TxnResult,
@@ -95,8 +94,6 @@ class EtcdState:
                 return (self.keys[key].mod_revision if key in self.keys else 0) == revision
             case Exists(key):
                 return key in self.keys
-            case PrefixUnchanged(prefix, revision):
-                return all(kv.mod_revision <= revision for kv in self.under(prefix))
 
     def _read(self, read: Read) -> tuple[KeyValue, ...]:
         match read:
@@ -147,8 +144,7 @@ class MemoryEtcd(EtcdClient):
 
 
 def _key_kind(comparison: Comparison) -> str:
-    key = comparison.prefix if isinstance(comparison, PrefixUnchanged) else comparison.key
-    return key.decode().split("/")[1]
+    return comparison.key.decode().split("/")[1]
 
 
 @dataclass(frozen=True)

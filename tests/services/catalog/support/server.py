@@ -106,17 +106,15 @@ class RunningCatalog:
     async def upload(self, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         await gather(self.store.put(key, tenant.bodies[key]) for key in object_keys(chunks))
 
-    async def publish(
-        self, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk], volume_id: str = ""
-    ) -> list[chunks_pb2.Published]:
-        request = chunks_pb2.PublishRequest(fingerprint=tenant.fingerprint, chunks=chunks, volume_id=volume_id)
+    async def publish(self, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk]) -> list[chunks_pb2.Published]:
+        request = chunks_pb2.PublishRequest(fingerprint=tenant.fingerprint, chunks=chunks)
         return list((await self.stub.Publish(request)).chunks)
 
-    async def checkpoint(self, tenant: Tenant, tokens: Sequence[int], volume_id: str = "") -> list[chunks_pb2.Chunk]:
+    async def checkpoint(self, tenant: Tenant, tokens: Sequence[int]) -> list[chunks_pb2.Chunk]:
         """Upload and publish the chunks of a sequence, as a worker does."""
         chunks = tenant.chain(tokens)
         await self.upload(tenant, chunks)
-        await self.publish(tenant, chunks, volume_id)
+        await self.publish(tenant, chunks)
         return chunks
 
     async def collect(self, dry_run: bool = False) -> maintenance_pb2.CollectGarbageResponse:
