@@ -12,7 +12,7 @@ from segue.service.transport import Transport
 from segue_worker.endpoint.fetching import fetch_chunk
 from segue_worker.kv_transfer.metrics import PeerServerCounts
 from segue_worker.kv_transfer.tiers.peer_server import PeerServer
-from tests.libs.chunks.background import BackgroundLoop
+from tests.libs.chunks.background import NEVER_S, TIMEOUT_S, BackgroundLoop
 
 EPOCH = 7
 
@@ -32,18 +32,18 @@ class ServedPeer:
     """Serves `directory` and `memory` on a loopback socket. `peer` is a `Source` that reads from it."""
 
     def __init__(
-        self, directory: SsdTier | None, memory: RamTier | None = None, *, streams: int = 8, calls: int = 8
+        self, directory: SsdTier | None, memory: RamTier | None = None, *, streams: int = 8, silence_s: float = NEVER_S
     ) -> None:
         self.directory, self.memory = directory, memory
         self.server_loop, self.client_loop = BackgroundLoop(), BackgroundLoop()
-        self._streams, self._calls = streams, calls
+        self._streams, self._silence_s = streams, silence_s
         self.server_loop.run(self._serve())
         self.client_loop.run(self._dial())
         self.peer = self.connect(self.server.target)
 
     async def _serve(self) -> None:
         tiers = [tier for tier in (self.memory, self.directory) if tier is not None]
-        self.chunks = PeerServer(tiers, PeerServerCounts(), self._streams)
+        self.chunks = PeerServer(tiers, PeerServerCounts(), self._streams, NEVER_S)
         self.servicer = FetchOnly(self.chunks)
         self.server = GrpcServer("127.0.0.1:0", Transport())
         self.server.add(self.servicer, worker_pb2_grpc.add_WorkerServicer_to_server, "segue.v1.Worker")
@@ -56,10 +56,13 @@ class ServedPeer:
             self.dialed.append(address)
             return open_channel(address, Transport())
 
-        self.client = PeerClient(dial, max_calls=self._calls)
+        self.client = PeerClient(dial, self._silence_s)
 
     def connect(self, address: str, epoch: int = EPOCH) -> Peer:
         return self.client.peer(address, epoch)
+
+    def probe(self, peer: Peer) -> None:
+        self.client_loop.run(self.client.probe(peer, TIMEOUT_S))
 
     def stop_serving(self) -> None:
         async def stop() -> None:

@@ -141,10 +141,6 @@ class Source(Protocol):
         """
         ...
 
-    def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
-        """Describe an object, or return None if the tier does not have it."""
-        ...
-
     def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
         """Report that an object failed verification."""
         ...
@@ -154,16 +150,12 @@ class Source(Protocol):
         """The tier's read cost estimate, which `read_into_ram` updates."""
         ...
 
-    def close(self) -> None:
-        """Release the tier's resources. Idempotent. Later reads and writes raise `TierClosedError`."""
-        ...
-
 
 class StorageTier(Source, Protocol):
     """A `Source` that can also be written."""
 
     def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
-        """Store an object, and return once it is as durable as the medium allows.
+        """Store an object, and return once it can be read.
 
         An existing object is kept. Keys contain the content hash, so it has the same bytes.
 
@@ -174,6 +166,10 @@ class StorageTier(Source, Protocol):
 
     def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
         """Delete an object if it exists. Reads in progress may still succeed."""
+        ...
+
+    def close(self) -> None:
+        """Release the tier's resources. Idempotent. Later reads and writes raise `TierClosedError`."""
         ...
 
 

@@ -17,10 +17,12 @@ from segue.continuation.keys import ObjectKey
 
 @dataclass(slots=True)
 class Entry:
-    """A cached object."""
+    """A cached object, with the Unix times at which this tier stored it and last used it."""
 
     key: ObjectKey
     size: int
+    stored_at: float
+    used_at: float
     readers: int = 0
     removed: bool = False
 
@@ -41,7 +43,7 @@ class CacheIndex:
         self.cap = cap
         self._order = order
         self._entries: dict[ObjectKey, Entry] = {}
-        self._keys_by_chunk: dict[tuple[str, str, str, str], list[ObjectKey]] = {}
+        self._keys_by_chunk: dict[str, tuple[ObjectKey, ...]] = {}  # By hash, which takes the least memory.
         self._readers = 0
         self._evictions = 0
         self.used = 0
@@ -68,13 +70,14 @@ class CacheIndex:
 
         There can be several, because two workers may compute slightly different values for the same chunk.
         """
-        return tuple(self._keys_by_chunk.get((fingerprint, owner, chunk_hash, group), ()))
+        keys = self._keys_by_chunk.get(chunk_hash, ())
+        return tuple(key for key in keys if (key.fingerprint, key.owner, key.group) == (fingerprint, owner, group))
 
-    def add(self, key: ObjectKey, size: int, idle_s: float = 0.0) -> Entry:
-        """Add an object whose key is not in the index, and which was last used `idle_s` seconds ago."""
-        entry = Entry(key, size)
+    def add(self, key: ObjectKey, size: int, idle_s: float = 0.0, age_s: float = 0.0) -> Entry:
+        """Add an object whose key is not in the index, and which was used `idle_s` and stored `age_s` seconds ago."""
+        entry = Entry(key, size, stored_at=time.time() - age_s, used_at=time.time() - idle_s)
         self._entries[key] = entry
-        self._keys_by_chunk.setdefault(_chunk_id(key), []).append(key)
+        self._keys_by_chunk[key.hash] = (*self._keys_by_chunk.get(key.hash, ()), key)
         self.used += size
         self._order.add(key, size, time.monotonic() - idle_s)
         return entry
@@ -83,6 +86,8 @@ class CacheIndex:
         """Protect an entry from eviction until `release`. Entries with more uses stay longer."""
         self._readers += 1
         entry.readers += 1
+        if is_use:
+            entry.used_at = time.time()
         self._order.protect(entry.key, is_use=is_use)
 
     def release(self, entry: Entry) -> bool:
@@ -101,10 +106,8 @@ class CacheIndex:
         if self._entries.get(entry.key) is entry:
             del self._entries[entry.key]
             self._order.remove(entry.key)
-            siblings = self._keys_by_chunk[_chunk_id(entry.key)]
-            siblings.remove(entry.key)
-            if not siblings:
-                del self._keys_by_chunk[_chunk_id(entry.key)]
+            if siblings := tuple(key for key in self._keys_by_chunk.pop(entry.key.hash) if key != entry.key):
+                self._keys_by_chunk[entry.key.hash] = siblings
             entry.removed = True
         return entry.readers == 0
 
@@ -133,7 +136,3 @@ class CacheIndex:
         """Remove an entry that has no readers, and count that as an eviction. The caller must `free` it."""
         self._evictions += 1
         self.remove(entry)
-
-
-def _chunk_id(key: ObjectKey) -> tuple[str, str, str, str]:
-    return key.fingerprint, key.owner, key.hash, key.group

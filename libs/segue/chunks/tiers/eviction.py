@@ -128,6 +128,11 @@ class EvictionOrder:
         tenant.clock = max(tenant.clock, priority)
         return key
 
+    def large_tenants(self) -> set[str]:
+        """Return the owners that hold at least an equal share of all bytes."""
+        total = sum(tenant.size for tenant in self._tenants.values())
+        return {owner for owner, tenant in self._tenants.items() if tenant.size * len(self._tenants) >= total}
+
     def _rank_tenant(self, owner: str) -> None:
         tenant = self._tenants[owner]
         if (candidate := tenant.evictable.first()) is None:

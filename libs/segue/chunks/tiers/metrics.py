@@ -7,7 +7,18 @@ from dataclasses import dataclass
 from segue.counters import counter, counter_by, gauge
 
 _DIRECTIONS = ("read", "write")
-_ERROR_REASONS = ("failed", "timeout", "retried", "corrupt", "missing", "full", "disk_full", "busy", "stale_epoch")
+_ERROR_REASONS = (
+    "failed",
+    "timeout",
+    "retried",
+    "corrupt",
+    "missing",
+    "full",
+    "disk_full",
+    "stalled",
+    "busy",
+    "stale_epoch",
+)
 
 
 @dataclass

@@ -1,7 +1,8 @@
 """The peer tier: read KV cache chunks from another worker's RAM or SSD through its `FetchChunk` RPC.
 
-`PeerClient` runs the gRPC calls on the event loop and shares channels and limits among all peers. `Peer` is the
-blocking `Source` for one worker, which restore threads use like any other tier.
+`PeerClient` runs the gRPC calls on the event loop and shares channels among all peers. `Peer` is the blocking `Source`
+for one worker, which restore threads use like any other tier. The event loop only receives the pieces. The reading
+thread alone copies them into the buffer, so nothing writes to it once the read has ended.
 
 Each request carries the peer's epoch, a number that changes on restart, so a new process at the same address refuses
 it. The response must consist of contiguous pieces of at most 1 MiB that add up to the expected size.
@@ -11,13 +12,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from concurrent.futures import CancelledError
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Generator
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from queue import Empty, SimpleQueue
 
 import grpc
+import numpy as np
+from google.protobuf.message import DecodeError
 
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.chunks.errors import (
@@ -32,21 +35,20 @@ from segue.chunks.errors import (
     TierTimeoutError,
     UnreachableError,
 )
-from segue.chunks.tiers.base import ANY_CONTENT, StoredObject, TierKind, Transfer
+from segue.chunks.tiers.base import ANY_CONTENT, TierKind, Transfer
 from segue.chunks.tiers.metrics import TierCounts
-from segue.continuation.errors import ObjectError
+from segue.chunks.tiers.peer_pieces import PIECE_BYTES, decode_piece
+from segue.continuation.errors import IdentityError, ObjectError
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import worker_pb2 as pb
-from segue.contracts.v1 import worker_pb2_grpc
 from segue.supervision import spawn
 
-T = TypeVar("T")
-
-PIECE_BYTES = 1 << 20
+SILENCE_S = 5.0
+_METHOD = "/segue.v1.Worker/FetchChunk"
 _INITIAL_COST = ReadCost(latency_ms=2.0, bytes_per_ms=200_000)
 _MAX_CONNECTIONS = 64
-_TIMEOUT_SLACK_S = 1.0
-"""How long a blocked thread waits beyond the timeout for the event loop to report it."""
+_MAX_UNCOPIED_PIECES = 8
+_VERIFY_TIMEOUT_S = 30.0
 _PROBE_KEY = ObjectKey("00" * 32, "00" * 16, "00" * 32, "none", "00" * 32)
 
 
@@ -55,18 +57,22 @@ class _Connection:
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.channel = channel
-        self.stub = worker_pb2_grpc.WorkerStub(channel)
+        # Without a deserializer, the call returns each response's bytes.
+        self.fetch_chunk = channel.unary_stream(_METHOD, pb.FetchChunkRequest.SerializeToString, None)
         self.active_calls = 0
 
 
 class PeerClient:
     """The gRPC client for all peers. Create it on the event loop that will run its calls.
 
-    `open_channel` opens a channel to HOST:PORT.
+    Args:
+        open_channel: Opens a channel to HOST:PORT.
+        silence_s: A read fails if no piece arrives for this long.
     """
 
-    def __init__(self, open_channel: Callable[[str], grpc.aio.Channel]) -> None:
+    def __init__(self, open_channel: Callable[[str], grpc.aio.Channel], silence_s: float = SILENCE_S) -> None:
         self._open_channel = open_channel
+        self._silence_s = silence_s
         self._loop = asyncio.get_running_loop()
         self._connections: dict[str, _Connection] = {}  # By address, least recently used first.
         self._closed = False
@@ -80,78 +86,75 @@ class PeerClient:
     async def probe(self, peer: Peer, timeout_s: float = 2.0) -> None:
         """Measure the round-trip time by requesting a nonexistent object. May raise `TierError`."""
         started = time.monotonic()  # uvloop's clock counts whole milliseconds, and the meter ignores a time of 0.
-        if await self.stat(peer, _PROBE_KEY, timeout_s) is None:
-            self.meter.observe(1, (time.monotonic() - started) * 1e3)
+        with suppress(MissingObjectError):
+            async with self._call(peer, _PROBE_KEY, timeout_s) as call:
+                await call.read()
+        self.meter.observe(1, (time.monotonic() - started) * 1e3)
 
-    async def fetch(self, peer: Peer, key: ObjectKey, buffer: memoryview, timeout_s: float) -> ObjectKey:
-        """Download an object into `buffer`, and return its key. May raise `TierError`."""
-        async with _timeout(timeout_s, f"read of {key.text} from {peer.address}"):
-            key = await self._receive(peer, key, buffer, timeout_s)
-        self.counts.record_read(buffer.nbytes)
-        return key
+    def responses(self, peer: Peer, key: ObjectKey, timeout_s: float, abort: Transfer) -> Generator[bytes, None, None]:
+        """Yield an object's serialized pieces to another thread than the loop's. May raise `TierError`."""
+        operation = f"read of {key.text} from {peer.address}"
+        deadline = time.monotonic() + timeout_s
+        arrived: SimpleQueue[bytes | Future[None]] = SimpleQueue()
+        room = asyncio.Semaphore(_MAX_UNCOPIED_PIECES)
 
-    async def _receive(self, peer: Peer, key: ObjectKey, buffer: memoryview, timeout_s: float) -> ObjectKey:
-        size, content = buffer.nbytes, key.content_id
-        offset = 0
-        with self._stub(peer) as stub:
-            call = stub.FetchChunk(_request(peer, key), timeout=timeout_s)
-            try:
-                async for piece in call:
-                    if piece.size != size:
-                        raise SizeMismatchError(
-                            f"{peer.address} has {piece.size} bytes of {key.text}, expected {size}",
-                            remedy="try another tier",
-                        )
-                    count = len(piece.data)
-                    if piece.offset != offset or count > PIECE_BYTES or not 0 < count <= size - offset:
-                        raise ServerFailedError(
-                            f"{peer.address} sent {count} bytes at offset {piece.offset}, expected offset {offset}",
-                            remedy="check the peer's version",
-                        )
-                    buffer[offset : offset + count] = piece.data
-                    offset += count
-                    content = piece.content_id or content
-            except grpc.aio.AioRpcError as error:
-                raise self._translate_error(error, peer, key) from error
-            finally:
-                call.cancel()
-        if offset != size:
-            raise UnreachableError(
-                f"{peer.address} ended {key.text} after {offset} of {size} bytes", remedy="try another tier"
-            )
-        return replace(key, content_id=content)
+        async def receive() -> None:
+            async with self._call(peer, key, timeout_s) as call:
+                async for response in call:
+                    arrived.put(response)
+                    await room.acquire()
 
-    async def stat(self, peer: Peer, key: ObjectKey, timeout_s: float) -> StoredObject | None:
-        """Return an object's size by fetching its first byte, or None if the peer does not have it."""
-        request = _request(peer, key)
-        request.length = 1
-        async with _timeout(timeout_s, f"stat of {key.text} at {peer.address}"):
-            with self._stub(peer) as stub:
-                call = stub.FetchChunk(request, timeout=timeout_s)
-                try:
-                    async for piece in call:
-                        return StoredObject(piece.size)
-                    return StoredObject(0)
-                except grpc.aio.AioRpcError as error:
-                    if error.code() is grpc.StatusCode.NOT_FOUND:
-                        return None
-                    raise self._translate_error(error, peer, key) from error
-                finally:
-                    call.cancel()
+        self._check_open()
+        receiving = asyncio.run_coroutine_threadsafe(receive(), self._loop)
+        receiving.add_done_callback(arrived.put)
+        try:
+            with abort.on_cancel(receiving.cancel):
+                while True:
+                    response = arrived.get(timeout=max(0.0, min(self._silence_s, deadline - time.monotonic())))
+                    if abort.is_set() or receiving.cancelled():
+                        raise AbortedError(f"{operation} was cancelled")
+                    if not isinstance(response, bytes):
+                        return response.result()
+                    self._loop.call_soon_threadsafe(room.release)
+                    yield response
+        except Empty:
+            raise TierTimeoutError(f"{operation} timed out", remedy="check the peer and the network") from None
+        finally:
+            receiving.cancel()
 
-    @contextmanager
-    def _stub(self, peer: Peer) -> Iterator[worker_pb2_grpc.WorkerStub]:
-        """Borrow the stub for a peer. Its channel stays open for the duration of the block."""
-        if self._closed:
-            raise TierClosedError("the peer client is closed")
+    def request_verification(self, peer: Peer, key: ObjectKey) -> None:
+        """Ask a peer, in the background, to drop its copy of an object if that is corrupt. Thread-safe."""
+
+        async def request() -> None:
+            with suppress(TierError):
+                async with self._call(peer, key, _VERIFY_TIMEOUT_S, verify=True) as call:
+                    await call.read()
+
+        if not self._closed:
+            self._loop.call_soon_threadsafe(lambda: spawn(request(), name=f"report corruption to {peer.address}"))
+
+    @asynccontextmanager
+    async def _call(
+        self, peer: Peer, key: ObjectKey, timeout_s: float, *, verify: bool = False
+    ) -> AsyncIterator[grpc.aio.UnaryStreamCall[pb.FetchChunkRequest, bytes]]:
+        """Start a call, whose channel stays open for the duration of the block. Its errors become `TierError`."""
+        self._check_open()
         connection = self._connections.pop(peer.address, None) or _Connection(self._open_channel(peer.address))
         self._connections[peer.address] = connection
+        call = connection.fetch_chunk(_request(peer, key, verify), timeout=timeout_s)
         connection.active_calls += 1
         try:
-            yield connection.stub
+            yield call
+        except grpc.aio.AioRpcError as error:
+            raise self._translate_error(error, peer, key) from error
         finally:
+            call.cancel()
             connection.active_calls -= 1
             self._close_excess_connections()
+
+    def _check_open(self) -> None:
+        if self._closed or self._loop.is_closed():
+            raise TierClosedError("the peer client is closed")
 
     def _close_excess_connections(self) -> None:
         idle = [address for address, connection in self._connections.items() if not connection.active_calls]
@@ -162,7 +165,7 @@ class PeerClient:
         message = f"{key.text} from {peer.address}: {error.details() or error.code().name}"
         match error.code():
             case grpc.StatusCode.NOT_FOUND:
-                self.counts.errors["missing"] += 1
+                self.counts.errors["missing"] += key is not _PROBE_KEY
                 return MissingObjectError(message, remedy="try another tier")
             case grpc.StatusCode.FAILED_PRECONDITION:
                 self.counts.errors["stale_epoch"] += 1
@@ -178,24 +181,6 @@ class PeerClient:
             case _:
                 self.counts.errors["failed"] += 1
                 return ServerFailedError(message, remedy="check the peer's log")
-
-    def run_blocking(
-        self, work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float, operation: str, transfer: Transfer | None
-    ) -> T:
-        """Run a coroutine on the client's loop and wait for its result. Call this from another thread."""
-        if self._closed or self._loop.is_closed():
-            raise TierClosedError("the peer client is closed")
-        future = asyncio.run_coroutine_threadsafe(work(), self._loop)
-        try:
-            if transfer is None:
-                return future.result(timeout_s + _TIMEOUT_SLACK_S)
-            with transfer.on_cancel(future.cancel):
-                return future.result(timeout_s + _TIMEOUT_SLACK_S)
-        except CancelledError:
-            raise AbortedError(f"{operation} was cancelled") from None
-        except TimeoutError as error:
-            future.cancel()
-            raise TierTimeoutError(f"{operation} timed out", remedy="check the peer and the network") from error
 
     async def aclose(self) -> None:
         """Close all channels, which cancels the running calls."""
@@ -213,7 +198,6 @@ class Peer:
 
     def __init__(self, client: PeerClient, address: str, epoch: int) -> None:
         self._client, self.address, self.epoch = client, address, epoch
-        self._closed = False
 
     @property
     def meter(self) -> CostMeter:
@@ -224,54 +208,55 @@ class Peer:
         self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
     ) -> ObjectKey:
         """Download an object, or with `ANY_CONTENT` any copy of it."""
-        self._check_open()
-        operation = f"read of {key.text} from {self.address}"
-        if abort is not None and abort.is_set():
-            raise AbortedError(f"{operation} was cancelled")
+        target, offset = np.frombuffer(buffer, np.uint8), 0
         try:
-            return self._client.run_blocking(
-                lambda: self._client.fetch(self, key, buffer, timeout_s), timeout_s, operation, abort
-            )
+            with closing(self._client.responses(self, key, timeout_s, abort or Transfer())) as responses:
+                for response in responses:
+                    key, data = self._check_piece(response, key, offset, buffer.nbytes)
+                    target[offset : offset + data.nbytes] = np.frombuffer(data, np.uint8)  # numpy releases the GIL.
+                    offset += data.nbytes
         except TierTimeoutError:
             self._client.counts.errors["timeout"] += 1
             raise
+        if offset != buffer.nbytes:
+            self._client.counts.errors["failed"] += 1
+            raise UnreachableError(
+                f"{self.address} ended {key.text} after {offset} of {buffer.nbytes} bytes", remedy="try another tier"
+            )
+        self._client.counts.record_read(offset)
+        return key
 
-    def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
-        """Return the object's size, or None if the peer does not have it."""
-        self._check_open()
-        operation = f"stat of {key.text} at {self.address}"
-        return self._client.run_blocking(lambda: self._client.stat(self, key, timeout_s), timeout_s, operation, None)
+    def _check_piece(self, response: bytes, key: ObjectKey, offset: int, size: int) -> tuple[ObjectKey, memoryview]:
+        """Return the key of the copy that the peer is sending, and the bytes that belong at `offset`."""
+        try:
+            piece, data = decode_piece(response)
+            if not offset and key.content_id == ANY_CONTENT:
+                key = replace(key, content_id=piece.content_id)
+        except (DecodeError, IdentityError) as error:
+            raise self._malformed(key, str(error)) from error
+        if piece.content_id != key.content_id:
+            raise self._malformed(key, f"its content id is {piece.content_id!r}")
+        if piece.size != size:
+            raise SizeMismatchError(
+                f"{self.address} has {piece.size} bytes of {key.text}, expected {size}", remedy="try another tier"
+            )
+        if piece.offset != offset or not 0 < data.nbytes <= min(PIECE_BYTES, size - offset):
+            raise self._malformed(key, f"{data.nbytes} bytes at offset {piece.offset}, expected offset {offset}")
+        return key, data
 
-    def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
-        """Count a corrupt object. The peer discards its copy when it next verifies it."""
-        self._client.counts.errors["corrupt"] += 1
-
-    def probe(self, timeout_s: float = 2.0) -> None:
-        """Measure the round-trip time to the peer."""
-        self._check_open()
-        self._client.run_blocking(
-            lambda: self._client.probe(self, timeout_s), timeout_s, f"probe of {self.address}", None
+    def _malformed(self, key: ObjectKey, detail: str) -> ServerFailedError:
+        self._client.counts.errors["failed"] += 1
+        return ServerFailedError(
+            f"{self.address} sent a malformed piece of {key.text} ({detail})", remedy="check the peer's version"
         )
 
-    def _check_open(self) -> None:
-        if self._closed:
-            raise TierClosedError(f"peer {self.address} is closed")
-
-    def close(self) -> None:
-        """Refuse further calls. The channel belongs to the client and stays open."""
-        self._closed = True
+    def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
+        """Count a corrupt object, and tell the peer, which does not verify what it sends."""
+        self._client.counts.errors["corrupt"] += 1
+        self._client.request_verification(self, key)
 
 
-@asynccontextmanager
-async def _timeout(timeout_s: float, operation: str) -> AsyncIterator[None]:
-    try:
-        async with asyncio.timeout(timeout_s):
-            yield
-    except TimeoutError as error:
-        raise TierTimeoutError(f"{operation} timed out", remedy="check the peer and the network") from error
-
-
-def _request(peer: Peer, key: ObjectKey) -> pb.FetchChunkRequest:
+def _request(peer: Peer, key: ObjectKey, verify: bool) -> pb.FetchChunkRequest:
     return pb.FetchChunkRequest(
         epoch=peer.epoch,
         fingerprint=key.fingerprint,
@@ -279,4 +264,5 @@ def _request(peer: Peer, key: ObjectKey) -> pb.FetchChunkRequest:
         hash=key.hash,
         group=key.group,
         content_id="" if key.content_id == ANY_CONTENT else key.content_id,
+        verify=verify,
     )

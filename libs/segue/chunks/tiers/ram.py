@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Self
 
 from segue.chunks.cost import CostMeter, ReadCost
@@ -63,7 +64,9 @@ class RamTier:
         self.counts = TierCounts()
         self._memory = memory
         self._extents = Extents(memory.nbytes)
-        self._index = CacheIndex(cap, EvictionOrder(reload_ms, _SHARE_HALF_LIFE_S))
+        self._order = EvictionOrder(reload_ms, _SHARE_HALF_LIFE_S)
+        self._index = CacheIndex(cap, self._order)
+        self._oversized: dict[int, int] = {}  # The sizes of extents above the capacity, by offset.
         self._by_key: dict[ObjectKey, _Object] = {}
         self._by_offset: dict[int, _Object] = {}
         self._on_changed = on_changed
@@ -119,6 +122,8 @@ class RamTier:
                         remedy="raise the setting ram_bytes",
                     )
             self._index.reserve(size)
+            if size > self.cap:
+                self._oversized[offset] = size
         return Allocation(self, offset, self._memory[offset : offset + size])
 
     def remove(self, key: ObjectKey) -> None:
@@ -141,15 +146,18 @@ class RamTier:
             self._evict_down_to(self.cap - size)
         if (offset := self._extents.take(size)) is not None:
             return offset
-        for neighbour in self._extents.in_the_way(size, self._is_evictable):
+        # Neighbours are evicted whatever their priority, so spare the small tenants if that is possible.
+        neighbours = self._extents.in_the_way(size, partial(self._is_evictable, self._order.large_tenants()))
+        for neighbour in neighbours or self._extents.in_the_way(size, partial(self._is_evictable, None)):
             self._evict(self._by_offset[neighbour])
         return self._extents.take(size)
 
-    def _is_evictable(self, offset: int) -> bool:
-        return offset in self._by_offset and not self._by_offset[offset].entry.readers
+    def _is_evictable(self, owners: set[str] | None, offset: int) -> bool:
+        stored = self._by_offset.get(offset)
+        return stored is not None and not stored.entry.readers and (owners is None or stored.entry.key.owner in owners)
 
     def _evict_down_to(self, limit: int) -> None:
-        while self.used > limit and (victim := self._index.pop_victim()) is not None:
+        while self.used - sum(self._oversized.values()) > limit and (victim := self._index.pop_victim()) is not None:
             self._forget(self._by_key[victim.key])
 
     def _evict(self, stored: _Object) -> None:
@@ -166,7 +174,11 @@ class RamTier:
     def _free(self, stored: _Object) -> None:
         del self._by_offset[stored.offset]
         self._index.free(stored.entry)
-        self._extents.free(stored.offset)
+        self._free_extent(stored.offset)
+
+    def _free_extent(self, offset: int) -> None:
+        self._oversized.pop(offset, None)
+        self._extents.free(offset)
         self._released.notify_all()
 
     def _borrow(self, stored: _Object, *, is_use: bool) -> BorrowedObject:
@@ -194,15 +206,13 @@ class RamTier:
                 self.counts.record_write(size)
                 self._on_changed(key, True)
             else:
-                self._extents.free(offset)
-                self._released.notify_all()
+                self._free_extent(offset)
             return self._borrow(stored, is_use=False)
 
     def _discard(self, offset: int, size: int) -> None:
         with self._lock:
             self._index.unreserve(size)
-            self._extents.free(offset)
-            self._released.notify_all()
+            self._free_extent(offset)
 
 
 class Allocation:

@@ -6,50 +6,58 @@
     <directory>/quarantine/  the most recent corrupt files, kept for inspection
     <directory>/v1/...       the objects; each relative path is an object key
 
-A file is written in tmp/, synced and renamed into place, and then the changed folders are synced. A crash therefore
-leaves either the complete file or no file.
+A file is written in tmp/ and renamed into place, so a crash of the process leaves the complete file or none. Nothing is
+synced: a power loss may lose or damage recent files, which verification then rejects.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
+import sys
 import time
 import uuid
-from collections.abc import Iterator
-from contextlib import suppress
-from dataclasses import dataclass
+from collections import deque
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from segue.chunks.errors import DirectoryError, DirectoryInUseError
 from segue.chunks.tiers.base import Parts
+from segue.chunks.tiers.direct_io import DirectFile
+from segue.chunks.tiers.stall_watch import StallWatch
 from segue.continuation.errors import IdentityError
-from segue.continuation.keys import KEY_VERSION, ObjectKey, parse_key
+from segue.continuation.keys import KEY_VERSION, SUFFIX, ObjectKey
 
-_MAX_WRITEV_PARTS = 512  # Stays below IOV_MAX, which is 1024.
 _MAX_CORRUPT_FILES = 16
+_PUBLISH_ATTEMPTS = 8
+_SCAN_THREADS = 4
+_SCAN_BATCH = 256
 
 
-@dataclass(frozen=True, slots=True)
-class ScannedFile:
-    """A file found at startup, with the Unix time of its last use. `key` is None if its path is not an object key."""
+class ScannedFile(NamedTuple):
+    """An object's file at startup, with the Unix times of its last use and of its creation."""
 
-    path: Path
-    key: ObjectKey | None
+    key: ObjectKey
     size: int
-    used_ns: int
+    used_at: float
+    written_at: float
 
 
 class DirectoryFiles:
     """An exclusively locked chunk directory, created if necessary.
+
+    Operations on different keys may overlap. Those that run after startup are watched by `watch`.
 
     Raises:
         DirectoryInUseError: If another process holds the lock.
         DirectoryError: If the directory is not writable.
     """
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, watch: StallWatch) -> None:
         self.root = root
+        self._watch = watch
         self._tmp, self._corrupt = root / "tmp", root / "quarantine"
         self._lock_fd = -1
         try:
@@ -65,7 +73,8 @@ class DirectoryFiles:
 
     def intact(self) -> bool:
         """Whether the lock, the UUID and the working folders are still in place."""
-        return self._holds_lock() and all(map(os.path.exists, (self._tmp, self._corrupt, self.root / "node")))
+        with self._watch.call():
+            return self._holds_lock() and all(map(os.path.exists, (self._tmp, self._corrupt, self.root / "node")))
 
     def recreate(self) -> None:
         """Restore what `intact` checks. The UUID stays the same, because the worker is registered under it.
@@ -74,8 +83,9 @@ class DirectoryFiles:
             DirectoryInUseError: If another process has taken the directory in the meantime.
             OSError: If the directory cannot be written.
         """
-        self._create_and_lock()
-        self._write_volume_id(self.volume_id)
+        with self._watch.call():
+            self._create_and_lock()
+            self._write_volume_id(self.volume_id)
 
     def _holds_lock(self) -> bool:
         try:
@@ -102,9 +112,10 @@ class DirectoryFiles:
 
     def close(self) -> None:
         """Release the directory lock. Idempotent."""
-        if self._lock_fd >= 0:
-            os.close(self._lock_fd)
-            self._lock_fd = -1
+        lock, self._lock_fd = self._lock_fd, -1
+        if lock >= 0:
+            with suppress(OSError):
+                os.close(lock)
 
     def _load_volume_id(self) -> str:
         path = self.root / "node"
@@ -116,74 +127,111 @@ class DirectoryFiles:
         return volume_id
 
     def _write_volume_id(self, volume_id: str) -> None:
-        self.write_temporary([memoryview(volume_id.encode())]).replace(self.root / "node")
+        temporary = self.write_temporary([memoryview(volume_id.encode())])
+        with temporary.open("rb") as file:
+            os.fsync(file.fileno())
+        temporary.replace(self.root / "node")
         sync_folder(self.root)
 
     def exists(self, key: ObjectKey) -> bool:
         """Whether the object's file is there and readable. Never raises."""
-        return os.access(self.path(key), os.R_OK)
+        with self._watch.call():
+            return os.access(f"{self.root}/{key.text}", os.R_OK)
 
     def path(self, key: ObjectKey) -> Path:
         return self.root / key.text
 
-    def scan(self) -> Iterator[ScannedFile]:
-        """Yield every file under the objects folder."""
-        top = self.root / KEY_VERSION
-        for folder, _, names in os.walk(top):
-            for name in names:
-                path = Path(folder, name)
-                with suppress(FileNotFoundError):
-                    stat = path.stat()
-                    try:
-                        key: ObjectKey | None = parse_key(path.relative_to(self.root).as_posix())
-                    except IdentityError:
-                        key = None
-                    yield ScannedFile(path, key, stat.st_size, max(stat.st_atime_ns, stat.st_mtime_ns))
+    def scan(self) -> list[ScannedFile]:
+        """Return all objects, and set aside the other files among them."""
+        files: list[ScannedFile] = []
+        batches: deque[Future[list[ScannedFile]]] = deque()
+        # After a reboot each object costs several reads from the disk, which threads overlap.
+        with ThreadPoolExecutor(_SCAN_THREADS, thread_name_prefix="ssd-scan") as threads:
+            for model in self._folders(f"{self.root}/{KEY_VERSION}"):
+                for owner in self._folders(model):
+                    chunks = self._folders(owner)
+                    for start in range(0, len(chunks), _SCAN_BATCH):
+                        batches.append(threads.submit(self._scan_chunks, chunks[start : start + _SCAN_BATCH]))
+            while batches:
+                files += batches.popleft().result()
+        return files
+
+    def _scan_chunks(self, chunks: list[str]) -> list[ScannedFile]:
+        files = []
+        for group_folder in (folder for chunk in chunks for folder in self._folders(chunk)):
+            fingerprint, owner, chunk_hash, group = group_folder.rsplit("/", 4)[1:]
+            fingerprint, owner, group = map(sys.intern, (fingerprint, owner, group))  # Most keys share these.
+            for file in _list(group_folder):
+                try:
+                    content_id = file.name.removesuffix(SUFFIX) if file.name.endswith(SUFFIX) else ""
+                    key, stat = ObjectKey(fingerprint, owner, chunk_hash, group, content_id), file.stat()
+                except (IdentityError, OSError):
+                    self.set_aside(Path(file.path), "unknown")
+                else:
+                    files.append(ScannedFile(key, stat.st_size, max(stat.st_atime, stat.st_mtime), stat.st_mtime))
+        return files
+
+    def _folders(self, parent: str) -> list[str]:
+        """List a folder that should contain only folders, in the order of their inodes on the disk."""
+        folders = []
+        for entry in sorted(_list(parent), key=os.DirEntry.inode):
+            if entry.is_dir(follow_symlinks=False):
+                folders.append(entry.path)
+            else:
+                self.set_aside(Path(entry.path), "unknown")
+        return folders
 
     def write_temporary(self, parts: Parts) -> Path:
-        """Write and sync a new file in tmp/ and return its path. On failure, delete it and raise `OSError`."""
+        """Write a new file in tmp/ and return its path. On failure, delete it and raise `OSError`."""
         path = self._tmp / uuid.uuid4().hex
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        with self._watch.call():
+            fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
-            try:
-                write_all(fd, parts)
-                os.fsync(fd)
-            finally:
-                os.close(fd)
+            with closing(DirectFile(fd, self._watch)) as file:
+                for part in parts:
+                    file.write(part.cast("B"))
         except BaseException:
-            path.unlink(missing_ok=True)
+            self.discard(path)
             raise
         return path
 
-    def publish(self, temporary: Path, key: ObjectKey) -> list[Path]:
-        """Rename a file into place and return the folders to sync, deepest first. Must not overlap with `unlink`."""
+    def discard(self, temporary: Path) -> None:
+        """Delete a temporary file. If that fails, the next startup does."""
+        with self._watch.call(), suppress(OSError):
+            temporary.unlink()
+
+    def publish(self, temporary: Path, key: ObjectKey) -> None:
+        """Rename a temporary file into place. May raise `OSError`."""
         target = self.path(key)
-        changed = [target.parent]
-        while not changed[-1].exists():
-            changed.append(changed[-1].parent)
-        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        temporary.rename(target)
-        return changed
+        with self._watch.call():
+            for attempts_left in reversed(range(_PUBLISH_ATTEMPTS)):
+                try:
+                    target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                    temporary.rename(target)
+                    return
+                except (FileNotFoundError, FileExistsError):  # Another thread has just pruned an empty folder.
+                    if not attempts_left:
+                        raise
 
     def unlink(self, key: ObjectKey) -> None:
-        """Delete a file and any folders that become empty. Must not overlap with `publish`."""
+        """Delete a file and any folders that become empty. May raise `OSError`."""
         path = self.path(key)
-        path.unlink(missing_ok=True)
-        self._prune(path.parent)
+        with self._watch.call():
+            path.unlink(missing_ok=True)
+            self._prune(path.parent)
 
     def set_aside(self, path: Path, reason: str) -> None:
         """Move a file to the folder of corrupt files and delete the oldest there. If the move fails, delete it."""
-        try:
-            path.rename(self._corrupt / f"{reason}-{path.name}")
-            newest_first = sorted(self._corrupt.iterdir(), key=lambda file: file.stat().st_ctime_ns, reverse=True)
-            for old in newest_first[_MAX_CORRUPT_FILES:]:
-                old.unlink(missing_ok=True)
-        except FileNotFoundError:
-            return
-        except OSError:
-            with suppress(OSError):  # If the file stays, it fails verification again after a restart.
-                path.unlink()
-        self._prune(path.parent)
+        with self._watch.call():
+            try:
+                path.rename(self._corrupt / f"{reason}-{path.name}")
+                newest_first = sorted(self._corrupt.iterdir(), key=lambda file: file.stat().st_ctime_ns, reverse=True)
+                for old in newest_first[_MAX_CORRUPT_FILES:]:
+                    old.unlink(missing_ok=True)
+            except OSError:
+                with suppress(OSError):  # If the file stays, it fails verification again after a restart.
+                    path.unlink()
+            self._prune(path.parent)
 
     def _prune(self, folder: Path) -> None:
         with suppress(OSError):
@@ -191,36 +239,31 @@ class DirectoryFiles:
                 folder.rmdir()
                 folder = folder.parent
 
-    def read(self, key: ObjectKey, offset: int, buffer: memoryview) -> int:
-        """Fill a buffer from `offset` on, as far as the file goes, and return the file's size. May raise `OSError`."""
-        fd = os.open(self.path(key), os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            stat = os.fstat(fd)
+    def open(self, path: Path) -> tuple[DirectFile, int]:
+        """Open a file for reading, and return it with its size. May raise `OSError`."""
+        with self._watch.call():
+            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                stat = os.fstat(fd)
+            except OSError:
+                os.close(fd)
+                raise
             with suppress(OSError):  # Eviction needs the access time after a restart, but most mounts do not keep it.
                 os.utime(fd, ns=(time.time_ns(), stat.st_mtime_ns))
-            done = 0
-            while done < buffer.nbytes and (count := os.preadv(fd, [buffer[done:]], offset + done)):
-                done += count
-        finally:
-            os.close(fd)
-        return stat.st_size
+        return DirectFile(fd, self._watch), stat.st_size
 
     def free_bytes(self) -> int:
-        """Return the file system's free space for unprivileged users."""
-        stat = os.statvfs(self.root)
+        """Return the file system's free space for unprivileged users. May raise `OSError`."""
+        with self._watch.call():
+            stat = os.statvfs(self.root)
         return stat.f_bavail * stat.f_frsize
 
 
-def write_all(fd: int, parts: Parts) -> None:
-    """Write all parts with `writev`, continuing after short writes."""
-    remaining = [part.cast("B") for part in parts if part.nbytes]
-    while remaining:
-        written = os.writev(fd, remaining[:_MAX_WRITEV_PARTS])
-        while written:
-            if written < remaining[0].nbytes:
-                remaining[0] = remaining[0][written:]
-                break
-            written -= remaining.pop(0).nbytes
+def _list(folder: str) -> list[os.DirEntry[str]]:
+    try:
+        return list(os.scandir(folder))
+    except OSError:
+        return []
 
 
 def sync_folder(folder: Path) -> None:
@@ -240,10 +283,3 @@ def drop_page_cache(path: Path) -> None:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
     finally:
         os.close(fd)
-
-
-def read_and_discard(path: Path, size: int) -> None:
-    """Read the first `size` bytes of a file, for timing."""
-    with path.open("rb", buffering=0) as file:
-        while size > 0 and (read := len(file.read(min(size, 1 << 20)))):
-            size -= read

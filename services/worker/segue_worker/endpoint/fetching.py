@@ -10,10 +10,8 @@ from segue_worker.endpoint.errors import ChunkMissingError, StaleEpochError, Too
 from segue_worker.kv_transfer.base import ChunkServer, StreamLimitError
 
 
-async def fetch_chunk(
-    request: pb.FetchChunkRequest, epoch: int, chunks: ChunkServer
-) -> AsyncGenerator[pb.FetchChunkResponse, None]:
-    """Stream one chunk object in pieces. It cannot be evicted until this generator is closed.
+async def fetch_chunk(request: pb.FetchChunkRequest, epoch: int, chunks: ChunkServer) -> AsyncGenerator[bytes, None]:
+    """Stream one chunk object as serialized `FetchChunkResponse`s. It cannot be evicted until this generator is closed.
 
     Raises:
         StaleEpochError: If the request names an epoch other than `epoch`, this process's own.

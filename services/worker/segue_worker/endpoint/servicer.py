@@ -66,7 +66,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         result = await self._drainer.drain(request.grace_ms / 1e3 if request.grace_ms else None)
         return pb.DrainResponse(clean=result.clean, cancelled=result.cancelled, unpublished=result.unpublished)
 
-    async def FetchChunk(self, request: pb.FetchChunkRequest, context: Any) -> AsyncIterator[pb.FetchChunkResponse]:
+    async def FetchChunk(self, request: pb.FetchChunkRequest, context: Any) -> AsyncIterator[bytes]:
         with self._drainer.serving_peer():
             async with aclosing(fetch_chunk(request, self._interpreter.machine.epoch, self._chunks)) as pieces:
                 async for piece in pieces:

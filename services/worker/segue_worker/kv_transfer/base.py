@@ -173,8 +173,8 @@ class StreamLimitError(RuntimeError):
 class ChunkServer(Protocol):
     """Sends locally cached objects to other workers."""
 
-    def stream(self, request: worker_pb2.FetchChunkRequest) -> AsyncGenerator[worker_pb2.FetchChunkResponse, None]:
-        """Yield the requested bytes in pieces of at most 1 MiB. Errors are raised before the first piece.
+    def stream(self, request: worker_pb2.FetchChunkRequest) -> AsyncGenerator[bytes, None]:
+        """Yield an object as serialized `FetchChunkResponse`s, each with at most 1 MiB of it.
 
         Raises:
             KeyError: If the object is not cached here.

@@ -68,11 +68,9 @@ class _NullCheckpointer:
 
 
 class _NullChunkServer:
-    async def stream(
-        self, request: worker_pb2.FetchChunkRequest
-    ) -> AsyncGenerator[worker_pb2.FetchChunkResponse, None]:
+    async def stream(self, request: worker_pb2.FetchChunkRequest) -> AsyncGenerator[bytes, None]:
         raise KeyError(request.hash)
-        yield worker_pb2.FetchChunkResponse()  # Never reached, but makes this method a generator.
+        yield b""  # Never reached, but makes this method a generator.
 
 
 class _NullTierContents:

@@ -9,9 +9,9 @@ import pytest
 from minio import Minio
 
 from segue.chunks.tiers.object_store import ObjectStoreTier
-from segue.chunks.tiers.ram import RamTier
 from segue.chunks.tiers.ssd import SsdTier
 from segue.s3.settings import S3Config
+from tests.libs.chunks.background import NEVER_S
 from tests.libs.chunks.peers import ServedPeer
 
 
@@ -34,14 +34,7 @@ def store(bucket: S3Config) -> Iterator[ObjectStoreTier]:
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Iterator[SsdTier]:
-    instance = SsdTier(tmp_path / "chunks", cap=1 << 30)
-    yield instance
-    instance.close()
-
-
-@pytest.fixture
-def memory() -> Iterator[RamTier]:
-    instance = RamTier(1 << 30)
+    instance = SsdTier(tmp_path / "chunks", cap=1 << 30, stall_s=NEVER_S)
     yield instance
     instance.close()
 

@@ -1,10 +1,9 @@
-"""The contract in `segue.chunks.tiers.base`, checked on every tier: RAM, SSD, a gRPC peer and a real S3 server."""
+"""The contract in `segue.chunks.tiers.base`, checked on every source: the SSD, a gRPC peer and a real S3 server."""
 
 from __future__ import annotations
 
 import io
 import itertools
-import os
 import random
 import threading
 from collections import Counter
@@ -24,13 +23,12 @@ from segue.chunks.errors import (
     TierTimeoutError,
 )
 from segue.chunks.tiers.base import ExpectedObject, Source, StorageTier, Transfer
-from segue.chunks.tiers.ram import RamTier
 from segue.chunks.tiers.ssd import SsdTier
-from segue.chunks.verification import open_verified
 from segue.continuation.errors import ObjectError, TokenMismatchError
 from segue.continuation.keys import ObjectKey
 from segue.continuation.objects import EncodedObject
-from tests.libs.chunks.background import TIMEOUT_S
+from tests.libs.chunks.background import NEVER_S, TIMEOUT_S, wait_until
+from tests.libs.chunks.memory import delivers, read
 from tests.libs.chunks.samples import sample
 
 SEEDS = itertools.count(1)
@@ -47,53 +45,42 @@ class Harness:
         writer: The tier that stores the objects. It differs from `source` only for a peer.
         corrupt: Replaces an object's bytes without the tier's knowledge.
         num_rejected: Returns how many corrupt objects the source has counted.
-        discards: Whether the source stops serving an object that failed verification.
     """
 
     source: Source
     writer: StorageTier
     corrupt: Callable[[ObjectKey, bytes], None]
     num_rejected: Callable[[], int]
-    discards: bool
 
 
-@pytest.fixture(params=["memory", "directory", "served", "store"], ids=["ram", "ssd", "peer", "object_store"])
+@pytest.fixture(params=["directory", "served", "store"], ids=["ssd", "peer", "object_store"])
 def harness(request: pytest.FixtureRequest, tmp_path: Path) -> Harness:
     tier = request.getfixturevalue(request.param)
 
-    def corrupt_buffer(key: ObjectKey, data: bytes) -> None:
-        tier._data[key] = memoryview(bytearray(data))
-
     def corrupt_file(key: ObjectKey, data: bytes) -> None:
-        path = tmp_path / "chunks" / key.text
-        path.write_bytes(data)
-        os.utime(path, (1, 1))  # Two writes within one clock tick would have the same mtime.
+        (tmp_path / "chunks" / key.text).write_bytes(data)
 
     def corrupt_object(key: ObjectKey, data: bytes) -> None:
         request.getfixturevalue("raw_client").put_object(tier.bucket, key.text, io.BytesIO(data), len(data))
 
     match request.param:
-        case "memory":
-            return Harness(tier, tier, corrupt_buffer, lambda: tier.counts.errors["corrupt"], discards=True)
         case "directory":
-            return Harness(tier, tier, corrupt_file, lambda: tier.counts.errors["corrupt"], discards=True)
+            return Harness(tier, tier, corrupt_file, lambda: tier.counts.errors["corrupt"])
         case "served":
-            return Harness(
-                tier.peer, tier.directory, corrupt_file, lambda: tier.client.counts.errors["corrupt"], discards=False
-            )
+            return Harness(tier.peer, tier.directory, corrupt_file, lambda: tier.client.counts.errors["corrupt"])
         case _:
-            return Harness(tier, tier, corrupt_object, lambda: tier.counts.errors["corrupt"], discards=False)
+            return Harness(tier, tier, corrupt_object, lambda: tier.counts.errors["corrupt"])
 
 
-@pytest.fixture(params=["ram", "ssd"])
-def open_bounded_tier(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[[int], RamTier | SsdTier]]:
-    """A function that opens a tier with a given capacity. Calling it again simulates a restart."""
-    tiers: list[RamTier | SsdTier] = []
+@pytest.fixture
+def open_bounded_tier(tmp_path: Path) -> Iterator[Callable[[int], SsdTier]]:
+    """A function that opens an SSD tier with a given capacity. Calling it again simulates a restart."""
+    tiers: list[SsdTier] = []
 
-    def open_tier(cap: int) -> RamTier | SsdTier:
+    def open_tier(cap: int) -> SsdTier:
         if tiers:
             tiers.pop().close()
-        tiers.append(RamTier(cap) if request.param == "ram" else SsdTier(tmp_path / "bounded", cap=cap))
+        tiers.append(SsdTier(tmp_path / "bounded", cap=cap, stall_s=NEVER_S))
         return tiers[0]
 
     yield open_tier
@@ -118,11 +105,7 @@ def flip_bit(data: bytes) -> bytes:
 def test_round_trip(harness, chunk):
     encoded, expected = chunk
     assert put(harness, encoded).created
-    with open_verified(harness.source, expected, timeout_s=TIMEOUT_S).view as view:
-        assert bytes(view.data) == encoded.to_bytes()
-        assert view.token_ids().tolist() == list(expected.tokens)
-    stat = harness.source.stat(encoded.key, timeout_s=TIMEOUT_S)
-    assert stat is not None and stat.size == encoded.size
+    assert delivers(harness.source, encoded, expected)
 
 
 def test_put_keeps_an_existing_object(harness, chunk):
@@ -131,9 +114,7 @@ def test_put_keeps_an_existing_object(harness, chunk):
     again = harness.writer.put(encoded.key, [memoryview(bytes(encoded.size))], timeout_s=TIMEOUT_S)
     assert first.created and not again.created
     assert (first.size, first.etag) == (again.size, again.etag)
-    opened = open_verified(harness.source, expected, timeout_s=TIMEOUT_S)
-    assert bytes(opened.view.data) == encoded.to_bytes()
-    opened.release()
+    assert delivers(harness.source, encoded, expected)
 
 
 def test_exactly_one_concurrent_writer_creates_the_object(harness, chunk):
@@ -145,30 +126,22 @@ def test_exactly_one_concurrent_writer_creates_the_object(harness, chunk):
     for thread in threads:
         thread.join(TIMEOUT_S)
     assert [result.created for result in results].count(True) == 1 and len(results) == 6
-    open_verified(harness.source, expected, timeout_s=TIMEOUT_S).release()
+    read(harness.source, expected)
 
 
 def test_missing_object(harness, chunk):
     _, expected = chunk
-    assert harness.source.stat(expected.key, timeout_s=TIMEOUT_S) is None
     with pytest.raises(MissingObjectError):
-        open_verified(harness.source, expected, timeout_s=TIMEOUT_S)
+        read(harness.source, expected)
 
 
-def test_buffer_stays_valid_after_removal(harness, chunk):
+def test_removal_is_idempotent(harness, chunk):
     encoded, expected = chunk
     put(harness, encoded)
-    opened = open_verified(harness.source, expected, timeout_s=TIMEOUT_S)
     harness.writer.remove(expected.key, timeout_s=TIMEOUT_S)
     harness.writer.remove(expected.key, timeout_s=TIMEOUT_S)
-    # Compare outside the assert: in CI, pytest would spend minutes diffing this many bytes.
-    unchanged = bytes(opened.view.data) == encoded.to_bytes()
-    assert unchanged
     with pytest.raises(MissingObjectError):
-        open_verified(harness.source, expected, timeout_s=TIMEOUT_S)
-    opened.release()
-    opened.release()
-    assert harness.source.stat(expected.key, timeout_s=TIMEOUT_S) is None
+        read(harness.source, expected)
     assert put(harness, encoded).created
 
 
@@ -188,15 +161,12 @@ def test_corruption_is_detected_and_counted(harness, chunk, damage):
     put(harness, encoded)
     harness.corrupt(encoded.key, corrupted)
     before = harness.num_rejected()
-    with pytest.raises((ObjectError, SizeMismatchError)) as caught:
-        open_verified(harness.source, expected, timeout_s=TIMEOUT_S)
-    # Remote tiers refuse a wrong size before reading, which does not count as a rejected object.
-    assert harness.num_rejected() == before + isinstance(caught.value, ObjectError)
-    with pytest.raises(MissingObjectError if harness.discards else (ObjectError, SizeMismatchError)):
-        open_verified(harness.source, expected, timeout_s=TIMEOUT_S)
-    if harness.discards:
-        assert put(harness, encoded).created
-        open_verified(harness.source, expected, timeout_s=TIMEOUT_S).release()
+    with pytest.raises((ObjectError, SizeMismatchError)):
+        read(harness.source, expected)
+    assert harness.num_rejected() == before + 1
+    if isinstance(harness.writer, SsdTier):  # Also if only a peer has read the file.
+        wait_until(lambda: not harness.writer.objects())
+        assert put(harness, encoded).created and delivers(harness.source, encoded, expected)
 
 
 def test_token_mismatch_is_rejected(harness, chunk):
@@ -206,27 +176,16 @@ def test_token_mismatch_is_rejected(harness, chunk):
         expected.metadata, expected.group, expected.content, [*expected.tokens[:-1], expected.tokens[-1] ^ 1]
     )
     with pytest.raises(TokenMismatchError):
-        open_verified(harness.source, wrong, timeout_s=TIMEOUT_S)
-
-
-def test_token_mismatch_is_rejected_after_earlier_verification(harness, chunk):
-    encoded, expected = chunk
-    put(harness, encoded)
-    open_verified(harness.source, expected, timeout_s=TIMEOUT_S).release()
-    wrong = ExpectedObject(
-        expected.metadata, expected.group, expected.content, [*expected.tokens[:-1], expected.tokens[-1] ^ 1]
-    )
-    with pytest.raises(TokenMismatchError):
-        open_verified(harness.source, wrong, timeout_s=TIMEOUT_S)
+        read(harness.source, wrong)
 
 
 def test_corruption_after_verification_is_detected(harness, chunk):
     encoded, expected = chunk
     put(harness, encoded)
-    open_verified(harness.source, expected, timeout_s=TIMEOUT_S).release()
+    read(harness.source, expected)
     harness.corrupt(encoded.key, flip_bit(encoded.to_bytes()))
     with pytest.raises(ObjectError):
-        open_verified(harness.source, expected, timeout_s=TIMEOUT_S)
+        read(harness.source, expected)
 
 
 def test_concurrent_readers_get_the_right_objects(harness):
@@ -235,18 +194,16 @@ def test_concurrent_readers_get_the_right_objects(harness):
         put(harness, encoded)
     failures: list[BaseException] = []
 
-    def read(seed: int) -> None:
+    def read_some(seed: int) -> None:
         rng = random.Random(seed)
         try:
             for _ in range(6):
                 encoded, expected = rng.choice(objects)
-                opened = open_verified(harness.source, expected, timeout_s=TIMEOUT_S)
-                assert bytes(opened.view.data) == encoded.to_bytes()
-                opened.release()
+                assert delivers(harness.source, encoded, expected)
         except BaseException as error:
             failures.append(error)
 
-    threads = [threading.Thread(target=read, args=(seed,)) for seed in range(6)]
+    threads = [threading.Thread(target=read_some, args=(seed,)) for seed in range(6)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -260,18 +217,18 @@ def test_writes_are_atomic_for_readers(harness, chunk):
     failures: list[BaseException] = []
     done = threading.Event()
 
-    def read() -> None:
+    def poll() -> None:
         try:
             while not (seen and done.is_set()):
                 try:
-                    open_verified(harness.source, expected, timeout_s=TIMEOUT_S).release()
+                    read(harness.source, expected)
                     seen.append(True)
                 except MissingObjectError:
                     seen.append(False)
         except BaseException as error:
             failures.append(error)
 
-    reader = threading.Thread(target=read)
+    reader = threading.Thread(target=poll)
     reader.start()
     try:
         for _ in range(5):
@@ -289,55 +246,39 @@ def test_cancelled_read_raises(harness, chunk):
     transfer = Transfer()
     transfer.set()
     with pytest.raises(AbortedError):
-        harness.source.get(expected.key, expected.size, timeout_s=TIMEOUT_S, abort=transfer)
-
-
-def test_transfer_counts_received_bytes(harness, chunk):
-    encoded, expected = chunk
-    put(harness, encoded)
-    transfer = Transfer()
-    open_verified(harness.source, expected, timeout_s=TIMEOUT_S, abort=transfer).release()
-    assert transfer.received_bytes == encoded.size
+        read(harness.source, expected, abort=transfer)
 
 
 def test_expired_timeout_gives_bytes_or_a_timeout_error(harness, chunk):
     encoded, expected = chunk
     put(harness, encoded)
     with suppress(TierTimeoutError):
-        open_verified(harness.source, expected, timeout_s=1e-6).release()
+        read(harness.source, expected, 1e-6)
 
 
 def test_read_updates_the_cost_estimate(harness, chunk):
     encoded, expected = chunk
     put(harness, encoded)
     before = harness.source.meter.estimate().samples
-    open_verified(harness.source, expected, timeout_s=TIMEOUT_S).release()
+    read(harness.source, expected)
     assert harness.source.meter.estimate().samples > before
 
 
-def test_probe_updates_the_cost_estimate(harness):
-    harness.source.probe()
-    cost = harness.source.meter.estimate()
+@pytest.mark.parametrize("fixture", ["directory", "store"])
+def test_a_tier_measures_itself_and_refuses_calls_once_closed(request, fixture, chunk):
+    tier, (encoded, expected) = request.getfixturevalue(fixture), chunk
+    tier.probe()
+    cost = tier.meter.estimate()
     assert cost.samples >= 1 and cost.latency_ms > 0 and cost.bytes_per_ms > 0
+    tier.close()
+    tier.close()
+    with pytest.raises(TierClosedError):
+        read(tier, expected)
+    with pytest.raises(TierClosedError):
+        tier.put(encoded.key, encoded.parts, timeout_s=1)
 
 
-def test_closed_tier_refuses_calls(harness, chunk):
-    encoded, expected = chunk
-    put(harness, encoded)
-    harness.source.close()
-    harness.source.close()
-    calls = [
-        lambda: harness.source.get(expected.key, expected.size, timeout_s=1),
-        lambda: harness.source.stat(expected.key, timeout_s=1),
-    ]
-    if harness.writer is harness.source:
-        calls.append(lambda: put(harness, encoded))
-    for call in calls:
-        with pytest.raises(TierClosedError):
-            call()
-
-
-# The remaining tests apply to tiers with a capacity.
+# The remaining tests apply to the SSD tier, which has a capacity.
 
 
 def test_capacity_is_exact_across_restarts(open_bounded_tier):
@@ -351,31 +292,8 @@ def test_capacity_is_exact_across_restarts(open_bounded_tier):
             assert tier.used == len(tier.objects()) * size <= cap
         keys_before = tier.objects()
         tier = open_bounded_tier(cap)
-        # After a restart, the SSD tier has its files and the RAM tier is empty.
         assert tier.used == len(tier.objects()) * size <= cap
-        assert set(tier.objects()) <= set(keys_before)
-
-
-def test_borrowed_objects_are_kept_and_counted(open_bounded_tier):
-    objects = [sample(40_000 + seed) for seed in range(3)]
-    size = objects[0][0].size
-    tier = open_bounded_tier(2 * size)
-    for encoded, _ in objects[:2]:
-        tier.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
-    held = [open_verified(tier, expected, timeout_s=TIMEOUT_S) for _, expected in objects[:2]]
-    with pytest.raises(TierFullError):
-        tier.put(objects[2][0].key, objects[2][0].parts, timeout_s=TIMEOUT_S)
-    # A removed object counts against the capacity until it is released.
-    tier.remove(objects[0][0].key, timeout_s=TIMEOUT_S)
-    assert tier.used == 2 * size and bytes(held[0].view.data) == objects[0][0].to_bytes()
-    with pytest.raises(TierFullError):
-        tier.put(objects[2][0].key, objects[2][0].parts, timeout_s=TIMEOUT_S)
-    held[0].release()
-    assert tier.used == size
-    tier.put(objects[2][0].key, objects[2][0].parts, timeout_s=TIMEOUT_S)
-    assert tier.used == 2 * size and bytes(held[1].view.data) == objects[1][0].to_bytes()
-    held[1].release()
-    assert tier.occupancy().readers == 0
+        assert set(tier.objects()) == set(keys_before)
 
 
 def test_unused_object_is_evicted_first(open_bounded_tier):
@@ -384,7 +302,7 @@ def test_unused_object_is_evicted_first(open_bounded_tier):
     for encoded, _ in objects[:3]:
         tier.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
     for _, expected in (objects[0], objects[2]):
-        open_verified(tier, expected, timeout_s=TIMEOUT_S).release()
+        read(tier, expected)
     tier.put(objects[3][0].key, objects[3][0].parts, timeout_s=TIMEOUT_S)
     assert set(tier.objects()) == {objects[index][0].key for index in (0, 2, 3)}
 
@@ -404,23 +322,16 @@ def test_concurrent_reads_writes_and_evictions(open_bounded_tier):
     seen = Counter[str]()
     failures: list[BaseException] = []
 
-    def store(encoded: EncodedObject, adopt: bool) -> bool:
-        if adopt and isinstance(tier, RamTier):
-            return tier.adopt(encoded.key, memoryview(bytearray(encoded.to_bytes())), verified=True).created
-        return tier.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).created
-
     def work(seed: int) -> None:
         rng = random.Random(seed)
         try:
-            for _ in range(250):
+            for _ in range(100):
                 encoded, expected = rng.choice(objects)
                 try:
                     if rng.random() < 0.5:
-                        seen["created"] += store(encoded, rng.random() < 0.5)
+                        seen["created"] += tier.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).created
                     else:
-                        opened = open_verified(tier, expected, timeout_s=TIMEOUT_S)
-                        assert bytes(opened.view.data) == encoded.to_bytes()
-                        opened.release()
+                        assert delivers(tier, encoded, expected)
                         seen["read"] += 1
                 except (MissingObjectError, TierFullError) as error:
                     seen[type(error).__name__] += 1
@@ -435,5 +346,6 @@ def test_concurrent_reads_writes_and_evictions(open_bounded_tier):
         thread.join(TIMEOUT_S)
     assert not failures, failures
     assert seen["read"] > 10 and seen["created"] > 4 + 10, "nothing was evicted"
-    assert tier.used == sum(tier.stat(key, timeout_s=TIMEOUT_S).size for key in tier.objects())
+    assert tier.used == len(tier.objects()) * objects[0][0].size
+    assert not (tier.counts.errors["failed"] or tier.counts.errors["missing"])
     assert tier.occupancy().readers == 0

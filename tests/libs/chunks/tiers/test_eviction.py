@@ -6,6 +6,7 @@ import os
 import time
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -15,6 +16,7 @@ from segue.chunks.tiers.eviction import EvictionOrder
 from segue.chunks.tiers.ram import RamTier
 from segue.chunks.tiers.ssd import SsdTier
 from segue.continuation.keys import ObjectKey
+from tests.libs.chunks.memory import new_ram
 from tests.libs.chunks.samples import FINGERPRINT, GROUP
 
 QUIET, FLOOD, THIRD = range(3)
@@ -28,7 +30,16 @@ def key(tenant: int, number: int) -> ObjectKey:
 
 def write(tier: RamTier | SsdTier, tenant: int, numbers: range) -> None:
     for number in numbers:
-        tier.put(key(tenant, number), [memoryview(bytes(SIZE))], timeout_s=60)
+        if isinstance(tier, SsdTier):
+            tier.put(key(tenant, number), [memoryview(bytes(SIZE))], timeout_s=60)
+        else:
+            with tier.allocate(SIZE, timeout_s=0) as allocation:
+                allocation.commit(key(tenant, number), SimpleNamespace(data=allocation.data)).release()
+
+
+def use(tier: RamTier | SsdTier, stored: ObjectKey) -> None:
+    with tier.open(stored) if isinstance(tier, SsdTier) else tier.borrow(stored):
+        pass
 
 
 def held(tier: RamTier | SsdTier) -> dict[int, int]:
@@ -43,7 +54,7 @@ def evict(order: EvictionOrder) -> ObjectKey | None:
 
 @pytest.fixture(params=["ram", "ssd"])
 def tier(request: pytest.FixtureRequest, tmp_path: Path):
-    tier = RamTier(SLOTS * SIZE) if request.param == "ram" else SsdTier(tmp_path, cap=SLOTS * SIZE)
+    tier = new_ram(SLOTS * SIZE) if request.param == "ram" else SsdTier(tmp_path, cap=SLOTS * SIZE)
     yield tier
     tier.close()
 
@@ -53,7 +64,7 @@ def test_a_flood_evicts_only_its_own_objects_even_if_it_reads_them(tier) -> None
     for number in range(3 * SLOTS):
         write(tier, FLOOD, range(number, number + 1))
         for _ in range(5):
-            tier.get(key(FLOOD, number), SIZE, timeout_s=60).release()
+            use(tier, key(FLOOD, number))
     assert held(tier) == {QUIET: 3, FLOOD: SLOTS - 3}
 
 
@@ -73,7 +84,7 @@ def test_shares_and_idle_times_survive_a_restart(tmp_path: Path) -> None:
     for stored in tier.objects():
         os.utime(tmp_path / stored.text, (last_week, last_week))
     for number in range(2):
-        tier.get(key(QUIET, number), SIZE, timeout_s=60).release()
+        use(tier, key(QUIET, number))
     write(tier, FLOOD, range(SLOTS - 4))
     tier.close()
 

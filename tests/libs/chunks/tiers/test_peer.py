@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
+from queue import SimpleQueue
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -21,15 +26,17 @@ from segue.chunks.errors import (
     TierTimeoutError,
     UnreachableError,
 )
-from segue.chunks.tiers.base import Transfer
-from segue.chunks.tiers.peer import PIECE_BYTES, PeerClient
-from segue.chunks.tiers.ram import RamTier
+from segue.chunks.tiers import peer
+from segue.chunks.tiers.base import ANY_CONTENT, Transfer
+from segue.chunks.tiers.peer_pieces import PIECE_BYTES, decode_piece, encode_piece
 from segue.chunks.tiers.ssd import SsdTier
-from segue.chunks.verification import open_verified
 from segue.continuation.layout import LayerGroup
 from segue.contracts.v1 import worker_pb2 as pb
 from segue.contracts.v1 import worker_pb2_grpc
-from tests.libs.chunks.background import TIMEOUT_S, FaultyLink, wait_until
+from segue_worker.kv_transfer.metrics import PeerServerCounts
+from segue_worker.kv_transfer.tiers.peer_server import PeerServer
+from tests.libs.chunks.background import NEVER_S, TIMEOUT_S, FaultyLink, wait_until
+from tests.libs.chunks.memory import commit, delivers, new_ram, read
 from tests.libs.chunks.peers import EPOCH, ServedPeer
 from tests.libs.chunks.samples import sample
 from tests.support.fault_proxy import Direction
@@ -53,7 +60,7 @@ def link(served: ServedPeer) -> Iterator[FaultyLink]:
     link.close()
 
 
-def test_object_is_sent_in_pieces_of_at_most_1_mib(served: ServedPeer, large) -> None:
+def test_a_generated_client_receives_pieces_of_at_most_1_mib(served: ServedPeer, large) -> None:
     encoded, expected = large
     key = expected.key
 
@@ -69,49 +76,57 @@ def test_object_is_sent_in_pieces_of_at_most_1_mib(served: ServedPeer, large) ->
     pieces = served.client_loop.run(fetch_pieces())
     assert len(pieces) == 4 and max(len(piece.data) for piece in pieces) == PIECE_BYTES
     assert b"".join(piece.data for piece in pieces) == encoded.to_bytes()
-    opened = open_verified(served.peer, expected, timeout_s=TIMEOUT_S)
-    assert bytes(opened.view.data) == encoded.to_bytes()
-    assert (
-        served.client.counts.transferred_bytes["read"]
-        == encoded.size
-        == served.chunks.counts.served_bytes - encoded.size
-    )
-    opened.release()
+    assert {(piece.size, piece.content_id) for piece in pieces} == {(encoded.size, key.content_id)}
+    assert delivers(served.peer, encoded, replace(expected, content=ANY_CONTENT))
+    assert served.client.counts.transferred_bytes["read"] == encoded.size
+    assert served.chunks.counts.served_bytes == served.directory.counts.transferred_bytes["read"] == 2 * encoded.size
+
+
+@pytest.mark.parametrize("length", [0, 1, 127, 128, 16_384, PIECE_BYTES])
+@pytest.mark.parametrize("offset", [0, 1 << 33])
+def test_pieces_are_compatible_with_protobuf(length: int, offset: int) -> None:
+    message = pb.FetchChunkResponse(offset=offset, data=b"x" * length, size=7, content_id="ab")
+    encoded = encode_piece(memoryview(message.data), offset, 7, "ab")
+    assert pb.FetchChunkResponse.FromString(encoded) == message
+    for response in (encoded, message.SerializeToString()):
+        piece, data = decode_piece(response)
+        assert (piece.offset, piece.size, piece.content_id, data == message.data) == (offset, 7, "ab", True)
+    assert decode_piece(encoded)[1].obj is encoded
 
 
 def test_stale_epoch_is_refused(served: ServedPeer, large) -> None:
     stale = served.connect(served.server.target, EPOCH - 1)
     with pytest.raises(StaleEpochError, match=str(EPOCH)):
-        open_verified(stale, large[1], timeout_s=TIMEOUT_S)
+        read(stale, large[1])
     with pytest.raises(StaleEpochError):
-        stale.stat(large[1].key, timeout_s=TIMEOUT_S)
+        served.probe(stale)
     assert served.client.counts.errors["stale_epoch"] == 2 and served.chunks.counts.served_bytes == 0
 
 
 def test_restarted_peer_requires_its_new_epoch(served: ServedPeer, large) -> None:
-    open_verified(served.peer, large[1], timeout_s=TIMEOUT_S).release()
+    read(served.peer, large[1])
     served.servicer.epoch = EPOCH + 1
     with pytest.raises(StaleEpochError):
-        open_verified(served.peer, large[1], timeout_s=TIMEOUT_S)
-    open_verified(served.connect(served.server.target, EPOCH + 1), large[1], timeout_s=TIMEOUT_S).release()
+        read(served.peer, large[1])
+    read(served.connect(served.server.target, EPOCH + 1), large[1])
 
 
 def test_channels_are_reused(served: ServedPeer, large) -> None:
     for _ in range(3):
-        open_verified(served.connect(served.server.target), large[1], timeout_s=TIMEOUT_S).release()
-        served.peer.stat(large[1].key, timeout_s=TIMEOUT_S)
+        read(served.connect(served.server.target), large[1])
+        served.probe(served.peer)
     assert served.dialed == [served.server.target]
 
 
 def test_peer_serves_from_ram(directory: SsdTier) -> None:
-    memory = RamTier(1 << 24)
+    memory = new_ram()
     served = ServedPeer(directory, memory)
     encoded, expected = sample(time.monotonic_ns(), group=LARGE)
     try:
         with pytest.raises(MissingObjectError):
-            open_verified(served.peer, expected, timeout_s=TIMEOUT_S)
-        memory.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
-        open_verified(served.peer, expected, timeout_s=TIMEOUT_S).release()
+            read(served.peer, expected)
+        commit(memory, encoded).release()
+        read(served.peer, expected)
         assert (
             memory.counts.transferred_bytes["read"] == encoded.size and directory.counts.transferred_bytes["read"] == 0
         )
@@ -121,150 +136,86 @@ def test_peer_serves_from_ram(directory: SsdTier) -> None:
         served.close()
 
 
-@pytest.mark.parametrize("medium", ["memory", "directory"])
-def test_removal_during_a_send_does_not_corrupt_it(directory: SsdTier, medium: str) -> None:
-    memory = RamTier(1 << 22)
-    served = ServedPeer(directory if medium == "directory" else None, memory if medium == "memory" else None)
-    tier = directory if medium == "directory" else memory
-    encoded, expected = sample(time.monotonic_ns(), group=LARGE)
-    other, _ = sample(time.monotonic_ns() + 1, group=LARGE)
-    tier.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
-    key = expected.key
-    request = pb.FetchChunkRequest(
-        fingerprint=key.fingerprint, owner=key.owner, hash=key.hash, group=key.group, content_id=key.content_id
-    )
+def test_many_reads_share_few_streams(directory: SsdTier, large) -> None:
+    with closing(ServedPeer(directory, streams=2)) as served, ThreadPoolExecutor(8) as executor:
+        assert all(executor.map(lambda _: delivers(served.peer, *large), range(8)))
 
-    async def read() -> bytes:
-        pieces = served.chunks.stream(request)
-        data = [(await anext(pieces)).data]
-        tier.remove(key, timeout_s=TIMEOUT_S)
+
+def test_a_peer_that_stays_busy_refuses(served: ServedPeer, large) -> None:
+    served.servicer.chunks = PeerServer([served.directory], PeerServerCounts(), max_streams=0)
+    with pytest.raises(BusyPeerError):
+        read(served.peer, large[1])
+    assert served.client.counts.errors["busy"] == 1
+
+
+class ScriptedChunks:
+    """Replaces the server's chunk source and sends the given pieces. At a None, it waits for `resume`."""
+
+    def __init__(self, pieces: list[pb.FetchChunkResponse | bytes | None]) -> None:
+        self.pieces = pieces
+        self.resume, self.ended = threading.Event(), threading.Event()
+
+    async def stream(self, request):
         try:
-            tier.put(other.key, other.parts, timeout_s=TIMEOUT_S)
-        except TierError:
-            assert medium == "memory"  # The borrowed object still occupies the space.
-        data += [piece.data async for piece in pieces]
-        return b"".join(data)
-
-    try:
-        assert served.server_loop.run(read()) == encoded.to_bytes()
-        assert tier.occupancy().readers == 0
-        tier.put(other.key, other.parts, timeout_s=TIMEOUT_S)
-    finally:
-        served.close()
-
-
-def test_server_limits_concurrent_streams(directory: SsdTier, large) -> None:
-    served = ServedPeer(directory, streams=1)
-    key = large[1].key
-    request = pb.FetchChunkRequest(
-        fingerprint=key.fingerprint, owner=key.owner, hash=key.hash, group=key.group, content_id=key.content_id
-    )
-    try:
-        pieces = served.chunks.stream(request)
-
-        async def first() -> int:
-            return len((await anext(pieces)).data)
-
-        assert served.server_loop.run(first()) == PIECE_BYTES
-        assert served.chunks.counts.streams == 1
-        with pytest.raises(BusyPeerError):
-            open_verified(served.peer, large[1], timeout_s=TIMEOUT_S)
-        served.server_loop.run(pieces.aclose())
-        assert served.chunks.counts.streams == 0
-        open_verified(served.peer, large[1], timeout_s=TIMEOUT_S).release()
-        counts = served.chunks.counts
-        wait_until(lambda: counts.streams == 0)
-        assert counts.served_bytes == large[0].size and served.client.counts.errors["busy"] == 1
-    finally:
-        served.close()
-
-
-def count_receiving(client: PeerClient) -> list[int]:
-    """Return a list that gets the number of running downloads whenever one starts or ends."""
-    history, receive = [0], client._receive
-
-    async def counted(*args):
-        history.append(history[-1] + 1)
-        try:
-            return await receive(*args)
+            for piece in self.pieces:
+                while piece is None and not self.resume.is_set():  # noqa: ASYNC110 - another thread sets it
+                    await asyncio.sleep(0.002)
+                if piece is not None:
+                    yield piece
         finally:
-            history.append(history[-1] - 1)
-
-    client._receive = counted
-    return history
+            self.ended.set()
 
 
-def test_client_limits_concurrent_calls(directory: SsdTier, large) -> None:
-    served = ServedPeer(directory, calls=2)
-    receiving = count_receiving(served.client)
-    try:
-        threads = [
-            threading.Thread(target=lambda: open_verified(served.peer, large[1], timeout_s=TIMEOUT_S).release())
-            for _ in range(8)
-        ]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        assert max(receiving) <= 2 and served.client.counts.transfers["read"] == 8
-        assert receiving[-1] == served.client._gate.used == 0
-    finally:
-        served.close()
+def test_only_the_reading_thread_writes_and_cancelling_frees_the_server(served: ServedPeer, large) -> None:
+    key, buffer = large[1].key, memoryview(bytearray(large[0].size))
+    first, second = (encode_piece(memoryview(b"x"), offset, buffer.nbytes, key.content_id) for offset in (0, 1))
+    served.servicer.chunks = chunks = ScriptedChunks([first, second, None])
+    transfer, arrivals = Transfer(), []
+    check = served.peer._check_piece
 
-
-def test_cancellation_frees_client_and_server(served: ServedPeer, link: FaultyLink, large) -> None:
-    slow = served.connect(link.proxy.address)
-    slow.probe(TIMEOUT_S)  # Connect first, or the connect timeout could end the read.
-    link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
-    transfer = Transfer()
-    with ThreadPoolExecutor(1) as executor:
-        read = executor.submit(open_verified, slow, large[1], timeout_s=TIMEOUT_S, abort=transfer)
-        wait_until(lambda: served.client._gate.used == large[0].size)
+    def cancel_once_the_next_piece_has_arrived(*args):
+        wait_until(lambda: arrivals[0].qsize())
         transfer.set()
-        assert isinstance(read.exception(), AbortedError)
-    wait_until(lambda: served.client._gate.used == 0)
-    link.apply(lambda proxy: proxy.heal())
-    link.apply(lambda proxy: proxy.reset())
-    wait_until(lambda: served.chunks.counts.streams == 0)
-    assert served.directory.occupancy().readers == 0
+        return check(*args)
+
+    with (
+        patch.object(peer, "SimpleQueue", lambda: arrivals.append(SimpleQueue()) or arrivals[0]),
+        patch.object(served.peer, "_check_piece", cancel_once_the_next_piece_has_arrived),
+        pytest.raises(AbortedError),
+    ):
+        served.peer.read_into(key, buffer, timeout_s=NEVER_S, abort=transfer)
+    assert chunks.ended.wait(TIMEOUT_S) and bytes(buffer[:2]) == b"x\0"
 
 
-def test_unresponsive_peer_times_out(served: ServedPeer, link: FaultyLink, large) -> None:
-    served.connect(link.proxy.address).probe(TIMEOUT_S)
-    link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
-    with pytest.raises(TierTimeoutError):
-        open_verified(served.connect(link.proxy.address), large[1], timeout_s=0.3)
-    assert served.client.counts.errors["timeout"] == 1
+@pytest.mark.parametrize(("silence_s", "timeout_s"), [(0.1, NEVER_S), (NEVER_S, 0.1)])
+def test_a_silent_peer_times_out(directory: SsdTier, large, silence_s: float, timeout_s: float) -> None:
+    with closing(ServedPeer(directory, silence_s=silence_s)) as served:
+        served.servicer.chunks = ScriptedChunks([None])
+        with pytest.raises(TierTimeoutError):
+            read(served.peer, large[1], timeout_s)
+        assert served.client.counts.errors["timeout"] == 1
+
+
+def test_a_report_of_corruption_does_not_drop_an_intact_file(served: ServedPeer, large) -> None:
+    with patch.object(served.directory, "verify", wraps=served.directory.verify) as verify:
+        served.peer.reject(large[1].key, SizeMismatchError("damaged in transit"))
+        wait_until(lambda: verify.called and not served.chunks.counts.streams)
+    assert served.chunks.counts.served_bytes == 0 and delivers(served.peer, *large)
 
 
 def test_reset_in_the_middle_of_a_body(served: ServedPeer, link: FaultyLink, large) -> None:
     cut = served.connect(link.proxy.address)
     link.apply(lambda proxy: proxy.cut_after(1_500_000, DOWN))
-    transfer = Transfer()
     with pytest.raises(UnreachableError):
-        open_verified(cut, large[1], timeout_s=TIMEOUT_S, abort=transfer)
-    assert transfer.received_bytes < large[0].size
+        read(cut, large[1])
     link.apply(lambda proxy: proxy.heal())
-    opened = open_verified(cut, large[1], timeout_s=TIMEOUT_S)
-    assert bytes(opened.view.data) == large[0].to_bytes()
-    opened.release()
+    assert delivers(cut, *large)
 
 
 def test_connection_refused(served: ServedPeer, large) -> None:
     with pytest.raises(TierError):
-        open_verified(served.connect("127.0.0.1:9"), large[1], timeout_s=TIMEOUT_S)
+        read(served.connect("127.0.0.1:9"), large[1])
     assert served.client.counts.errors["failed"] + served.client.counts.errors["timeout"] == 1
-
-
-class ScriptedChunks:
-    """Replaces the server's chunk source and sends the given pieces."""
-
-    def __init__(self, pieces: list[pb.FetchChunkResponse]) -> None:
-        self.pieces = pieces
-
-    async def stream(self, request):
-        for piece in self.pieces:
-            yield piece
 
 
 @pytest.mark.parametrize(
@@ -276,34 +227,42 @@ class ScriptedChunks:
         ("too much", ServerFailedError),
         ("too little", UnreachableError),
         ("empty pieces", ServerFailedError),
+        ("no content id", ServerFailedError),
+        ("malformed content id", ServerFailedError),
+        ("changing content id", ServerFailedError),
+        ("no protobuf", ServerFailedError),
     ],
 )
 def test_malformed_response_is_rejected(served: ServedPeer, large, fault: str, error: type[TierError]) -> None:
     data, size = large[0].to_bytes(), large[0].size
 
-    def piece(offset: int, end: int) -> pb.FetchChunkResponse:
-        return pb.FetchChunkResponse(offset=offset, data=data[offset:end], size=size)
+    def piece(offset: int, end: int, content_id: str = large[0].content_id) -> pb.FetchChunkResponse:
+        return pb.FetchChunkResponse(offset=offset, data=data[offset:end], size=size, content_id=content_id)
 
     served.servicer.chunks = ScriptedChunks(
         {
-            "wrong size": [pb.FetchChunkResponse(offset=0, data=data[:10], size=size + 1)],
+            "wrong size": [encode_piece(memoryview(data[:10]), 0, size + 1, large[0].content_id)],
             "gap": [piece(0, PIECE_BYTES), piece(2 * PIECE_BYTES, 3 * PIECE_BYTES)],
             "oversized piece": [piece(0, PIECE_BYTES + 1)],
             "too much": [
                 piece(0, PIECE_BYTES), piece(PIECE_BYTES, 2 * PIECE_BYTES), piece(2 * PIECE_BYTES, 3 * PIECE_BYTES),
-                pb.FetchChunkResponse(offset=3 * PIECE_BYTES, data=bytes(PIECE_BYTES), size=size),
+                encode_piece(memoryview(bytes(PIECE_BYTES)), 3 * PIECE_BYTES, size, large[0].content_id),
             ],
             "too little": [piece(0, PIECE_BYTES)],
             "empty pieces": [piece(0, 0), piece(0, 0)],
+            "no content id": [piece(0, 10, "")],
+            "malformed content id": [piece(0, 10, "../" * 21 + "x")],
+            "changing content id": [piece(0, 10), piece(10, 20, "12" * 32)],
+            "no protobuf": [b"\x12\xff\x7fshort"],
         }[fault]
     )  # fmt: skip
     with pytest.raises(error):
-        open_verified(served.peer, large[1], timeout_s=TIMEOUT_S)
+        read(served.peer, replace(large[1], content=ANY_CONTENT))
 
 
 def test_least_recently_used_channel_is_closed(served: ServedPeer, link: FaultyLink, monkeypatch) -> None:
     monkeypatch.setattr("segue.chunks.tiers.peer._MAX_CONNECTIONS", 1)
     addresses = [served.server.target, link.proxy.address, served.server.target]
     for address in addresses:
-        served.connect(address).probe(TIMEOUT_S)
+        served.probe(served.connect(address))
     assert served.dialed == addresses

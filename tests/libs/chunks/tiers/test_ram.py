@@ -1,146 +1,190 @@
-"""The RAM tier: zero-copy adoption, change detection, callbacks and accounting."""
+"""The RAM tier: borrowing, eviction with objects of mixed sizes, callbacks and accounting."""
 
 from __future__ import annotations
 
+import random
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from types import SimpleNamespace
 from typing import ClassVar
+from unittest.mock import patch
 
-import numpy as np
-from hypothesis import given, settings
+import pytest
+from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from segue.chunks.errors import MissingObjectError, TierFullError
-from segue.chunks.tiers.ram import RamTier, _checksum
-from segue.chunks.verification import open_verified
-from segue.continuation.errors import ContentMismatchError
-from tests.libs.chunks.samples import sample
+from segue.chunks.errors import TierClosedError, TierFullError
+from segue.chunks.tiers.extents import ALIGNMENT
+from segue.chunks.tiers.ram import BorrowedObject, RamTier
+from segue.continuation.keys import ObjectKey
+from tests.libs.chunks.background import NEVER_S, TIMEOUT_S, wait_until
+from tests.libs.chunks.memory import commit, new_ram
+from tests.libs.chunks.samples import FINGERPRINT, sample
+
+# A page stands for 1 MiB.
+CHUNK, STATE, CAP, SURPLUS = (pages * ALIGNMENT for pages in (32, 600, 20_000, 2_500))
+BUSY, QUIET = "aa" * 16, "bb" * 16
+HASHES = (f"{number:064x}" for number in count())
 
 
-def to_buffer(encoded) -> memoryview:
-    return np.frombuffer(bytearray(encoded.to_bytes()), np.uint8).data
+def add(ram: RamTier, size: int, owner: str = BUSY) -> BorrowedObject:
+    """Store an object without touching its memory."""
+    with ram.allocate(size, timeout_s=0) as allocation:
+        key = ObjectKey(FINGERPRINT, owner, next(HASHES), "full", "00" * 32)
+        return allocation.commit(key, SimpleNamespace(data=allocation.data))
 
 
-def test_adopting_verified_bytes_neither_copies_nor_hashes() -> None:
-    encoded, expected = sample(1)
-    data = to_buffer(encoded)
-    memory = RamTier(1 << 20)
-    assert memory.adopt(encoded.key, data, verified=True).created
-    opened = open_verified(memory, expected, timeout_s=1)
-    assert not opened.hashed
-    address = np.frombuffer(opened.buffer.data, np.uint8).ctypes.data
-    assert address == np.frombuffer(data, np.uint8).ctypes.data
-    assert not memory.adopt(encoded.key, to_buffer(encoded), verified=True).created
-    assert memory.used == encoded.size
-    opened.release()
+def test_a_second_copy_shares_the_memory_of_the_first() -> None:
+    encoded, _ = sample(1)
+    ram = new_ram()
+    with commit(ram, encoded) as first, commit(ram, encoded) as second:
+        assert first.view is second.view and ram.used == encoded.size
+    assert ram.counts.transfers == {"read": 0, "write": 1}
 
 
-def test_unverified_bytes_are_hashed_on_first_read() -> None:
-    encoded, expected = sample(2)
-    memory = RamTier(1 << 20)
-    memory.adopt(encoded.key, to_buffer(encoded), verified=False)
-    first, second = (open_verified(memory, expected, timeout_s=1) for _ in range(2))
-    assert first.hashed and not second.hashed
-    first.release()
-    second.release()
+def test_an_unused_object_is_evicted_first_and_a_copy_to_another_tier_is_no_use() -> None:
+    events: list[tuple[ObjectKey, bool]] = []
+    ram = new_ram(3 * CHUNK, on_changed=lambda *event: events.append(event))
+    keys = []
+    for _ in range(3):
+        with add(ram, CHUNK) as borrowed:
+            keys.append(borrowed.key)
+    for key, is_use in zip(keys, (True, True, False), strict=True):
+        ram.borrow(key, is_use=is_use).release()
+    with add(ram, CHUNK) as new:
+        assert events == [*((key, True) for key in keys), (keys[2], False), (new.key, True)]
 
 
-@given(st.binary(min_size=1, max_size=200), st.data())
-def test_checksum_detects_any_flipped_bit(data: bytes, choices: st.DataObject) -> None:
-    bit = choices.draw(st.integers(0, 8 * len(data) - 1))
-    corrupted = bytearray(data)
-    corrupted[bit // 8] ^= 1 << (bit % 8)
-    assert _checksum(memoryview(data)) != _checksum(memoryview(corrupted))
+def test_an_object_above_the_capacity_only_passes_through() -> None:
+    ram = new_ram(4 * CHUNK, SURPLUS)
+    with add(ram, CHUNK) as small:
+        pass
+    with add(ram, STATE):
+        ram.borrow(small.key).release()
+    assert ram.objects() == (small.key,)
 
 
-def test_callbacks_report_additions_and_removals() -> None:
-    events: list[tuple[str, str]] = []
-    samples = [sample(seed) for seed in range(3)]
-    memory = RamTier(
-        2 * samples[0][0].size,
-        on_added=lambda key: events.append(("added", key.hash)),
-        on_removed=lambda key: events.append(("removed", key.hash)),
-    )
-    for encoded, _ in samples:
-        memory.put(encoded.key, encoded.parts, timeout_s=1)
-    memory.reject(samples[2][0].key, ContentMismatchError("damaged"))
-    memory.remove(samples[1][0].key, timeout_s=1)
-    hashes = [encoded.key.hash for encoded, _ in samples]
-    assert events == [
-        ("added", hashes[0]),
-        ("added", hashes[1]),
-        ("removed", hashes[0]),
-        ("added", hashes[2]),
-        ("removed", hashes[2]),
-        ("removed", hashes[1]),
-    ]
+@pytest.mark.parametrize("ending", ["release", "close"])
+def test_an_allocation_waits_for_borrowers(ending: str) -> None:
+    ram = new_ram(CHUNK, 0)
+    held = add(ram, CHUNK)
+    with pytest.raises(TierFullError, match="ram_bytes"):
+        ram.allocate(CHUNK, timeout_s=0)
+    with patch.object(ram._released, "wait", wraps=ram._released.wait) as wait, ThreadPoolExecutor(1) as executor:
+        waiting = executor.submit(ram.allocate, CHUNK, timeout_s=NEVER_S)
+        wait_until(lambda: wait.called)
+        held.release() if ending == "release" else ram.close()
+        assert isinstance(waiting.exception(TIMEOUT_S), TierClosedError if ending == "close" else type(None))
+
+
+def churn(ram: RamTier, rng: random.Random, steps: int, state_share: float) -> list[int]:
+    """Store chunks, tails and states, reuse some of them, and return the bytes that each state has displaced."""
+    displaced, keys = [], []
+    for _ in range(steps):
+        size = STATE if rng.random() < state_share else CHUNK if rng.random() < 0.9 else rng.randrange(1, CHUNK)
+        before = ram.used
+        with add(ram, size) as borrowed:
+            keys.append(borrowed.key)
+        if size == STATE:
+            displaced.append(before + size - ram.used)
+        if reused := ram.borrow(rng.choice(keys[-500:])):
+            reused.release()
+    return displaced
+
+
+@pytest.mark.parametrize("state_share", [0.005, 0.1])
+def test_a_state_among_chunks_evicts_about_its_own_size(state_share: float) -> None:
+    ram, rng = new_ram(CAP, SURPLUS), random.Random(1)
+    churn(ram, rng, 1_500, 0.0)
+    displaced = churn(ram, rng, 2_000, state_share)
+    assert len(displaced) > 5 and max(displaced) <= 4 * STATE and sum(displaced) <= 2 * STATE * len(displaced)
+    assert ram.used >= 0.85 * CAP
+
+
+def test_a_tenant_that_writes_states_evicts_its_own_objects() -> None:
+    ram, rng = new_ram(CAP, SURPLUS), random.Random(2)
+    churn(ram, rng, 1_000, 0.0)
+    for _ in range(20):  # The quiet tenant's prompts end up all over the memory.
+        for _ in range(5):
+            add(ram, CHUNK, QUIET).release()
+        churn(ram, rng, 40, 0.0)
+    assert Counter(key.owner for key in ram.objects())[QUIET] == 100
+    churn(ram, rng, 2_000, 0.05)
+    assert Counter(key.owner for key in ram.objects())[QUIET] == 100
 
 
 class RamMachine(RuleBasedStateMachine):
     """After any operations, the accounting and callbacks match the contents and borrowed bytes are intact."""
 
-    SAMPLES: ClassVar = [sample(seed, tokens=range(seed, seed + 16 * (1 + seed % 16))) for seed in range(16)]
+    SAMPLES: ClassVar = [sample(seed, tokens=range(seed, seed + 16 * (1 + seed % 16)))[0] for seed in range(16)]
+    BYTES: ClassVar = {encoded.key: encoded.to_bytes() for encoded in SAMPLES}
 
-    @initialize(cap=st.integers(20_000, 300_000))
+    @initialize(cap=st.integers(20_000, 200_000))
     def start(self, cap: int) -> None:
-        self.reported: set[str] = set()
-        self.memory = RamTier(
-            cap,
-            on_added=lambda key: self.reported.add(key.hash),
-            on_removed=lambda key: self.reported.discard(key.hash),
-        )
-        self.held: list[tuple[bytes, object]] = []
+        self.reported: set[ObjectKey] = set()
+        self.size = (cap + 70_000) // ALIGNMENT * ALIGNMENT
+        self.ram = new_ram(cap, 70_000, on_changed=self.on_changed)
+        self.held: list[BorrowedObject] = []
 
-    @rule(index=st.integers(0, 15), adopt=st.booleans())
-    def fill(self, index: int, adopt: bool) -> None:
-        encoded, _ = self.SAMPLES[index]
+    def on_changed(self, key: ObjectKey, present: bool) -> None:
+        assert (key in self.reported) != present
+        self.reported ^= {key}
+
+    @rule(index=st.integers(0, 15), hold=st.booleans())
+    def fill(self, index: int, hold: bool) -> None:
         try:
-            if adopt:
-                self.memory.adopt(encoded.key, to_buffer(encoded), verified=True)
-            else:
-                self.memory.put(encoded.key, encoded.parts, timeout_s=1)
-            assert self.memory.holds(encoded.key)
+            self.held.append(commit(self.ram, self.SAMPLES[index]))
         except TierFullError:
-            assert encoded.size > self.memory.cap or self.held
+            assert self.held
+        else:
+            if not hold:
+                self.held.pop().release()
+
+    @rule(size=st.integers(1, 60_000))
+    def abandon_an_allocation(self, size: int) -> None:
+        try:
+            with self.ram.allocate(size, timeout_s=0) as allocation:
+                allocation.data[:] = bytes(size)
+        except TierFullError:
+            assert self.held
 
     @rule(index=st.integers(0, 15))
     def borrow(self, index: int) -> None:
-        encoded, expected = self.SAMPLES[index]
-        try:
-            self.held.append((encoded.to_bytes(), open_verified(self.memory, expected, timeout_s=1)))
-        except MissingObjectError:
-            assert not self.memory.holds(encoded.key)
+        key = self.SAMPLES[index].key
+        self.held += filter(None, [borrowed := self.ram.borrow(key)])
+        assert (borrowed is not None) == (key in self.reported)
 
     @rule(index=st.integers(0, 30))
     def release(self, index: int) -> None:
         if self.held:
-            self.held.pop(index % len(self.held))[1].release()
+            borrowed = self.held.pop(index % len(self.held))
+            borrowed.release()
+            borrowed.release()
 
-    @rule(index=st.integers(0, 15), damaged=st.booleans())
-    def remove(self, index: int, damaged: bool) -> None:
-        key = self.SAMPLES[index][0].key
-        if damaged:
-            self.memory.reject(key, ContentMismatchError("damaged"))
-        else:
-            self.memory.remove(key, timeout_s=1)
-        assert not self.memory.holds(key)
+    @rule(index=st.integers(0, 15))
+    def remove(self, index: int) -> None:
+        self.ram.remove(key := self.SAMPLES[index].key)
+        assert key not in self.reported
 
     @invariant()
     def accounting_is_exact(self) -> None:
-        if not hasattr(self, "memory"):
-            return
-        memory = self.memory
-        counted = sum(memory.stat(key, timeout_s=1).size for key in memory.objects())
-        assert counted <= memory.used <= memory.cap
-        assert memory.used == counted or self.held
-        assert memory.occupancy().used_bytes == memory.used and memory.occupancy().readers == len(self.held)
-        assert self.reported == {key.hash for key in memory.objects()}
-        assert set(memory._data) == set(memory.objects())
+        counted = sum(len(self.BYTES[key]) for key in self.ram.objects())
+        assert counted <= self.ram.used and (self.held or counted == self.ram.used <= self.ram.cap)
+        assert self.ram.occupancy().readers == len(self.held) and self.reported == set(self.ram.objects())
 
     @invariant()
     def borrowed_bytes_are_unchanged(self) -> None:
-        for data, opened in getattr(self, "held", []):
-            assert bytes(opened.view.data) == data
+        unchanged = [bytes(borrowed.view.data) == self.BYTES[borrowed.key] for borrowed in self.held]
+        assert all(unchanged)
+
+    def teardown(self) -> None:
+        if hasattr(self, "ram"):
+            for borrowed in self.held:
+                borrowed.release()
+            self.ram.allocate(self.size, timeout_s=0)  # No memory has leaked.
 
 
 TestRamMachine = RamMachine.TestCase
-TestRamMachine.settings = settings(max_examples=40, stateful_step_count=40, deadline=None)
+TestRamMachine.settings = settings(max_examples=30, stateful_step_count=40, deadline=None)

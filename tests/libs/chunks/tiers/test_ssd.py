@@ -11,21 +11,31 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import ClassVar
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from segue.chunks.errors import DirectoryInUseError, MissingObjectError, TierError, TierFullError
+from segue.chunks.errors import (
+    DirectoryError,
+    DirectoryInUseError,
+    MissingObjectError,
+    SizeMismatchError,
+    TierFullError,
+)
 from segue.chunks.tiers import ssd_files
+from segue.chunks.tiers.direct_io import DirectFile
 from segue.chunks.tiers.ssd import SsdTier
-from segue.chunks.verification import open_verified
-from segue.continuation.errors import ContentMismatchError, ObjectError
+from segue.continuation.errors import ContentMismatchError
 from segue.continuation.keys import ObjectKey
 from segue.continuation.objects import open_by_key
+from tests.libs.chunks.memory import read
 from tests.libs.chunks.samples import FINGERPRINT, OWNER, sample
 from tests.support.paths import REPO_ROOT
 
@@ -36,6 +46,10 @@ def files(root: Path) -> list[Path]:
 
 def bytes_on_disk(root: Path) -> int:
     return sum(path.stat().st_size for path in files(root))
+
+
+def on_removal(keys: list[ObjectKey]) -> Callable[[ObjectKey, bool], object]:
+    return lambda key, present: present or keys.append(key)
 
 
 def test_restart_indexes_objects_and_discards_other_files(tmp_path: Path) -> None:
@@ -53,7 +67,7 @@ def test_restart_indexes_objects_and_discards_other_files(tmp_path: Path) -> Non
     assert second.used == bytes_on_disk(root) == sum(encoded.size for encoded, _ in samples)
     assert not list((root / "tmp").iterdir())
     for _, expected in samples:
-        open_verified(second, expected, timeout_s=5).release()
+        read(second, expected)
     second.close()
 
 
@@ -64,7 +78,7 @@ def test_restart_with_a_smaller_capacity_evicts(tmp_path: Path) -> None:
         first.put(encoded.key, encoded.parts, timeout_s=5)
     first.close()
     removed_keys: list[ObjectKey] = []
-    second = SsdTier(tmp_path, cap=2 * samples[0].size, on_removed=removed_keys.append)
+    second = SsdTier(tmp_path, cap=2 * samples[0].size, on_changed=on_removal(removed_keys))
     assert second.used == bytes_on_disk(tmp_path) == 2 * samples[0].size
     assert len(removed_keys) == 4 and not set(removed_keys) & set(second.objects())
     second.close()
@@ -80,7 +94,7 @@ def test_one_process_per_directory(tmp_path: Path) -> None:
 
 def test_corrupt_file_is_set_aside_and_reported(tmp_path: Path) -> None:
     removed_keys: list[ObjectKey] = []
-    directory = SsdTier(tmp_path, cap=1 << 30, on_removed=removed_keys.append)
+    directory = SsdTier(tmp_path, cap=1 << 30, on_changed=on_removal(removed_keys))
     encoded, expected = sample(1)
     directory.put(encoded.key, encoded.parts, timeout_s=5)
     path = tmp_path / encoded.key.text
@@ -88,7 +102,7 @@ def test_corrupt_file_is_set_aside_and_reported(tmp_path: Path) -> None:
     data[-1] ^= 1
     path.write_bytes(data)
     with pytest.raises(ContentMismatchError):
-        open_verified(directory, expected, timeout_s=5)
+        read(directory, expected)
     assert (
         removed_keys == [encoded.key]
         and directory.counts.errors["corrupt"] == 1
@@ -96,10 +110,10 @@ def test_corrupt_file_is_set_aside_and_reported(tmp_path: Path) -> None:
     )
     assert [file.name.split("-")[0] for file in (tmp_path / "quarantine").iterdir()] == ["content_mismatch"]
     with pytest.raises(MissingObjectError):
-        open_verified(directory, expected, timeout_s=5)
+        read(directory, expected)
     # A good copy may take its place.
     assert directory.put(encoded.key, encoded.parts, timeout_s=5).created
-    open_verified(directory, expected, timeout_s=5).release()
+    read(directory, expected)
     directory.close()
 
 
@@ -109,20 +123,20 @@ def test_only_the_latest_corrupt_files_are_kept(tmp_path: Path) -> None:
         encoded, expected = sample(seed)
         directory.put(encoded.key, encoded.parts, timeout_s=5)
         (tmp_path / encoded.key.text).write_bytes(b"x")
-        with pytest.raises(ObjectError):
-            open_verified(directory, expected, timeout_s=5)
+        with pytest.raises(SizeMismatchError):
+            read(directory, expected)
     assert len(list((tmp_path / "quarantine").iterdir())) == 16 and directory.counts.errors["corrupt"] == 20
     directory.close()
 
 
 def test_externally_deleted_file_is_dropped_from_the_index(tmp_path: Path) -> None:
     removed_keys: list[ObjectKey] = []
-    directory = SsdTier(tmp_path, cap=1 << 30, on_removed=removed_keys.append)
+    directory = SsdTier(tmp_path, cap=1 << 30, on_changed=on_removal(removed_keys))
     encoded, expected = sample(1)
     directory.put(encoded.key, encoded.parts, timeout_s=5)
     (tmp_path / encoded.key.text).unlink()
     with pytest.raises(MissingObjectError):
-        open_verified(directory, expected, timeout_s=5)
+        read(directory, expected)
     assert directory.used == 0 and removed_keys == [encoded.key] and directory.counts.errors["missing"] == 1
     directory.close()
 
@@ -133,27 +147,24 @@ def test_eviction_skips_borrowed_and_reused_files(tmp_path: Path) -> None:
     directory = SsdTier(tmp_path, cap=3 * size)
     for encoded, _ in samples[:3]:
         directory.put(encoded.key, encoded.parts, timeout_s=5)
-    borrowed = open_verified(directory, samples[0][1], timeout_s=5)
-    open_verified(directory, samples[1][1], timeout_s=5).release()  # This leaves only the third file unused.
-    directory.put(samples[3][0].key, samples[3][0].parts, timeout_s=5)
+    with directory.open(samples[0][0].key):
+        read(directory, samples[1][1])  # This leaves only the third file unused.
+        directory.put(samples[3][0].key, samples[3][0].parts, timeout_s=5)
     assert set(directory.objects()) == {samples[0][0].key, samples[1][0].key, samples[3][0].key}
-    assert bytes(borrowed.view.data) == samples[0][0].to_bytes()
-    borrowed.release()
     directory.close()
 
 
 def test_write_is_refused_when_all_files_are_borrowed(tmp_path: Path) -> None:
     samples = [sample(seed) for seed in range(3)]
     directory = SsdTier(tmp_path, cap=2 * samples[0][0].size)
-    held = []
-    for encoded, expected in samples[:2]:
+    held = ExitStack()
+    for encoded, _ in samples[:2]:
         directory.put(encoded.key, encoded.parts, timeout_s=5)
-        held.append(open_verified(directory, expected, timeout_s=5))
+        held.enter_context(directory.open(encoded.key))
     with pytest.raises(TierFullError, match="nothing more can be evicted"):
         directory.put(samples[2][0].key, samples[2][0].parts, timeout_s=5)
     assert directory.counts.errors["full"] == 1 and directory.used == bytes_on_disk(tmp_path)
-    for opened in held:
-        opened.release()
+    held.close()
     directory.put(samples[2][0].key, samples[2][0].parts, timeout_s=5)
     directory.close()
 
@@ -175,19 +186,19 @@ def test_a_full_disk_in_the_middle_of_a_write(tmp_path: Path, monkeypatch: pytes
     samples = [sample(seed)[0] for seed in range(3)]
     directory = SsdTier(tmp_path, cap=1 << 30, full_cooldown_s=0.0)
     directory.put(samples[0].key, samples[0].parts, timeout_s=5)
-    write_all = ssd_files.write_all
+    pwritev = os.pwritev
 
-    def full(fd: int, parts: object) -> None:
-        os.write(fd, b"partial data")
+    def full(fd: int, *_: object) -> None:
+        os.truncate(fd, 100)
         raise OSError(code, os.strerror(code))
 
-    monkeypatch.setattr(ssd_files, "write_all", full)
+    monkeypatch.setattr(os, "pwritev", full)
     with pytest.raises(TierFullError):
         directory.put(samples[1].key, samples[1].parts, timeout_s=5)
     # The tier freed space and deleted the partial file.
     assert directory.counts.errors["disk_full"] == 1 and directory.occupancy().evicted_objects == 1
     assert directory.used == bytes_on_disk(tmp_path) == 0 and not list((tmp_path / "tmp").iterdir())
-    monkeypatch.setattr(ssd_files, "write_all", write_all)
+    monkeypatch.setattr(os, "pwritev", pwritev)
     assert directory.put(samples[1].key, samples[1].parts, timeout_s=5).created
     directory.close()
 
@@ -196,11 +207,11 @@ def test_writes_pause_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.Monk
     directory = SsdTier(tmp_path, cap=1 << 30, full_cooldown_s=60.0)
     attempts = Counter[str]()
 
-    def full(fd: int, parts: object) -> None:
+    def full(fd: int, *_: object) -> None:
         attempts["writes"] += 1
         raise OSError(errno.ENOSPC, "full")
 
-    monkeypatch.setattr(ssd_files, "write_all", full)
+    monkeypatch.setattr(os, "pwritev", full)
     for seed in range(5):
         with pytest.raises(TierFullError):
             directory.put(sample(seed)[0].key, sample(seed)[0].parts, timeout_s=5)
@@ -218,7 +229,7 @@ class SsdMachine(RuleBasedStateMachine):
         self.folder = tempfile.TemporaryDirectory()
         self.root = Path(self.folder.name)
         self.directory = SsdTier(self.root, cap=cap)
-        self.held: list[tuple[bytes, object]] = []
+        self.held: list[tuple[bytes, DirectFile, ExitStack]] = []
 
     @rule(index=st.integers(0, 23))
     def put(self, index: int) -> None:
@@ -227,21 +238,28 @@ class SsdMachine(RuleBasedStateMachine):
             self.directory.put(encoded.key, encoded.parts, timeout_s=5)
             assert encoded.key in self.directory.objects()
         except TierFullError:
-            borrowed = sum(len(data) for data, _ in self.held)
+            borrowed = sum(len(data) for data, *_ in self.held)
             assert encoded.size > self.directory.cap or borrowed
 
     @rule(index=st.integers(0, 23))
     def borrow(self, index: int) -> None:
-        encoded, expected = self.SAMPLES[index]
+        encoded, _ = self.SAMPLES[index]
         try:
-            self.held.append((encoded.to_bytes(), open_verified(self.directory, expected, timeout_s=5)))
+            stack = ExitStack()
+            self.held.append((encoded.to_bytes(), stack.enter_context(self.directory.open(encoded.key))[0], stack))
         except MissingObjectError:
             assert not (self.root / encoded.key.text).exists() or encoded.key not in self.directory.objects()
 
     @rule(index=st.integers(0, 30))
     def release(self, index: int) -> None:
         if self.held:
-            self.held.pop(index % len(self.held))[1].release()
+            data, file, stack = self.held.pop(index % len(self.held))
+            with stack:
+                buffer = memoryview(bytearray(len(data)))
+                done = file.read(buffer)
+                file.read(buffer[done:])
+            intact = buffer == data
+            assert intact
 
     @rule(index=st.integers(0, 23))
     def remove(self, index: int) -> None:
@@ -255,8 +273,8 @@ class SsdMachine(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        for _, opened in self.held:
-            opened.release()
+        for *_, stack in self.held:
+            stack.close()
         self.held = []
         before = sorted(self.directory.objects(), key=lambda key: key.text)
         self.directory.close()
@@ -277,15 +295,10 @@ class SsdMachine(RuleBasedStateMachine):
             assert self.directory.used == bytes_on_disk(self.root)
             assert {str(path.relative_to(self.root)) for path in files(self.root)} == set(sizes)
 
-    @invariant()
-    def borrowed_bytes_are_unchanged(self) -> None:
-        for data, opened in getattr(self, "held", []):
-            assert bytes(opened.view.data) == data
-
     def teardown(self) -> None:
         if hasattr(self, "directory"):
-            for _, opened in self.held:
-                opened.release()
+            for *_, stack in self.held:
+                stack.close()
             self.directory.close()
             self.folder.cleanup()
 
@@ -296,8 +309,12 @@ TestSsdMachine.settings = settings(max_examples=30, stateful_step_count=40, dead
 
 WRITER = """
 import sys
+from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
+from segue.chunks.tiers.direct_io import DirectFile
 from segue.chunks.tiers.ssd import SsdTier
+from tests.libs.chunks.memory import commit, delivers, new_ram, read
 from tests.libs.chunks.samples import sample
 root, cap = Path(sys.argv[1]), int(sys.argv[2])
 directory = SsdTier(root, cap=cap)
@@ -350,13 +367,9 @@ def test_find_returns_every_content_id_of_a_chunk(directory: SsdTier) -> None:
     assert directory.find(FINGERPRINT, "00" * 16, key.hash, key.group) == ()
 
 
-def test_file_is_hashed_only_on_first_read(directory: SsdTier) -> None:
-    encoded, expected = sample(3)
+def test_a_removal_that_leaves_the_file_is_reported(directory: SsdTier, monkeypatch: pytest.MonkeyPatch) -> None:
+    encoded, _ = sample(1)
     directory.put(encoded.key, encoded.parts, timeout_s=5)
-    first = open_verified(directory, expected, timeout_s=5)
-    second = open_verified(directory, expected, timeout_s=5)
-    assert first.hashed and not second.hashed
-    first.release()
-    second.release()
-    with pytest.raises(TierError):
-        open_verified(directory, sample(4)[1], timeout_s=5)
+    monkeypatch.setattr(os, "unlink", Mock(side_effect=OSError(errno.EROFS, "Read-only file system")))
+    with pytest.raises(DirectoryError, match="cannot be deleted"):
+        directory.remove(encoded.key, timeout_s=5)

@@ -6,7 +6,7 @@ import errno
 import os
 import shutil
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -16,6 +16,7 @@ from segue.chunks.errors import DirectoryError, DirectoryInUseError, MissingObje
 from segue.chunks.tiers.ssd import SsdTier
 from segue.continuation.errors import ContentMismatchError
 from segue.continuation.keys import ObjectKey
+from tests.libs.chunks.memory import read
 from tests.libs.chunks.samples import sample
 
 
@@ -40,16 +41,19 @@ def test_a_wiped_directory_recovers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, wipe: Callable[[Path], None], read_first: bool
 ) -> None:
     removed_keys: list[ObjectKey] = []
-    with closing(SsdTier(tmp_path, cap=1 << 30, on_removed=removed_keys.append)) as directory:
+    with closing(
+        SsdTier(tmp_path, cap=1 << 30, on_changed=lambda key, present: present or removed_keys.append(key))
+    ) as directory:
         old = [put(directory, seed) for seed in range(3)]
-        held = directory.get(old[0], 0, timeout_s=5)
+        held = ExitStack()
+        held.enter_context(directory.open(old[0]))
         wipe(tmp_path)
         if read_first:
             with pytest.raises(MissingObjectError):
-                directory.get(old[1], 0, timeout_s=5)
+                read(directory, sample(1)[1])
             assert removed_keys == old
         new = {put(directory, 0), put(directory, 3)}
-        held.release()  # must not remove the new file with the same key
+        held.close()  # must not remove the new file with the same key
         assert removed_keys == old and set(directory.objects()) == new
         assert len(caplog.records) == 1 and str(tmp_path) in caplog.text
         with pytest.raises(DirectoryInUseError):
@@ -74,8 +78,8 @@ def test_a_directory_taken_by_another_process_is_left_alone(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     "calls",
     [
-        "os.statvfs", "os.open", "os.writev", "os.fsync", "os.rename", "os.unlink", "os.stat",
-        "os.rename os.unlink", "segue.chunks.tiers.ssd.sync_folder",
+        "os.statvfs", "os.open", "os.pwritev", "os.rename", "os.unlink", "os.stat",
+        "os.rename os.unlink",
     ],
 )  # fmt: skip
 def test_disk_errors_are_tier_errors_and_logged_once(
@@ -90,7 +94,8 @@ def test_disk_errors_are_tier_errors_and_logged_once(
             for seed in (2, 3):
                 with suppress(DirectoryError):
                     put(directory, seed)
-            directory.remove(removed, timeout_s=5)
+            with suppress(DirectoryError):
+                directory.remove(removed, timeout_s=5)
             directory.reject(damaged, Mock(reason=ContentMismatchError.reason))
         assert failing.called and directory.counts.errors["failed"]
         assert len(caplog.records) == 1

@@ -16,7 +16,6 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Iterable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -38,12 +37,14 @@ from segue.continuation.errors import ObjectError
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.metrics import RestoreCounts
 from segue_worker.kv_transfer.settings import RestoreSettings
+from segue_worker.kv_transfer.threads import DaemonExecutor
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate, is_remote
 
 # How often an overdue hedge checks whether the limit on hedges lets it start.
 _HEDGE_POLL_S = 0.02
 # How long past the deadline a tier may take to report its own timeout.
 _TIMEOUT_GRACE_S = 0.2
+_CLOSE_TIMEOUT_S = 1.0
 # These errors return quickly and do not mean that the source is unhealthy.
 _NO_COOLDOWN_ERRORS = (AbortedError, BusyPeerError, StaleEpochError, TierClosedError, TierFullError)
 
@@ -71,7 +72,7 @@ class _Readers:
     """The threads that read from one kind of tier, with the latest start and deadline of their reads."""
 
     def __init__(self, threads: int, name: str) -> None:
-        self.executor = ThreadPoolExecutor(threads, thread_name_prefix=f"read-{name}")
+        self.executor = DaemonExecutor(threads, f"read-{name}")
         self.last_start = self.last_deadline = 0.0
 
 
@@ -153,11 +154,11 @@ class ReadPool:
         self._cooldown_until.pop(_source_name(source), None)
 
     async def aclose(self) -> None:
-        """Wait for all reads, including cancelled ones, and stop the threads."""
-        while self._running:
-            await asyncio.wait(self._running)
+        """Give cancelled reads a moment to end, which one from a hung disk never does, and stop the threads."""
+        if self._running:
+            await asyncio.wait(self._running, timeout=_CLOSE_TIMEOUT_S)
         for readers in (*self._readers.values(), self._hedge_readers):
-            await asyncio.to_thread(readers.executor.shutdown)
+            readers.executor.shutdown()
 
 
 class HedgedRead:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 
@@ -24,7 +25,7 @@ from segue.continuation.keys import ObjectKey
 from segue.service.logs import get_logger
 from segue_worker.kv_transfer.metrics import LocalCacheCounts
 from segue_worker.kv_transfer.settings import SsdSettings, StorageSettings
-from segue_worker.kv_transfer.threads import background_executor
+from segue_worker.kv_transfer.threads import DaemonExecutor
 from segue_worker.kv_transfer.tiers.journal import TierJournal
 
 log = get_logger(__name__)
@@ -33,6 +34,7 @@ ObjectId = tuple[str, str, str, str]
 """Model fingerprint, owner, chunk hash and layer group: an object's key without its content id."""
 
 _IO_TIMEOUT_S = 60.0
+_CLOSE_TIMEOUT_S = 3.0
 _WRITE_THREADS = 4
 _MAX_REMEMBERED_GAPS = 4_096
 
@@ -64,6 +66,10 @@ class LocalCache:
     ) -> None:
         self.counts = counts
         self.journal = journal
+        self._writers = DaemonExecutor(_WRITE_THREADS, "ssd-write", low_priority=True)
+        self._lock = threading.Lock()
+        self._write_ended = threading.Condition(self._lock)
+        self._writes: dict[ObjectKey, Future[None]] = {}
         self.ssd = None if settings.ssd is None else self._open_ssd(settings.ssd, s3_meter)
         self._caches_in_ram = settings.ram_bytes > 0
         self.ram = RamTier(
@@ -74,9 +80,6 @@ class LocalCache:
         )
         self.tiers: list[RamTier | SsdTier] = [self.ram] if self._caches_in_ram else []
         self.tiers += [] if self.ssd is None else [self.ssd]
-        self._writers = background_executor(_WRITE_THREADS, "ssd-write")
-        self._lock = threading.Lock()
-        self._writes: dict[ObjectKey, BorrowedObject] = {}
         self._free_write_bytes = max(settings.write_buffer_bytes, settings.ram_bytes // 2)
         self._gaps: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_GAPS)  # Chunks that the SSD had no time for.
 
@@ -87,6 +90,7 @@ class LocalCache:
             keep_free=settings.keep_free_bytes,
             reload_ms=partial(_predict_ms, reload_meter),
             on_changed=partial(self.journal.record, TierKind.SSD),
+            on_stalled=self._drop_queued_writes,
         )
         with suppress(OSError):  # On a full disk, the tier starts with its default cost estimate.
             ssd.probe()
@@ -127,7 +131,9 @@ class LocalCache:
             if key in self._writes:
                 return
             # A chunk is useless without its parent. A disk that falls behind should keep short prefixes, not pieces.
-            if cached.size > self._free_write_bytes or view.metadata.parent in self._gaps:
+            if not self._writes:
+                self._gaps.clear()  # The disk has caught up, and another tier may have the parents.
+            if self.ssd.stalled or cached.size > self._free_write_bytes or view.metadata.parent in self._gaps:
                 self.counts.ssd_writes_dropped += 1
                 if not view.group.window:
                     self._gaps[key.hash] = None
@@ -136,27 +142,33 @@ class LocalCache:
                 return
             if not view.group.window:
                 self._gaps.pop(key.hash, None)
-            self._writes[key] = borrowed
+            write = self._writes[key] = self._writers.submit(self._write, self.ssd, borrowed)
             self._free_write_bytes -= borrowed.size
-        self._writers.submit(self._write, self.ssd, borrowed)
+        write.add_done_callback(partial(self._end_write, borrowed))
 
     def _write(self, ssd: SsdTier, borrowed: BorrowedObject) -> None:
         key = borrowed.key
-        try:
-            if self._is_wanted(key):
-                ssd.put(key, [borrowed.view.data], timeout_s=_IO_TIMEOUT_S)
-                if not self._is_wanted(key):
-                    ssd.remove(key, timeout_s=_IO_TIMEOUT_S)
-        except TierError:
-            self.counts.ssd_writes_dropped += 1
-        except Exception as error:  # The executor would hide it.
-            self.counts.ssd_writes_dropped += 1
+        if self._is_wanted(key):
+            ssd.put(key, [borrowed.view.data], timeout_s=_IO_TIMEOUT_S)
+            if not self._is_wanted(key):
+                ssd.remove(key, timeout_s=_IO_TIMEOUT_S)
+
+    def _end_write(self, borrowed: BorrowedObject, write: Future[None]) -> None:
+        error = None if write.cancelled() else write.exception()
+        if error is not None and not isinstance(error, TierError):
             log.error("writing an object to the SSD failed", exc_info=error)
-        finally:
-            borrowed.release()
-            with self._lock:
-                del self._writes[key]
-                self._free_write_bytes += borrowed.size
+        borrowed.release()
+        with self._lock:
+            self.counts.ssd_writes_dropped += write.cancelled() or error is not None
+            self._free_write_bytes += borrowed.size
+            del self._writes[borrowed.key]
+            self._write_ended.notify_all()
+
+    def _drop_queued_writes(self) -> None:
+        with self._lock:
+            writes = list(self._writes.values())
+        for write in writes:
+            write.cancel()
 
     def _is_wanted(self, key: ObjectKey) -> bool:
         """Return whether a borrowed object has escaped `remove`, which is the only way for it to leave RAM."""
@@ -172,8 +184,12 @@ class LocalCache:
                     self.ssd.remove(key, timeout_s=_IO_TIMEOUT_S)
 
     def close(self) -> None:
-        """Finish the queued writes and close both tiers."""
+        """Give the queued writes a few seconds, and close both tiers."""
         self._writers.shutdown()
+        if self.ssd is not None and not self.ssd.stalled:
+            with self._lock:
+                self._write_ended.wait_for(lambda: not self._writes, _CLOSE_TIMEOUT_S)
+        self._drop_queued_writes()
         self.ram.close()
         if self.ssd is not None:
             self.ssd.close()
