@@ -142,7 +142,7 @@ class Checkpointer(Protocol):
 
     @property
     def pending(self) -> int:
-        """The number of enqueued ranges that are neither durable nor dropped yet."""
+        """The number of ranges that are neither durable nor dropped yet, plus that of objects waiting for the SSD."""
         ...
 
     @property

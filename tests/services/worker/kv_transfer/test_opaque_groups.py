@@ -17,6 +17,7 @@ from segue_catalog.etcd.transaction import DeletePrefix
 from segue_cli.cache.verify import verify_chunks
 from segue_worker.engines.base import CheckpointRange, Reservation
 from segue_worker.kv_transfer.restore.manager import RestoreManager
+from segue_worker.kv_transfer.settings import CheckpointSettings
 from tests.services.catalog.support.server import job_result
 from tests.services.worker.kv_transfer.support.fake_engine import Model, random_tokens
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, TIMEOUT_S, StorageWorker
@@ -82,10 +83,10 @@ async def test_a_chunk_that_is_announced_again_gains_only_its_state(start, when)
     if when == "captured":
         loop, capture = asyncio.get_running_loop(), worker.engine.capture
 
-        def announce_during_capture(token_range, skip_groups):
+        def announce_during_capture(token_range, targets):
             if token_range is ranges[1]:
                 loop.call_soon_threadsafe(worker.checkpointer.enqueue, again)
-            return capture(token_range, skip_groups)
+            return capture(token_range, targets)
 
         worker.engine.capture = announce_during_capture
     worker.enqueue(ranges)
@@ -99,8 +100,7 @@ async def test_a_chunk_that_is_announced_again_gains_only_its_state(start, when)
     sizes = [receipt.size for entry in await worker.lookup(TOKENS) for receipt in entry.chunk.receipts]
     assert worker.counts.checkpoint.captured_bytes == sum(sizes)
     assert worker.engine.captures[again.hash] == 2
-    assert set(worker.storage.ram_journal.since(None).added[again.hash].groups) == set()
-    assert worker.storage.ram_journal.since(None).added[ranges[0].hash].groups == (FULL.name,)
+    assert [key.hash for key in worker.ram.objects() if key.group == STATE.name] == [again.hash]
 
 
 async def test_a_lost_state_neither_orphans_chunks_nor_starts_a_backfill(start):
@@ -128,12 +128,13 @@ async def test_a_retry_keeps_the_wish_for_a_state(start):
 
 
 async def test_a_state_is_captured_before_the_backlog_of_chunks(start):
-    worker = await start("origin")
+    worker = await start("origin", checkpoint=CheckpointSettings(capture_threads=1))
     worker.engine.capture = Mock(wraps=worker.engine.capture)
     ranges = computed(worker, 1_600)
     worker.enqueue(ranges)
     assert await worker.drain() == 0
-    assert worker.engine.capture.call_args_list[0].args == (ranges[-1], {FULL.name})
+    token_range, targets = worker.engine.capture.call_args_list[0].args
+    assert (token_range, list(targets)) == (ranges[-1], [STATE.name])
 
 
 async def test_a_failed_restore_goes_straight_to_the_previous_state(start, catalog):

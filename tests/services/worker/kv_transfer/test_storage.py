@@ -1,19 +1,22 @@
 """Storage as a whole: round trips between workers, startup errors and supervision."""
 
 from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
 
+import numpy as np
 import pytest
-from segue_worker.kv_transfer.catalog.replicas import ReplicaReporter
 
 from segue.controller.protocol import Tier
 from segue_worker.kv_transfer.base import DiskUsage
 from segue_worker.kv_transfer.catalog.usage import UsageReporter
-from segue_worker.kv_transfer.checkpoint.capture import max_encoded_bytes
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.storage import StorageError
 from segue_worker.kv_transfer.tiers.peers import PeerDirectory
-from tests.services.worker.kv_transfer.support.fake_engine import FULL, WINDOWED, random_tokens
+from tests.services.catalog.support.server import until
+from tests.services.worker.kv_transfer.support.fake_engine import FULL, WINDOWED, FakeEngine, random_tokens
+from tests.services.worker.kv_transfer.support.faults import break_link
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES
 from tests.support.crashes import recorded_crashes
 
 
@@ -24,6 +27,7 @@ async def test_another_worker_restores_from_s3_and_after_a_restart_from_its_ssd(
     entries = await origin.save(tokens)
     assert all({receipt.group for receipt in entry.chunk.receipts} == {FULL, WINDOWED} for entry in entries)
     assert set(await worker.restore(entries, tokens=tokens)) == {Tier.OBJECT}
+    await worker.wait_idle()
     await worker.aclose()
 
     restarted = await start_worker()
@@ -52,10 +56,28 @@ async def test_storage_works_without_local_tiers(start_worker):
     assert (worker.storage.volume_id, worker.storage.disk_usage()) == ("", DiskUsage(0, 0))
 
 
-async def test_startup_fails_if_staging_cannot_hold_a_chunk_twice(start_worker, model):
-    needed = 2 * max_encoded_bytes(model.layout, 256)
-    with pytest.raises(StorageError, match=f"staging_bytes is {needed - 1}.*at least {needed}"):
-        await start_worker(checkpoint=CheckpointSettings(staging_bytes=needed - 1))
+async def test_ram_and_the_ssd_are_filled_while_the_catalog_is_silent(start_worker, catalog, proxy_to):
+    proxy = await proxy_to(catalog.target)
+    worker = await start_worker(catalog=proxy.address, ram_bytes=RAM_BYTES)
+    break_link(proxy, "blackhole")
+    worker.prefill()
+    await until(lambda: len(worker.ram.objects()) == len(worker.ssd.objects()) == 10)
+    assert not worker.engine.settled
+
+
+async def test_captures_and_loads_use_the_engines_host_memory_in_place(start_worker, stored):
+    engine, memory = FakeEngine(), np.zeros(1 << 29, np.uint8)
+    engine.allocate_host_memory = AsyncMock(return_value=memory.data)
+    engine.capture = Mock(wraps=engine.capture)
+    engine.load = AsyncMock(wraps=engine.load)
+    worker = await start_worker(engine=engine, ram_bytes=RAM_BYTES)
+    tokens = random_tokens(256)
+    assert await worker.restore(await worker.save(tokens), "", tokens) == [Tier.RAM]
+    captured, loaded = engine.capture.call_args.args[1].values(), engine.load.call_args.args[2]
+    assert {id(view) for view in captured} == {id(view) for view in loaded}
+    assert await worker.restore(stored) == [Tier.OBJECT] * 5
+    touched = [view for call in engine.load.call_args_list for view in call.args[2]]
+    assert all(np.shares_memory(np.frombuffer(view.data, np.uint8), memory) for view in touched)
 
 
 async def test_startup_fails_if_the_bucket_is_unusable(start_worker, s3):
@@ -69,11 +91,11 @@ async def test_every_background_loop_reports_its_crash(start_worker, monkeypatch
     async def crash(self, *args):
         raise RuntimeError(type(self).__name__)
 
-    loops = [(owner, "run") for owner in (PeerDirectory, ReplicaReporter, UsageReporter)]
+    loops = [(owner, "run") for owner in (PeerDirectory, UsageReporter)]
     loops += [(ChunkCheckpointer, f"_{step}_loop") for step in ("lookup", "capture", "upload", "publish", "expiry")]
     for owner, method in loops:
         monkeypatch.setattr(owner, method, crash)
     with recorded_crashes() as crashes:
-        await start_worker()
+        await start_worker(checkpoint=CheckpointSettings(capture_threads=1, upload_concurrency=1))
         reported = [str((await crashes.next())[1]) for _ in loops]
     assert sorted(reported) == sorted(owner.__name__ for owner, _ in loops)

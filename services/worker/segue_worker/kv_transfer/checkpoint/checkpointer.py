@@ -53,7 +53,6 @@ from segue_worker.kv_transfer.checkpoint.queue import (
     CheckpointQueue,
     Settlement,
     SettlementJoin,
-    Stage,
     checkpoint_key,
 )
 from segue_worker.kv_transfer.checkpoint.tracing import CheckpointTracer
@@ -182,8 +181,8 @@ class ChunkCheckpointer:
 
     @property
     def pending(self) -> int:
-        """The number of enqueued ranges that are neither durable nor dropped yet."""
-        return sum(len(checkpoint.ranges) for checkpoint in self._queue.pending())
+        """The number of ranges that are neither durable nor dropped yet, plus that of objects waiting for the SSD."""
+        return sum(len(checkpoint.ranges) for checkpoint in self._queue.pending()) + self._tiers.local.pending_writes
 
     @property
     def is_capturing(self) -> bool:
@@ -244,7 +243,7 @@ class ChunkCheckpointer:
                 continue
             # If RAM has no room now, the upload tries again.
             with self._copy_of(checkpoint) as held, suppress(TierError):
-                for cached in await self._gather(checkpoint, held):
+                for cached in await self._gather(checkpoint, self._groups_of(checkpoint), self._capture_executor, held):
                     self._tiers.local.write_behind(cached)
             self._apply(self._queue.finish_capture(checkpoint))
             await asyncio.sleep(0)  # Chunks that are in RAM already involve no wait, and there may be hundreds.
@@ -264,17 +263,17 @@ class ChunkCheckpointer:
             self._copying -= owners
             self._changed.set()
 
-    async def _gather(self, checkpoint: Checkpoint, held: ExitStack) -> list[BorrowedObject]:
+    async def _gather(
+        self, checkpoint: Checkpoint, groups: Sequence[Group], executor: Executor, held: ExitStack
+    ) -> list[BorrowedObject]:
         """Borrow a checkpoint's objects from RAM, after capturing those that are only on the device."""
-        ids = (_request(checkpoint, group).id for group in self._missing_groups(checkpoint, ()))
+        ids = (_request(checkpoint, group).id for group in groups)
         in_ram = (self._tiers.local.borrow(object_id, is_use=False) for object_id in ids)
         objects = [held.enter_context(cached) for cached in in_ram if cached is not None]
         for token_range in list(checkpoint.ranges):
             can_capture = token_range.sequence_id != _NO_SEQUENCE and not checkpoint.settled
-            if can_capture and (missing := self._missing_groups(checkpoint, objects)):
+            if can_capture and (missing := _missing(groups, objects)):
                 work = partial(capture, self._engine, self._tiers.local.ram, token_range, missing, held)
-                # An upload captures on its own thread, so that it does not hold up new chunks.
-                executor = self._capture_executor if checkpoint.stage is Stage.CAPTURING else self._upload_executor
                 captured = await _run_on(executor, work)
                 size = sum(cached.size for cached in captured)
                 checkpoint.size += size
@@ -283,9 +282,8 @@ class ChunkCheckpointer:
                 objects += captured
         return objects
 
-    def _missing_groups(self, checkpoint: Checkpoint, objects: Sequence[BorrowedObject]) -> list[Group]:
-        names = self._queue.groups_to_save(checkpoint).difference(cached.key.group for cached in objects)
-        return [group for group in self._layout.groups if group.name in names]
+    def _groups_of(self, checkpoint: Checkpoint) -> list[Group]:
+        return [group for group in self._layout.groups if group.name in self._queue.groups_of(checkpoint)]
 
     # --- Step 2: look up ---
 
@@ -343,15 +341,16 @@ class ChunkCheckpointer:
         return True
 
     async def _upload(self, checkpoint: Checkpoint, held: ExitStack) -> None:
-        sizes = {group: _request(checkpoint, group).size for group in self._missing_groups(checkpoint, ())}
+        groups = [group for group in self._groups_of(checkpoint) if group.name not in checkpoint.stored_groups]
+        sizes = {group: _request(checkpoint, group).size for group in groups}
         self._pacer.charge(sum(sizes.values()), time.monotonic())
-        objects = await self._gather(checkpoint, held)
-        for group in self._missing_groups(checkpoint, objects):
+        objects = await self._gather(checkpoint, groups, self._upload_executor, held)
+        for group in _missing(groups, objects):
             request = _request(checkpoint, group)
             result = await HedgedRead(self._reads, request, self._tiers.candidates(request)).run()
             if isinstance(result, FetchedObject):
                 objects.append(held.enter_context(result.cached))
-        missing = self._missing_groups(checkpoint, objects)
+        missing = _missing(groups, objects)
         # The engine frees sliding windows and states early, but a chunk is useless without its full-attention layers.
         is_useless = any(not group.window for group in missing)
         if is_useless or not objects or checkpoint.settled:
@@ -509,6 +508,10 @@ def _unannounced(fingerprint: str, owner_id: str, chunk: Chunk, tokens: tuple[in
         chunk.tail,
         tokens,
     )
+
+
+def _missing(groups: Sequence[Group], objects: Sequence[BorrowedObject]) -> list[Group]:
+    return [group for group in groups if all(cached.key.group != group.name for cached in objects)]
 
 
 def _request(checkpoint: Checkpoint, group: Group) -> ObjectRequest:

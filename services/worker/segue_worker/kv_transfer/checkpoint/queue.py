@@ -5,7 +5,8 @@
 
 A checkpoint is *settled* when its chunk is durable or dropped, which can happen at any stage. The rules are:
 
-- Every enqueued range gets exactly one `Settlement`. Ranges of the same chunk share one checkpoint.
+- Every enqueued range gets exactly one `Settlement`. Ranges of the same chunk share one checkpoint. Each puts it in
+  line for a capture again, whatever its stage, because RAM may have lost the chunk by then.
 - Nothing that happens after a capture keeps another chunk from its capture, so the local tiers never wait for S3.
 - A chunk is published only after its parent, the preceding chunk of its prefix.
 - In S3, a chunk is useless without its parent, so dropping one also drops its descendants as *orphans*, each once it is
@@ -138,6 +139,10 @@ class _Line:
     def __iter__(self) -> Iterator[Checkpoint]:
         return chain.from_iterable(chain.from_iterable(self._tenants.values()))
 
+    def __contains__(self, checkpoint: Checkpoint) -> bool:
+        ranks = self._tenants.get(checkpoint.range.owner)
+        return ranks is not None and checkpoint in ranks[self._rank(checkpoint)]
+
     def add(self, checkpoint: Checkpoint) -> None:
         owner = checkpoint.range.owner
         if owner not in self._tenants:
@@ -202,28 +207,31 @@ class CheckpointQueue:
         """Return all unsettled checkpoints."""
         return list(self._pending.values())
 
-    def groups_to_save(self, checkpoint: Checkpoint) -> frozenset[str]:
-        """Return the layer groups that belong to a checkpoint and are not known to be in S3."""
-        own = self._state_groups if checkpoint.is_state else self._groups - self._state_groups
-        return own - checkpoint.stored_groups
+    def groups_of(self, checkpoint: Checkpoint) -> frozenset[str]:
+        """Return the layer groups that a checkpoint saves."""
+        return self._state_groups if checkpoint.is_state else self._groups - self._state_groups
 
     def enqueue(self, token_range: CheckpointRange, now: float, *, is_state: bool = False) -> list[Settlement]:
         """Queue a chunk or its state, and return what was dropped: itself, or a checkpoint that made room for it."""
         checkpoint = Checkpoint([token_range], now, is_state=is_state)
         key = checkpoint.key
+        line = self._lines[Stage.AWAITING_CAPTURE]
         if (existing := self._pending.get(key)) is not None:
             if len(existing.ranges) == _MAX_RANGES:
                 return [Settlement(token_range, Outcome.QUEUE_FULL, is_state)]
             existing.ranges.append(token_range)
+            if existing not in line and line.lengths.total() < self._max_pending:
+                line.add(existing)
             return []
         checkpoint.reused = key in self._reused_hashes
         self._dropped_hashes.pop(key, None)
         self._pending[key] = checkpoint
-        line = self._lines[Stage.AWAITING_CAPTURE]
         line.add(checkpoint)
         if line.lengths.total() <= self._max_pending:
             return []
-        return self.settle(line.newest(_longest(line.lengths, token_range.owner)), Outcome.QUEUE_FULL)
+        victim = line.newest(_longest(line.lengths, token_range.owner))
+        line.remove(victim)
+        return self.settle(victim, Outcome.QUEUE_FULL) if victim.stage is Stage.AWAITING_CAPTURE else []
 
     def needs_saving(self, key: str) -> bool:
         """Note that a restore has used a chunk, and return whether it is neither pending nor known to be durable."""
@@ -262,20 +270,23 @@ class CheckpointQueue:
 
     def _prefer(self, checkpoint: Checkpoint) -> None:
         if not checkpoint.reused:
-            line = self._lines.get(checkpoint.stage)
-            if line is not None:
+            lines = [line for line in self._lines.values() if checkpoint in line]
+            for line in lines:
                 line.remove(checkpoint)
             checkpoint.reused = True
-            if line is not None:
+            for line in lines:
                 line.add(checkpoint)
 
     def start_capture(self) -> Checkpoint | None:
         """Take the checkpoint to capture next."""
-        return self._start(Stage.AWAITING_CAPTURE, Stage.CAPTURING)
+        checkpoint = self._take(Stage.AWAITING_CAPTURE)
+        if checkpoint is not None and checkpoint.stage is Stage.AWAITING_CAPTURE:
+            self._move(checkpoint, Stage.CAPTURING)
+        return checkpoint
 
     def finish_capture(self, checkpoint: Checkpoint) -> list[Settlement]:
         """Queue a checkpoint for its lookup, and return what was dropped, as `enqueue` does."""
-        if checkpoint.settled:
+        if checkpoint.stage is not Stage.CAPTURING:
             return []
         parent = self._pending.get(checkpoint.parent_key)
         if parent is not None:
@@ -292,8 +303,10 @@ class CheckpointQueue:
 
     def start_lookup(self, max_chunks: int) -> list[Checkpoint]:
         """Take the next captured chunk and a chain of its descendants, which one catalog lookup can cover."""
-        first = self._start(Stage.AWAITING_LOOKUP, Stage.LOOKING_UP)
-        batch = [] if first is None else [first]
+        batch = []
+        if (first := self._take(Stage.AWAITING_LOOKUP)) is not None:
+            self._move(first, Stage.LOOKING_UP)
+            batch.append(first)
         while 0 < len(batch) < max_chunks:
             waiting = (child for child in batch[-1].children if child.stage is Stage.AWAITING_LOOKUP)
             if (child := min(waiting, key=lambda child: (child.is_state, not child.reused), default=None)) is None:
@@ -306,15 +319,17 @@ class CheckpointQueue:
         """Record which layer groups are already stored, and settle the checkpoint if all of them are."""
         if checkpoint.settled:
             return []
-        checkpoint.stored_groups = self.groups_to_save(checkpoint).intersection(stored_groups)
-        if not self.groups_to_save(checkpoint):
+        checkpoint.stored_groups = self.groups_of(checkpoint).intersection(stored_groups)
+        if checkpoint.stored_groups == self.groups_of(checkpoint):
             return self.settle(checkpoint, Outcome.ALREADY_DURABLE)
         self._move(checkpoint, Stage.AWAITING_UPLOAD)
         return []
 
     def start_upload(self) -> Checkpoint | None:
         """Take the checkpoint to upload next."""
-        return self._start(Stage.AWAITING_UPLOAD, Stage.UPLOADING)
+        if (checkpoint := self._take(Stage.AWAITING_UPLOAD)) is not None:
+            self._move(checkpoint, Stage.UPLOADING)
+        return checkpoint
 
     def finish_upload(self, checkpoint: Checkpoint, record: Chunk, now: float) -> None:
         """Queue an uploaded chunk for its publication."""
@@ -390,16 +405,17 @@ class CheckpointQueue:
         """Forget which chunks are durable, after some have been deleted from S3."""
         self._durable_hashes.clear()
 
-    def _start(self, waiting: Stage, running: Stage) -> Checkpoint | None:
-        line = self._lines[waiting]
+    def _take(self, stage: Stage) -> Checkpoint | None:
+        line = self._lines[stage]
         checkpoint = (line.take_turn(reused_only=True) if self.draining else None) or line.take_turn()
         if checkpoint is not None:
-            self._move(checkpoint, running)
+            line.remove(checkpoint)
         return checkpoint
 
     def _move(self, checkpoint: Checkpoint, stage: Stage) -> None:
-        if checkpoint.stage in self._lines:
-            self._lines[checkpoint.stage].remove(checkpoint)
+        for waiting, line in self._lines.items():
+            if (waiting is checkpoint.stage or stage is Stage.SETTLED) and checkpoint in line:
+                line.remove(checkpoint)
         checkpoint.stage = stage
         if stage in self._lines:
             self._lines[stage].add(checkpoint)

@@ -1,11 +1,17 @@
 """Captured objects hold the engine's bytes and fit into the memory reserved for them."""
 
+import mmap
+from contextlib import ExitStack, suppress
+from unittest.mock import Mock
+
 import pytest
 
+from segue.chunks.tiers.ram import RamTier
 from segue.continuation.layout import LayerSpec, Layout
 from segue.continuation.object_format import object_format
 from segue.continuation.objects import open_by_key
-from segue_worker.kv_transfer.checkpoint.capture import Capturer, max_encoded_bytes, max_header_bytes
+from segue_worker.kv_transfer.checkpoint.capture import capture
+from segue_worker.kv_transfer.settings import max_chunk_bytes, max_header_bytes
 from tests.services.worker.kv_transfer.support.fake_engine import (
     GEMMA_LAYOUT,
     LAYOUT,
@@ -22,12 +28,22 @@ BFLOAT16_LAYOUT = Layout.from_layers([LayerSpec(0, 512, 2, 16, "bfloat16"), Laye
 def test_a_capture_is_exact_and_within_its_size_bound(layout):
     engine, ranges = FakeEngine(layout), Model(layout).ranges(random_tokens(256 + 48))
     engine.compute(ranges)
+    ram = RamTier(memoryview(mmap.mmap(-1, max_chunk_bytes(layout))), cap=0)
     for token_range in ranges:
-        objects = Capturer(engine, layout, cache=None).capture(token_range)
-        tokens, size = len(token_range.tokens), sum(staged.data.nbytes for staged in objects)
-        assert size <= max_encoded_bytes(layout, tokens) <= 1.2 * size
-        for staged, group in zip(objects, layout.groups, strict=True):
-            view = open_by_key(staged.data, staged.key)
-            identical = read_kv(view) == engine.kv(token_range.hash, group.name, tokens)
-            assert identical
-            assert len(object_format(view.metadata, group).header) <= max_header_bytes(group)
+        with ExitStack() as held:
+            objects = capture(engine, ram, token_range, layout.groups, held)
+            for cached, group in zip(objects, layout.groups, strict=True):
+                view = open_by_key(cached.view.data, cached.key)
+                identical = read_kv(view) == engine.kv(token_range.hash, group.name, len(token_range.tokens))
+                assert identical
+                assert len(object_format(view.metadata, group).header) <= max_header_bytes(group)
+        assert ram.used == 0
+
+
+@pytest.mark.parametrize("result", [None, [], MemoryError()])
+def test_a_capture_that_fills_nothing_stores_nothing(result):
+    engine, (token_range,) = Mock(capture=Mock(side_effect=[result])), Model().ranges(random_tokens(256))
+    ram = RamTier(memoryview(mmap.mmap(-1, 1 << 20)), cap=1 << 20)
+    with ExitStack() as held, suppress(MemoryError):
+        assert capture(engine, ram, token_range, LAYOUT.groups, held) == []
+    assert (ram.used, ram.objects()) == (0, ())

@@ -1,13 +1,13 @@
 """The checkpointer saves each chunk once, in order and within its limits, also during outages."""
 
-import math
 import threading
 from dataclasses import replace
-from unittest.mock import AsyncMock, Mock, patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from segue.chunks.errors import UnreachableError
+from segue.chunks.errors import TierFullError
+from segue.continuation.objects import ObjectView
 from segue.controller.protocol import Tier
 from segue.service import telemetry
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError
@@ -15,9 +15,9 @@ from segue_worker.kv_transfer.checkpoint import capture
 from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from tests.services.catalog.support.server import until
-from tests.services.worker.kv_transfer.support.fake_engine import FULL, LAYOUT, PROMPT, WINDOWED, Model, random_tokens
+from tests.services.worker.kv_transfer.support.fake_engine import FULL, PROMPT, WINDOWED, Model, random_tokens
 from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled
-from tests.services.worker.kv_transfer.support.harness import RAM_BYTES
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, expire_all, failing_uploads
 from tests.support.otlp import otlp_receiver
 
 # --- Deduplication ---
@@ -35,18 +35,10 @@ async def test_chunks_saved_by_another_worker_are_only_cached_locally(start_work
     assert set(await worker.restore(entries, "worker", tokens)) == {Tier.SSD}
 
 
-async def test_a_failed_local_copy_of_a_durable_chunk_is_only_counted(start_worker, stored):
-    worker = await start_worker()
-    worker.engine.capture = Mock(side_effect=MemoryError)
-    await worker.save()
-    await until(lambda: worker.counts.local_cache.fills_dropped == 5)
-    assert worker.counts.checkpoint.staged_bytes == 0
-
-
 async def test_a_prefix_shared_by_two_requests_is_captured_and_uploaded_once(start_worker):
     worker = await start_worker()
     ranges = worker.prefill(PROMPT[:768]) + worker.prefill(PROMPT[:512] + random_tokens(256))
-    assert worker.checkpointer.status().pending == 6
+    assert worker.checkpointer.pending == 6
     assert await worker.drain() == 0
     assert all(worker.engine.outcomes(ranges))
     assert list(worker.engine.captures.values()) == [1] * 4
@@ -67,14 +59,19 @@ async def test_a_missing_layer_group_is_added_to_a_stored_chunk(start_worker, mo
 # --- Limits ---
 
 
-async def test_chunks_wait_in_order_for_staging_memory(start_worker):
-    one_chunk = capture.max_encoded_bytes(LAYOUT, 256)
-    worker = await start_worker(checkpoint=CheckpointSettings(staging_bytes=2 * one_chunk))
-    with sampled(worker.store, "put", lambda: worker.counts.checkpoint.staged_bytes) as staged_during_uploads:
-        entries = await worker.save()
-    assert 0 < max(staged_during_uploads) <= one_chunk
-    assert worker.checkpointer.status().deferred == 4
-    assert [settled.hash for settled, _ in worker.engine.settled] == [entry.chunk.hash for entry in entries]
+async def test_a_chunk_that_found_no_room_in_ram_is_captured_for_its_upload(start_worker):
+    worker = await start_worker(ram_bytes=RAM_BYTES)
+    errors = [TierFullError("no room")]
+    allocate = worker.ram.allocate
+
+    def allocate_after_an_error(size, **options):
+        if errors:
+            raise errors.pop()
+        return allocate(size, **options)
+
+    with patch.object(worker.ram, "allocate", allocate_after_an_error):
+        await worker.save(PROMPT[:256])
+    assert not errors and list(worker.engine.captures.values()) == [1]
 
 
 async def test_a_full_queue_drops_chunks_at_once_and_a_drain_retries_them(start_worker):
@@ -85,7 +82,7 @@ async def test_a_full_queue_drops_chunks_at_once_and_a_drain_retries_them(start_
     assert worker.engine.outcomes(ranges) == [True, True, False, False, False]
     # The chunks were never captured, so the engine has to announce them again.
     announced_again = dict(zip(ranges, worker.model.ranges(PROMPT), strict=True))
-    worker.engine.backfill = lambda failed: [announced_again.pop(failed)]
+    worker.engine.backfill = lambda failed: [announced_again.pop(failed)] if failed in announced_again else []
     assert await worker.drain() == 0
     assert [settled.hash for settled, durable in worker.engine.settled if durable] == [each.hash for each in ranges]
 
@@ -94,8 +91,8 @@ async def test_copying_hashing_and_writing_stay_off_the_event_loop(start_worker)
     worker = await start_worker(ram_bytes=RAM_BYTES)
     steps = [
         (worker.engine, "capture"),
-        (capture, "encode_object"),
-        (worker.ram, "adopt"),
+        (capture, "begin_object"),
+        (ObjectView, "content_id"),
         (worker.ssd, "put"),
         (worker.store, "put"),
     ]
@@ -113,6 +110,7 @@ async def test_a_chunk_that_is_no_longer_resident_orphans_its_descendants(start_
     ranges = worker.prefill()
     del worker.engine.resident[ranges[1].hash]
     assert await worker.drain() == 4
+    assert len(worker.files()) == 2 * 4, "an orphan is still cached"
     assert worker.engine.outcomes(ranges) == [True, False, False, False, False]
     assert (worker.counts.checkpoint.dropped["not_resident"], worker.counts.checkpoint.dropped["orphan"]) == (1, 3)
     assert len(await worker.lookup()) == 1
@@ -125,7 +123,7 @@ async def test_uploads_are_retried_during_an_s3_outage(start_worker, s3_proxy, c
     ranges = worker.prefill()
     await until(lambda: worker.counts.checkpoint.errors["store"] >= 2)
     assert not worker.engine.settled and not await worker.lookup()
-    assert len(worker.files()) >= 2
+    await until(lambda: len(worker.files()) == 10)
     (warning,) = (record for record in caplog.records if "upload failed" in record.getMessage())
     assert s3_proxy.address in warning.segue_fields["error"]
     s3_proxy.heal()
@@ -170,7 +168,7 @@ async def test_a_refused_chunk_does_not_fail_the_rest_of_its_batch(start_worker,
     with patch.object(CheckpointQueue, "start_publish", return_value=[]):
         valid = worker.prefill(PROMPT[:512])
         worker.enqueue(parentless)
-        await until(lambda: worker.store.counts.transfers["write"] == 8 and worker.counts.checkpoint.staged_bytes == 0)
+        await until(lambda: worker.store.counts.transfers["write"] == 8 and worker.counts.checkpoint.uploading == 0)
     valid += worker.prefill(PROMPT[:256])
     assert await worker.drain() == 2
     assert worker.engine.outcomes(valid + parentless) == [True, True, True, False, False]
@@ -184,7 +182,7 @@ async def test_checkpoints_time_out_while_s3_is_silent(start_worker, s3_proxy):
     assert await worker.drain() == 5
     assert not any(worker.engine.outcomes(ranges))
     assert worker.counts.checkpoint.dropped["timed_out"] >= 1
-    await until(lambda: worker.counts.checkpoint.staged_bytes == 0)
+    await until(lambda: worker.counts.checkpoint.uploading == 0)
 
 
 # --- Drain and close ---
@@ -203,11 +201,10 @@ async def test_a_drain_stops_at_its_timeout_and_closing_drops_the_rest(start_wor
 
 async def drop_during_outage(worker):
     """Leave `PROMPT` only in the local tiers: its uploads fail until they time out, and the engine evicts it."""
-    with patch.object(worker.store, "put", side_effect=UnreachableError("connection refused", remedy="")):
+    with failing_uploads(worker):
         ranges = worker.prefill()
         await until(lambda: len((worker.ssd or worker.ram).objects()) == 10)
-        worker.checkpointer.expire(math.inf)
-        await until(lambda: worker.counts.checkpoint.staged_bytes == 0)
+        await expire_all(worker)
     assert not any(worker.engine.outcomes(ranges)) and not await worker.lookup()
     worker.engine.resident.clear()
     return ranges

@@ -1,17 +1,20 @@
 """The checkpoint queue settles every range exactly once and publishes parents before their children."""
 
+from collections.abc import Iterable
 from itertools import pairwise
 
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
+from segue.controller.catalog_facts import Chunk
 from segue.controller.protocol import AssignmentId
 from segue_worker.engines.base import CheckpointRange
 from segue_worker.kv_transfer.base import Outcome
 from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Settlement, Stage
 
 GROUPS = frozenset({"full", "windowed"})
+RECORD = Chunk("", "", 0, 256)
 
 
 def chunk(path: str, sequence: int = 1, owner: str = "owner") -> CheckpointRange:
@@ -29,10 +32,12 @@ class QueueMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.queue = CheckpointQueue(12, GROUPS)
+        self.queue = CheckpointQueue(6, GROUPS)
         self.now = 0.0
         self.enqueued: list[CheckpointRange] = []
         self.settled: list[Settlement] = []
+        self.capturing: list[Checkpoint] = []
+        self.captured: set[str] = set()
         self.uploading: list[Checkpoint] = []
 
     def pending_hashes(self) -> set[str]:
@@ -68,17 +73,21 @@ class QueueMachine(RuleBasedStateMachine):
             is_stored = index < stored_chunks and checkpoint.range.parent in durable
             self.settled += self.queue.finish_lookup(checkpoint, GROUPS if is_stored else ())
 
-    @rule(resident=st.booleans())
-    def capture(self, resident):
-        checkpoint = self.queue.next_to_capture()
-        if checkpoint is None:
-            return
-        checkpoint.stage = Stage.CAPTURING
-        assert checkpoint not in self.queue.overdue(float("inf"), 10)
-        if resident:
-            checkpoint.stage = Stage.AWAITING_UPLOAD
-        else:
-            self.settled += self.queue.settle(checkpoint, Outcome.NOT_RESIDENT)
+    @rule()
+    def start_capture(self):
+        if (checkpoint := self.queue.start_capture()) is not None:
+            self.capturing.append(checkpoint)
+
+    @rule(index=st.integers(-2, 1))
+    def finish_capture(self, index):
+        if self.capturing:
+            checkpoint = self.capturing.pop(index % len(self.capturing))
+            self.captured.add(checkpoint.range.hash)
+            self.settled += self.queue.finish_capture(checkpoint)
+
+    @rule()
+    def drain(self):
+        self.queue.draining = True
 
     @rule(path=st.text("ab", min_size=1, max_size=5))
     def reuse(self, path):
@@ -86,16 +95,19 @@ class QueueMachine(RuleBasedStateMachine):
 
     @rule()
     def start_upload(self):
-        if (checkpoint := self.queue.next_to_upload()) is not None:
-            checkpoint.stage = Stage.UPLOADING
+        if (checkpoint := self.queue.start_upload()) is not None:
             self.uploading.append(checkpoint)
 
-    @rule(index=st.integers(-2, 1))
-    def finish_upload(self, index):
+    @rule(index=st.integers(-2, 1), result=st.sampled_from(["uploaded", "failed", "gone"]))
+    def finish_upload(self, index, result):
         if self.uploading:
             checkpoint = self.uploading.pop(index % len(self.uploading))
-            if not checkpoint.settled:
-                checkpoint.stage = Stage.UPLOADED
+            if result == "uploaded":
+                self.queue.finish_upload(checkpoint, RECORD, self.now)
+            elif result == "failed":
+                self.queue.retry([checkpoint])
+            else:
+                self.settled += self.queue.settle(checkpoint, Outcome.NOT_RESIDENT)
 
     @rule(limit=st.integers(1, 4), outcome=st.sampled_from([Outcome.PUBLISHED, Outcome.REFUSED, None]))
     def publish(self, limit, outcome):
@@ -118,7 +130,21 @@ class QueueMachine(RuleBasedStateMachine):
     @invariant()
     def no_chunk_waits_for_a_dropped_parent(self):
         dropped = set(self.queue._dropped_hashes) - self.pending_hashes()
-        assert all(checkpoint.range.parent not in dropped for checkpoint in self.queue.pending())
+        captured = (
+            each for each in self.queue.pending() if each.stage not in (Stage.AWAITING_CAPTURE, Stage.CAPTURING)
+        )
+        assert all(checkpoint.range.parent not in dropped for checkpoint in captured)
+
+    @invariant()
+    def only_captured_chunks_are_orphaned(self):
+        assert {each.range.hash for each in self.settled if each.outcome is Outcome.ORPHAN} <= self.captured
+
+    @invariant()
+    def the_lines_hold_exactly_the_waiting_checkpoints(self):
+        for stage, line in self.queue._lines.items():
+            waiting = {checkpoint for checkpoint in self.queue.pending() if checkpoint.stage is stage}
+            assert waiting <= set(line) <= (set(self.queue.pending()) if stage is Stage.AWAITING_CAPTURE else waiting)
+            assert line.lengths.total() == len(list(line))
 
     def teardown(self):
         for checkpoint in self.queue.pending():
@@ -129,23 +155,38 @@ class QueueMachine(RuleBasedStateMachine):
 TestQueue = QueueMachine.TestCase
 
 
-def test_descendants_of_a_dropped_chunk_are_orphans_until_it_is_enqueued_again():
+def add(queue: CheckpointQueue, *paths: str, owner: str = "owner") -> list[Settlement]:
+    """Enqueue and capture chunks one by one, look them up without a result, and return what was dropped."""
+    dropped = []
+    for path in paths:
+        dropped += queue.enqueue(chunk(path, owner=owner), 0.0) + queue.finish_capture(queue.start_capture())
+        for checkpoint in queue.start_lookup(1):
+            queue.finish_lookup(checkpoint, ())
+    return dropped
+
+
+def hashes(items: Iterable[Checkpoint | Settlement]) -> list[str]:
+    return [item.range.hash for item in items]
+
+
+def test_descendants_of_a_dropped_chunk_are_orphans_after_their_capture_until_it_is_enqueued_again():
     queue = CheckpointQueue(10, GROUPS)
-    assert enqueue(queue, "a") == enqueue(queue, "aa") == []
+    assert add(queue, "a", "aa") == enqueue(queue, "ab") == []
     settlements = queue.settle(queue.pending()[0], Outcome.REFUSED)
-    assert [settlement.outcome for settlement in settlements] == [Outcome.REFUSED, Outcome.ORPHAN]
-    assert enqueue(queue, "ab") == enqueue(queue, "abb") == [Outcome.ORPHAN]
-    assert enqueue(queue, "a") == enqueue(queue, "ab") == []
+    assert [(each.range.hash, each.outcome) for each in settlements] == [("a", Outcome.REFUSED), ("aa", Outcome.ORPHAN)]
+    assert queue.finish_capture(queue.start_capture()) == [Settlement(chunk("ab"), Outcome.ORPHAN)]
+    assert add(queue, "abb") == [Settlement(chunk("abb"), Outcome.ORPHAN)]
+    assert add(queue, "a", "ab") == []
 
 
 def test_a_child_that_is_uploaded_first_waits_for_its_parent():
     queue = CheckpointQueue(10, GROUPS)
-    for path in ("a", "ab", "abb"):
-        enqueue(queue, path)
-    parent, child, grandchild = queue.pending()
-    child.stage = grandchild.stage = Stage.UPLOADED
+    add(queue, "a", "ab", "abb")
+    parent, child, grandchild = iter(queue.start_upload, None)
+    for checkpoint in (grandchild, child):
+        queue.finish_upload(checkpoint, RECORD, 0.0)
     assert queue.start_publish(10) == []
-    parent.stage = Stage.UPLOADED
+    queue.finish_upload(parent, RECORD, 0.0)
     assert queue.start_publish(2) == [parent, child]
     assert queue.start_publish(2) == []
     queue.retry([parent, child])
@@ -154,67 +195,80 @@ def test_a_child_that_is_uploaded_first_waits_for_its_parent():
 
 def test_dropping_a_repeated_range_of_a_durable_chunk_orphans_nothing():
     queue = CheckpointQueue(1, GROUPS)
-    enqueue(queue, "a")
+    add(queue, "a")
     queue.settle(queue.pending()[0], Outcome.PUBLISHED)
     enqueue(queue, "b")
     assert enqueue(queue, "a") == [Outcome.QUEUE_FULL]
     queue.settle(queue.pending()[0], Outcome.PUBLISHED)
-    assert enqueue(queue, "ab") == []
+    assert add(queue, "ab") == []
 
 
 def test_a_full_queue_drops_the_ends_of_prefixes_that_were_not_reused():
     queue = CheckpointQueue(4, GROUPS)
-    for path in ("a", "aa", "b", "bb"):
-        enqueue(queue, path)
-    for checkpoint in queue.pending():
-        checkpoint.stage = Stage.AWAITING_UPLOAD
+    add(queue, "a", "aa", "b", "bb")
     queue.mark_reused(["a", "aa"])
-    assert [queue.enqueue(chunk(path), 0.0)[0].range.hash for path in "cde"] == ["bb", "b", "e"]
-    assert queue.mark_reused(["e", "ee"]) == ["e"]
-    assert queue.enqueue(chunk("e"), 0.0) == [Settlement(chunk("c"), Outcome.QUEUE_FULL)]
+    assert hashes(add(queue, "c", "d", "e")) == ["bb", "b", "c"]
+    assert queue.mark_reused(["c", "cc"]) == ["c"]
+    assert hashes(add(queue, "c")) == ["d"]
 
 
-def test_only_the_shared_part_of_a_prompt_is_reused_and_times_out_last():
+def test_a_queue_that_is_full_of_reused_chunks_still_captures_new_ones():
+    queue = CheckpointQueue(2, GROUPS)
+    add(queue, "a", "aa")
+    queue.mark_reused(["a", "aa"])
+    assert enqueue(queue, "b") == enqueue(queue, "bb") == []
+    assert hashes(iter(queue.start_capture, None)) == ["b", "bb"]
+
+
+def test_a_chunk_that_is_announced_again_is_captured_again_without_losing_its_stage():
     queue = CheckpointQueue(10, GROUPS)
+    add(queue, "a")
+    uploading = queue.start_upload()
     enqueue(queue, "a")
-    enqueue(queue, "aa")
+    assert queue.start_capture() is uploading
+    assert queue.finish_capture(uploading) == [] and uploading.stage is Stage.UPLOADING
+
+
+def test_only_the_shared_part_of_a_prompt_is_reused_and_never_times_out():
+    queue = CheckpointQueue(10, GROUPS)
+    add(queue, "a", "aa")
     queue.mark_reused(["a", "ab"])
-    enqueue(queue, "ab")
-    assert [checkpoint.range.hash for checkpoint in queue.overdue(61, 60)] == ["aa", "ab"]
-    assert len(queue.overdue(301, 60)) == 3
+    add(queue, "ab")
+    assert hashes(queue.overdue(59, 60)) == []
+    assert hashes(queue.overdue(float("inf"), 60)) == ["aa", "ab"]
 
 
-def flooded_queue(max_pending: int, stage: Stage, *, reused: bool) -> CheckpointQueue:
-    """Return a queue in which one tenant has a prefix of six chunks."""
+FLOOD = ["f" * length for length in range(1, 7)]
+
+
+def flooded_queue(max_pending: int, *, captured: bool, reused: bool):
+    """Return a queue in which one tenant has a prefix of six chunks, and a function that adds more in their stage."""
     queue = CheckpointQueue(max_pending, GROUPS)
-    for length in range(1, 7):
-        queue.enqueue(chunk("f" * length, owner="flood"), 0.0)
-    for checkpoint in queue.pending():
-        checkpoint.stage, checkpoint.reused = stage, reused
-    return queue
+
+    def put(*paths: str, owner: str = "owner") -> list[Settlement]:
+        if captured:
+            return add(queue, *paths, owner=owner)
+        return [dropped for path in paths for dropped in queue.enqueue(chunk(path, owner=owner), 0.0)]
+
+    put(*FLOOD, owner="flood")
+    if reused:
+        queue.mark_reused(FLOOD)
+    return queue, put
 
 
 @pytest.mark.parametrize("reused", [False, True])
-@pytest.mark.parametrize("stage", [Stage.AWAITING_CAPTURE, Stage.AWAITING_UPLOAD])
-def test_a_full_queue_makes_room_at_the_expense_of_the_longest_backlog(stage: Stage, reused: bool):
-    queue = flooded_queue(6, stage, reused=reused)
-    assert [queue.enqueue(chunk(path), 0.0)[0].range.hash for path in ("a", "aa")] == ["ffffff", "fffff"]
-    for checkpoint in queue.pending()[-2:]:
-        checkpoint.stage = Stage.AWAITING_UPLOAD
-    for path in "ghijklmn":
-        assert {dropped.range.owner for dropped in queue.enqueue(chunk(path, owner="flood"), 0.0)} == {"flood"}
+@pytest.mark.parametrize("captured", [False, True])
+def test_a_full_queue_makes_room_at_the_expense_of_the_longest_backlog(captured: bool, reused: bool):
+    _, put = flooded_queue(6, captured=captured, reused=reused)
+    assert hashes(put("a", "aa")) == ["ffffff", "fffff"]
+    assert [dropped.range.owner for dropped in put(*"ghijklmn", owner="flood")] == ["flood"] * 8
 
 
-@pytest.mark.parametrize("stage", [Stage.AWAITING_CAPTURE, Stage.AWAITING_UPLOAD])
-def test_tenants_take_turns(stage: Stage):
-    queue = flooded_queue(10, stage, reused=True)
-    for path in ("a", "aa"):
-        enqueue(queue, path)
-        queue.pending()[-1].stage = stage
-    take = queue.next_to_capture if stage is Stage.AWAITING_CAPTURE else queue.next_to_upload
-    order = []
-    while (checkpoint := take()) is not None:
-        assert take() is checkpoint, "a chunk that could not start must keep its turn"
-        checkpoint.stage = Stage.UPLOADED
-        order.append(checkpoint.range.hash)
-    assert order == ["f", "a", "ff", "aa", "fff", "ffff", "fffff", "ffffff"]
+@pytest.mark.parametrize("captured", [False, True])
+@pytest.mark.parametrize("draining", [False, True])
+def test_tenants_take_turns_but_a_drain_saves_reused_chunks_first(captured: bool, draining: bool):
+    queue, put = flooded_queue(10, captured=captured, reused=True)
+    put("a", "aa")
+    queue.draining = draining
+    order = hashes(iter(queue.start_upload if captured else queue.start_capture, None))
+    assert order == ([*FLOOD, "a", "aa"] if draining else ["f", "a", "ff", "aa", *FLOOD[2:]])

@@ -1,27 +1,27 @@
 """Checkpoints recover from eviction, object loss and capture errors. The echo engine supplies a real page pool."""
 
-import math
+import asyncio
 import secrets
 from contextlib import AsyncExitStack
 from unittest.mock import AsyncMock, patch
 
-import numpy as np
 import pytest
 
+from segue.continuation.object_format import TOKENS_TENSOR
 from segue.contracts.v1 import maintenance_pb2
 from segue.controller.protocol import AssignmentId, GenerationRequest
 from segue_catalog.gc.ownership import BucketOwnership
-from segue_worker.engines.base import GroupKV, JobEnded, RangeCompleted
+from segue_worker.engines.base import JobEnded, RangeCompleted
 from segue_worker.engines.echo.engine import EchoEngine
 from segue_worker.engines.echo.model import LAYOUT
 from segue_worker.kv_transfer.base import RestoreEnd
-from segue_worker.kv_transfer.checkpoint import capture
 from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.settings import WorkerSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import Model, random_tokens
 from tests.services.worker.kv_transfer.support.faults import stalled
+from tests.services.worker.kv_transfer.support.harness import expire_all, failing_uploads
 
 PAGES = 256
 CHAT = random_tokens(1_600, seed=1)
@@ -36,25 +36,23 @@ class PrefillEngine(EchoEngine):
         self.events = []
         self.start(self.events.extend)
 
-    def _read_pages(self, source) -> GroupKV:
-        zeros = super()._read_pages(source).keys
-        layers = {layer: np.full_like(data, self.fill_value).data for layer, data in zeros.items()}
-        return GroupKV(layers, layers)
+    def _read_pages(self, source, target) -> None:
+        for slot in target.format.slots:
+            if slot.name != TOKENS_TENSOR:
+                target.array(slot.name).fill(self.fill_value)
 
 
 @pytest.fixture
 async def start(start_worker):
-    """Start workers that run a `PrefillEngine`, serve the same tenant and have no local tiers."""
+    """Start workers that run a `PrefillEngine`, serve the same tenant and by default have no local tiers."""
     salt = secrets.token_hex(32)
     async with AsyncExitStack() as stack:
 
-        async def start(fill_value: int = 0, **settings):
+        async def start(fill_value: int = 0, **options):
             engine = PrefillEngine(fill_value)
             stack.push_async_callback(engine.aclose)
             model = Model(LAYOUT, engine.describe().model.fingerprint, salt)
-            worker = await start_worker(
-                model=model, engine=engine, ssd_bytes=0, checkpoint=CheckpointSettings(**settings)
-            )
+            worker = await start_worker(model=model, engine=engine, **{"ssd_bytes": 0} | options)
             await worker.register()
             return worker
 
@@ -79,7 +77,7 @@ async def serve(worker, tokens) -> int:
 async def wait_idle(worker) -> None:
     """Wait for all checkpoints to end. Unlike a drain, this retries nothing."""
     counts = worker.counts.checkpoint
-    await until(lambda: counts.pending == counts.staged_bytes == 0)
+    await worker.wait_idle()
     assert counts.enqueued == sum(counts.durable.values()) + sum(counts.dropped.values())
 
 
@@ -101,30 +99,23 @@ def lose_objects(bucket, entries) -> None:
             bucket.delete(receipt.key)
 
 
-@pytest.mark.slow
-async def test_three_times_the_kv_cache_is_served_while_s3_is_stalled(start, bucket):
+async def test_three_times_the_kv_cache_reaches_the_ssd_and_then_s3_although_uploads_are_stalled(start, bucket):
     prompts = [random_tokens(1_024, seed) for seed in range(12)]
-    worker = await start(staging_bytes=2 * capture.max_encoded_bytes(LAYOUT, 256), timeout_s=3_600)
-    counts = worker.counts.checkpoint
-    with stalled(worker.store, "put") as uploading:
-        for prompt in prompts:
+    worker = await start(ssd_bytes=1 << 30, ram_bytes=1, checkpoint=CheckpointSettings(timeout_s=3_600))
+    with stalled(worker.store, "put"):
+        for count, prompt in enumerate(prompts, start=1):
             await serve(worker, prompt)
-            await until(uploading.is_set)
-            pages = worker.engine.stats().largest_group
-            assert pages.free + pages.evictable == PAGES
-        # Eight prompts of four chunks were evicted, and one chunk had reached staging.
-        await until(lambda: counts.dropped["evicted"] == 31)
-        assert (sum(counts.durable.values()), sum(counts.dropped.values())) == (0, 31)
-    await wait_idle(worker)
-    assert [len(await worker.lookup(prompt)) for prompt in prompts] == [1] + [0] * 7 + [4] * 4
-    await serve(worker, prompts[1])
-    await assert_durable(worker, bucket, prompts[1])
+            await until(lambda count=count: len(worker.ssd.objects()) == 4 * count * len(LAYOUT.groups))
+        assert worker.engine.stats().evicted_pages["capacity"] >= 2 * PAGES
+        assert not any(worker.counts.checkpoint.durable.values())
+    for prompt in prompts:
+        await assert_durable(worker, bucket, prompt)
 
 
 async def test_a_branch_checkpoints_the_prefix_of_an_evicted_sequence(start, bucket):
     branch = CHAT[:512] + random_tokens(256, seed=2)
     worker = await start()
-    with patch.object(CheckpointQueue, "start_lookup", return_value=[]):
+    with patch.object(CheckpointQueue, "start_capture", return_value=None):
         await serve(worker, CHAT[:1_536])
         assert await serve(worker, branch) == 512
         await serve(worker, random_tokens(1_536, seed=3))
@@ -136,21 +127,21 @@ async def test_a_branch_checkpoints_the_prefix_of_an_evicted_sequence(start, buc
 async def test_chunks_that_timed_out_are_checkpointed_with_the_next_turn(start, bucket):
     worker = await start()
     counts = worker.counts.checkpoint
-    with stalled(worker.store, "put") as uploading:
+    with failing_uploads(worker) as put:
         await serve(worker, CHAT[:600])
-        await until(uploading.is_set)
-        worker.checkpointer.expire(math.inf)
-    assert (sum(counts.dropped.values()), counts.dropped["timed_out"], counts.retries["backfill"]) == (3, 1, 0)
+        await until(lambda: len({call.args[0].hash for call in put.call_args_list}) == 3)
+        await expire_all(worker)
+    assert (sum(counts.dropped.values()), counts.retries["backfill"]) == (3, 0)
     assert await serve(worker, CHAT) == 600
     await assert_durable(worker, bucket, CHAT)
 
 
 async def test_a_dropped_prompt_is_stored_when_it_is_repeated_without_computing_a_new_chunk(start, bucket):
     worker = await start()
-    with stalled(worker.store, "put") as uploading:
+    with failing_uploads(worker) as put:
         await serve(worker, CHAT[:520])
-        await until(lambda: uploading.is_set() and worker.counts.checkpoint.uploading == 2)
-        worker.checkpointer.expire(math.inf)
+        await until(lambda: len({call.args[0].hash for call in put.call_args_list}) == 2)
+        await expire_all(worker)
     assert await serve(worker, CHAT[:520]) >= 512
     await assert_durable(worker, bucket, CHAT[:520])
     assert worker.counts.checkpoint.retries["reuse"] == 2
@@ -191,12 +182,11 @@ async def test_recomputing_replaces_only_the_lost_objects(start, bucket, fill_va
     assert [old == new for old, new in zip(before, after, strict=True)] == [True, fill_value == 0, True]
 
 
-@pytest.mark.parametrize("step", ["capture", "cache", "upload"])
+@pytest.mark.parametrize("step", ["capture", "upload"])
 async def test_checkpointing_continues_after_an_unexpected_error(start, bucket, step):
     worker = await start()
     targets = {
         "capture": (worker.engine, "_read_pages"),
-        "cache": (worker.storage.tiers.local, "store"),
         "upload": (worker.store, "put"),
     }
     with patch.object(*targets[step], side_effect=RuntimeError("out of memory")):
@@ -207,14 +197,14 @@ async def test_checkpointing_continues_after_an_unexpected_error(start, bucket, 
     await assert_durable(worker, bucket, CHAT[:600])
 
 
-async def test_a_chunk_orphaned_during_its_capture_is_not_uploaded(start):
-    worker = await start()
-    counts = worker.counts.checkpoint
-    with stalled(worker.store, "put"), stalled(capture, "_encode", when=lambda chunk, *_: chunk.start > 0) as capturing:
-        await serve(worker, CHAT[:512])
+async def test_a_purged_tenant_is_neither_captured_nor_uploaded_nor_retried(start):
+    worker = await start(checkpoint=CheckpointSettings(capture_threads=1))
+    with stalled(worker.engine, "capture") as capturing:
+        await serve(worker, CHAT[:768])
         await until(capturing.is_set)
-        captured_bytes = counts.captured_bytes
-        worker.checkpointer.expire(math.inf)
-        assert counts.dropped["orphan"] == 1
-    await wait_idle(worker)
-    assert counts.captured_bytes == captured_bytes
+        dropping = asyncio.create_task(worker.checkpointer.drop_owner(worker.model.owner))
+        await until(lambda: worker.counts.checkpoint.dropped["purged"] == 3)
+        assert not dropping.done(), "it waits for the capture"
+    await dropping
+    assert await worker.drain() == 0
+    assert (worker.counts.checkpoint.enqueued, worker.store.counts.transfers["write"]) == (3, 0)

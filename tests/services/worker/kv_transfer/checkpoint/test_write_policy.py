@@ -4,25 +4,24 @@ import math
 import threading
 import time
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
-from segue_worker.kv_transfer.checkpoint.limits import UploadPacer
 
 from segue.continuation.layout import LayerSpec, Layout
+from segue.controller.catalog_facts import Chunk, ChunkEntry
 from segue.controller.protocol import Tier
-from segue_worker.engines.base import GroupKV
-from segue_worker.kv_transfer.checkpoint.capture import max_encoded_bytes
+from segue.service import machine
+from segue_worker.kv_transfer.checkpoint.pacer import UploadPacer
 from segue_worker.kv_transfer.checkpoint.queue import Stage
-from segue_worker.kv_transfer.settings import CheckpointSettings
-from segue_worker.kv_transfer.storage import storage_settings
+from segue_worker.kv_transfer.settings import CheckpointSettings, storage_settings
 from segue_worker.settings import WorkerSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import LAYOUT, FakeEngine, Model, random_tokens
 from tests.services.worker.kv_transfer.support.faults import sampled, stalled
-from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S, expire_all, failing_uploads
 
-ONE_UPLOAD = CheckpointSettings(upload_concurrency=1, staging_bytes=3 * max_encoded_bytes(LAYOUT, 256))
+ONE_UPLOAD = CheckpointSettings(upload_concurrency=1, capture_threads=1)
 
 
 def llama_layout(layers: int) -> Layout:
@@ -33,10 +32,9 @@ def published(worker) -> list:
     return [token_range for token_range, durable in worker.engine.settled if durable]
 
 
-def constant_kv(engine, chunk_hash, group_name, tokens) -> GroupKV:
+def constant_kv(engine, chunk_hash, group_name, tokens) -> bytes:
     """Replace `FakeEngine.kv`, whose random bytes are too slow for large chunks."""
-    layers = dict.fromkeys(engine.layout.group(group_name).layers, chunk_hash.encode() * 32 * tokens)
-    return GroupKV(layers, layers)
+    return chunk_hash.encode() * (engine.layout.group(group_name).stored_bytes(tokens) // len(chunk_hash))
 
 
 @pytest.mark.parametrize(
@@ -50,15 +48,16 @@ def constant_kv(engine, chunk_hash, group_name, tokens) -> GroupKV:
 async def test_one_chain_is_uploaded_and_fetched_concurrently(start_worker, monkeypatch, layers, options, concurrency):
     monkeypatch.setattr(FakeEngine, "kv", constant_kv)
     model, tokens = Model(llama_layout(layers)), random_tokens(concurrency * 256)
+    monkeypatch.setattr(machine, "usable_cores", lambda: 2)
     settings = storage_settings(WorkerSettings(**options), model.layout)
-    restore = replace(settings.restore, fetch_timeout_s=RESTORE.fetch_timeout_s)
+    restore = replace(settings.restore, read_timeout_s=RESTORE.read_timeout_s)
     worker = await start_worker("origin", model=model, ssd_bytes=0, checkpoint=settings.checkpoint, restore=restore)
     await worker.register()
     all_running = threading.Barrier(concurrency, timeout=TIMEOUT_S)
     with sampled(worker.store, "put", all_running.wait):
         entries = await worker.save(tokens)
     assert worker.store.counts.transferred_bytes["write"] >> 20 == layers * concurrency
-    with sampled(worker.store, "get", all_running.wait):
+    with sampled(worker.store, "read_into", all_running.wait):
         assert await worker.restore(entries, tokens=tokens) == [Tier.OBJECT] * concurrency
 
 
@@ -83,7 +82,9 @@ async def test_a_stalled_store_does_not_hold_up_local_tiers_and_reused_chunks_go
         used_once, reused = worker.prefill(random_tokens(1_024)), worker.prefill()
         last = worker.prefill(random_tokens(256, seed=2))
         await until(lambda: all(len(tier.objects()) == 2 * 11 for tier in worker.storage.tiers.local.tiers))
-        assert worker.counts.checkpoint.uploading == 1 and worker.counts.checkpoint.spilled >= 9
+        await until(
+            lambda: sum(each.stage is Stage.AWAITING_UPLOAD for each in worker.checkpointer._queue.pending()) == 10
+        )
         worker.engine.resident.clear()
         worker.note_prompt()
     assert await worker.drain() == 0
@@ -92,7 +93,7 @@ async def test_a_stalled_store_does_not_hold_up_local_tiers_and_reused_chunks_go
     assert await (await start_worker()).restore(await worker.lookup()) == [Tier.OBJECT] * 5
 
 
-async def test_a_spilled_chunk_that_the_local_tiers_lost_is_captured_again(start_worker):
+async def test_a_chunk_that_the_local_tiers_lost_is_captured_again(start_worker):
     worker = await start_worker(checkpoint=ONE_UPLOAD, ram_bytes=1, ssd_bytes=0)
     with stalled(worker.store, "put"):
         worker.prefill()
@@ -101,25 +102,66 @@ async def test_a_spilled_chunk_that_the_local_tiers_lost_is_captured_again(start
     assert max(worker.engine.captures.values()) == 2
 
 
-async def test_a_dropped_prefix_is_stored_from_ssd_when_it_is_reused(start_worker):
-    worker = await start_worker(checkpoint=ONE_UPLOAD)
-    with stalled(worker.store, "put"):
+@pytest.mark.parametrize("remembered", [True, False])
+async def test_a_dropped_prefix_is_stored_from_ssd_when_it_is_reused(start_worker, remembered):
+    worker = await start_worker(checkpoint=ONE_UPLOAD, ram_bytes=1)
+    with failing_uploads(worker):
         ranges = worker.prefill()
         await until(lambda: len(worker.ssd.objects()) == 10)
-        worker.checkpointer.expire(math.inf)
+        await expire_all(worker)
+    if not remembered:
+        worker.checkpointer._retryable.clear()
     worker.engine.resident.clear()
     worker.note_prompt(ranges[0].tokens + ranges[1].tokens + random_tokens(300))
-    await until(lambda: worker.counts.checkpoint.pending == worker.counts.checkpoint.staged_bytes == 0)
-    assert published(worker) == ranges[:2]
+    await worker.wait_idle()
+    assert [entry.chunk.hash for entry in await worker.lookup()] == [token_range.hash for token_range in ranges[:2]]
+    assert worker.ssd.counts.transfers["read"] == 2 * 2
+
+
+async def test_reused_chunks_outlast_an_outage_of_any_length(start_worker):
+    worker = await start_worker()
+    with failing_uploads(worker):
+        reused, used_once = worker.prefill(), worker.prefill(random_tokens(512))
+        await until(lambda: len(worker.ssd.objects()) == 2 * 7)
+        worker.note_prompt()
+        await expire_all(worker)
+    await worker.wait_idle()
+    assert worker.engine.outcomes(reused + used_once) == [True] * 5 + [False] * 2
+
+
+async def test_chunks_that_were_never_uploaded_become_durable_when_a_restarted_worker_restores_them(start_worker):
+    worker = await start_worker("origin")
+    with failing_uploads(worker):
+        ranges = worker.prefill()
+        await until(lambda: len(worker.ssd.objects()) == 10)
+        await worker.aclose()
+    worker = await start_worker("origin")
+    entries = [ChunkEntry(Chunk(each.hash, each.parent, each.start, each.end, tail=each.tail)) for each in ranges]
+    for _ in range(2):
+        assert await worker.restore(entries) == [Tier.SSD] * 5
+        await worker.wait_idle()
+    assert worker.counts.checkpoint.retries["restore"] == 5
+    assert await (await start_worker()).restore(await worker.lookup()) == [Tier.OBJECT] * 5
+
+
+async def test_a_drain_begins_by_saving_the_reused_chunks_that_were_dropped(start_worker):
+    worker = await start_worker()
+    with patch.object(worker.store, "put", side_effect=RuntimeError):
+        worker.prefill(PROMPT[:256])
+        worker.prefill(random_tokens(256))
+        worker.note_prompt()
+        await worker.wait_idle()
+    worker.checkpointer.begin_drain()
+    await worker.wait_idle()
+    assert (len(await worker.lookup()), worker.counts.checkpoint.retries["drain"]) == (1, 1)
 
 
 async def test_a_chunk_that_waited_long_does_not_time_out_during_its_upload(start_worker):
     worker = await start_worker()
     with stalled(worker.store, "put") as uploading:
         ranges = worker.prefill(random_tokens(256))
-        enqueued = time.monotonic()
         await until(uploading.is_set)
-        worker.checkpointer.expire(enqueued + CheckpointSettings().timeout_s)
+        worker.checkpointer.expire(math.inf)
     assert await worker.drain() == 0
     assert worker.engine.outcomes(ranges) == [True]
 
@@ -142,10 +184,10 @@ async def test_a_drain_ignores_the_bandwidth_limit_and_saves_displaced_chunks(st
     worker.prefill()
     await until(lambda: all(entry.stage is Stage.AWAITING_UPLOAD for entry in worker.checkpointer._queue.pending()))
     worker.prefill(random_tokens(768))
-    await until(lambda: len(worker.ssd.objects()) == 2 * 9)
-    assert (counts.durable["published"], counts.dropped["queue_full"]) == (1, 3)
+    await until(lambda: len(worker.ssd.objects()) == 2 * 9 and counts.dropped["queue_full"] == 3)
+    assert counts.durable["published"] == 1
     assert await worker.drain() == 0
-    assert (counts.durable["published"], counts.staged_bytes) == (9, 0)
+    assert counts.durable["published"] == 9
 
 
 def test_the_pacer_keeps_its_rate_despite_late_timers_and_saves_no_idle_time():

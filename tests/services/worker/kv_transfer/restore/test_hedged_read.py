@@ -1,7 +1,12 @@
 """A hedged read returns the right bytes or a failure, and leaks no buffer, whatever its sources do."""
 
 import asyncio
+import mmap
+import threading
+import time
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -9,10 +14,12 @@ from hypothesis import strategies as st
 
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.chunks.errors import AbortedError, MissingObjectError, UnreachableError
-from segue.chunks.tiers.base import OwnedBuffer, TierKind
+from segue.chunks.tiers.base import TierKind
+from segue.chunks.tiers.ram import RamTier
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.metrics import RestoreCounts
-from segue_worker.kv_transfer.restore.hedged_read import FetchedObject, FetchFailure, HedgedRead, ReadPool
+from segue_worker.kv_transfer.restore import hedged_read
+from segue_worker.kv_transfer.restore.hedged_read import FetchedObject, HedgedRead, ReadPool
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate
 from tests.libs.chunks.samples import sample
 from tests.services.catalog.support.server import until
@@ -22,13 +29,6 @@ from tests.services.worker.kv_transfer.support.harness import RESTORE, TIMEOUT_S
 ENCODED, EXPECTED = sample(1)
 DATA = ENCODED.to_bytes()
 REQUEST = ObjectRequest(EXPECTED.metadata, EXPECTED.group, tuple(EXPECTED.tokens), EXPECTED.content)
-
-
-class TrackedBuffer(OwnedBuffer):
-    released = False
-
-    def release(self) -> None:
-        self.released = True
 
 
 @dataclass(eq=False)
@@ -43,10 +43,10 @@ class FakeSource:
     behaviour: str
     delay_s: float = 0.0
     reads: int = 0
-    buffers: list[TrackedBuffer] = field(default_factory=list)
+    deliveries: int = 0
     meter: CostMeter = field(default_factory=lambda: CostMeter(ReadCost(1.0, 1e6)))
 
-    def get(self, key, size, *, timeout_s, abort):
+    def read_into(self, key, buffer, *, timeout_s, abort):
         self.reads += 1
         cancelled = abort.wait(2 * TIMEOUT_S if self.behaviour in ("stalled", "late") else self.delay_s)
         if cancelled and self.behaviour != "late":
@@ -55,17 +55,17 @@ class FakeSource:
             raise MissingObjectError("missing", remedy="")
         if self.behaviour == "failed":
             raise UnreachableError("failed", remedy="")
-        abort.add_received(len(DATA))
-        buffer = TrackedBuffer(memoryview(corrupt(DATA) if self.behaviour == "corrupt" else DATA))
-        self.buffers.append(buffer)
-        return buffer
+        buffer[:] = corrupt(DATA) if self.behaviour == "corrupt" else DATA
+        self.deliveries += 1
+        return key
 
     def reject(self, key, error) -> None:
         pass
 
 
 def make_pool(**overrides) -> ReadPool:
-    return ReadPool(replace(RESTORE, min_hedge_delay_ms=5.0, **overrides), RestoreCounts())
+    ram = RamTier(memoryview(mmap.mmap(-1, 16 << 20)), cap=0)
+    return ReadPool(ram, replace(RESTORE, min_hedge_delay_ms=5.0, **overrides), RestoreCounts())
 
 
 def make_read(pool, sources) -> HedgedRead:
@@ -76,12 +76,11 @@ async def read_and_close(pool, sources):
     """Run one read, check its bytes, close the pool, and check that everything was released."""
     result = await asyncio.wait_for(make_read(pool, sources).run(), TIMEOUT_S)
     if isinstance(result, FetchedObject):
-        identical = result.verified.view.data == DATA
-        assert identical and not result.verified.buffer.released
-        result.verified.release()
+        identical = result.cached.view.data == DATA
+        assert identical
+        result.cached.release()
     await pool.aclose()
-    assert all(buffer.released for source in sources for buffer in source.buffers)
-    assert pool.counts.hedging == 0
+    assert pool.counts.hedging == pool._ram.used == 0
     return result
 
 
@@ -90,7 +89,7 @@ async def read_and_close(pool, sources):
 @given(
     # Sources of one kind share a cooldown, so each kind appears at most once.
     script=st.dictionaries(
-        st.sampled_from(TierKind),
+        st.sampled_from([TierKind.SSD, TierKind.PEER, TierKind.OBJECT]),
         st.tuples(
             st.sampled_from(["good", "missing", "corrupt", "failed", "stalled"]), st.sampled_from([0.0, 0.004, 0.02])
         ),
@@ -100,19 +99,21 @@ async def read_and_close(pool, sources):
 def test_a_reachable_good_source_always_wins(script, max_hedges):
     sources = [FakeSource(kind, *steps) for kind, steps in script.items()]
     behaviours = [source.behaviour for source in sources]
-    # Passing a stalled source takes one hedge.
-    reachable = "good" in behaviours and behaviours[: behaviours.index("good")].count("stalled") <= max_hedges
-    times_out = "stalled" in behaviours and not reachable
-    pool = make_pool(max_hedges=max_hedges, fetch_timeout_s=0.01 if times_out else TIMEOUT_S)
+    # Passing a stalled source takes one hedge, or else its timeout.
+    before_good = behaviours[: behaviours.index("good")] if "good" in behaviours else behaviours
+    times_out = before_good.count("stalled") > (max_hedges if "good" in behaviours else 0)
+    pool = make_pool(max_hedges=max_hedges, read_timeout_s=0.01 if times_out else TIMEOUT_S, min_read_bytes_per_s=1e12)
 
     result = asyncio.run(read_and_close(pool, sources))
 
-    if reachable:
-        assert isinstance(result, FetchedObject)
-    elif pool.counts.corrupt if times_out else "corrupt" in behaviours:
-        assert result.reason is RestoreEnd.CORRUPT
+    if isinstance(result, FetchedObject):
+        assert "good" in behaviours
+    elif times_out:
+        assert result.reason is (RestoreEnd.CORRUPT if pool.counts.corrupt else RestoreEnd.UNAVAILABLE)
     else:
-        assert result.reason is (RestoreEnd.UNAVAILABLE if times_out or "failed" in behaviours else RestoreEnd.GONE)
+        assert "good" not in behaviours
+        unavailable = RestoreEnd.UNAVAILABLE if "failed" in behaviours else RestoreEnd.GONE
+        assert result.reason is (RestoreEnd.CORRUPT if "corrupt" in behaviours else unavailable)
 
 
 @pytest.mark.parametrize(("behaviour", "wasted_buffers"), [("stalled", 0), ("late", 1)])
@@ -121,7 +122,7 @@ async def test_a_source_that_loses_to_a_hedge_is_cancelled_and_cools_down(behavi
     pool = make_pool(max_hedges=1)
     assert (await read_and_close(pool, [slow, fast])).kind is TierKind.OBJECT
     assert pool.counts == RestoreCounts(hedged=1)
-    assert (slow.reads, len(slow.buffers)) == (1, wasted_buffers)
+    assert (slow.reads, slow.deliveries) == (1, wasted_buffers)
     assert pool.in_cooldown(slow) and not pool.in_cooldown(fast)
 
 
@@ -134,14 +135,65 @@ async def test_without_hedging_a_slow_source_is_awaited():
 async def test_reads_share_the_hedge_limit_and_end_when_cancelled():
     sources = [FakeSource(TierKind.PEER, "late"), FakeSource(TierKind.OBJECT, "stalled")]
     pool = make_pool(max_hedges=1)
-    reads = [make_read(pool, sources) for _ in range(4)]
-    results = asyncio.gather(*(read.run() for read in reads))
-    await until(lambda: pool.counts.hedged)
+    reads = asyncio.gather(*(make_read(pool, sources).run() for _ in range(4)))
+    await until(lambda: pool.counts.hedged and sources[0].reads == 4)
     await asyncio.sleep(0.05)  # By now all four reads are due for a hedge.
     hedged = pool.counts.hedged
-    for read in reads:
-        read.cancel()
-    assert all(isinstance(result, FetchFailure) for result in await asyncio.wait_for(results, TIMEOUT_S))
+    reads.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await reads
     await pool.aclose()
-    assert (hedged, pool.counts.hedging) == (1, 0)
-    assert [buffer.released for buffer in sources[0].buffers] == [True] * 4
+    assert (hedged, pool.counts.hedging, sources[0].deliveries, pool._ram.used) == (1, 0, 4, 0)
+
+
+async def test_a_time_limit_starts_with_its_read_and_grows_with_the_size(monkeypatch):
+    clock = Mock(monotonic=Mock(return_value=time.monotonic()))
+    monkeypatch.setattr(hedged_read, "time", clock)
+    # Each read has 3 s, and 10 s for its size. It takes 12 s, so the last of them waits 48 s for the only thread.
+    pool = make_pool(read_threads=1, read_timeout_s=3, min_read_bytes_per_s=REQUEST.size / 10)
+    source, limits = FakeSource(TierKind.OBJECT, "good"), []
+    read_into = source.read_into
+
+    def slow_read(key, buffer, *, timeout_s, abort):
+        limits.append(timeout_s)
+        clock.monotonic.return_value += 12
+        return read_into(key, buffer, timeout_s=timeout_s, abort=abort)
+
+    source.read_into = slow_read
+    monkeypatch.setattr(HedgedRead, "_wait_or_hedge", polling(HedgedRead._wait_or_hedge))
+    for result in await asyncio.gather(*(make_read(pool, [source]).run() for _ in range(5))):
+        result.cached.release()
+    await pool.aclose()
+    assert limits == [pytest.approx(13)] * 5
+
+
+def polling(wait):
+    """Make a read check its deadlines all the time, since its timers do not follow an injected clock."""
+
+    async def poll(read):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.001):
+                return await wait(read)
+        return None
+
+    return poll
+
+
+async def test_a_tier_whose_threads_are_stuck_holds_up_neither_queued_reads_nor_other_tiers():
+    pool, resume = make_pool(read_threads=1, max_hedges=0, read_timeout_s=0.01, cooldown_s=0), threading.Event()
+    disk = FakeSource(TierKind.SSD, "good")
+
+    def hang(*args, **options):
+        resume.wait()
+        raise AbortedError("cancelled")
+
+    disk.read_into = Mock(side_effect=hang)
+    try:
+        for _ in range(2):
+            assert "timed out" in (await make_read(pool, [disk]).run()).detail
+        assert disk.read_into.call_count <= 1 and pool.counts.hedging == 0
+        pool.settings = RESTORE
+        (await make_read(pool, [FakeSource(TierKind.OBJECT, "good")]).run()).cached.release()
+    finally:
+        resume.set()
+    await pool.aclose()

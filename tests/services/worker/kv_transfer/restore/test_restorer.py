@@ -5,19 +5,19 @@ Closing a worker at the end of each test also checks that no memory or borrowed 
 
 import asyncio
 import time
-import weakref
 from dataclasses import replace
-from unittest.mock import Mock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
+from segue.continuation.objects import ObjectView
 from segue.controller.protocol import Tier
 from segue.supervision import run_to_completion
 from segue_worker.kv_transfer.base import RestoreEnd, RestoreOutcome
 from segue_worker.kv_transfer.restore import budget, hedged_read
 from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher
 from tests.services.catalog.support.server import until
-from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, RESTORED_OBJECTS
+from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, RESTORED_OBJECTS, random_tokens
 from tests.services.worker.kv_transfer.support.faults import (
     CORRUPTIONS,
     LINK_FAULTS,
@@ -26,7 +26,7 @@ from tests.services.worker.kv_transfer.support.faults import (
     sampled,
     stalled,
 )
-from tests.services.worker.kv_transfer.support.harness import RESTORE, fix_latency
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, fix_latency
 
 COMPLETE = (RestoreEnd.DONE, len(PROMPT))
 
@@ -79,7 +79,7 @@ async def test_an_empty_plan_is_done(start_worker, stored):
     assert await worker.run(replace(worker.plan(stored), chunks=())) == (RestoreOutcome(*COMPLETE), [])
 
 
-@pytest.mark.parametrize("target", [(ObjectFetcher, "acquire"), (hedged_read, "open_verified")])
+@pytest.mark.parametrize("target", [(ObjectFetcher, "acquire"), (hedged_read, "read_into_ram")])
 async def test_an_unexpected_error_reaches_the_caller(start_worker, stored, target):
     worker = await start_worker()
     with patch.object(*target, side_effect=MemoryError), pytest.raises(MemoryError):
@@ -119,18 +119,50 @@ async def test_fetched_bytes_stay_within_the_limit_or_one_chunk(start_worker, st
 
 
 async def test_a_loaded_chunk_is_freed_before_its_share_of_the_limit_is_reused(start_worker, stored):
-    worker = await start_worker(ssd_bytes=0, restore=replace(RESTORE, fetch_bytes=1))
-    downloads, chunks_in_memory, get = [], [], worker.store.get
-
-    def tracked_get(key, size, **options):
-        buffer = get(key, size, **options)
-        downloads.append((key.hash, weakref.ref(buffer.data.obj)))
-        chunks_in_memory.append(len({chunk_hash for chunk_hash, memory in downloads if memory() is not None}))
-        return buffer
-
-    with patch.object(worker.store, "get", tracked_get):
+    worker = await start_worker(ssd_bytes=0, ram_bytes=1, restore=replace(RESTORE, fetch_bytes=1))
+    with sampled(worker.store, "read_into", lambda: worker.ram.used) as used_bytes:
         assert await worker.try_restore(stored) == COMPLETE
-    assert chunks_in_memory == [1] * RESTORED_OBJECTS
+    assert len(used_bytes) == RESTORED_OBJECTS
+    assert max(used_bytes) <= max(sum(receipt.size for receipt in entry.chunk.receipts) for entry in stored)
+
+
+async def test_a_restore_from_ram_neither_hashes_nor_waits_behind_stalled_reads(start_worker, stored):
+    worker = await start_worker(ram_bytes=RAM_BYTES, restore=replace(RESTORE, fetch_bytes=1))
+    tokens = random_tokens(512)
+    entries = await worker.save(tokens)
+    with stalled(worker.store, "read_into"):
+        from_s3 = asyncio.create_task(worker.try_restore(stored))
+        await until(lambda: worker.counts.restore.waiting)
+        with patch.object(ObjectView, "content_id", side_effect=AssertionError("hashed again")):
+            assert await worker.restore(entries, "worker", tokens) == [Tier.RAM] * 2
+    assert await from_s3 == COMPLETE
+
+
+async def test_loads_overlap_each_other_and_reads_and_are_reported_in_order(start_worker, stored):
+    worker = await start_worker()
+    finish = []
+
+    async def load(*args):
+        finish.append(asyncio.Event())
+        await finish[-1].wait()
+
+    worker.engine.load = load
+    restore = asyncio.create_task(worker.try_restore(stored))
+    await until(lambda: len(finish) == 3 and worker.store.counts.transfers["read"] == RESTORED_OBJECTS)
+    for event in finish[::-1]:
+        event.set()
+    await until(lambda: len(finish) == 5)
+    for event in finish[::-1]:
+        event.set()
+    assert await restore == COMPLETE
+
+
+async def test_a_failed_load_reaches_the_caller_and_no_later_chunk_is_reported(start_worker, stored):
+    worker, loaded = await start_worker(), []
+    worker.engine.load = AsyncMock(side_effect=[None, OSError("the copy failed"), None, None, None])
+    with pytest.raises(OSError, match="the copy failed"):
+        await worker.storage.restorer.restore(worker.plan(stored), loaded.append, asyncio.Event())
+    assert [chunk.end for chunk in loaded] == [256]
 
 
 # --- Time limits ---
@@ -139,7 +171,7 @@ async def test_a_loaded_chunk_is_freed_before_its_share_of_the_limit_is_reused(s
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", LINK_FAULTS)
 async def test_a_failing_s3_is_skipped_until_its_cooldown_ends(start_worker, stored, s3_proxy, fault):
-    worker = await start_worker(s3_proxy=s3_proxy, restore=replace(RESTORE, fetch_timeout_s=0.5))
+    worker = await start_worker(s3_proxy=s3_proxy, restore=replace(RESTORE, read_timeout_s=0.5))
     pool = worker.storage.restorer._fetcher._pool
     break_link(s3_proxy, fault)
     # On a busy machine, the tier may report its first timeout only after the read has been abandoned.
@@ -147,7 +179,7 @@ async def test_a_failing_s3_is_skipped_until_its_cooldown_ends(start_worker, sto
         assert await worker.try_restore(stored) == (RestoreEnd.UNAVAILABLE, 0)
     await until(lambda: worker.counts.restore.fetch_bytes == worker.counts.restore.hedging == 0)
 
-    with patch.object(worker.store, "get", side_effect=AssertionError("read during the cooldown")):
+    with patch.object(worker.store, "read_into", side_effect=AssertionError("read during the cooldown")):
         outcome, _ = await worker.run(worker.plan(stored))
     assert (outcome.end, outcome.boundary) == (RestoreEnd.UNAVAILABLE, 0)
     assert "skipped after a recent failure" in outcome.detail
@@ -170,7 +202,7 @@ async def test_a_restore_is_abandoned_when_it_falls_behind_prefill(start_worker,
 
 async def test_time_spent_on_earlier_plans_counts_against_the_slack(start_worker, stored):
     worker = await start_worker(prefill_ms_per_token=2.0, restore=replace(RESTORE, slack_ms=600_000))
-    with stalled(worker.store, "get"):
+    with stalled(worker.store, "read_into"):
         outcome, _ = await worker.run(replace(worker.plan(stored), spent_ms=600_000))
     assert (outcome.end, worker.counts.restore.attempts["too_slow"]) == (RestoreEnd.UNAVAILABLE, 1)
     await worker.restore(stored)
@@ -208,7 +240,7 @@ def pause_loads(engine) -> tuple[asyncio.Event, asyncio.Event]:
 
 
 async def test_stop_finishes_the_chunk_that_is_being_loaded(start_worker, stored):
-    worker, stop = await start_worker(), asyncio.Event()
+    worker, stop = await start_worker(restore=replace(RESTORE, concurrent_loads=1)), asyncio.Event()
     with sampled(worker.engine, "load", stop.set):
         assert await worker.try_restore(stored, stop) == (RestoreEnd.STOPPED, 256)
     assert await worker.try_restore(stored, stop) == (RestoreEnd.STOPPED, 0)
@@ -216,7 +248,7 @@ async def test_stop_finishes_the_chunk_that_is_being_loaded(start_worker, stored
 
 async def test_stop_does_not_wait_for_a_stalled_read(start_worker, stored):
     worker, stop = await start_worker(), asyncio.Event()
-    with stalled(worker.store, "get") as reading:
+    with stalled(worker.store, "read_into") as reading:
         restore = asyncio.create_task(worker.try_restore(stored, stop))
         await until(reading.is_set)
         stop.set()
@@ -231,14 +263,14 @@ async def test_a_cancelled_restore_keeps_its_buffers_until_the_load_ends(start_w
     for _ in range(3):
         restore.cancel()
         await asyncio.sleep(0.01)
-        assert not restore.done() and worker.ssd.occupancy().readers > 0
+        assert not restore.done() and worker.ram.occupancy().readers > 0
     resume.set()
     with pytest.raises(asyncio.CancelledError):
         await restore
 
 
 async def test_close_waits_for_the_current_load_and_stops_the_rest(start_worker, stored):
-    worker = await start_worker()
+    worker = await start_worker(restore=replace(RESTORE, concurrent_loads=1))
     loading, resume = pause_loads(worker.engine)
     restore = asyncio.create_task(worker.try_restore(stored))
     await until(loading.is_set)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import grpc
 
 from segue.chunks.cost import CostMeter, ReadCost
+from segue.chunks.errors import UnreachableError
 from segue.continuation.layout import GroupRange
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, registration_pb2
 from segue.controller.catalog_facts import ChunkEntry
@@ -23,6 +27,7 @@ from segue_worker.engines.base import CheckpointRange, ChunkLoad
 from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan
 from segue_worker.kv_transfer.settings import RestoreSettings, SsdSettings, StorageSettings
 from segue_worker.kv_transfer.storage import Storage, open_storage
+from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, FakeEngine, Model
 
 TIMEOUT_S = 30.0
@@ -85,7 +90,14 @@ class StorageWorker:
         return ranges
 
     async def drain(self) -> int:
-        return await self.checkpointer.drain(TIMEOUT_S)
+        """Wait for the checkpoints and the SSD, and return the number of chunks that are not durable."""
+        unsaved = await self.checkpointer.drain(TIMEOUT_S)
+        await until(lambda: not self.storage.tiers.local.pending_writes)
+        return unsaved
+
+    async def wait_idle(self) -> None:
+        """Wait for the checkpoints and the SSD. Unlike a drain, this retries nothing."""
+        await until(lambda: not (self.checkpointer.pending or self.ram.occupancy().readers))
 
     async def save(self, tokens: Sequence[int] = PROMPT) -> list[ChunkEntry]:
         """Compute a prompt, check that all of it becomes durable, and return its catalog entries."""
@@ -226,3 +238,17 @@ async def until_equal(read: Callable[[], Awaitable[object]], expected: object) -
     async with asyncio.timeout(TIMEOUT_S):
         while await read() != expected:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
+
+
+async def expire_all(worker: StorageWorker) -> None:
+    """Let every checkpoint that was not reused time out. One whose upload is failing does so between two attempts."""
+
+    def expire() -> bool:
+        worker.checkpointer.expire(math.inf)
+        return all(checkpoint.reused for checkpoint in worker.checkpointer._queue.pending())
+
+    await until(expire)
+
+
+def failing_uploads(worker: StorageWorker) -> AbstractContextManager[object]:
+    return patch.object(worker.store, "put", side_effect=UnreachableError("connection refused"))
