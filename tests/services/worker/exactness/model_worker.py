@@ -14,7 +14,7 @@ from typing import Any
 
 from segue.continuation.chunking import TAIL_TOKENS
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, worker_pb2_grpc
-from segue.controller.catalog_facts import ChunkEntry, Replica, ReplicaState
+from segue.controller.catalog_facts import ChunkEntry, Replica
 from segue.controller.protocol import (
     AssignmentId,
     Candidate,
@@ -38,7 +38,8 @@ from segue_worker.engines.native.engine import NativeEngine
 from segue_worker.engines.native.factory import allocate_kv_cache, build_native_engine
 from segue_worker.engines.native.model.load import load
 from segue_worker.kv_transfer.null import NullStorage
-from segue_worker.kv_transfer.storage import Storage, open_storage, storage_settings
+from segue_worker.kv_transfer.settings import storage_settings
+from segue_worker.kv_transfer.storage import Storage, open_storage
 from segue_worker.server import SERVICE
 from segue_worker.settings import WorkerSettings
 from segue_worker.worker import Worker
@@ -117,6 +118,7 @@ class ModelWorker(Worker):
 
     engine: NativeEngine
     storage: Storage
+    worker_id: str
     catalog: catalog_pb2_grpc.CatalogStub
 
     def submit(
@@ -136,12 +138,12 @@ class ModelWorker(Worker):
         return self.submit([*turn.tokens, *message], max_new_tokens, tenant_salt=turn.request.tenant_salt, **options)
 
     async def lookup(self, turn: Turn) -> tuple[ChunkEntry, ...]:
-        """Return a turn's stored chunks. Their replicas are left out, so that no restore uses a peer by accident."""
+        """Return a turn's stored chunks."""
         fingerprint, salt = self.engine.describe().model.fingerprint, turn.request.tenant_salt
         request = chunks_pb2.LookupRequest(fingerprint=fingerprint, tenant_salt=salt, tokens=turn.tokens[:-1])
         response = await self.catalog.Lookup(request, timeout=TIMEOUT_S)
         entries = [*response.entries, *([response.tail] if response.HasField("tail") else [])]
-        return tuple(replace(from_proto(ChunkEntry, entry), replicas=()) for entry in entries)
+        return tuple(from_proto(ChunkEntry, entry) for entry in entries)
 
     async def wait_until_stored(self, turn: Turn) -> tuple[ChunkEntry, ...]:
         await self.wait_idle()
@@ -153,14 +155,11 @@ class ModelWorker(Worker):
         return chain
 
     async def only_at_peer(self, chain: Sequence[ChunkEntry], peer: ModelWorker) -> tuple[ChunkEntry, ...]:
-        """Wait until this worker knows `peer`, and rewrite a chain so that the peer's SSD is its only source."""
-        volume = peer.storage.volume_id
-        await until(lambda: self.storage.tiers.peers.find(volume))
+        """Wait until this worker knows `peer`, and rewrite a chain so that the peer is its only source."""
+        await until(lambda: self.storage.tiers.peers.find(peer.worker_id))
         entries = []
         for entry in chain:
-            replicas = (
-                Replica(volume, item.group, ReplicaState.READY, item.content_id) for item in entry.chunk.receipts
-            )
+            replicas = (Replica(peer.worker_id, receipt.group) for receipt in entry.chunk.receipts)
             entries.append(replace(entry, chunk=replace(entry.chunk, receipts=()), replicas=tuple(replicas)))
         return tuple(entries)
 
@@ -175,7 +174,7 @@ class ModelWorker(Worker):
 
     async def wait_idle(self) -> None:
         """Wait for all requests and checkpoints, and check that they leaked no pages."""
-        await until(lambda: self.interpreter.idle and not self.storage.checkpointer.status().pending)
+        await until(lambda: self.interpreter.idle and not self.storage.checkpointer.pending)
         await until(lambda: all(pages.evictable == pages.resident for pages in self.engine.stats().pages.values()))
         self.engine.pool.check_integrity()
         assert_no_pages_in_use(self.engine)
@@ -217,12 +216,14 @@ async def serve(
     async with AsyncExitStack() as stack:
         channel = await stack.enter_async_context(open_channel(settings.catalog, Transport()))
         storage, registration = NullStorage(engine), FakeRegistration()
+        worker_id, description = f"w-{secrets.token_hex(4)}", engine.describe()
         if stores:
-            registration = Registration(channel, settings.catalog, f"w-{secrets.token_hex(4)}")
+            registration = Registration(channel, settings.catalog, worker_id)
             storage = await open_storage(
-                storage_settings(settings, engine.describe().layout),
+                storage_settings(settings, description.layout, worker_id),
                 engine=engine,
-                layout=engine.describe().layout,
+                fingerprint=description.model.fingerprint,
+                layout=description.layout,
                 catalog=channel,
                 prefill=engine.prefill_costs,
                 open_peer=partial(open_channel, transport=Transport()),
@@ -230,7 +231,7 @@ async def serve(
             if not measure_costs:
                 fix_tier_order(storage)
         worker = await stack.enter_async_context(worker_class(settings, engine, storage, registration))
-        worker.catalog = catalog_pb2_grpc.CatalogStub(channel)
+        worker.worker_id, worker.catalog = worker_id, catalog_pb2_grpc.CatalogStub(channel)
         server = GrpcServer("127.0.0.1:0", Transport())
         server.add(worker.servicer, worker_pb2_grpc.add_WorkerServicer_to_server, SERVICE)
         await server.start()

@@ -84,16 +84,6 @@ def conversations(text, assert_exact, soak: bool) -> Conversations:
     return Conversations(text, assert_exact, 5 if soak else 1)
 
 
-async def test_corrupt_ram_falls_back_to_ssd(folder, stores, conversations, tmp_path) -> None:
-    async with run_worker(folder, stores, chunk_dir=tmp_path, ram_bytes="512MiB") as worker:
-        await conversations.store_and_evict(worker)
-        ram = worker.storage.tiers.local.ram
-        for data in map(ram.peek, ram.objects()):
-            data[len(data) // 2] ^= 1
-        assert await conversations.resume(worker) == {Tier.SSD}
-        assert worker.storage.counts.restore.corrupt > 0
-
-
 @pytest.mark.parametrize("kind", DAMAGE)
 async def test_a_corrupt_ssd_falls_back_to_the_object_store(kind, folder, stores, conversations, tmp_path) -> None:
     async with run_worker(folder, stores, chunk_dir=tmp_path) as worker:

@@ -24,7 +24,7 @@ class VllmWorker(ModelWorker):
     engine: VllmEngine
 
     async def wait_idle(self) -> None:
-        await until(lambda: self.interpreter.idle and not self.storage.checkpointer.status().pending)
+        await until(lambda: self.interpreter.idle and not self.storage.checkpointer.pending)
         await until(lambda: self.engine.last_update.free_blocks == self.engine.process.ready.total_blocks)
 
     async def evict_all(self) -> None:

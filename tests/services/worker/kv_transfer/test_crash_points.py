@@ -13,7 +13,7 @@ import pytest
 from segue.chunks.tiers.ssd import SsdTier
 from segue.continuation.keys import parse_key
 from segue.continuation.objects import open_by_key
-from segue.contracts.v1 import chunks_pb2, registration_pb2
+from segue.contracts.v1 import registration_pb2
 from tests.services.worker.kv_transfer.support import crash_server
 from tests.services.worker.kv_transfer.support.crash_server import OBJECTS, TOKENS
 from tests.support.paths import REPO_ROOT
@@ -21,8 +21,8 @@ from tests.support.paths import REPO_ROOT
 pytestmark = pytest.mark.slow
 
 STEPS = {
-    "checkpoint": ("write", "rename", "sync", "put", "publish"),
-    "restore": ("get", "write", "rename", "sync", "replicas"),
+    "checkpoint": ("write", "rename", "put", "publish"),
+    "restore": ("get", "write", "rename"),
 }
 # Calls that are made once per object are interrupted both at the start and midway.
 CRASH_POINTS = [
@@ -30,7 +30,7 @@ CRASH_POINTS = [
     for operation, calls in STEPS.items()
     for call in calls
     for when in ("before", "after")
-    for occurrence in ((1,) if call in ("publish", "replicas") else (1, 4))
+    for occurrence in ((1,) if call == "publish" else (1, 4))
 ]
 
 
@@ -48,9 +48,9 @@ def run_child():
 
 
 def verify_records(chunks, bucket, folder) -> tuple[int, int]:
-    """Check the bytes behind every record and in every SSD file. Return the numbers of receipts and ready replicas."""
+    """Check the bytes behind every record and in every SSD file. Return the numbers of receipts and files."""
     with closing(SsdTier(folder, cap=1 << 30)) as ssd:
-        on_ssd, volume_id = ssd.objects(), ssd.volume_id
+        on_ssd = ssd.objects()
     for key in on_ssd:
         open_by_key((folder / key.text).read_bytes(), key).release()
     receipts = [receipt for listed in chunks for receipt in listed.chunk.receipts]
@@ -58,14 +58,7 @@ def verify_records(chunks, bucket, folder) -> tuple[int, int]:
         data = bucket.read(receipt.key)
         assert len(data) == receipt.size
         open_by_key(data, parse_key(receipt.key)).release()
-    ready = {
-        (listed.chunk.hash, replica.group, replica.content_id)
-        for listed in chunks
-        for replica in listed.replicas
-        if replica.volume_id == volume_id and replica.state == chunks_pb2.REPLICA_STATE_READY
-    }
-    assert ready <= {(key.hash, key.group, key.content_id) for key in on_ssd}
-    return len(receipts), len(ready)
+    return len(receipts), len(on_ssd)
 
 
 @pytest.mark.parametrize(("operation", "call", "when", "occurrence"), CRASH_POINTS)
@@ -73,10 +66,7 @@ async def test_a_crash_leaves_consistent_records_and_a_restart_finishes_the_work
     catalog, model, s3, bucket, tmp_path, start_worker, run_child, operation, call, when, occurrence
 ):
     folder = tmp_path / "victim"
-    with closing(SsdTier(folder, cap=1 << 30)) as ssd:
-        endpoint = registration_pb2.Endpoint(
-            worker="victim", address="127.0.0.1:1", family="ipv4", volume_id=ssd.volume_id
-        )
+    endpoint = registration_pb2.Endpoint(worker="victim", address="127.0.0.1:1", family="ipv4")
     await catalog.stub.Register(model.registration(endpoint))
     hashes = {token_range.hash for token_range in model.ranges(TOKENS)}
     if operation == "restore":

@@ -84,7 +84,7 @@ class _Attempt:
     readers: _Readers
     timeout_s: float
     predicted_ms: float
-    queued: float = field(default_factory=time.monotonic)
+    queued: float
     started: float = 0.0
     transfer: Transfer = field(default_factory=Transfer)
 
@@ -130,7 +130,7 @@ class ReadPool:
         source = candidate.source
         readers = self._hedge_readers if is_hedge and is_remote(source.kind) else self._readers[source.kind]
         timeout_s = self.settings.read_timeout_s + size / self.settings.min_read_bytes_per_s
-        attempt = _Attempt(candidate, readers, timeout_s, source.meter.estimate().predict_ms(size))
+        attempt = _Attempt(candidate, readers, timeout_s, source.meter.estimate().predict_ms(size), time.monotonic())
         future = asyncio.get_running_loop().run_in_executor(readers.executor, attempt.read, self._ram)
         self._running.add(future)
         future.add_done_callback(self._running.discard)

@@ -221,7 +221,7 @@ async def test_a_drain_uploads_dropped_chunks_from_a_local_tier_once(start_worke
 
 
 async def test_a_drain_never_uploads_a_corrupt_local_copy(start_worker):
-    worker = await start_worker()
+    worker = await start_worker(ram_bytes=1)
     ranges = await drop_during_outage(worker)
     (path,) = worker.files(ranges[2].hash, FULL)
     path.write_bytes(corrupt(path.read_bytes()))

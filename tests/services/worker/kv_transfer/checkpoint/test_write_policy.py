@@ -17,7 +17,7 @@ from segue_worker.kv_transfer.checkpoint.queue import Stage
 from segue_worker.kv_transfer.settings import CheckpointSettings, storage_settings
 from segue_worker.settings import WorkerSettings
 from tests.services.catalog.support.server import until
-from tests.services.worker.kv_transfer.support.fake_engine import LAYOUT, FakeEngine, Model, random_tokens
+from tests.services.worker.kv_transfer.support.fake_engine import LAYOUT, PROMPT, FakeEngine, Model, random_tokens
 from tests.services.worker.kv_transfer.support.faults import sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S, expire_all, failing_uploads
 

@@ -18,7 +18,7 @@ from contextlib import aclosing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from segue.chunks.tiers import object_store, ssd, ssd_files
+from segue.chunks.tiers import object_store, ssd_files
 from segue.s3.client import S3Client
 from segue.s3.settings import S3Config
 from segue_worker.kv_transfer.catalog.client import CatalogClient
@@ -31,11 +31,9 @@ OBJECTS = 6
 CALLS = {
     "write": (ssd_files.DirectoryFiles, "write_temporary"),
     "rename": (ssd_files.DirectoryFiles, "publish"),
-    "sync": (ssd, "sync_folder"),
     "put": (S3Client, "put"),
-    "get": (object_store.ObjectStoreTier, "get"),
+    "get": (object_store.ObjectStoreTier, "read_into"),
     "publish": (CatalogClient, "publish"),
-    "replicas": (CatalogClient, "set_replicas"),
 }
 
 
