@@ -53,6 +53,7 @@ from segue_worker.kv_transfer.checkpoint.queue import (
     CheckpointQueue,
     Settlement,
     SettlementJoin,
+    Stage,
     checkpoint_key,
 )
 from segue_worker.kv_transfer.checkpoint.tracing import CheckpointTracer
