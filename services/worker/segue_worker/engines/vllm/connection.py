@@ -1,20 +1,36 @@
-"""Exchange messages with a started host, and detect that it has died."""
+"""Exchange messages with a started host, and detect that it has died or cannot copy."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
+from typing import NamedTuple
 
-from segue.supervision import spawn
+from segue.service.logs import get_logger
+from segue.supervision import run_to_completion, spawn
 from segue_worker.engines.base import PendingCall
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.process import HostProcess
 
+log = get_logger(__name__)
+
 _PING_INTERVAL_S = 1.0  # Pings reveal a frozen host before a request depends on it.
+MAX_FAILED_COPIES = 5  # This many loads in a row, or captures in a row, mean that the device is broken.
 
 
 class EngineFailedError(RuntimeError):
-    """vLLM has died. The worker exits, and routers resume its streams elsewhere."""
+    """vLLM has died or cannot copy. The worker exits, and routers resume its streams elsewhere."""
+
+
+class CopyError(RuntimeError):
+    """A load or capture did not take place. No rank touches its memory any more."""
+
+
+class _PendingCopy(NamedTuple):
+    kind: str
+    call: PendingCall
+    answer: asyncio.Future[protocol.Copied]
 
 
 class HostConnection:
@@ -23,7 +39,7 @@ class HostConnection:
     Args:
         process: A started host.
         on_update: Receives the host's updates.
-        on_failure: Called at most once, when the host has died. No update follows.
+        on_failure: Called at most once, when the host has died or its copies keep failing. No update follows.
 
     Attributes:
         closed: Whether the connection has failed or was closed. Commands are then dropped.
@@ -41,8 +57,8 @@ class HostConnection:
         self._on_failure = on_failure
         # Admission bounds this queue: a job sends a few commands, and holds its blocks until they are answered.
         self._outbox: asyncio.Queue[bytes] = asyncio.Queue()
-        self._copies: dict[int, asyncio.Future[tuple[str, ...]]] = {}
-        self._pending_copies: dict[int, PendingCall] = {}
+        self._copies: dict[int, _PendingCopy] = {}
+        self._failed_in_a_row: Counter[str] = Counter()  # By kind of copy.
         self._pending_ping: PendingCall | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -59,42 +75,67 @@ class HostConnection:
             self._outbox.put_nowait(protocol.encode(command))
 
     async def copy(self, command: protocol.Load | protocol.Capture) -> tuple[str, ...]:
-        """Have the host copy from or to a staging slot, and return the layer groups that it copied."""
+        """Have the host copy from or to the shared memory, and return the layer groups that it copied.
+
+        Raises:
+            CopyError: If a rank has failed to copy, or vLLM has stopped.
+        """
         if self.closed:
-            return ()
-        copied = self._copies[command.slot] = asyncio.get_running_loop().create_future()
-        self._pending_copies[command.slot] = PendingCall("copy KV cache")
+            raise CopyError("vLLM has stopped")
+        kind, answer = type(command).__name__.lower(), asyncio.get_running_loop().create_future()
+        self._copies[command.id] = _PendingCopy(kind, PendingCall("copy KV cache"), answer)
         self.send(command)
-        return await asyncio.shield(copied)
+        copied: protocol.Copied = await asyncio.shield(answer)
+        if copied.error:
+            raise CopyError(f"vLLM could not {kind} KV cache: {copied.error}")
+        return copied.groups
 
     def pending_calls(self) -> list[PendingCall]:
         """Return the copies and the ping that the host has yet to answer."""
-        calls = (*self._pending_copies.values(), self._pending_ping)
+        calls = (*(copy.call for copy in self._copies.values()), self._pending_ping)
         return [] if self.closed else [call for call in calls if call is not None]
 
     async def aclose(self) -> None:
         """Close the connection and stop the host. Idempotent."""
-        self._close()
+        self.closed = True
+        for task in self._tasks:
+            task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        await self._process.stop()
+        await self._stop_host()
 
     async def _read(self) -> None:
+        problem = await self._read_until_failure()
+        self.closed = True
+        for task in self._tasks:
+            if task is not asyncio.current_task():
+                task.cancel()
+        self._on_failure(EngineFailedError(problem))
+        await run_to_completion(self._stop_host())
+
+    async def _read_until_failure(self) -> str:
         while True:
             try:
                 update = await self._process.receive()
             except (EOFError, ConnectionError):
-                self._fail(f"vLLM {await self._process.describe_exit()}; see its output above")
-                return
+                return f"vLLM {await self._process.describe_exit()}; see its output above"
             for event in update.events:
                 self._note_answer(event)
             self._on_update(update)
+            for kind, failures in self._failed_in_a_row.items():
+                if failures >= MAX_FAILED_COPIES:
+                    return f"{failures} {kind}s of KV cache failed in a row; see the errors above, and check the device"
             await asyncio.sleep(0)  # `receive` does not yield while updates are waiting.
 
     def _note_answer(self, event: protocol.Event) -> None:
         match event:
             case protocol.Copied():
-                del self._pending_copies[event.slot]
-                self._copies.pop(event.slot).set_result(event.groups)
+                copy = self._copies.pop(event.id)
+                copy.answer.set_result(event)
+                if event.error:
+                    log.error("a copy of KV cache failed", kind=copy.kind, error=event.error)
+                    self._failed_in_a_row[copy.kind] += 1
+                elif event.groups:
+                    self._failed_in_a_row[copy.kind] = 0
             case protocol.Pong():
                 self._pending_ping = None
 
@@ -112,13 +153,11 @@ class HostConnection:
                 self._pending_ping = PendingCall("answer a ping")
                 self.send(protocol.Ping())
 
-    def _fail(self, message: str) -> None:
-        self._close()
-        self._on_failure(EngineFailedError(message))
-
-    def _close(self) -> None:
-        self.closed = True
-        for task in self._tasks:
-            task.cancel()
-        while self._copies:
-            self._copies.popitem()[1].set_result(())
+    async def _stop_host(self) -> None:
+        """Stop the host before failing its copies, because their callers then reuse the memory."""
+        try:
+            await self._process.stop()
+        finally:
+            while self._copies:
+                copy_id, copy = self._copies.popitem()
+                copy.answer.set_result(protocol.Copied(copy_id, (), "it has stopped"))

@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 import hmac
 import itertools
-import mmap
 import secrets
 import time
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 
@@ -36,7 +36,7 @@ from segue.controller.protocol import (
 from segue.paging.admission import chain_matches
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
-from segue.supervision import report_crash
+from segue.supervision import report_crash, run_to_completion
 from segue_worker.engines.base import (
     AdmissionError,
     CheckpointRange,
@@ -58,12 +58,12 @@ from segue_worker.engines.base import (
 )
 from segue_worker.engines.costs import WARMUP_NEW_TOKENS, StepCosts, measure_steps
 from segue_worker.engines.vllm.connection import EngineFailedError, HostConnection
+from segue_worker.engines.vllm.copies import Copier
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.job import Job, JobStage
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.prefixes import PrefixTree
 from segue_worker.engines.vllm.process import HostProcess
-from segue_worker.engines.vllm.staging import StagingSlots
 from segue_worker.engines.vllm.timing import predict_queue_ms, record_step
 
 log = get_logger(__name__)
@@ -91,7 +91,7 @@ class VllmEngine(Engine):
         self._info = info
         self._event_loop = asyncio.get_running_loop()
         self._host = HostConnection(process, self._on_update, self._on_failure)
-        self._staging = StagingSlots(process.staging, process.ready, self._host)
+        self._copier = Copier(process, self._host)
         self._ledger = BlockLedger(process.ready)
         self._prefixes = PrefixTree(info)
         self._costs = StepCosts(info.max_num_batched_tokens, warming_up=True)
@@ -107,6 +107,9 @@ class VllmEngine(Engine):
 
     def describe(self) -> EngineInfo:
         return self._info
+
+    async def allocate_host_memory(self, size: int) -> memoryview:
+        return await self.process.share_memory(size)
 
     def start(self, sink: EventSink) -> None:
         self._sink = sink
@@ -337,7 +340,7 @@ class VllmEngine(Engine):
 
     @property
     def load_meter(self) -> CostMeter:
-        return self._staging.meter
+        return self._copier.meter
 
     def plan_load(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkLoad, ...]:
         job, size, plan = self._assignments[assignment], self._info.page_size, []
@@ -357,15 +360,24 @@ class VllmEngine(Engine):
             return
         job = self._assignments[assignment]
         pages = {part.group: job.keys_between(part.start, part.end) for part in chunk.ranges}
+        counts = Counter({group: len(keys) for group, keys in pages.items()})
         # The windows of abandoned plans stay pinned until the job starts.
-        needs = self.process.ready.needs.groups
-        if any(len(job.loaded[group]) + len(keys) > needs[group].prefill_pages for group, keys in pages.items()):
-            raise RuntimeError("the restore was shortened too often for its sliding windows to fit the reservation")
+        for group, count in counts.items():
+            limit = self.process.ready.needs.groups[group].prefill_pages
+            if len(job.loaded[group]) + job.loading[group] + count > limit:
+                raise RuntimeError("the restore was shortened too often for its sliding windows to fit the reservation")
+
+        async def copy() -> None:
+            try:
+                await self._copier.load(job.id, pages, list(zip(chunk.ranges, objects, strict=True)))
+            finally:
+                job.loading -= counts
+            for part in chunk.ranges:
+                job.loaded[part.group].update(range(part.start // job.page_size, part.end // job.page_size))
+
         job.known_to_host = True
-        if not await self._staging.load(job.id, pages, list(zip(chunk.ranges, objects, strict=True))):
-            raise RuntimeError("vLLM could not load a chunk")
-        for part in chunk.ranges:
-            job.loaded[part.group].update(range(part.start // job.page_size, part.end // job.page_size))
+        job.loading += counts
+        await run_to_completion(copy())
 
     def finish_load(self, assignment: AssignmentId, end: int) -> int:
         job = self._assignments[assignment]
@@ -386,16 +398,13 @@ class VllmEngine(Engine):
 
     # --- Checkpoint ---
 
-    async def allocate_host_memory(self, size: int) -> memoryview:
-        return memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
-
     def capture(self, token_range: CheckpointRange, targets: Mapping[str, ObjectView]) -> Collection[str] | None:
         keys = self._prefixes.keys_of(token_range)
         if not keys or self._host.closed:
             return None
         groups = [self._info.layout.group(name) for name in targets]
         pages = {group.name: keys[-1:] if group.recurrent else keys for group in groups}
-        captured = self._staging.capture(pages, targets) if pages else ()
+        captured = self._copier.capture(pages, targets) if pages else ()
         return captured if all(group.window or group.name in captured for group in groups) else None
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:

@@ -19,7 +19,6 @@ from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.identity import identify
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.process import HostProcess
-from segue_worker.engines.vllm.staging import SLOTS
 from segue_worker.models.source import progress_logger, resolve
 from segue_worker.settings import WorkerSettings
 
@@ -47,11 +46,7 @@ async def load_vllm_engine(settings: WorkerSettings) -> VllmEngine:
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error
     blocks, context = process.ready.total_blocks, info.model.max_context
-    sizes = {
-        "block_size": info.page_size,
-        "chunk_tokens": info.model.chunk_tokens,
-        "staging_bytes": len(process.staging),
-    }
+    sizes = {"block_size": info.page_size, "chunk_tokens": info.model.chunk_tokens}
     log.info("model loaded", model=settings.model_name, context=context, blocks=blocks, **sizes)
     return VllmEngine(info, process)
 
@@ -108,7 +103,7 @@ async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess
             resolve, settings.model, settings.cache_dir.expanduser(), progress_logger(), tokenizer=settings.tokenizer
         )
         log.info("starting vLLM", python=python, pid=process.pid)
-        await process.start(protocol.Start(str(folder), vllm_arguments(settings), SLOTS, str(settings.tokenizer or "")))
+        await process.start(protocol.Start(str(folder), vllm_arguments(settings), str(settings.tokenizer or "")))
         return await asyncio.to_thread(_describe, settings, folder, process.ready), process
     except BaseException:
         await process.stop()

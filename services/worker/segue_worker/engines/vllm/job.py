@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -48,6 +48,7 @@ class Job:
         start: Where prefill began, or is expected to begin after a restore or after an earlier job's prefill.
         indexed_pages: Pages that the prefix index has seen.
         loaded: Indices of the restored pages, by layer group name.
+        loading: The number of pages whose loads are under way, by layer group name.
         known_to_host: Whether the host was sent anything for which it might hold blocks.
         tokens_ahead: Tokens of earlier prompts in its prefill steps.
         follow_timer: Ends the FOLLOWING stage.
@@ -73,6 +74,7 @@ class Job:
     start: int = 0
     indexed_pages: int = 0
     loaded: defaultdict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
+    loading: Counter[str] = field(default_factory=Counter)
     known_to_host: bool = False
     tokens_ahead: int = 0
     follow_timer: asyncio.TimerHandle | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import mmap
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -26,25 +27,25 @@ _EXIT_TIMEOUT_S = 1.5
 
 
 class HostProcess:
-    """A host process, with the socket and the staging memory that it shares with the worker.
+    """A host process, with the socket and the memory that it shares with the worker.
 
     Attributes:
         ready: vLLM's description of itself, set by `start`.
-        staging: The staging memory, set by `start`. It has no name, so it cannot outlive the processes.
+        memory: The shared memory, which is empty until `share_memory`. It has no name, and ends with the processes.
 
     Raises:
         StartError: If `python` cannot be executed.
     """
 
     ready: protocol.Ready
-    staging: mmap.mmap
+    memory = memoryview(b"")
 
     def __init__(self, python: str, environment: Mapping[str, str]) -> None:
         self._socket, host_socket = socket.socketpair()
         self._socket.setblocking(False)
-        self._staging_file = os.fdopen(os.memfd_create("segue-staging"), "r+b")
+        self._memory_file = os.fdopen(os.memfd_create("segue-ram-tier"), "r+b")
         self._received = bytearray()
-        descriptors = host_socket.fileno(), self._staging_file.fileno()
+        descriptors = host_socket.fileno(), self._memory_file.fileno()
         try:
             self._child = subprocess.Popen(
                 protocol.host_command(python, *descriptors),
@@ -73,26 +74,47 @@ class HostProcess:
         Raises:
             StartError: If vLLM refuses the configuration or exits.
         """
-        try:
-            with suppress(ConnectionError):  # The host may have answered and exited already.
-                await self.write(protocol.encode(start))
-            answer = await self._receive_with_progress()
-        except (EOFError, ConnectionError):
-            raise StartError(
-                f"vLLM {await self.describe_exit()} during startup",
-                remedy="see its output above, and check --vllm-python, --vllm-args and the free memory",
-            ) from None
+        answer = await self._ask(start, "startup", "check --vllm-python, --vllm-args and the free memory")
         if isinstance(answer, protocol.StartFailed):
             raise StartError("vLLM did not start", remedy=answer.message)
         self.ready = answer
-        self.staging = mmap.mmap(self._staging_file.fileno(), 0)
 
-    async def _receive_with_progress(self) -> Any:
+    async def share_memory(self, size: int) -> memoryview:
+        """Give the shared memory its size, and wait until every rank has mapped it. Call this once, after `start`.
+
+        On a GPU the ranks also pin all of it, which can take minutes and has no deadline.
+
+        Raises:
+            StartError: If the memory cannot be mapped or pinned.
+        """
+        task = f"the allocation of a RAM tier of {size >> 20} MiB"
+        remedy = "lower --ram-bytes or raise the worker's memory limit"
+        try:
+            self._memory_file.truncate(size)
+            self.memory = memoryview(mmap.mmap(self._memory_file.fileno(), size))
+        except (OSError, OverflowError) as error:
+            raise StartError(f"{task} failed ({error})", remedy=remedy) from error
+        answer = await self._ask(protocol.MapMemory(), task, remedy)
+        if isinstance(answer, protocol.StartFailed):
+            raise StartError(f"{task} failed", remedy=answer.message)
+        return self.memory
+
+    async def _ask(self, message: object, task: str, remedy: str) -> Any:
+        try:
+            with suppress(ConnectionError):  # The host may have answered and exited already.
+                await self.write(protocol.encode(message))
+            return await self._receive_with_progress(task)
+        except (EOFError, ConnectionError):
+            raise StartError(
+                f"vLLM {await self.describe_exit()} during {task}", remedy=f"see its output above, and {remedy}"
+            ) from None
+
+    async def _receive_with_progress(self, task: str) -> Any:
         started = time.monotonic()
         answer = asyncio.create_task(self.receive())
         try:
             while not (await asyncio.wait([answer], timeout=_PROGRESS_INTERVAL_S))[0]:
-                log.info("vLLM is still starting", elapsed_s=round(time.monotonic() - started))
+                log.info("vLLM is still starting", waiting_for=task, elapsed_s=round(time.monotonic() - started))
             return answer.result()
         finally:
             answer.cancel()
@@ -126,12 +148,22 @@ class HostProcess:
         return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
 
     async def stop(self) -> None:
-        """End every vLLM process. Idempotent."""
-        self._close_files()  # The host takes this as the order to clean up and exit.
-        if await self._wait() is None:
-            with suppress(ProcessLookupError):
-                os.killpg(self.pid, signal.SIGKILL)
-            await self._wait()
+        """End every vLLM process, so that none touches the shared memory any more. Idempotent."""
+        if self._memory_file.closed:
+            return
+        try:
+            self._socket.shutdown(socket.SHUT_WR)  # The host takes this as the order to clean up and exit.
+            if await self._wait() is None:
+                with suppress(ProcessLookupError):
+                    os.killpg(self.pid, signal.SIGKILL)
+                await self._wait()
+            if not self._memory_file.closed:
+                # The guardian keeps the other end open until the last rank has exited.
+                hangup = select.poll()
+                hangup.register(self._socket, select.POLLHUP)
+                await asyncio.to_thread(hangup.poll, _EXIT_TIMEOUT_S * 1e3)
+        finally:
+            self._close_files()
 
     async def _wait(self) -> int | None:
         with suppress(subprocess.TimeoutExpired):
@@ -140,4 +172,4 @@ class HostProcess:
 
     def _close_files(self) -> None:
         self._socket.close()
-        self._staging_file.close()
+        self._memory_file.close()

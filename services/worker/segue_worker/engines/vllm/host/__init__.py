@@ -9,6 +9,6 @@ and hide the scheduler's steps. With tensor parallelism, vLLM starts one more pr
 - `server`: the threads that run steps and commands.
 - `pages`: pins, copies and residency in vLLM's prefix cache.
 - `sampling` and `masks`: translation of requests and outputs, including resumed streams, and grammar masks.
-- `connector` and `rank`: each rank's copies between its KV cache and the staging memory.
+- `connector`, `rank` and `links`: each rank's copies between its KV cache and the shared memory.
 - `internals`: every use of vLLM's internals.
 """

@@ -1,6 +1,6 @@
 """The host's entry point. It runs as a script, and `multiprocessing` imports it again in each rank's process.
 
-The arguments are the descriptors of the socket and the staging memory, followed by the folders of Segue's packages.
+The arguments are the descriptors of the socket and the shared memory, followed by the folders of Segue's packages.
 """
 
 import importlib.util
@@ -21,4 +21,4 @@ for package_folder in sys.argv[3:]:
 if __name__ == "__main__":
     from segue_worker.engines.vllm.host.process import main
 
-    main(socket_fd=int(sys.argv[1]), staging_fd=int(sys.argv[2]))
+    main(socket_fd=int(sys.argv[1]), memory_fd=int(sys.argv[2]))

@@ -1,26 +1,31 @@
 """The KV connector that vLLM loads in its scheduler and in each rank, and the host's connections to the ranks.
 
 vLLM's own channel to a rank carries one message per step, which would limit a restore to one chunk for every two steps.
-Instead, each rank has a copy thread with its own socket to the host, and the per-step hooks copy nothing.
+Instead, each rank has copy threads and a socket of its own to the host, and the per-step hooks copy nothing.
 """
 
 from __future__ import annotations
 
+import itertools
 import mmap
-import os
 import socket
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
+from segue_worker.engines.vllm.host.internals import versions
 from segue_worker.engines.vllm.host.internals.cache import rank_cache
 from segue_worker.engines.vllm.host.internals.core import KVTransferConfig, PassiveConnector
 from segue_worker.engines.vllm.host.internals.names import overrides
+from segue_worker.engines.vllm.host.links import Bytes, Link, take_links
 from segue_worker.engines.vllm.host.model import unstorable
 from segue_worker.engines.vllm.host.pages import Copy
-from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, ModelDescription, StartFailed, slot_bytes
+from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, MapMemory, ModelDescription, StartFailed
 from segue_worker.engines.vllm.host.rank import RankCache, StepFence
 
 _CONNECT_TIMEOUT_S = 10.0  # The ranks have already connected when the host accepts them.
@@ -43,42 +48,70 @@ class SegueConnector(PassiveConnector):
             host.send(StartFailed(str(error)))  # vLLM would bury an exception's text in its own.
             return
         self._fence = cache.fence
-        threading.Thread(target=_serve_copies, args=(host, cache), name="kv-copy", daemon=True).start()
+        threading.Thread(target=_RankServer(host, cache).start, name="kv-setup", daemon=True).start()
 
     def finish_forward(self) -> None:
         if self._fence:
             self._fence.forward_queued()
+
+    def start_load_kv(self, *args: Any, **kwargs: Any) -> None:
+        # The older model runner calls this after its forward pass, and never calls `finish_forward`.
+        if versions.uses_v1_runner(self._vllm_config):
+            self.finish_forward()
 
     def wait_for_save(self) -> None:  # vLLM calls this after it has queued the draft model.
         if self._fence:
             self._fence.step_queued()
 
 
-def _serve_copies(host: Channel, cache: RankCache) -> None:
-    """Run a rank's copy thread. If it ends, the host sees the socket close and exits."""
-    with host.socket:
-        try:
-            host.send(cache.description)
-            _, (staging_fd,), _, _ = socket.recv_fds(host.socket, 1, 1)
-            cache.attach(mmap.mmap(staging_fd, 0))
-            host.send(None)
+class _RankServer:
+    """A rank's end of its socket. If a thread here fails, the host sees the socket close and exits."""
+
+    def __init__(self, host: Channel, cache: RankCache) -> None:
+        self._host = host
+        self._cache = cache
+        self._receiving, self._sending = threading.Lock(), threading.Lock()
+
+    def start(self) -> None:
+        """Answer `Ranks.attach` and `Ranks.map_memory`, and then start a copy thread for each link."""
+        with self._closing_on_error():
+            self._host.send(self._cache.description)
+            _, (memory_fd,), _, _ = socket.recv_fds(self._host.socket, 1, 1)
+            links = take_links()
+            links[0].bind_thread()
+            self._cache.self_test(links[0])
+            self._host.send(None)
+            self._host.receive()
+            memory = np.frombuffer(mmap.mmap(memory_fd, 0), np.uint8)
+            links[0].pin(memory)
+            self._host.send(None)
+            for link in links:
+                threading.Thread(target=self._serve_copies, args=(link, memory), name="kv-copy", daemon=True).start()
+
+    def _serve_copies(self, link: Link, memory: Bytes) -> None:
+        with self._closing_on_error():
+            link.bind_thread()
             while True:
-                host.send(_copy(cache, host.receive()))
+                with self._receiving:
+                    number, copy = self._host.receive()
+                try:
+                    self._cache.copy(link, memory, copy)
+                    error = ""
+                except Exception as cause:  # The worker fails the call, and stops if copies keep failing.
+                    traceback.print_exc()
+                    error = f"{type(cause).__name__}: {cause}"
+                with self._sending:
+                    self._host.send((number, error))
+
+    @contextmanager
+    def _closing_on_error(self) -> Iterator[None]:
+        try:
+            yield
         except HostStartError as error:
-            host.send(StartFailed(str(error)))
-        finally:
-            host.socket.shutdown(socket.SHUT_RDWR)
-
-
-def _copy(cache: RankCache, copy: Copy) -> bool:
-    transfer = cache.load if copy.to_device else cache.capture
-    try:
-        for group, blocks in copy.blocks.items():
-            transfer(copy.slot, group, blocks)
-    except Exception:  # The chunk is recomputed or not stored. A broken device also fails the next step.
-        traceback.print_exc()
-        return False
-    return True
+            self._host.send(StartFailed(str(error)))
+        except BaseException:
+            traceback.print_exc()  # The host may kill this process as soon as the socket closes.
+            self._host.socket.shutdown(socket.SHUT_RDWR)
 
 
 class Ranks:
@@ -88,6 +121,8 @@ class Ranks:
         self._listener = socket.create_server(str(directory / "ranks"), family=socket.AF_UNIX)
         self._listener.settimeout(_CONNECT_TIMEOUT_S)
         self._channels: list[Channel] = []
+        self._started, self._finished = itertools.count(), itertools.count()
+        self._answers: dict[tuple[Channel, int], str] = {}  # A rank's threads can finish copies out of order.
 
     @property
     def transfer_config(self) -> Any:
@@ -100,27 +135,39 @@ class Ranks:
             kv_connector_extra_config={"socket": self._listener.getsockname()},
         )
 
-    def attach(self, count: int, staging_fd: int, slots: int) -> ModelDescription:
-        """Size the staging memory and share it with the `count` ranks. Raise `HostStartError` if one refuses."""
+    def attach(self, count: int, memory_fd: int) -> ModelDescription:
+        """Pass the memfd to the `count` ranks, and run their self-tests. Raise `HostStartError` if one refuses."""
         with self._listener:
             self._channels = [Channel(self._listener.accept()[0]) for _ in range(count)]
         descriptions: list[ModelDescription] = self._receive_from_all()
         description = descriptions[0]
         if any(other.sections != description.sections for other in descriptions):
             raise unstorable("blocks of different sizes on different ranks", "use another --tensor-parallel-size")
-        os.ftruncate(staging_fd, slots * slot_bytes(description.layout))
         for channel in self._channels:
-            socket.send_fds(channel.socket, [b"\0"], [staging_fd])
+            socket.send_fds(channel.socket, [b"\0"], [memory_fd])
         self._receive_from_all()
         return description
 
-    def start_copy(self, copy: Copy) -> None:
+    def map_memory(self) -> None:
+        """Have the ranks map and pin the memfd at its present size. Raise `HostStartError` if one cannot."""
         for channel in self._channels:
-            channel.send(copy)
+            channel.send(MapMemory())
+        self._receive_from_all()
 
-    def wait_for_copy(self) -> bool:
-        """Wait for the oldest copy, and return whether it succeeded on every rank."""
-        return all(self._receive_from_all())
+    def start_copy(self, copy: Copy) -> None:
+        number = next(self._started)
+        for channel in self._channels:
+            channel.send((number, copy))
+
+    def wait_for_copy(self) -> str:
+        """Wait until the oldest copy is over on every rank, and return the first rank's error, or an empty string."""
+        number = next(self._finished)
+        for channel in self._channels:
+            while (channel, number) not in self._answers:
+                answered, error = channel.receive()
+                self._answers[channel, answered] = error
+        errors = [self._answers.pop((channel, number)) for channel in self._channels]
+        return next(filter(None, errors), "")
 
     def _receive_from_all(self) -> list[Any]:
         answers = [channel.receive() for channel in self._channels]

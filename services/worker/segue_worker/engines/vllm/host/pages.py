@@ -8,11 +8,14 @@ steps, so a block is captured or reported only once it is *written*.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
 from segue_worker.engines.vllm.host.protocol import KEY_BYTES, Capture, Copied, Load, PageKeys, Pin
+
+# This keeps the ranks busy, and their sockets never fill. Further copies wait without holding blocks.
+_MAX_STARTED_COPIES = 16
 
 BlockName = tuple[int, bytes]
 """A vLLM cache group and a block hash, which begins with the key of the block's page."""
@@ -42,6 +45,9 @@ class BlockPool(Protocol):
     def unpin(self, blocks: Sequence[int]) -> None:
         """Drop a reference to each block. The last block will be evicted first."""
 
+    def count_unused(self, blocks: Iterable[int]) -> int:
+        """Return how many of the blocks have no reference."""
+
     def evict_unused(self, blocks: Iterable[int]) -> None:
         """Remove those of the blocks that have no reference from the prefix cache."""
 
@@ -50,8 +56,8 @@ class BlockPool(Protocol):
 class Copy:
     """A copy for every rank to make. `blocks` has block ids in token order, by layer group and vLLM cache group."""
 
-    slot: int
     to_device: bool
+    offsets: Mapping[str, int]
     blocks: Mapping[str, Mapping[int, list[int]]]
 
 
@@ -71,6 +77,7 @@ class PageCache:
         self._written: set[int] = set()
         self._unwritten: dict[int, BlockName] = {}  # Cached blocks that `take_unwritten` has not returned yet.
         self._held: defaultdict[int, list[int]] = defaultdict(list)
+        self._waiting: deque[Load | Capture] = deque()
         self._copies: deque[_PendingCopy] = deque()
         self._changed: dict[BlockName, None] = {}  # An ordered set.
 
@@ -95,26 +102,30 @@ class PageCache:
 
     # --- Copies, which finish in the order in which they began ---
 
-    def begin_load(self, command: Load, spare_blocks: int) -> Copy | None:
-        """Allocate the blocks for a load, or return None if it needs more than `spare_blocks`."""
-        names = self._names(command.pages)
-        if len(names) > spare_blocks:
-            return None
-        blocks = dict(zip(names, self._pool.allocate(len(names)), strict=True))
-        return self._begin(_PendingCopy(command, tuple(command.pages), blocks))
+    def queue_copy(self, command: Load | Capture) -> None:
+        self._waiting.append(command)
 
-    def begin_capture(self, command: Capture) -> Copy | None:
-        """Pin the layer groups whose pages are all written, or return None if there is none."""
-        found = {group: blocks for group, keys in command.pages.items() if (blocks := self._find_written(group, keys))}
-        if not found:
-            return None
-        blocks = {name: block for of_group in found.values() for name, block in of_group.items()}
-        self._pool.pin(list(blocks.values()))
-        return self._begin(_PendingCopy(command, tuple(found), blocks))
+    def begin_copies(self, spare_blocks: Callable[[], int]) -> Iterator[Copy | Copied]:
+        """Yield each waiting copy that can begin now, or its answer if it has nothing to copy.
 
-    def finish_copy(self, *, succeeded: bool) -> Copied:
+        Admission reserves no blocks for captures, so a copy that needs more than `spare_blocks()` waits for those that
+        are under way. Only a capture that runs alone may then take more, and only a load that runs alone can fail.
+        """
+        while self._waiting and len(self._copies) < _MAX_STARTED_COPIES:
+            command = self._waiting[0]
+            if isinstance(command, Load):
+                begun = self._begin_load(command, spare_blocks())
+            else:
+                begun = self._begin_capture(command, spare_blocks())
+            if begun is None:
+                return
+            self._waiting.popleft()
+            yield begun
+
+    def finish_copy(self, error: str = "") -> Copied:
+        """End the oldest copy. The blocks of a load that has failed with `error` stay out of the prefix cache."""
         copy = self._copies.popleft()
-        if succeeded and isinstance(copy.command, Load):
+        if not error and isinstance(copy.command, Load):
             for name, block in copy.blocks.items():
                 if self._pool.find(name) is None:  # Otherwise share the block that another load or job has filled.
                     self._pool.insert(name, block)
@@ -123,13 +134,31 @@ class PageCache:
                 self._changed[name] = None
             self.pin(Pin(copy.command.holder, copy.command.pages))
         self._pool.unpin(list(copy.blocks.values()))
-        return Copied(copy.command.slot, copy.groups if succeeded else ())
+        return Copied(copy.command.id, () if error else copy.groups, error)
 
     def is_copying(self) -> bool:
         return bool(self._copies)
 
     def is_loading(self, holder: int) -> bool:
-        return any(isinstance(copy.command, Load) and copy.command.holder == holder for copy in self._copies)
+        commands = (*self._waiting, *(copy.command for copy in self._copies))
+        return any(isinstance(command, Load) and command.holder == holder for command in commands)
+
+    def _begin_load(self, command: Load, spare_blocks: int) -> Copy | Copied | None:
+        names = self._names(command.pages)
+        if len(names) > spare_blocks:
+            return None if self._copies else Copied(command.id, ())
+        blocks = dict(zip(names, self._pool.allocate(len(names)), strict=True))
+        return self._begin(_PendingCopy(command, tuple(command.pages), blocks))
+
+    def _begin_capture(self, command: Capture, spare_blocks: int) -> Copy | Copied | None:
+        found = {group: blocks for group, keys in command.pages.items() if (blocks := self._find_written(group, keys))}
+        if not found:
+            return Copied(command.id, ())
+        blocks = {name: block for of_group in found.values() for name, block in of_group.items()}
+        if self._copies and self._pool.count_unused(blocks.values()) > max(0, spare_blocks):
+            return None
+        self._pool.pin(list(blocks.values()))
+        return self._begin(_PendingCopy(command, tuple(found), blocks))
 
     def _begin(self, copy: _PendingCopy) -> Copy:
         self._copies.append(copy)
@@ -137,7 +166,7 @@ class PageCache:
         for (cache_group, _), block in copy.blocks.items():
             ids[cache_group].append(block)
         blocks = {group: {index: ids[index] for index in self._cache_groups[group]} for group in copy.groups}
-        return Copy(copy.command.slot, isinstance(copy.command, Load), blocks)
+        return Copy(isinstance(copy.command, Load), copy.command.offsets, blocks)
 
     # --- Residency ---
 

@@ -39,10 +39,10 @@ _REQUIRED_ENVIRONMENT = {
 }
 
 
-def main(socket_fd: int, staging_fd: int) -> NoReturn:
+def main(socket_fd: int, memory_fd: int) -> NoReturn:
     """Run the host until it fails or is killed."""
     os.set_inheritable(socket_fd, False)
-    os.set_inheritable(staging_fd, False)
+    os.set_inheritable(memory_fd, False)
     directory = start_guardian(socket_fd)
     worker = Channel(socket.socket(fileno=socket_fd))
     try:
@@ -51,7 +51,7 @@ def main(socket_fd: int, staging_fd: int) -> NoReturn:
         _prepare_environment(directory)
         from segue_worker.engines.vllm.host.server import Server
 
-        server = Server(worker, start, staging_fd, directory)
+        server = Server(worker, start, memory_fd, directory)
     except HostStartError as error:
         worker.send(StartFailed(f"{error}. {_ALTERNATIVE}"))
     except Exception as error:

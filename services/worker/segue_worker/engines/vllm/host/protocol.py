@@ -1,4 +1,4 @@
-"""The messages between a worker and its vLLM host, and the layout of their shared staging memory.
+"""The messages between a worker and its vLLM host.
 
 The worker runs `host_command` in a new session and passes it one end of a socket pair and an empty memfd. It sends
 `Start` and receives `Ready` or `StartFailed`. After that it sends commands and receives `Update`s, both in order.
@@ -8,10 +8,14 @@ The two sides meet in vLLM's prefix cache. A *page* is `block_size` tokens of on
 vLLM's *blocks*. Both sides name pages by `page_keys`, so neither block ids nor a tenant's salt cross the socket.
 A *holder* is a number, chosen by the worker, under which pages are pinned. A job's id is also its holder.
 
+The memfd becomes the worker's RAM tier. The worker sizes it and sends `MapMemory`, at most once and before any other
+command, and receives `MemoryMapped` or `StartFailed`. A copy gives the offset of each layer group's pages in that
+memory, where they lie as in a stored object.
+
     command    answer                                   takes effect
     Pin        none                                     at once, also during a step
-    Load       Copied                                   at once
-    Capture    Copied                                   at once
+    Load       Copied                                   after earlier copies have begun, also during a step
+    Capture    Copied                                   likewise
     Release    Released                                 when the holder's job and loads have ended
     Submit     Started, Prefilled..., Output..., Ended  before the next step
     Cancel     the job's Ended                          before the next step
@@ -23,7 +27,6 @@ Messages are pickled, which is safe because only a process and its own child can
 from __future__ import annotations
 
 import hashlib
-import itertools
 import pickle
 import socket
 import struct
@@ -72,10 +75,10 @@ def stored_blocks(window: int | None, page_size: int, block_size: int) -> int:
 # --- Start-up ---
 
 
-def host_command(python: str, socket_fd: int, staging_fd: int) -> list[str]:
+def host_command(python: str, socket_fd: int, memory_fd: int) -> list[str]:
     """Return the command that starts a host under vLLM's interpreter. The host finds Segue's modules by itself."""
     script = Path(__file__).with_name("__main__.py")
-    return [python, "-P", str(script), str(socket_fd), str(staging_fd), *segue.__path__, *segue_worker.__path__]
+    return [python, "-P", str(script), str(socket_fd), str(memory_fd), *segue.__path__, *segue_worker.__path__]
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,13 +88,11 @@ class Start:
     Attributes:
         model: The model's local directory.
         arguments: Engine arguments as `vllm serve` takes them. A later one overrides an earlier one.
-        staging_slots: Number of chunks that the staging memory holds.
         tokenizer: The path of a file that replaces the model's tokenizer.json, or an empty string.
     """
 
     model: str
     arguments: tuple[str, ...]
-    staging_slots: int
     tokenizer: str = ""
 
 
@@ -149,7 +150,7 @@ class BlockNeeds:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """vLLM has started, and the staging memory has its final size.
+    """vLLM has started.
 
     Attributes:
         block_size: Tokens per page.
@@ -177,27 +178,14 @@ class HostStartError(Exception):
     """Raised in the host or a rank to refuse a configuration. The host adds a pointer to `--engine remote`."""
 
 
-def slot_bytes(layout: Layout) -> int:
-    """Return the size of one staging slot, which holds one chunk of every layer group."""
-    return sum(group.stored_bytes(layout.chunking.chunk_tokens) for group in layout.groups)
+@dataclass(frozen=True, slots=True)
+class MapMemory:
+    """Have every rank map the whole memfd, and on a GPU pin it."""
 
 
-def staged_sections(model: ModelDescription, slot: int, group: str, pages: int) -> list[slice]:
-    """Return the byte range of each of a layer group's `sections` in the staging memory, for a copy of `pages` pages.
-
-    A range has that section of every page, so a rank transfers it in one piece. A stored object has whole pages.
-
-    Raises:
-        ValueError: If the slot cannot hold that many pages.
-    """
-    layout, chunk_tokens = model.layout, model.layout.chunking.chunk_tokens
-    own = layout.group(group)
-    if not 0 < pages * own.page_bytes <= own.stored_bytes(chunk_tokens):
-        raise ValueError(f"a staging slot cannot hold {pages} pages of {group}")
-    earlier = layout.groups[: layout.groups.index(own)]
-    start = slot * slot_bytes(layout) + sum(other.stored_bytes(chunk_tokens) for other in earlier)
-    ends = itertools.accumulate((pages * size for size in model.sections[group]), initial=start)
-    return list(itertools.starmap(slice, itertools.pairwise(ends)))
+@dataclass(frozen=True, slots=True)
+class MemoryMapped:
+    """The answer to `MapMemory`."""
 
 
 # --- Commands ---
@@ -213,22 +201,24 @@ class Pin:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Copy consecutive pages from a staging slot into the prefix cache and pin them. It loads all groups or none."""
+    """Copy consecutive pages from the shared memory into the prefix cache and pin them. It loads all groups or none."""
 
+    id: int
     holder: int
-    slot: int
     pages: PageKeys
+    offsets: Mapping[str, int]
 
 
 @dataclass(frozen=True, slots=True)
 class Capture:
-    """Copy consecutive pages into a staging slot, omitting any group that lacks one of them.
+    """Copy consecutive pages into the shared memory, omitting any group that lacks one of them.
 
     The pages are pinned during the copy. They need no reservation: a job that needs their blocks waits for the copy.
     """
 
-    slot: int
+    id: int
     pages: PageKeys
+    offsets: Mapping[str, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,10 +316,16 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Copied:
-    """A `Load` or `Capture` is done with its slot. `groups` names the layer groups copied, and is empty on failure."""
+    """No rank touches the memory of the `Load` or `Capture` with this id any more.
 
-    slot: int
+    Attributes:
+        groups: The layer groups that were copied. A load copies none if vLLM has no blocks for it.
+        error: Why a rank has failed to copy, if one has. `groups` is then empty.
+    """
+
+    id: int
     groups: tuple[str, ...]
+    error: str = ""
 
 
 @dataclass(frozen=True, slots=True)

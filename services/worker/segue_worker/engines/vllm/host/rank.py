@@ -1,4 +1,4 @@
-"""Copy one rank's KV cache between vLLM's blocks and the staging memory, as bytes that Segue never interprets.
+"""Copy one rank's KV cache between vLLM's blocks and stored objects, as bytes that Segue never interprets.
 
 A block of a layer is whatever the layer's own tensors address for it. That is one or more *runs* of contiguous bytes:
 several if heads lie outside blocks, if padding separates kernel blocks, or if a recurrent layer has several states.
@@ -11,17 +11,16 @@ call gathers them. Every PyTorch call has to win the GIL back from the thread th
 from __future__ import annotations
 
 import math
-import mmap
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from segue_worker.engines.vllm.host.links import Bytes, Index, Link
 from segue_worker.engines.vllm.host.model import (
     CacheGroupFacts,
     LayerFacts,
@@ -31,13 +30,12 @@ from segue_worker.engines.vllm.host.model import (
     layer_groups,
     unstorable,
 )
-from segue_worker.engines.vllm.host.protocol import HostStartError, staged_sections
+from segue_worker.engines.vllm.host.pages import Copy
+from segue_worker.engines.vllm.host.protocol import HostStartError
 
 Blocks = Mapping[int, Sequence[int]]
 """Block ids by cache group. Each list covers the same consecutive pages."""
 
-# vLLM has given nearly all of a GPU's memory to its cache, so larger copies pass through this buffer in pieces.
-_DEVICE_BUFFER_BYTES = 64 << 20
 _WORDS = {8: torch.int64, 4: torch.int32, 2: torch.int16, 1: torch.int8}
 _NEIGHBOUR_BYTE = 0x5A
 _FENCED_STEPS = 8  # More than vLLM has in flight.
@@ -84,7 +82,7 @@ class _Run(NamedTuple):
 
 
 class RankCache:
-    """One rank's share of the KV cache. All methods block, and must be called from the same thread.
+    """One rank's share of the KV cache. Its methods block, and threads with different links may call them at once.
 
     Copies run during steps. The caller must not pass a block that a step in flight writes, or load one that it reads.
 
@@ -106,31 +104,25 @@ class RankCache:
             for name, members in self._members.items()
         }
 
-    def attach(self, staging: mmap.mmap) -> None:
-        """Prepare the calling thread for copies and run the self-test. No block may be in use yet.
-
-        Raises:
-            HostStartError: If the staging memory cannot be pinned or the self-test fails.
-        """
-        # A second team of OpenMP threads would compete with the model's, which keeps its size. On a CPU, vLLM
-        # replaces `torch.set_num_threads` with a warning.
-        torch._C.set_num_threads(1)
-        self._staging = np.frombuffer(staging, np.uint8)
-        device = self._memory.device
-        longest = max(copier.section.run_bytes for copiers in self._sections.values() for copier in copiers)
-        self._link = CudaLink(device, self._staging, longest) if device.type == "cuda" else DirectLink()
+    def self_test(self, link: Link) -> None:
+        """Raise `HostStartError` unless pages survive a capture and a load. No block may be in use yet."""
         for group in self._sections:
-            self._self_test(group)
+            self._self_test(link, group)
 
-    def load(self, slot: int, group: str, blocks: Blocks) -> None:
-        """Copy this rank's share of the pages in a staging slot into blocks."""
-        self._copy(self._link.scatter, group, blocks, self._staged(slot, group, blocks))
-
-    def capture(self, slot: int, group: str, blocks: Blocks) -> None:
-        """Copy blocks to this rank's share of a staging slot. Of ranks that hold the same bytes, the first does it."""
-        parts = self._staged(slot, group, blocks)
-        first = {copier: part for copier, part in parts.items() if self._rank % copier.section.replicas == 0}
-        self._copy(self._link.gather, group, blocks, first)
+    @torch.inference_mode()
+    def copy(self, link: Link, memory: Bytes, copy: Copy) -> None:
+        """Copy this rank's share of pages in `memory`. Of ranks that hold the same bytes, only the first captures."""
+        self.fence.hold_current_stream()
+        try:
+            for group, blocks in copy.blocks.items():
+                ids = self._block_ids(group, blocks)
+                for copier, shard in self._shards(memory, copy.offsets[group], group, len(ids)).items():
+                    if copy.to_device:
+                        link.scatter(copier.rows, copier.index(ids), shard)
+                    elif self._rank % copier.section.replicas == 0:
+                        link.gather(copier.rows, copier.index(ids), shard)
+        finally:
+            link.wait()  # Also after an error, because the blocks and the memory are then reused.
 
     def _runs(self, group: str, section: Section) -> list[_Run]:
         columns = [index for index, count in self._members[group].blocks_per_page.items() for _ in range(count)]
@@ -144,36 +136,28 @@ class RankCache:
             if length == section.run_bytes
         ]
 
-    def _staged(self, slot: int, group: str, blocks: Blocks) -> dict[_SectionCopier, npt.NDArray[np.uint8]]:
-        """Return this rank's shard of each section in a slot."""
-        index, count = next(iter(self._members[group].blocks_per_page.items()))
-        places = iter(staged_sections(self.description, slot, group, len(blocks[index]) // count))
-        parts = {}
-        for copier in self._sections[group]:
-            place = list(islice(places, copier.section.shards))[self._rank // copier.section.replicas]
-            if place.stop > len(self._staging):
-                raise IndexError(f"there is no staging slot {slot}")
-            parts[copier] = self._staging[place]
-        return parts
-
-    @torch.inference_mode()
-    def _copy(
-        self, transfer: _Transfer, group: str, blocks: Blocks, parts: Mapping[_SectionCopier, npt.NDArray[np.uint8]]
-    ) -> None:
+    def _block_ids(self, group: str, blocks: Blocks) -> Index:
+        """Return the ids as `[pages, blocks per page]`."""
         counts = self._members[group].blocks_per_page
         ids = np.hstack([np.array(blocks[index], np.int64).reshape(-1, count) for index, count in counts.items()])
         if ids.min() < 0 or ids.max() >= self._memory.blocks:  # On a GPU, it would address some other tensor.
             raise IndexError(f"blocks {blocks} are not all among the cache's {self._memory.blocks}")
-        self.fence.hold_current_stream()
-        try:
-            for copier, part in parts.items():
-                index = copier.index(ids)
-                transfer(copier.rows, index, part.view(f"i{self._memory.word}").reshape(len(index), -1))
-        finally:
-            self._link.wait()  # Also after an error, because the caller then frees the blocks.
+        return ids
+
+    def _shards(self, memory: Bytes, offset: int, group: str, count: int) -> dict[_SectionCopier, Bytes]:
+        """Return this rank's shard of each section as `[count, bytes]`, for `count` stored pages at `offset`."""
+        end = offset + count * sum(self._members[group].shard_bytes)
+        if offset < 0 or end > len(memory):
+            raise IndexError(f"bytes {offset} to {end} are not all among the shared memory's {len(memory)}")
+        pages, column, shards = memory[offset:end].reshape(count, -1), 0, {}
+        for copier in self._sections[group]:
+            size, shard = copier.section.shard_bytes, self._rank // copier.section.replicas
+            shards[copier] = pages[:, column + shard * size : column + (shard + 1) * size]
+            column += copier.section.shards * size
+        return shards
 
     @torch.inference_mode()
-    def _self_test(self, group: str) -> None:
+    def _self_test(self, link: Link, group: str) -> None:
         """Copy a page to other blocks by way of the host, and check the result through the layers' own tensors."""
         counts = self._members[group].blocks_per_page
         needed, total = 2 * sum(counts.values()) + 1, self._memory.blocks
@@ -206,20 +190,27 @@ class RankCache:
         for position, (index, _, view) in enumerate(views):
             for nth, block in enumerate(source[index]):
                 view[block] = pattern(position, view, nth)
-        parts = {copier: np.zeros(copier.section.shard_bytes, np.uint8) for copier in self._sections[group]}
-        self._copy(self._link.gather, group, source, parts)
-        self._copy(self._link.scatter, group, target, parts)
-        overlaps = any((view[between] != _NEIGHBOUR_BYTE).any() for _, _, view in views)
+        parts = {copier: np.zeros((1, copier.section.shard_bytes), np.uint8) for copier in self._sections[group]}
+        for transfer, blocks in ((link.gather, source), (link.scatter, target)):
+            for copier, part in parts.items():
+                transfer(copier.rows, copier.index(self._block_ids(group, blocks)), part)
+            link.wait()
+        overlaps = any(_was_written(view[between]) for _, _, view in views)
         for position, (index, layer, view) in enumerate(views):
             for nth, block in (*enumerate(source[index]), *enumerate(target[index])):
                 if not torch.equal(view[block], pattern(position, view, nth)):
                     raise self_test_failed(f"a block of {_named(layer)} did not survive a capture and a load")
                 view[block] = _NEIGHBOUR_BYTE
-        if overlaps or any((view != _NEIGHBOUR_BYTE).any() for view in everything):
+        if overlaps or any(map(_was_written, everything)):
             raise self_test_failed(f"loading a page of {group} changed other blocks")
         for view in everything:
             view.zero_()  # Some kernels multiply what they mask by zero, so random NaNs would reach the output.
-        self._link.wait()
+        link.wait()
+
+
+def _was_written(view: Tensor) -> bool:
+    """A comparison would allocate a tensor of the view's size."""
+    return bool(view.amin() != _NEIGHBOUR_BYTE or view.amax() != _NEIGHBOUR_BYTE)
 
 
 def _named(layer: LayerFacts) -> str:
@@ -268,14 +259,12 @@ class _SectionCopier:
         self._starts = np.array([(run.address - memory.start) // memory.word for run in runs], np.int64)
         self._strides = np.array([run.stride // memory.word for run in runs], np.int64)
 
-    def index(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-        """Return the row of each run of each page, given block ids `[pages, blocks per page]`."""
-        return (self._starts + ids[:, self._columns] * self._strides).ravel()
+    def index(self, ids: Index) -> Index:
+        """Return the row of each run as `[pages, runs]`, given block ids `[pages, blocks per page]`."""
+        return np.ascontiguousarray(self._starts + ids[:, self._columns] * self._strides)
 
 
-# --- Moving rows between host memory and the device ---
-
-_Transfer = Callable[[Tensor, npt.NDArray[np.int64], npt.NDArray[np.integer]], None]
+# --- Ordering copies after steps ---
 
 
 class StepFence:
@@ -303,57 +292,6 @@ class StepFence:
     def hold_current_stream(self) -> None:
         """Make the caller's stream wait for the latest step that may have been reported. This does not block."""
         for forward, end in reversed(self._steps.copy()):
-            if forward is None or forward.query():  # Only 0.32's older model runner marks no forward pass.
+            if forward is None or forward.query():
                 torch.cuda.current_stream().wait_event(end)
                 return
-
-
-class DirectLink:
-    """Copies without a buffer, because a CPU's KV cache is in host memory."""
-
-    def gather(self, rows: Tensor, index: npt.NDArray[np.int64], host: npt.NDArray[np.integer]) -> None:
-        torch.index_select(rows, 0, torch.from_numpy(index), out=torch.from_numpy(host))
-
-    def scatter(self, rows: Tensor, index: npt.NDArray[np.int64], host: npt.NDArray[np.integer]) -> None:
-        rows.index_copy_(0, torch.from_numpy(index), torch.from_numpy(host))
-
-    def wait(self) -> None:
-        pass
-
-
-class CudaLink:
-    """Moves rows by DMA through a buffer on the device, on a stream of the thread that created the link."""
-
-    def __init__(self, device: torch.device, staging: npt.NDArray[np.uint8], longest_run: int) -> None:
-        torch.cuda.set_device(device)
-        torch.cuda.synchronize(device)  # vLLM's warm-up may still be writing to blocks.
-        self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-        torch.cuda.set_stream(self._stream)
-        self._buffer = torch.empty(max(_DEVICE_BUFFER_BYTES, longest_run), dtype=torch.uint8, device=device)
-        runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
-        if error := runtime.cudaHostRegister(staging.ctypes.data, staging.nbytes, 0).value:
-            raise HostStartError(
-                f"cannot pin {staging.nbytes >> 20} MiB of staging memory (CUDA error {error}): "
-                "raise the worker's limits on memory and locked memory"
-            )
-
-    def gather(self, rows: Tensor, index: npt.NDArray[np.int64], host: npt.NDArray[np.integer]) -> None:
-        for ids, buffer, piece in self._pieces(rows, index, host):
-            piece.copy_(torch.index_select(rows, 0, ids, out=buffer), non_blocking=True)
-
-    def scatter(self, rows: Tensor, index: npt.NDArray[np.int64], host: npt.NDArray[np.integer]) -> None:
-        for ids, buffer, piece in self._pieces(rows, index, host):
-            rows.index_copy_(0, ids, buffer.copy_(piece, non_blocking=True))
-
-    def wait(self) -> None:
-        self._stream.synchronize()
-
-    def _pieces(
-        self, rows: Tensor, index: npt.NDArray[np.int64], host: npt.NDArray[np.integer]
-    ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-        """Yield as many rows at a time as the buffer holds. The stream orders the buffer's uses."""
-        step = self._buffer.nbytes // host[0].nbytes
-        for start in range(0, len(index), step):
-            piece = torch.from_numpy(host[start : start + step])
-            buffer = self._buffer[: piece.nbytes].view(rows.dtype).view(piece.shape)
-            yield torch.from_numpy(index[start : start + step]).to(rows.device, non_blocking=True), buffer, piece

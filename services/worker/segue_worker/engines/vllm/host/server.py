@@ -3,7 +3,7 @@
     thread     work
     steps      adds and cancels jobs, and runs vLLM's steps; it sleeps while there is no job
     commands   reads the worker's socket, prepares jobs, pins pages and starts copies
-    copies     finishes each copy when every rank has answered
+    copies     finishes each copy when every rank has answered, and starts those that waited for it
 
 One lock guards vLLM's scheduler and everything here. It is not held while the model runs, so copies overlap steps.
 """
@@ -33,6 +33,8 @@ from segue_worker.engines.vllm.host.pages import BlockName, Copy, PageCache
 from segue_worker.engines.vllm.host.sampling import ENGINE_ARGUMENTS, Translator
 
 _BLOCKED_RETRY_S = 0.002  # The pause between steps while every job waits for its grammar or for blocks.
+# With one rank, a copy must win the GIL from the steps thread many times. Python's default is 5 ms for each.
+_SWITCH_INTERVAL_S = 0.0005
 
 
 @dataclass(slots=True, eq=False)
@@ -71,12 +73,12 @@ def _start_engine(start: protocol.Start, ranks: Ranks) -> Any:
 class Server:
     """Serves one worker. The constructor loads the model and sends `Ready`."""
 
-    def __init__(self, worker: protocol.Channel, start: protocol.Start, staging_fd: int, directory: Path) -> None:
+    def __init__(self, worker: protocol.Channel, start: protocol.Start, memory_fd: int, directory: Path) -> None:
         self._worker = worker
         self._ranks = Ranks(directory)
         engine = _start_engine(start, self._ranks)
         config = engine.vllm_config
-        model = self._ranks.attach(config.parallel_config.world_size, staging_fd, start.staging_slots)
+        model = self._ranks.attach(config.parallel_config.world_size, memory_fd)
         self._core = core = Core(engine, model)
         self._translator = Translator(config, engine, Path(start.tokenizer) if start.tokenizer else None)
         self._pages = PageCache(core.pool, model.cache_groups)
@@ -97,8 +99,8 @@ class Server:
 
     def run(self) -> None:
         """Serve until any thread fails, and then exit the process."""
+        sys.setswitchinterval(_SWITCH_INTERVAL_S)
         _start_thread(self._read_commands)
-        _start_thread(self._finish_copies)
         _run_or_exit(self._run_steps)  # The device was set up on this thread.
 
     # --- The commands and copies threads ---
@@ -110,12 +112,21 @@ class Server:
                     self._submit(command)
                 case protocol.Cancel() | protocol.Ping():
                     self._inbox.put(command)
+                case protocol.MapMemory():
+                    self._map_memory()
                 case _:
                     with self._lock:
-                        copy = self._apply(command)
+                        self._apply(command)
                         self._report()
-                    if copy is not None:
-                        self._ranks.start_copy(copy)
+
+    def _map_memory(self) -> None:
+        try:
+            self._ranks.map_memory()
+        except protocol.HostStartError as error:
+            self._worker.send(protocol.StartFailed(str(error)))
+        else:
+            _start_thread(self._finish_copies)
+            self._worker.send(protocol.MemoryMapped())
 
     def _submit(self, submit: protocol.Submit) -> None:
         try:
@@ -130,27 +141,29 @@ class Server:
             self._jobs[submit.job] = job
         self._inbox.put(job)
 
-    def _apply(self, command: protocol.Pin | protocol.Release | protocol.Load | protocol.Capture) -> Copy | None:
+    def _apply(self, command: protocol.Pin | protocol.Release | protocol.Load | protocol.Capture) -> None:
         match command:
             case protocol.Pin():
                 self._pages.pin(command)
-                return None
             case protocol.Release():
                 self._releasing.append(command.holder)
-                return None
-            case protocol.Load():
-                copy = self._pages.begin_load(command, self._core.budget.spare_blocks())
-            case protocol.Capture():
-                copy = self._pages.begin_capture(command)
-        if copy is None:
-            self._events.append(protocol.Copied(command.slot, ()))
-        return copy
+            case protocol.Load() | protocol.Capture():
+                self._pages.queue_copy(command)
+                self._begin_copies()
+
+    def _begin_copies(self) -> None:
+        for begun in self._pages.begin_copies(self._core.budget.spare_blocks):
+            if isinstance(begun, Copy):
+                self._ranks.start_copy(begun)
+            else:
+                self._events.append(begun)
 
     def _finish_copies(self) -> None:
         while True:
-            succeeded = self._ranks.wait_for_copy()
+            error = self._ranks.wait_for_copy()
             with self._lock:
-                self._events.append(self._pages.finish_copy(succeeded=succeeded))
+                self._events.append(self._pages.finish_copy(error))
+                self._begin_copies()
                 self._report()
 
     # --- The steps thread ---

@@ -17,6 +17,7 @@ from segue_worker.engines.vllm.host.internals.budget import BlockBudget
 from segue_worker.engines.vllm.host.internals.names import overrides, require
 from segue_worker.engines.vllm.host.internals.pool import VllmBlockPool
 from segue_worker.engines.vllm.host.internals.requests import has_tokens
+from segue_worker.engines.vllm.host.links import reserve_links
 from segue_worker.engines.vllm.host.protocol import (
     HostStartError,
     ModelDescription,
@@ -70,10 +71,22 @@ class StepOutput(NamedTuple):
 
 def start_engine(config: Any) -> Any:
     """Load the model, and return vLLM's `EngineCore`."""
-    engine = EngineCore(config, Executor.get_class(config), False)  # The versions name `log_stats` differently.
+
+    @overrides()
+    class ReservingExecutor(Executor.get_class(config)):  # type: ignore[misc]
+        def determine_available_memory(self) -> Any:
+            # vLLM leaves to its cache what is still free after a profiling run, with either model runner.
+            self.collective_rpc(_reserve_links)
+            return super().determine_available_memory()
+
+    engine = EngineCore(config, ReservingExecutor, False)  # The versions name `log_stats` differently.
     if not config.cache_config.enable_prefix_caching:
         raise HostStartError("vLLM cannot cache prefixes of this model, which Segue depends on")
     return engine
+
+
+def _reserve_links(rank: Any) -> None:
+    reserve_links(rank.device)
 
 
 class Core:

@@ -93,6 +93,9 @@ class VllmBlockPool:
     def unpin(self, blocks: Sequence[int]) -> None:
         self._pool.free_blocks(self._pool.blocks[block] for block in reversed(blocks))
 
+    def count_unused(self, blocks: Iterable[int]) -> int:
+        return sum(not self._pool.blocks[block].ref_cnt for block in blocks)
+
     def evict_unused(self, blocks: Iterable[int]) -> None:
         self._pool.evict_blocks({block for block in blocks if not self._pool.blocks[block].ref_cnt})
 

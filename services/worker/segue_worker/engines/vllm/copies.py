@@ -1,0 +1,83 @@
+"""Have vLLM's ranks copy KV cache from and to stored objects, which lie in the memory that they share with the worker.
+
+The worker touches no byte of KV cache here. It only tells the host at which offset each object's pages are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Collection, Mapping, Sequence
+
+import numpy as np
+import numpy.typing as npt
+
+from segue.chunks.cost import CostMeter, ReadCost
+from segue.continuation.layout import GroupRange
+from segue.continuation.object_format import PAGES_TENSOR
+from segue.continuation.objects import ObjectView
+from segue_worker.engines.vllm.connection import CopyError, HostConnection
+from segue_worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.process import HostProcess
+
+_INITIAL_COST = ReadCost(latency_ms=1.0, bytes_per_ms=2_000_000)
+
+_Pages = npt.NDArray[np.generic]
+
+
+class Copier:
+    """Starts loads and captures, any number at a time. `meter` has the measured cost of loads."""
+
+    def __init__(self, process: HostProcess, host: HostConnection) -> None:
+        self.meter = CostMeter(_INITIAL_COST)
+        self._process = process
+        self._host = host
+        self._event_loop = asyncio.get_running_loop()
+        self._copy_ids = itertools.count()
+
+    async def load(self, job_id: int, keys: protocol.PageKeys, parts: Sequence[tuple[GroupRange, ObjectView]]) -> None:
+        """Copy ranges of stored objects into vLLM's prefix cache, where they stay pinned until the job is released.
+
+        Do not cancel this, because the ranks would go on reading the objects.
+
+        Raises:
+            ValueError: If an object lacks its range or is not in the shared memory.
+            CopyError: If the pages were not loaded. None of them has then entered the cache.
+        """
+        pages = {part.group: self._pages_of(part, stored) for part, stored in parts}
+        offsets = self._offsets(keys, pages)
+        with self.meter.reading() as sample:
+            if not await self._host.copy(protocol.Load(next(self._copy_ids), job_id, keys, offsets)):
+                raise CopyError("vLLM has no free blocks for a restored chunk")
+            sample.bytes = sum(of_group.nbytes for of_group in pages.values())
+
+    def capture(self, keys: protocol.PageKeys, targets: Mapping[str, ObjectView]) -> Collection[str]:
+        """Fill and return the layer groups that still have all their pages. Call this off the event loop.
+
+        Raises:
+            ValueError: If a target has the wrong size or is not in the shared memory.
+            CopyError: If the copy has failed.
+        """
+        offsets = self._offsets(keys, {group: target.array(PAGES_TENSOR) for group, target in targets.items()})
+        copy = self._host.copy(protocol.Capture(next(self._copy_ids), keys, offsets))
+        return asyncio.run_coroutine_threadsafe(copy, self._event_loop).result()  # The watchdog bounds this wait.
+
+    def _pages_of(self, part: GroupRange, stored: ObjectView) -> _Pages:
+        page_tokens, pages = self._process.ready.block_size, stored.array(PAGES_TENSOR)
+        first = stored.metadata.end // page_tokens - len(pages)  # Recurrent state has only the last page.
+        start, end = part.start // page_tokens - first, part.end // page_tokens - first
+        if not 0 <= start < end <= len(pages):
+            raise ValueError(f"the object that ends at {stored.metadata.end} lacks {part}")
+        return pages[start:end]
+
+    def _offsets(self, keys: protocol.PageKeys, pages: Mapping[str, _Pages]) -> dict[str, int]:
+        memory, offsets = np.frombuffer(self._process.memory, np.uint8), {}
+        for group, of_group in pages.items():
+            # The ranks know only where an object begins, so a smaller one would let them reach into its neighbour.
+            shape = len(keys[group]), self._process.ready.model.layout.group(group).page_bytes
+            if of_group.shape != shape:
+                raise ValueError(f"a copy of {group} needs pages of shape {shape}, not {of_group.shape}")
+            offsets[group] = of_group.ctypes.data - memory.ctypes.data
+            if not 0 <= offsets[group] <= memory.nbytes - of_group.nbytes:
+                raise ValueError(f"an object of {group} is not in the memory from allocate_host_memory")
+        return offsets
