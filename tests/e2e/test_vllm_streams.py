@@ -56,7 +56,7 @@ async def kill_and_await_cleanup(deployment: Deployment, victim: str) -> None:
     processes = [worker, *descendants(worker)]
     engine = next(pid for pid in processes[1:] if descendants(pid))  # The parent of the guardian and any ranks.
     segments = shared_memory(processes)
-    assert Path("/memfd:segue-staging") in segments
+    assert Path("/memfd:segue-ram-tier") in segments
     os.kill(worker if victim == "worker" else engine, signal.SIGKILL)
     async for _ in poll("the worker and all of vLLM's processes have exited"):
         if not any(map(alive, processes)):

@@ -12,7 +12,6 @@ from segue.controller.catalog_facts import Model
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
-from segue_worker.engines.vllm.staging import SLOTS
 from tests.services.worker.engines.driver import Driver
 from tests.services.worker.harness import until
 
@@ -58,7 +57,6 @@ class ScriptedHost:
 
     def __init__(self, ready: protocol.Ready) -> None:
         self.ready = ready
-        self.staging = mmap.mmap(-1, SLOTS * protocol.slot_bytes(ready.model.layout))
         self.commands: list[protocol.Command] = []
         self.answers_pings = True
         self._updates: asyncio.Queue[protocol.Update | None] = asyncio.Queue()
@@ -73,6 +71,10 @@ class ScriptedHost:
         pages = {group.name: cached for group in self.ready.model.layout.groups}
         self._updates.put_nowait(protocol.Update(events, pages, evicted or {}, 0, preemptions, 0))
         await until(self._updates.empty)
+
+    async def share_memory(self, size: int) -> memoryview:
+        self.memory = memoryview(mmap.mmap(-1, size))
+        return self.memory
 
     def die(self) -> None:
         self._updates.put_nowait(None)
@@ -99,7 +101,7 @@ async def scripted(ready: protocol.Ready | None = None, ping_interval_s: float =
     """Run an engine on a scripted host. By default, no ping or pong comes between a test's own messages."""
     with patch("segue_worker.engines.vllm.connection._PING_INTERVAL_S", ping_interval_s):
         host = ScriptedHost(ready or make_ready())
-        driver = Driver(VllmEngine(make_info(host.ready), host))
+        driver = await Driver.with_host_memory(VllmEngine(make_info(host.ready), host))
         try:
             yield driver, host
         finally:

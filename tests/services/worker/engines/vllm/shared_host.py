@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.factory import load_vllm_engine
@@ -14,13 +14,15 @@ from segue_worker.engines.vllm.process import HostProcess
 from segue_worker.settings import WorkerSettings
 
 _JOB_IDS = range(1, 100)
+_MEMORY_BYTES = 128 << 20
 
 
 @asynccontextmanager
 async def shared_host(settings: WorkerSettings) -> AsyncIterator[Callable[[], Awaitable[VllmEngine]]]:
     """Yield a function that closes the previous engine and builds a new one on the same host.
 
-    Each engine has its own page keys, so it cannot reuse anything that an earlier one has computed.
+    Each engine has its own page keys, so it cannot reuse anything that an earlier one has computed. All get the same
+    host memory, because a host maps it only once.
     """
     engine = await load_vllm_engine(settings)
     process = engine.process
@@ -32,7 +34,8 @@ async def shared_host(settings: WorkerSettings) -> AsyncIterator[Callable[[], Aw
         return engine
 
     try:
-        with patch.object(process, "stop", partial(_end_all_jobs, process)):
+        share_memory = AsyncMock(return_value=await process.share_memory(_MEMORY_BYTES))
+        with patch.multiple(process, stop=partial(_end_all_jobs, process), share_memory=share_memory):
             yield new_engine
     finally:
         await process.stop()

@@ -40,13 +40,14 @@ async def objects() -> StoredObjects:
         await host.report(protocol.Ended(job, FinishReason.LENGTH), protocol.Released(job))
         checkpoint = asyncio.create_task(driver.checkpoint(await driver.finish(run)))
         capture = await host.take(protocol.Capture)
-        slot_values(host, capture.slot)[:] = range(2_048)
-        await host.report(protocol.Copied(capture.slot, tuple(capture.pages)))
+        values(host, capture)[:] = range(2_048)
+        await host.report(protocol.Copied(capture.id, tuple(capture.pages)))
         return await checkpoint
 
 
-def slot_values(host: ScriptedHost, slot: int):
-    return np.frombuffer(host.staging, np.uint16).reshape(-1, 2_048)[slot]
+def values(host: ScriptedHost, copy: protocol.Load | protocol.Capture):
+    (offset,) = copy.offsets.values()
+    return np.frombuffer(host.memory, np.uint16, 2_048, offset)
 
 
 async def test_blocks_stay_reserved_until_the_host_has_released_them() -> None:
@@ -72,17 +73,17 @@ async def test_a_running_prompt_is_pinned_for_its_other_choices_and_counted_once
             driver.reserve(tokens)
 
 
-async def test_an_aborted_load_keeps_its_slot_and_blocks_until_the_host_is_done(objects: StoredObjects) -> None:
+async def test_an_aborted_load_keeps_its_memory_and_blocks_until_the_host_is_done(objects: StoredObjects) -> None:
     async with scripted() as (driver, host):
         engine, chain = driver.engine, stored_chain(driver.info.model, prompt(256))
         run = driver.reserve(prompt(300), chain=chain)
         loading = asyncio.create_task(driver.load(run, engine.plan_load(run.assignment, chain), objects))
         load = await host.take(protocol.Load)
-        assert slot_values(host, load.slot).tolist() == list(range(2_048))
+        assert values(host, load).tolist() == list(range(2_048))
         loading.cancel()
         await host.report()
         assert not loading.done()
-        await host.report(protocol.Copied(load.slot, tuple(load.pages)))
+        await host.report(protocol.Copied(load.id, tuple(load.pages)))
         await asyncio.wait([loading])
         engine.release(run.assignment)
         assert engine.stats().largest_group.reserved == 10

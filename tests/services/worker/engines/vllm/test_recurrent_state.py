@@ -45,10 +45,10 @@ class Hybrid:
 
     async def capture(self, token_range: CheckpointRange) -> dict[str, int]:
         """Return the pages of each layer group that a capture asks the host for."""
-        capturing = asyncio.create_task(asyncio.to_thread(self.engine.capture, token_range))
+        capturing = asyncio.create_task(self.driver.capture(token_range))
         command = await self._host.take(protocol.Capture)
-        await self._host.report(protocol.Copied(command.slot, tuple(command.pages)))
-        assert (await capturing).keys() == command.pages.keys()
+        await self._host.report(protocol.Copied(command.id, tuple(command.pages)))
+        assert {group for _, group in await capturing} == command.pages.keys()
         return {group: len(keys) for group, keys in command.pages.items()}
 
 

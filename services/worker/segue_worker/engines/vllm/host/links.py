@@ -152,8 +152,8 @@ class CudaLink:
         """Yield as many whole pages at a time as the buffer holds, or else parts of one page."""
         (pages, runs), run_bytes = index.shape, host.shape[1] // index.shape[1]
         capacity = min(len(self._buffer) // run_bytes, len(self._index))
-        if not capacity:
-            raise ValueError(f"a layer's block of {run_bytes} bytes exceeds the copy buffer: lower --page-size")
+        if not capacity:  # The self-test finds this.
+            raise HostStartError(f"a layer's block of {run_bytes} bytes exceeds the copy buffer: lower --page-size")
         page_step, run_step = max(1, capacity // runs), min(runs, capacity)
         for page, run in itertools.product(range(0, pages, page_step), range(0, runs, run_step)):
             ids = torch.from_numpy(index[page : page + page_step, run : run + run_step].ravel())

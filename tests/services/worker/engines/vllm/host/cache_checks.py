@@ -5,7 +5,6 @@ These use unittest, as vLLM's interpreter lacks pytest.
 
 import itertools
 import json
-import mmap
 import tempfile
 import unittest
 from dataclasses import dataclass, replace
@@ -24,8 +23,10 @@ from segue_worker.engines.vllm.host.arguments import REQUIRED
 from segue_worker.engines.vllm.host.internals.cache import read_cache
 from segue_worker.engines.vllm.host.internals.config import create_config
 from segue_worker.engines.vllm.host.internals.versions import VERSION
+from segue_worker.engines.vllm.host.links import DirectLink
 from segue_worker.engines.vllm.host.model import layer_groups
-from segue_worker.engines.vllm.host.protocol import HostStartError, slot_bytes
+from segue_worker.engines.vllm.host.pages import Copy
+from segue_worker.engines.vllm.host.protocol import HostStartError
 from segue_worker.engines.vllm.host.rank import RankCache
 from tests.services.worker.engines.vllm.host.facts import MODEL
 
@@ -113,8 +114,7 @@ class Cache:
         self.groups, self.views = read_cache(self.config, self.registered, self.modules, ranks, draft_tokens)
         self.model = replace(MODEL, ranks=ranks)
         cache = RankCache(self.model, self.groups, self.views, 0)
-        self.staging = mmap.mmap(-1, slot_bytes(cache.description.layout))
-        cache.attach(self.staging)
+        cache.self_test(DirectLink())
         return cache
 
 
@@ -133,10 +133,9 @@ class CacheTest(unittest.TestCase):
                 blocks[index] = list(itertools.islice(unused, count))
                 for view in (view for layer in cache.groups[index].layers for view in cache.views[layer.name]):
                     view[blocks[index]] = 7
-            staged = np.frombuffer(cache.staging, np.uint8)
-            staged[:] = 0
-            rank.capture(0, name, blocks)
-            assert set(np.unique(staged)) <= {0, 7} and staged.sum() == 7 * int((cache.memory == 7).sum())
+            stored = np.zeros(sum(contents.shard_bytes), np.uint8)
+            rank.copy(DirectLink(), stored, Copy(False, {name: 0}, {name: blocks}))
+            assert set(np.unique(stored)) <= {0, 7} and stored.sum() == 7 * int((cache.memory == 7).sum())
 
     def test_plain_quantized_and_unequal_keys_and_values_in_every_layout(self) -> None:
         fp8 = HEADS | {"dtype": torch.float8_e4m3fn, "kv_quant_mode": specs.KVQuantMode.FP8_PER_TENSOR}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import mmap
 import os
 import socket
 import subprocess
@@ -19,17 +20,24 @@ T = TypeVar("T")
 class Host:
     """A host process and everything that it has reported."""
 
-    def __init__(self, pid: int, connection: socket.socket) -> None:
+    def __init__(self, pid: int, connection: socket.socket, memory_fd: int) -> None:
         self.pid = pid
+        self.memory_fd = memory_fd
         self.channel = protocol.Channel(connection)
         self.send = self.channel.send
         self.updates: list[protocol.Update] = []
         self.resident: set[tuple[str, bytes]] = set()
 
     def start(self, model: Path, arguments: str = "") -> Any:
-        self.send(protocol.Start(str(model), tuple(arguments.split()), staging_slots=8))
+        self.send(protocol.Start(str(model), tuple(arguments.split())))
         self.ready = self.channel.receive()
         return self.ready
+
+    def share_memory(self, size: int) -> None:
+        os.ftruncate(self.memory_fd, size)
+        self.memory = mmap.mmap(self.memory_fd, size)
+        self.send(protocol.MapMemory())
+        assert self.channel.receive() == protocol.MemoryMapped()
 
     def events(self, kind: type[T], **fields: object) -> list[T]:
         of_kind = (event for update in self.updates for event in update.events if isinstance(event, kind))
@@ -57,14 +65,14 @@ class Host:
 def running_host(python: str, environment: Mapping[str, str]) -> Iterator[Host]:
     ours, theirs = socket.socketpair()
     ours.settimeout(300)
-    fds = (theirs.detach(), os.memfd_create("staging"))
+    fds = (theirs.detach(), os.memfd_create("memory"))
     command = protocol.host_command(python, *fds)
     with ours, subprocess.Popen(command, pass_fds=fds, env=environment, start_new_session=True) as process:
-        for fd in fds:
-            os.close(fd)
+        os.close(fds[0])
         try:
-            yield Host(process.pid, ours)
+            yield Host(process.pid, ours, fds[1])
         finally:
+            os.close(fds[1])
             process.kill()
 
 

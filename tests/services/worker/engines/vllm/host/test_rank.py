@@ -1,5 +1,6 @@
 """A rank's copies, on CPU tensors that are laid out as vLLM's are. `test_internals` uses vLLM's own allocator."""
 
+import ctypes
 import mmap
 from dataclasses import dataclass, replace
 from unittest.mock import Mock, call
@@ -10,20 +11,18 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from segue_worker.engines.vllm.host import rank
+from segue_worker.engines.vllm.host import links, rank
+from segue_worker.engines.vllm.host.links import CudaLink, DirectLink
 from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts
-from segue_worker.engines.vllm.host.protocol import HostStartError, slot_bytes
-from segue_worker.engines.vllm.host.rank import CudaLink, RankCache, StepFence, by_block, runs_of
+from segue_worker.engines.vllm.host.pages import Copy
+from segue_worker.engines.vllm.host.protocol import HostStartError
+from segue_worker.engines.vllm.host.rank import RankCache, StepFence, by_block, runs_of
 from tests.services.worker.engines.vllm.host.facts import MODEL
 
 BLOCKS, BLOCK, STALE = 14, 32, 255
 ORDERS = ["LBHNC", "LBNHC", "LHBNC", "BLHNC", "BLNHC", "BHLNC"]
 WRITTEN, LOADED = {0: [5, 2], 1: [1, 9], 2: [3, 4]}, {0: [8, 12], 1: [11, 6], 2: [10, 7]}
-
-
-@pytest.fixture(autouse=True)
-def keep_thread_count(monkeypatch) -> None:
-    monkeypatch.setattr(torch._C, "set_num_threads", Mock())
+OFFSET = 4_100  # A stored object's pages are aligned to 4 bytes.
 
 
 @dataclass
@@ -59,14 +58,26 @@ def memory_of(layers: list[Layer]) -> list[Tensor]:
     return [torch.empty(0, dtype=torch.uint8).set_(storage) for storage in storages.values()]
 
 
-def round_trip(ranks: list[list[Layer]], written=WRITTEN, loaded=LOADED, **shape) -> RankCache:
-    """Capture blocks and load them elsewhere. Check that each distinct byte, and no other, was staged exactly once."""
+def host_memory() -> np.ndarray:
+    return np.frombuffer(mmap.mmap(-1, 1 << 18), np.uint8)
+
+
+def copy_of(cache: RankCache, blocks, *, to_device: bool, offset: int = OFFSET) -> Copy:
+    """Return a copy of all layer groups, whose objects follow each other."""
+    offsets = {}
+    for group in cache.description.layout.groups:
+        offsets[group.name] = offset
+        offset += 2 * group.page_bytes + 4
+    return Copy(to_device, offsets, dict.fromkeys(offsets, blocks))
+
+
+def round_trip(ranks: list[list[Layer]], written=WRITTEN, loaded=LOADED, link=None, host=None, **shape) -> RankCache:
+    """Capture blocks and load them elsewhere. Check that each distinct byte, and no other, was stored exactly once."""
     caches = [rank_cache(layers, index, len(ranks), **shape) for index, layers in enumerate(ranks)]
-    layout = caches[0].description.layout
-    staging = mmap.mmap(-1, 2 * slot_bytes(layout))
+    link, host = link or DirectLink(), host_memory() if host is None else host
     distinct = []
     for index, (cache, layers) in enumerate(zip(caches, ranks, strict=True)):
-        cache.attach(staging)
+        cache.self_test(link)
         for memory in memory_of(layers):
             memory.fill_(STALE)
         for position, layer in enumerate(layers):
@@ -75,15 +86,13 @@ def round_trip(ranks: list[list[Layer]], written=WRITTEN, loaded=LOADED, **shape
             for view in layer.views:
                 view[blocks] = torch.randint(1, STALE, view[blocks].shape, generator=random, dtype=torch.uint8)
                 distinct += [] if index % layer.replicas else [view[blocks].flatten()]
-    for group in layout.groups:
+    link.pin(host)
+    for blocks, to_device in ((written, False), (loaded, True)):
         for cache in caches:
-            cache.capture(1, group.name, written)
-        for cache in caches:
-            cache.load(1, group.name, loaded)
+            cache.copy(link, host, copy_of(cache, blocks, to_device=to_device))
 
-    staged = np.frombuffer(staging, np.uint8)
-    assert not staged[: slot_bytes(layout)].any()
-    assert np.array_equal(np.sort(staged[staged > 0]), np.sort(torch.cat(distinct).numpy()))
+    assert not host[:OFFSET].any()
+    assert np.array_equal(np.sort(host[host > 0]), np.sort(torch.cat(distinct).numpy()))
     for layers in ranks:
         views = [(view, layer.cache_group) for layer in layers for view in layer.views]
         assert all(torch.equal(view[written[group]], view[loaded[group]]) for view, group in views)
@@ -147,16 +156,28 @@ def test_offsets_beyond_32_bits() -> None:
     stride = 3 << 30  # The operating system maps only the pages that are touched.
     memory = torch.frombuffer(mmap.mmap(-1, BLOCKS * stride, mmap.MAP_PRIVATE | 0x4000), dtype=torch.uint8)  # NORESERVE
     cache = rank_cache([Layer(2, [packed(0, 64, memory.view(BLOCKS, stride))])])
-    cache.attach(mmap.mmap(-1, slot_bytes(cache.description.layout)))
+    cache.self_test(DirectLink())
 
 
-def test_a_copy_outside_its_slot_is_refused() -> None:
-    cache = round_trip([allocate()])
-    group = cache.description.layout.groups[0].name
-    with pytest.raises(IndexError, match="no staging slot 2"):
-        cache.load(2, group, LOADED)
-    with pytest.raises(ValueError, match="cannot hold 9 pages"):
-        cache.capture(0, group, {2: range(9)})
+@pytest.mark.parametrize("offset", [-4, (1 << 18) - 4])
+def test_a_copy_outside_the_shared_memory_is_refused(offset: int) -> None:
+    cache = rank_cache(allocate())
+    with pytest.raises(IndexError, match="not all among the shared memory's 262144"):
+        cache.copy(DirectLink(), host_memory(), copy_of(cache, WRITTEN, to_device=False, offset=offset))
+
+
+def test_a_stored_page_has_its_sections_in_order_and_each_section_its_shards() -> None:
+    host = host_memory()
+    for index in range(2):
+        memory = torch.zeros(BLOCKS, 64, dtype=torch.uint8)
+        for block in WRITTEN[2]:
+            memory[block] = 100 * index + 10 * block + torch.arange(64) // 8
+        cache = rank_cache([Layer(2, [packed(at, size, memory)]) for at, size in ((0, 2), (8, 1), (16, 2))], index, 2)
+        cache.copy(DirectLink(), host, copy_of(cache, WRITTEN, to_device=False))
+    assert host[OFFSET:][:20].reshape(2, 10).tolist() == [
+        [30, 30, 32, 32, 130, 130, 132, 132, 31, 131],
+        [40, 40, 42, 42, 140, 140, 142, 142, 41, 141],
+    ]
 
 
 @pytest.mark.parametrize(
@@ -186,7 +207,7 @@ def test_the_self_test_finds_blocks_that_overlap() -> None:
 
 def test_the_self_test_leaves_zeros() -> None:
     layers = allocate()
-    rank_cache(layers).attach(mmap.mmap(-1, 1))
+    rank_cache(layers).self_test(DirectLink())
     assert not any(memory.any() for memory in memory_of(layers))
 
 
@@ -195,24 +216,84 @@ def test_a_tensor_that_is_not_made_of_blocks_is_refused() -> None:
         by_block(torch.zeros(2, BLOCKS, 64), BLOCKS, 256)
 
 
+class CudaRuntime:
+    """CUDA's functions, on host memory. Like CUDA, it refuses a copy that is only partly within one pinned range."""
+
+    def __init__(self) -> None:
+        self.pinned: list[range] = []
+        self.shapes: list[tuple[int, int]] = []
+        self.stream = Mock()
+        self.error = 0
+
+    def cudaHostRegister(self, address: int, size: int, flags: int) -> int:
+        assert address % mmap.PAGESIZE == 0 and size > 0
+        self.pinned.append(range(address, address + size))
+        return self.error
+
+    def cudaMemcpy2DAsync(self, target, target_pitch, source, source_pitch, width, height, kind, stream) -> int:
+        assert stream is self.stream.cuda_stream and width <= min(target_pitch, source_pitch)
+        first, pitch = {1: (source, source_pitch), 2: (target, target_pitch)}[kind]
+        assert all((first in piece) == (first + (height - 1) * pitch + width - 1 in piece) for piece in self.pinned)
+        for row in range(height):
+            ctypes.memmove(target + row * target_pitch, source + row * source_pitch, width)
+        self.shapes.append((height, width))
+        return self.error
+
+    def cudaGetLastError(self) -> int:
+        return self.error
+
+    def cudaGetErrorString(self, error: int) -> bytes:
+        return b"out of memory"
+
+
 @pytest.fixture
-def cuda(monkeypatch) -> Mock:
-    """Records the calls to CUDA, so that the rest of the CUDA path can run on the CPU."""
-    cuda = Mock()
-    cuda.cudart().cudaHostRegister.return_value.value = 0
-    for name in ("set_device", "synchronize", "Stream", "set_stream", "cudart"):
-        monkeypatch.setattr(torch.cuda, name, getattr(cuda, name))
-    monkeypatch.setattr(rank, "DirectLink", lambda: CudaLink(torch.device("cpu"), np.zeros(64, np.uint8), 1024))
-    monkeypatch.setattr(rank, "_DEVICE_BUFFER_BYTES", 1 << 20)
-    return cuda
+def cuda(monkeypatch) -> CudaRuntime:
+    """Replaces CUDA, so that the rest of `CudaLink` can run on the CPU."""
+    runtime = CudaRuntime()
+    monkeypatch.setattr(torch.cuda, "Stream", Mock(return_value=runtime.stream))
+    monkeypatch.setattr(links, "_runtime", lambda: runtime)
+    monkeypatch.setattr(links, "_BUFFER_BYTES", 1 << 20)
+    monkeypatch.setattr(links, "_PINNED_PIECE_BYTES", 1 << 60)
+    return runtime
 
 
-@pytest.mark.parametrize("buffer_bytes", [1, 3500, 1 << 20])
-def test_copies_through_the_buffer_of_the_cuda_path(cuda: Mock, monkeypatch, buffer_bytes: int) -> None:
-    monkeypatch.setattr(rank, "_DEVICE_BUFFER_BYTES", buffer_bytes)
-    round_trip([allocate(), allocate()])
-    assert cuda.cudart().cudaHostRegister.call_args.args[1:] == (64, 0)
-    cuda.set_stream.assert_called_with(cuda.Stream())
+def cuda_link() -> CudaLink:
+    return CudaLink(torch.device("cpu"))
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize(
+    "limits",
+    [{}, {"_BUFFER_BYTES": 1024}, {"_BUFFER_BYTES": 3500}, {"_BUFFER_ROWS": 2}, {"_PINNED_PIECE_BYTES": mmap.PAGESIZE}],
+    ids=str,
+)
+def test_the_cuda_path_stores_the_same_bytes(cuda: CudaRuntime, monkeypatch, ranks: int, limits: dict) -> None:
+    for name, value in limits.items():
+        monkeypatch.setattr(links, name, value)
+    direct, host = host_memory(), host_memory()
+    round_trip([allocate() for _ in range(ranks)], host=direct)
+    round_trip([allocate() for _ in range(ranks)], link=cuda_link(), host=host)
+    assert np.array_equal(host, direct) and sum(map(len, cuda.pinned)) == len(host)
+
+
+@pytest.mark.parametrize(("ranks", "shapes"), [(1, [(1, 6144), (1, 10240)]), (2, [(2, 3072), (2, 5120)])])
+def test_a_rank_needs_one_dma_for_each_object(cuda: CudaRuntime, ranks: int, shapes: list) -> None:
+    cache = rank_cache(allocate(), ranks - 1, ranks)
+    for to_device in (False, True):
+        cache.copy(cuda_link(), host_memory(), copy_of(cache, WRITTEN, to_device=to_device))
+    assert cuda.shapes == shapes * 2
+
+
+def test_memory_that_cannot_be_pinned_is_explained(cuda: CudaRuntime) -> None:
+    cuda.error = 2
+    with pytest.raises(HostStartError, match=r"pinned only 0 of 0 MiB \(error 2, out of memory\): lower --ram-bytes"):
+        cuda_link().pin(host_memory())
+
+
+def test_a_block_that_exceeds_the_buffer_is_explained(cuda: CudaRuntime, monkeypatch) -> None:
+    monkeypatch.setattr(links, "_BUFFER_BYTES", 1000)
+    with pytest.raises(HostStartError, match="block of 1024 bytes exceeds the copy buffer"):
+        rank_cache(allocate()).self_test(cuda_link())
 
 
 class CountCalls(TorchFunctionMode):
@@ -224,21 +305,21 @@ class CountCalls(TorchFunctionMode):
         return function(*args, **kwargs or {})
 
 
-def test_the_number_of_torch_calls_does_not_grow_with_layers_or_pages(cuda: Mock) -> None:
-    cache = round_trip([[replace(layer, views=[layer.views[0].clone()]) for layer in allocate(layers=30)]])
-    for copy in (cache.capture, cache.load):
+def test_a_cuda_copy_makes_few_torch_calls_and_none_that_allocates(cuda: CudaRuntime) -> None:
+    cache = rank_cache([replace(layer, views=[layer.views[0].clone()]) for layer in allocate(layers=30)[-30:]])
+    link = cuda_link()
+    for to_device, kernel in ((False, "index_select"), (True, "index_copy_")):
         with CountCalls() as calls:
-            copy(0, cache.description.layout.groups[1].name, WRITTEN)
-        assert calls.names.count("copy_") == 1 and len(calls.names) <= 6, calls.names
+            cache.copy(link, host_memory(), copy_of(cache, WRITTEN, to_device=to_device))
+        views = ("__getitem__", "__len__", "view", "data_ptr")
+        assert [name for name in calls.names if name not in views] == ["copy_", kernel] and len(calls.names) <= 12
 
 
-def test_a_failed_cuda_copy_still_waits_for_its_stream(cuda: Mock, monkeypatch) -> None:
-    cache = round_trip([allocate()])
-    cuda.reset_mock()
-    monkeypatch.setattr(torch, "index_select", Mock(side_effect=MemoryError))
-    with pytest.raises(MemoryError):
-        cache.capture(0, cache.description.layout.groups[0].name, WRITTEN)
-    cuda.Stream().synchronize.assert_called_once()
+def test_a_failed_cuda_copy_raises_but_still_waits_for_its_stream(cuda: CudaRuntime) -> None:
+    cache, cuda.error = rank_cache(allocate()), 2
+    with pytest.raises(RuntimeError, match="cannot copy 1 x 6144 bytes: error 2, out of memory"):
+        cache.copy(cuda_link(), host_memory(), copy_of(cache, WRITTEN, to_device=False))
+    cuda.stream.synchronize.assert_called_once()
 
 
 @pytest.mark.parametrize(("forwards_done", "awaited"), [(0, None), (1, 0), (2, 1), (3, 1)])
@@ -254,6 +335,6 @@ def test_copies_wait_for_the_drafter_of_a_reported_step_but_not_for_a_later_step
         fence.forward_queued()
         fence.step_queued()
     fence.forward_queued()
-    for copy in (cache.capture, cache.load):
-        copy(0, cache.description.layout.groups[0].name, WRITTEN)
+    for to_device in (False, True):
+        cache.copy(DirectLink(), host_memory(), copy_of(cache, WRITTEN, to_device=to_device))
     assert stream.wait_event.call_args_list == ([] if awaited is None else [call(ends[awaited])] * 2)

@@ -26,9 +26,21 @@ ARGUMENTS = (
     "--num-gpu-blocks-override 121 --kv-cache-memory-bytes 100M --gpu-memory-utilization 0.1"
 )
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+PLACE_BYTES = 4 << 20  # Room for one stored object.
+# On a CPU the memory is never filled, so the objects can lie beyond the reach of 32 bits.
+FIRST_OFFSET = (0 if DEVICE == "cuda" else 100 << 30) + 4
 # A vLLM plugin. The CPU platform turns async scheduling off only because it gains nothing from it.
 ASYNC_PLUGIN = """
 def register():
+    import os, time
+    from vllm.v1.worker.worker_base import WorkerWrapperBase
+    execute = WorkerWrapperBase.execute_model
+    def execute_unless_held(*args):
+        while os.path.exists(os.path.join(os.path.dirname(__file__), "hold")):
+            time.sleep(0.01)
+        return execute(*args)
+    WorkerWrapperBase.execute_model = execute_unless_held
+
     from vllm.platforms.cpu import CpuPlatform
     update = CpuPlatform.check_and_update_config
     def keep_async(config):
@@ -52,6 +64,8 @@ def shared_host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     (metadata / "entry_points.txt").write_text("[vllm.general_plugins]\nkeep_async = keep_async:register\n")
     with running_host(VLLM_PYTHON, {**os.environ, **ENVIRONMENT, "PYTHONPATH": str(plugin)}) as host:
         assert isinstance(host.start(model, ARGUMENTS), protocol.Ready), host.ready
+        host.share_memory(FIRST_OFFSET + 8 * PLACE_BYTES)
+        host.hold_steps = plugin / "hold"
         yield host
 
 
@@ -78,6 +92,19 @@ def pages(host: Host, tokens: tuple[int, ...], chunk: int) -> protocol.PageKeys:
     return dict.fromkeys(host.ready.needs.groups, keys)
 
 
+def offsets(host: Host, place: int) -> dict[str, int]:
+    groups = enumerate(host.ready.needs.groups)
+    return {group: FIRST_OFFSET + (2 * place + index) * PLACE_BYTES for index, group in groups}
+
+
+def capture(host: Host, tokens: tuple[int, ...], chunk: int = 0) -> protocol.Capture:
+    return protocol.Capture(chunk, pages(host, tokens, chunk), offsets(host, chunk))
+
+
+def load(host: Host, tokens: tuple[int, ...], chunk: int = 0, place: int | None = None) -> protocol.Load:
+    return protocol.Load(chunk, 0, pages(host, tokens, chunk), offsets(host, chunk if place is None else place))
+
+
 def submit(host: Host, tokens: tuple[int, ...], new_tokens: int, root: bytes = ROOT) -> int:
     job = next(job_ids)
     host.send(protocol.Submit(job, root, tokens, len(tokens), new_tokens))
@@ -96,18 +123,36 @@ def test_chunks_captured_at_the_first_chance_restore_the_same_answer(host: Host)
     job = submit(host, tokens, 12)
     steps = itertools.count(1)
     for chunk in range(4):
-        while not host.ask(protocol.Capture(chunk, pages(host, tokens, chunk)), protocol.Copied).groups:
+        while not host.ask(capture(host, tokens, chunk), protocol.Copied).groups:
             host.wait(protocol.Stepped, next(steps))
         assert host.events(protocol.Prefilled, job=job)[-1].end >= (chunk + 1) * 256
     expected = answer(host, job)
     clear_cache(host)
     for chunk in range(4):
-        assert len(host.ask(protocol.Load(0, chunk, pages(host, tokens, chunk)), protocol.Copied).groups) == 2
+        assert len(host.ask(load(host, tokens, chunk), protocol.Copied).groups) == 2
     clear_cache(host)  # The loaded pages are pinned.
     host.ask(protocol.Release(0), protocol.Released)
     before = host.updates[-1].prefilled_rows
     assert answer(host, submit(host, tokens, 12)) == expected
     assert host.updates[-1].prefilled_rows - before == 6
+
+
+def test_any_number_of_copies_begin_and_end_during_one_step(host: Host) -> None:
+    answer(host, submit(host, prompt(257), 1))
+    host.hold_steps.touch()
+    job = submit(host, prompt(20), 1)
+    host.wait(protocol.Started, job=job)
+    steps = len(host.events(protocol.Stepped))
+    for count, command in enumerate([capture(host, prompt(257))] + [load(host, prompt(256), place=1)] * 3, 1):
+        for _ in range(32):
+            host.send(command)
+        host.wait(protocol.Copied, 32 * count)
+    assert len(host.events(protocol.Stepped)) == steps
+    host.hold_steps.unlink()
+    answer(host, job)
+    host.ask(protocol.Release(0), protocol.Released)
+    # The cache has room for only a few of these loads at once. The others have waited.
+    assert [len(copied.groups) for copied in host.events(protocol.Copied)] == [2] * 128
 
 
 def test_generated_pages_are_cached_for_their_own_tenant_only(host: Host) -> None:
@@ -145,7 +190,7 @@ def test_jobs_that_would_outgrow_the_cache_wait_instead_of_being_preempted(host:
 
 def test_loads_share_equal_pages_and_fail_when_the_cache_is_full(host: Host) -> None:
     for length in (256, 256, *range(257, 264)):
-        host.ask(protocol.Load(0, 0, pages(host, prompt(length), 0)), protocol.Copied)
+        host.ask(load(host, prompt(length)), protocol.Copied)
     assert [bool(copied.groups) for copied in host.events(protocol.Copied)] == [True] * 8 + [False]
     host.ask(protocol.Release(0), protocol.Released)
 
@@ -154,15 +199,15 @@ def test_loads_get_exactly_the_blocks_that_a_decoding_job_will_not_need(host: Ho
     job = submit(host, prompt(20), 1700)  # It grows to 54 full-attention blocks and 18 for the window.
     host.wait(protocol.Output, job=job)
     for length in (256, 257, 258, PAGE):
-        host.ask(protocol.Load(0, 0, pages(host, prompt(length), 0)), protocol.Copied)
+        host.ask(load(host, prompt(length)), protocol.Copied)
     host.ask(protocol.Cancel(job), protocol.Released)
     host.ask(protocol.Release(0), protocol.Released)
     assert [bool(copied.groups) for copied in host.events(protocol.Copied)] == [True, True, True, False]
 
 
 def test_a_load_that_fails_in_the_ranks_caches_nothing(host: Host) -> None:
-    missing_slot = 99
-    assert not host.ask(protocol.Load(0, missing_slot, pages(host, prompt(256), 0)), protocol.Copied).groups
+    copied = host.ask(load(host, prompt(256), place=99), protocol.Copied)
+    assert not copied.groups and "IndexError: bytes" in copied.error
     assert not host.resident
 
 
@@ -174,7 +219,7 @@ def test_an_argument_of_the_http_server_is_refused(tmp_path: Path) -> None:
 def test_a_release_waits_for_the_load(host: Host) -> None:
     rank = host.children()[-1]
     os.kill(rank, signal.SIGSTOP)
-    host.send(protocol.Load(0, 0, pages(host, prompt(256), 0)))
+    host.send(load(host, prompt(256)))
     host.send(protocol.Release(0))
     first = host.ask(protocol.Release(-1), protocol.Released)
     os.kill(rank, signal.SIGCONT)
@@ -193,6 +238,11 @@ def test_an_idle_host_sleeps(host: Host) -> None:
         return "sleeping" in before[0] and steps_thread() == before
 
     wait_until(slept)
+
+
+@pytest.mark.skipif(DEVICE == "cuda", reason="a GPU pins all of it")
+def test_the_shared_memory_takes_up_room_only_where_it_was_used(host: Host) -> None:
+    assert os.fstat(host.memory_fd).st_blocks * 512 <= 8 * PLACE_BYTES
 
 
 def test_every_port_is_on_loopback(host: Host) -> None:

@@ -1,0 +1,98 @@
+"""When copies begin, on a pool that is as simple as possible. `test_server` uses vLLM's own."""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+from segue_worker.engines.vllm.host.pages import BlockName, Copy, PageCache
+from segue_worker.engines.vllm.host.protocol import Capture, Copied, Load
+
+
+class Pool:
+    """Has one block per page, and evicts nothing."""
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.references: Counter[int] = Counter()
+        self.cached: dict[BlockName, int] = {}
+
+    def spare_blocks(self) -> int:
+        return self.size - len(+self.references)
+
+    def names(self, cache_group: int, key: bytes) -> list[BlockName]:
+        return [(cache_group, key)]
+
+    def find(self, name: BlockName) -> int | None:
+        return self.cached.get(name)
+
+    def name_of(self, block: int) -> BlockName | None:
+        return next((name for name, found in self.cached.items() if found == block), None)
+
+    def allocate(self, count: int) -> list[int]:
+        self.pin(blocks := list(range(len(self.references), len(self.references) + count)))
+        return blocks
+
+    def insert(self, name: BlockName, block: int) -> None:
+        self.cached[name] = block
+        self.on_cached(block)
+
+    def pin(self, blocks: Sequence[int]) -> None:
+        self.references.update(blocks)
+
+    def unpin(self, blocks: Sequence[int]) -> None:
+        self.references.subtract(blocks)
+
+    def count_unused(self, blocks: Iterable[int]) -> int:
+        return sum(not self.references[block] for block in blocks)
+
+
+def load(page: int) -> Load:
+    return Load(page, 1, {"full": [bytes([page])]}, {})
+
+
+def capture(page: int) -> Capture:
+    return Capture(page, {"full": [bytes([page])]}, {})
+
+
+def begin(cache: PageCache, pool: Pool, *commands: Load | Capture) -> list[type]:
+    for command in commands:
+        cache.queue_copy(command)
+    return [type(begun) for begun in cache.begin_copies(pool.spare_blocks)]
+
+
+def with_loaded_pages(count: int) -> tuple[PageCache, Pool]:
+    cache = PageCache(pool := Pool(100), {"full": (0,)})
+    pool.on_cached = cache.on_cached
+    for page in range(count):
+        begin(cache, pool, load(page))
+        cache.finish_copy()
+    return cache, pool
+
+
+def test_a_load_waits_for_the_blocks_that_captures_have_pinned() -> None:
+    cache, pool = with_loaded_pages(2)
+    cache.release(1)
+    pool.size = 2
+    assert begin(cache, pool, capture(0), capture(1), load(2), load(3), load(4)) == [Copy, Copy]
+    for expected in ([Copy], [Copy], [], [Copied]):  # The last load finds no room even when it is alone.
+        assert cache.is_loading(1)
+        cache.finish_copy()
+        assert begin(cache, pool) == expected
+    assert not cache.is_loading(1)
+
+
+def test_only_one_capture_at_a_time_takes_blocks_that_running_jobs_need() -> None:
+    cache, pool = with_loaded_pages(2)
+    pool.size = 0
+    assert begin(cache, pool, capture(0), capture(1)) == [Copy, Copy], "a job holds these blocks anyway"
+    assert [cache.finish_copy().id for _ in range(2)] == [0, 1]
+    cache.release(1)
+    assert begin(cache, pool, capture(0), capture(1)) == [Copy]
+    cache.finish_copy()
+    assert begin(cache, pool) == [Copy]
+
+
+def test_a_failed_load_caches_and_holds_nothing() -> None:
+    cache, pool = with_loaded_pages(0)
+    assert begin(cache, pool, *map(load, range(20))) == [Copy] * 16
+    assert [cache.finish_copy("Xid 79") for _ in range(16)] == [Copied(page, (), "Xid 79") for page in range(16)]
+    assert not pool.cached and pool.spare_blocks() == 100
