@@ -1,0 +1,86 @@
+"""Erases tenants' files from a chunk directory, including those that the SSD tier's index does not know.
+
+The caller must hold the directory's lock. All functions block, and may raise `OSError` unless they say otherwise.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from segue.chunks.tiers.ssd_files import sync_folder
+from segue.continuation.keys import KEY_VERSION
+
+_WRITE_WAIT_S = 10.0
+_POLL_S = 0.02
+
+
+def read_applied_purges(root: Path) -> dict[str, int]:
+    """Return the serial of the last purge that was applied, by owner id. An unreadable record counts as empty."""
+    try:
+        return {owner: int(serial) for owner, serial in json.loads((root / "purges").read_bytes()).items()}
+    except (OSError, ValueError, TypeError, AttributeError):
+        return {}
+
+
+def write_applied_purges(root: Path, serials: Mapping[str, int]) -> None:
+    """Replace the record of applied purges atomically."""
+    with (root / "purges.new").open("w") as file:
+        json.dump(serials, file)
+        file.flush()
+        os.fsync(file.fileno())
+    (root / "purges.new").replace(root / "purges")
+    sync_folder(root)
+
+
+def erase_owners(root: Path, owners: Collection[str], keep: Callable[[str], bool]) -> None:
+    """Durably delete the owners' files of all models, except those of the chunks whose hash `keep` accepts.
+
+    Temporary and corrupt files do not reliably show their owner, so all of them go. Writes get time to finish first.
+    """
+    temporaries, deadline = _entries(root / "tmp"), time.monotonic() + _WRITE_WAIT_S
+    while (temporaries := [path for path in temporaries if path.exists()]) and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
+    for path in temporaries:
+        _delete_tree(path)
+    for model in _entries(root / KEY_VERSION):
+        for owner in (folder for folder in _entries(model) if folder.name in owners):
+            for chunk in _entries(owner):
+                if not keep(chunk.name):
+                    _delete_tree(chunk)
+            sync_folder(owner)
+            with suppress(OSError):
+                owner.rmdir()
+        sync_folder(model)
+    erase_corrupt_files(root, before=float("inf"))
+
+
+def erase_corrupt_files(root: Path, before: float) -> None:
+    """Delete the files that failed verification and were written before a Unix time."""
+    for path in _entries(root / "quarantine"):
+        with suppress(FileNotFoundError):
+            if path.lstat().st_mtime < before:
+                _delete_tree(path)
+    sync_folder(root / "quarantine")
+
+
+def _entries(folder: Path) -> list[Path]:
+    """List a folder that eviction may delete at any time."""
+    try:
+        return list(folder.iterdir())
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+
+
+def _delete_tree(path: Path) -> None:
+    with suppress(FileNotFoundError):
+        if path.is_dir() and not path.is_symlink():
+            for entry in _entries(path):
+                _delete_tree(entry)
+            path.rmdir()
+        else:
+            path.unlink()

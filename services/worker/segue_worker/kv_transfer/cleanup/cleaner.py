@@ -1,0 +1,229 @@
+"""Follows the catalog's purges and retention limits, applies them to this worker, and confirms the purges.
+
+A purge takes effect at once on the device, in the checkpoint queue, in RAM and on the SSD. The tenant's running
+requests and transfers can still bring chunks back, so the tiers are cleared again when those have ended. Only then is
+the purge recorded on the SSD and confirmed. Requests that arrive later are cached as usual.
+
+Serials are compared for equality, so neither a clock nor a loss of etcd's data can make a new purge look applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+from segue.continuation.keys import ObjectKey
+from segue.contracts.v1 import cleanup_pb2, maintenance_pb2
+from segue.controller.protocol import AssignmentId
+from segue.service.logs import get_logger
+from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError, CatalogRefusedError, ChunkSet
+from segue_worker.kv_transfer.retry import RetryDelay
+
+if TYPE_CHECKING:  # Engines without storage run without the S3 client.
+    from segue_worker.kv_transfer.cleanup.eraser import Eraser
+
+log = get_logger(__name__)
+
+T = TypeVar("T")
+
+POLL_INTERVAL_S = 1.0
+_REFRESH_INTERVAL_S = 3_600.0
+_RELEASE_POLL_S = 0.1
+
+
+@dataclass(slots=True)
+class _RunningPurge:
+    serial: int
+    task: asyncio.Task[None]
+    waiting_for: maintenance_pb2.PendingReason = maintenance_pb2.PENDING_REASON_IN_USE
+
+
+class CacheCleaner:
+    """One worker's part in purges and retention. Call `catch_up` before the worker serves, then keep `run` running.
+
+    Args:
+        worker_id: The id under which the worker registers.
+        catalog: The source of the rules.
+        eraser: The worker's storage, or None if it has none.
+        purge_device: The engine's `purge`.
+        assignments: Returns the assignments that the worker has not released yet.
+    """
+
+    def __init__(
+        self,
+        worker_id: str,
+        catalog: CatalogClient,
+        eraser: Eraser | None,
+        purge_device: Callable[[str], Collection[AssignmentId]],
+        assignments: Callable[[], Collection[AssignmentId]],
+    ) -> None:
+        self._worker_id = worker_id
+        self._catalog = catalog
+        self._eraser = eraser
+        self._purge_device = purge_device
+        self._assignments = assignments
+        self._rules = cleanup_pb2.CleanupRules()
+        self._applied: dict[str, int] = {}  # The serial of the last finished purge, by owner id.
+        self._running: dict[str, _RunningPurge] = {}
+        self._confirmed: cleanup_pb2.ConfirmPurgesRequest | None = None
+        self._progressed = asyncio.Event()
+        self._sweep_due = asyncio.Event()
+
+    async def catch_up(self) -> None:
+        """Apply the purges that the SSD has missed. If the disk fails, their chunks are hidden and `run` tries again.
+
+        Raises:
+            CatalogUnavailableError: If the catalog is unavailable. The call may be repeated.
+        """
+        try:
+            purges = (await self._catalog.cleanup_rules("")).purges
+        except CatalogRefusedError:
+            return  # Either the catalog has no purges, or it will refuse the registration too and say why.
+        if self._eraser is None or not self._eraser.volume_id:
+            self._applied = {purge.owner: purge.serial for purge in purges}  # A new process holds nothing.
+            return
+        self._applied = dict(await self._eraser.load_applied_purges())
+        for include_pinned in (True, False):
+            missed = {
+                purge.owner: purge.serial
+                for purge in purges
+                if purge.include_pinned == include_pinned and self._applied.get(purge.owner) != purge.serial
+            }
+            if missed:
+                kept = ChunkSet() if include_pinned else await self._catalog.pinned_chunks()
+                with suppress(OSError):
+                    await self._eraser.erase_ssd(missed, kept)
+                    self._applied |= missed
+                    log.info("applied the purges that the SSD had missed", owners=len(missed))
+
+    async def run(self) -> None:
+        """Work until cancelled, through catalog outages of any length."""
+        async with asyncio.TaskGroup() as tasks:
+            if self._eraser is not None:
+                tasks.create_task(self._sweep_loop(self._eraser), name="retention")
+            retry, refresh_at = RetryDelay(), 0.0
+            while True:
+                self._progressed.clear()
+                try:
+                    rules = await self._catalog.cleanup_rules(self._rules.version if time.monotonic() < refresh_at else "")
+                    if rules.HasField("retentions"):
+                        refresh_at = time.monotonic() + _REFRESH_INTERVAL_S
+                        self._adopt(rules, tasks)
+                    await self._confirm()
+                except CatalogError as error:
+                    log.debug("cannot follow the catalog's purges; retrying", error=str(error))
+                    await retry.wait()
+                    continue
+                retry.reset()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_INTERVAL_S):
+                        await self._progressed.wait()
+
+    def _adopt(self, rules: cleanup_pb2.CleanupRules, tasks: asyncio.TaskGroup) -> None:
+        self._rules = rules
+        self._confirmed = None  # The catalog forgets a worker that does not renew its confirmation.
+        self._sweep_due.set()
+        for purge in rules.purges:
+            running = self._running.get(purge.owner)
+            if purge.serial != (running.serial if running else self._applied.get(purge.owner)):
+                if running:
+                    running.task.cancel()
+                task = tasks.create_task(self._purge(purge), name=f"purge {purge.owner}")
+                self._running[purge.owner] = _RunningPurge(purge.serial, task)
+
+    async def _confirm(self) -> None:
+        progress = cleanup_pb2.ConfirmPurgesRequest(
+            worker=self._worker_id,
+            volume_id=self._eraser.volume_id if self._eraser else "",
+            serial=max((purge.serial for purge in self._rules.purges), default=0),
+            unfinished={owner: running.waiting_for for owner, running in self._running.items()},
+        )
+        if progress != self._confirmed:
+            await self._catalog.confirm_purges(progress)
+            self._confirmed = progress
+
+    # --- Purges ---
+
+    async def _purge(self, purge: cleanup_pb2.PurgeRecord) -> None:
+        owner, eraser = purge.owner, self._eraser
+        requests = set(self._purge_device(owner))
+        if eraser is None:
+            await self._wait_for_release(requests)
+        else:
+            await self._purge_storage(eraser, purge, requests)
+        self._applied[owner] = purge.serial
+        del self._running[owner]
+        self._progressed.set()
+        log.info("purged a tenant's cache", owner=owner)
+
+    async def _purge_storage(self, eraser: Eraser, purge: cleanup_pb2.PurgeRecord, requests: set[AssignmentId]) -> None:
+        owner = purge.owner
+        async with asyncio.TaskGroup() as tasks:
+            # An upload to a store that hangs can take long to end, and must not delay the first removal.
+            stopped = tasks.create_task(eraser.stop_transfers(owner))
+            kept = ChunkSet() if purge.include_pinned else await _retried(partial(self._catalog.pinned_chunks, owner))
+
+            def is_purged(key: ObjectKey) -> bool:
+                return key.owner == owner and key.hash not in kept
+
+            await eraser.remove_from_ram(is_purged)
+            tasks.create_task(eraser.remove_from_ssd(is_purged))
+            await stopped
+            await self._wait_for_release(requests)
+            await eraser.stop_transfers(owner)
+            await eraser.remove_from_ram(is_purged)
+            self._running[owner].waiting_for = maintenance_pb2.PENDING_REASON_DISK
+        await _erase_ssd(eraser, {owner: purge.serial}, kept)
+
+    async def _wait_for_release(self, requests: set[AssignmentId]) -> None:
+        while requests := requests.intersection(self._assignments()):  # noqa: ASYNC110 - too rare for an event
+            await asyncio.sleep(_RELEASE_POLL_S)
+
+    # --- Retention ---
+
+    async def _sweep_loop(self, eraser: Eraser) -> None:
+        while True:
+            await self._sweep_due.wait()
+            self._sweep_due.clear()
+            await _retried(partial(self._sweep, eraser))
+
+    async def _sweep(self, eraser: Eraser) -> None:
+        """Delete the chunks that are past their limits here and not pinned, and those that the catalog has removed."""
+        expired = await eraser.find_expired(self._rules.retentions)
+        pinned = await self._catalog.pinned_chunks() if expired else ChunkSet()
+        collected = await self._catalog.collected_chunks()
+
+        def is_due(key: ObjectKey) -> bool:
+            return key.hash in collected or (key.hash in expired and key.hash not in pinned)
+
+        if expired or collected:
+            await eraser.remove_from_ram(is_due)
+            await eraser.remove_from_ssd(is_due)
+        await eraser.erase_old_corrupt_files()
+
+
+async def _erase_ssd(eraser: Eraser, serials: Mapping[str, int], kept: ChunkSet) -> None:
+    retry, failed = RetryDelay(), False
+    while True:
+        try:
+            await eraser.erase_ssd(serials, kept)
+            return
+        except OSError as error:
+            if not failed:
+                log.warning("cannot purge the chunk directory; retrying. Check the disk", error=str(error))
+            failed = True
+            await retry.wait()
+
+
+async def _retried(call: Callable[[], Awaitable[T]]) -> T:
+    retry = RetryDelay()
+    while True:
+        try:
+            return await call()
+        except CatalogError:
+            await retry.wait()

@@ -1,0 +1,151 @@
+"""Deletes chunks from a worker's checkpoint queue, RAM and SSD, without letting a hung disk hold up the other two."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from segue.chunks.errors import TierError
+from segue.chunks.tiers import ssd_erasure
+from segue.continuation.keys import ObjectKey
+from segue.contracts.v1 import maintenance_pb2
+from segue.service.logs import get_logger
+from segue_worker.kv_transfer.catalog.client import ChunkSet
+from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
+from segue_worker.kv_transfer.restore.hedged_read import ReadPool
+from segue_worker.kv_transfer.tiers.local_cache import LocalCache
+
+log = get_logger(__name__)
+
+T = TypeVar("T")
+
+_DAY_S = 86_400
+_IO_TIMEOUT_S = 60.0
+_POLL_S = 0.02
+
+
+class Eraser:
+    """Deletes from the storage of one worker. `ssd_path` is its chunk directory. Use it on the event loop only."""
+
+    def __init__(
+        self, cache: LocalCache, ssd_path: Path | None, checkpointer: ChunkCheckpointer, reads: ReadPool
+    ) -> None:
+        self._cache = cache
+        self._ssd_path = ssd_path
+        self._checkpointer = checkpointer
+        self._reads = reads
+        self._disk_turn = asyncio.Lock()
+        self._applied: dict[str, int] = {}
+
+    @property
+    def volume_id(self) -> str:
+        """The UUID of the chunk directory, or empty without one."""
+        return self._cache.volume_id
+
+    async def load_applied_purges(self) -> Mapping[str, int]:
+        """Return the serial of the last purge that the SSD has applied, by owner id. Call it before `erase_ssd`."""
+        if self._ssd_path is not None:
+            self._applied = await self._on_disk(partial(ssd_erasure.read_applied_purges, self._ssd_path))
+        return self._applied
+
+    async def stop_transfers(self, owner: str) -> None:
+        """Drop a tenant's checkpoints, and wait for its captures, uploads and reads, which could bring chunks back."""
+        await self._checkpointer.drop_owner(owner)
+        await self._reads.wait_for_owner(owner)
+
+    async def remove_from_ram(self, matches: Callable[[ObjectKey], bool]) -> None:
+        """Remove objects from RAM, which also cancels their writes to the SSD."""
+
+        def remove() -> None:
+            for key in filter(matches, self._cache.ram.objects()):
+                self._cache.ram.remove(key)
+
+        await asyncio.to_thread(remove)
+
+    async def remove_from_ssd(self, matches: Callable[[ObjectKey], bool]) -> None:
+        """Remove the objects that the SSD tier has indexed. Disk errors are ignored."""
+        if (ssd := self._cache.ssd) is None:
+            return
+
+        def remove() -> None:
+            for key in filter(matches, ssd.objects()):
+                with suppress(TierError):
+                    ssd.remove(key, timeout_s=_IO_TIMEOUT_S)
+
+        await self._on_disk(remove)
+
+    async def erase_ssd(self, serials: Mapping[str, int], kept: ChunkSet) -> None:
+        """Delete every file of some owners, except for the `kept` chunks, and record their purges' serials.
+
+        Raises:
+            OSError: If a file may be left.
+        """
+        if (root := self._ssd_path) is None:
+            return
+        writes = {key for key in self._cache.keys_being_written() if key.owner in serials}
+        while writes := writes.intersection(self._cache.keys_being_written()):  # noqa: ASYNC110 - threads write
+            await asyncio.sleep(_POLL_S)
+        await self.remove_from_ssd(owned_by(serials, kept))
+        await self._on_disk(partial(ssd_erasure.erase_owners, root, serials, kept.__contains__))
+        self._applied = {**self._applied, **serials}
+        try:
+            await self._on_disk(partial(ssd_erasure.write_applied_purges, root, self._applied))
+        except OSError as error:
+            log.warning("cannot record a purge on the SSD, so the next start will repeat it", error=str(error))
+
+    async def find_expired(self, retentions: maintenance_pb2.ListRetentionsResponse) -> set[str]:
+        """Return the hashes of the chunks that this worker has held, or not used, for longer than their limits."""
+        return await asyncio.to_thread(self._find_expired, retentions, time.time() // _DAY_S)
+
+    def _find_expired(self, retentions: maintenance_pb2.ListRetentionsResponse, today: float) -> set[str]:
+        overrides = {limits.owner: limits for limits in retentions.owners}
+        default = retentions.default_retention
+        old: set[str] = set()
+        idle: set[str] = set()
+        in_use: set[str] = set()
+        for tier in filter(None, (self._cache.ram, self._cache.ssd)):
+            for entry in tier.entries():
+                # Days are counted as in the catalog's garbage collection.
+                limits = overrides.get(entry.key.owner, default)
+                if 0 < limits.max_age_days <= today - entry.stored_at // _DAY_S:
+                    old.add(entry.key.hash)
+                is_idle = 0 < limits.idle_days <= today - entry.used_at // _DAY_S
+                (idle if is_idle else in_use).add(entry.key.hash)
+        return old | (idle - in_use)
+
+    async def erase_old_corrupt_files(self) -> None:
+        """Delete the corrupt files from before today. Their owner is uncertain, so the shortest limit applies."""
+        if self._ssd_path is not None:
+            with suppress(OSError):
+                midnight = time.time() // _DAY_S * _DAY_S
+                await self._on_disk(partial(ssd_erasure.erase_corrupt_files, self._ssd_path, midnight))
+
+    async def _on_disk(self, work: Callable[[], T]) -> T:
+        """Run one piece of disk work at a time, on a daemon thread, which cannot keep the process from exiting."""
+        result: Future[T] = Future()
+        result.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                result.set_result(work())
+            except Exception as error:
+                result.set_exception(error)
+
+        await self._disk_turn.acquire()
+        finished = asyncio.wrap_future(result)
+        # The turn ends with the thread, even if the caller is cancelled.
+        finished.add_done_callback(lambda _: self._disk_turn.release())
+        threading.Thread(target=run, name="ssd-erase", daemon=True).start()
+        return await asyncio.shield(finished)
+
+
+def owned_by(owners: Collection[str], kept: ChunkSet) -> Callable[[ObjectKey], bool]:
+    """Match the objects of some owners, except for the `kept` chunks."""
+    return lambda key: key.owner in owners and key.hash not in kept
