@@ -26,7 +26,7 @@ _HASH_DIGITS = 16
 _PENDING_REASONS = {
     maintenance_pb2.PENDING_REASON_UNCONFIRMED: "The worker has not confirmed the purge.",
     maintenance_pb2.PENDING_REASON_IN_USE: "Requests or transfers of the tenant are still running.",
-    maintenance_pb2.PENDING_REASON_DISK: "The worker's disk fails or does not respond.",
+    maintenance_pb2.PENDING_REASON_DISK: "The worker is still deleting files, or its disk fails or hangs.",
     maintenance_pb2.PENDING_REASON_WORKER_DOWN: "The worker is down. It will purge the volume before it serves again.",
 }
 
