@@ -1,4 +1,4 @@
-"""Starts a worker process: build the engine, open storage, bind the gRPC server, warm up and register.
+"""Starts a worker process: build the engine, open storage, apply purges, bind the gRPC server, warm up and register.
 
 The health check reports NOT_SERVING until all of that is done. On SIGTERM the worker turns unready, drains, and closes
 its components in reverse order.
@@ -7,10 +7,13 @@ its components in reverse order.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import socket
 import tempfile
+import time
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import grpc
 
@@ -23,19 +26,25 @@ from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
 from segue.tunnel.grpc_carrier import with_attach
-from segue_worker.endpoint.registration import Registration
+from segue_worker.endpoint.registration import CatalogUnreachableError, Registration
 from segue_worker.engines.base import Engine
 from segue_worker.engines.echo.engine import EchoEngine
-from segue_worker.kv_transfer.base import KVStorage
+from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError
+from segue_worker.kv_transfer.cleanup.cleaner import CacheCleaner
 from segue_worker.kv_transfer.null import NullStorage
+from segue_worker.kv_transfer.retry import RetryDelay
 from segue_worker.metrics import export_metrics
 from segue_worker.models.tiny import write_tiny_without_weights
 from segue_worker.settings import WorkerSettings
 from segue_worker.worker import Worker
 
+if TYPE_CHECKING:
+    from segue_worker.kv_transfer.storage import Storage
+
 log = get_logger(__name__)
 
 SERVICE = "segue.v1.Worker"
+_CATALOG_TIMEOUT_S = 10.0
 
 
 async def build(settings: WorkerSettings, service: Service) -> None:
@@ -72,6 +81,10 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     service.exits_within_grace = True  # A spot node does not wait, and a hung disk or store must not delay the exit.
     await service.enter(worker)
     service.spawn(_exit_if_hung(worker, service), "engine watchdog")
+    client = CatalogClient(catalog, _CATALOG_TIMEOUT_S)
+    cleaner = CacheCleaner(worker_id, client, storage.eraser, engine.purge, worker.machine.assignments)
+    await _catch_up(cleaner, settings)
+    service.spawn(cleaner.run(), "purges and retention")
     await service.start()
     await engine.warm_up()
     export_metrics(service.metrics, worker)
@@ -87,6 +100,21 @@ async def build(settings: WorkerSettings, service: Service) -> None:
         tokenizer=bundle.tokenizer[:16],
         bundle=bundle.digest[:16],
     )
+
+
+async def _catch_up(cleaner: CacheCleaner, settings: WorkerSettings) -> None:
+    """Apply the purges that were ordered while this worker was down, before anything can read its cache."""
+    retry, deadline = RetryDelay(), time.monotonic() + settings.startup_wait_s
+    for failures in itertools.count():
+        try:
+            await cleaner.catch_up()
+            return
+        except CatalogError as error:
+            if time.monotonic() >= deadline:
+                raise CatalogUnreachableError(settings.catalog, settings.startup_wait_s, str(error)) from error
+            if not failures:
+                log.warning("waiting for the catalog", target=settings.catalog, error=str(error))
+        await retry.wait()
 
 
 async def _exit_if_hung(worker: Worker, service: Service) -> None:
@@ -140,7 +168,7 @@ def _read_bundle(settings: WorkerSettings, folder: Path | None) -> Bundle:
 
 async def _open_storage(
     settings: WorkerSettings, service: Service, engine: Engine, catalog: grpc.aio.Channel, worker_id: str
-) -> KVStorage:
+) -> NullStorage | Storage:
     if settings.engine in ("echo", "remote"):
         return NullStorage(engine)
     # Imported here so that those engines run without the S3 client.

@@ -91,6 +91,11 @@ class RamTier:
         with self._lock:
             return tuple(self._by_key)
 
+    def entries(self) -> tuple[Entry, ...]:
+        """Return the index entries of all stored objects, which the caller must not change."""
+        with self._lock:
+            return tuple(self._index)
+
     def find(self, fingerprint: str, owner: str, chunk_hash: str, group: str) -> tuple[ObjectKey, ...]:
         """Return the keys stored for one layer group of a chunk, with any content id."""
         with self._lock:

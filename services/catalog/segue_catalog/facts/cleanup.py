@@ -18,7 +18,7 @@ from segue_catalog.facts.schema import Keys, encode_proto, last_part
 from segue_catalog.facts.validation import check_filters, check_volume_id, check_worker_id
 
 _SHORT_HASH_DIGITS = 16
-_HASHES_PER_MESSAGE = 100_000
+_HASHES_PER_MESSAGE = 10_000
 _COLLECTED_CACHE_MS = 60_000
 
 

@@ -52,6 +52,12 @@ _RETRYABLE = frozenset(
 class CatalogUnreachableError(StartError):
     """The catalog could not be reached at startup."""
 
+    def __init__(self, address: str, waited_s: float, reason: str) -> None:
+        super().__init__(
+            f"catalog unavailable at {address} after {waited_s:g} s ({reason})",
+            remedy="start it, or correct the setting `catalog`",
+        )
+
 
 class RegistrationRefusedError(StartError):
     """The catalog rejected the registration, and retrying would not help."""
@@ -130,10 +136,7 @@ class Registration:
                         remedy="correct the setting or version that the message names",
                     ) from error
                 if time.monotonic() >= deadline:
-                    raise CatalogUnreachableError(
-                        f"catalog unavailable at {self._catalog_address} after {timeout_s:g} s ({_status(error)})",
-                        remedy="start it, or correct the setting `catalog`",
-                    ) from error
+                    raise CatalogUnreachableError(self._catalog_address, timeout_s, _status(error)) from error
                 if not failures:
                     log.warning("waiting for the catalog", target=self._catalog_address, error=_status(error))
             failures += 1

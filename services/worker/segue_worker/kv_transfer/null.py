@@ -23,6 +23,7 @@ class NullStorage:
     """Storage without tiers: restores find nothing, and checkpoints are dropped at once."""
 
     volume_id = ""
+    eraser = None
 
     def __init__(self, engine: KVConnector) -> None:
         self.restorer = _NullRestorer()

@@ -20,6 +20,7 @@ from segue_worker.kv_transfer.base import DiskUsage, RestorePlan
 from segue_worker.kv_transfer.catalog.client import CatalogClient
 from segue_worker.kv_transfer.catalog.usage import UsageReporter
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
+from segue_worker.kv_transfer.cleanup.eraser import Eraser
 from segue_worker.kv_transfer.metrics import StorageCounts
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
 from segue_worker.kv_transfer.restore.hedged_read import ReadPool
@@ -62,6 +63,8 @@ class Storage:
             engine, layout, tiers, self._reads, catalog, settings.checkpoint, counts.checkpoint
         )
         self.restorer = ChunkRestorer(engine, layout, tiers, self._reads, self._costs, self._on_restored)
+        ssd_path = None if settings.ssd is None else settings.ssd.path
+        self.eraser = Eraser(tiers.local, ssd_path, self.checkpointer, self._reads)
         self.peer_server = PeerServer(tiers.local.tiers, counts.peer_server)
         self._tasks = [
             spawn(tiers.peers.run(catalog), name="peer discovery"),

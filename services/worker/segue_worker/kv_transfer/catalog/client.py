@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import TypeVar, cast
 
 import grpc
 
-from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, registration_pb2
+from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, cleanup_pb2, registration_pb2
 from segue.controller.catalog_facts import Chunk
 from segue.controller.wire.convert import to_proto
 from segue.service.errors import read_error
@@ -24,6 +25,8 @@ T = TypeVar("T")
 ChunkId = tuple[str, str]
 """A model fingerprint and a chunk hash."""
 
+_SHORT_HASH_DIGITS = 16
+_LIST_TIMEOUT_S = 120.0
 _PERMANENT_CODES = frozenset(
     {
         grpc.StatusCode.FAILED_PRECONDITION,
@@ -34,6 +37,23 @@ _PERMANENT_CODES = frozenset(
         grpc.StatusCode.UNIMPLEMENTED,
     }
 )
+
+
+class ChunkSet:
+    """Chunks that the catalog has listed by their abbreviated hashes. Test a whole hex hash with `in`."""
+
+    def __init__(self) -> None:
+        self._short: set[str] = set()
+
+    def add(self, message: cleanup_pb2.ShortHashes) -> None:
+        digits = message.hashes.hex()
+        self._short.update(digits[at : at + _SHORT_HASH_DIGITS] for at in range(0, len(digits), _SHORT_HASH_DIGITS))
+
+    def __contains__(self, chunk_hash: str) -> bool:
+        return chunk_hash[:_SHORT_HASH_DIGITS] in self._short
+
+    def __len__(self) -> int:
+        return len(self._short)
 
 
 class CatalogError(Exception):
@@ -85,20 +105,50 @@ class CatalogClient:
         """Mark chunks as recently used, which protects them from garbage collection."""
         await self._call(self._stub.RecordUse, chunks_pb2.RecordUseRequest(chunks=_chunk_ids(chunks)))
 
+    async def cleanup_rules(self, known_version: str) -> cleanup_pb2.CleanupRules:
+        """Return the purges and retention limits, or only their version if it is `known_version`."""
+        request = cleanup_pb2.GetCleanupRulesRequest(known_version=known_version)
+        return await self._call(self._stub.GetCleanupRules, request)
+
+    async def confirm_purges(self, progress: cleanup_pb2.ConfirmPurgesRequest) -> None:
+        await self._call(self._stub.ConfirmPurges, progress)
+
+    async def pinned_chunks(self, owner: str = "") -> ChunkSet:
+        """Return the pinned chunks and their ancestors, of one owner or of all."""
+        return await _list(self._stub.ListPinnedChunks, cleanup_pb2.ListPinnedChunksRequest(owner=owner))
+
+    async def collected_chunks(self) -> ChunkSet:
+        """Return the chunks that garbage collection has recently removed."""
+        return await _list(self._stub.ListCollectedChunks, cleanup_pb2.ListCollectedChunksRequest())
+
     async def watch_endpoints(self, on_map: Callable[[registration_pb2.EndpointMap], None]) -> None:
         """Deliver the list of registered workers whenever it changes, until cancelled."""
         open_stream = partial(self._stub.WatchEndpoints, registration_pb2.WatchEndpointsRequest())
         await watch_forever(open_stream, on_map, on_disconnect=partial(_log_disconnect, "endpoints"), backoff=BACKOFF)
 
     async def _call(self, method: Callable[..., Awaitable[T]], request: object) -> T:
-        try:
+        with _classified_errors():
             return await method(request, timeout=self._timeout_s)
-        except grpc.aio.AioRpcError as error:
-            details = read_error(error)
-            # The model becomes known as soon as this worker's registration succeeds.
-            if details.code in _PERMANENT_CODES and details.reason != "UNKNOWN_MODEL":
-                raise CatalogRefusedError(details.message, details.reason) from error
-            raise CatalogUnavailableError(details.message, details.retry_after_s) from error
+
+
+async def _list(method: Callable[..., AsyncIterable[cleanup_pb2.ShortHashes]], request: object) -> ChunkSet:
+    chunks = ChunkSet()
+    with _classified_errors():
+        async for message in method(request, timeout=_LIST_TIMEOUT_S):
+            chunks.add(message)
+    return chunks
+
+
+@contextmanager
+def _classified_errors() -> Iterator[None]:
+    try:
+        yield
+    except grpc.aio.AioRpcError as error:
+        details = read_error(error)
+        # The model becomes known as soon as this worker's registration succeeds.
+        if details.code in _PERMANENT_CODES and details.reason != "UNKNOWN_MODEL":
+            raise CatalogRefusedError(details.message, details.reason) from error
+        raise CatalogUnavailableError(details.message, details.retry_after_s) from error
 
 
 def _chunk_ids(chunks: Iterable[ChunkId]) -> list[chunks_pb2.ChunkId]:

@@ -78,7 +78,7 @@ class CacheCleaner:
         """Apply the purges that the SSD has missed. If the disk fails, their chunks are hidden and `run` tries again.
 
         Raises:
-            CatalogUnavailableError: If the catalog is unavailable. The call may be repeated.
+            CatalogError: If the catalog is unavailable. The call may be repeated.
         """
         try:
             purges = (await self._catalog.cleanup_rules("")).purges
@@ -110,7 +110,8 @@ class CacheCleaner:
             while True:
                 self._progressed.clear()
                 try:
-                    rules = await self._catalog.cleanup_rules(self._rules.version if time.monotonic() < refresh_at else "")
+                    known_version = self._rules.version if time.monotonic() < refresh_at else ""
+                    rules = await self._catalog.cleanup_rules(known_version)
                     if rules.HasField("retentions"):
                         refresh_at = time.monotonic() + _REFRESH_INTERVAL_S
                         self._adopt(rules, tasks)

@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from segue.chunks.errors import TierError
 from segue.chunks.tiers import ssd_erasure
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import maintenance_pb2
@@ -27,7 +26,6 @@ log = get_logger(__name__)
 T = TypeVar("T")
 
 _DAY_S = 86_400
-_IO_TIMEOUT_S = 60.0
 _POLL_S = 0.02
 
 
@@ -62,24 +60,11 @@ class Eraser:
 
     async def remove_from_ram(self, matches: Callable[[ObjectKey], bool]) -> None:
         """Remove objects from RAM, which also cancels their writes to the SSD."""
-
-        def remove() -> None:
-            for key in filter(matches, self._cache.ram.objects()):
-                self._cache.ram.remove(key)
-
-        await asyncio.to_thread(remove)
+        await asyncio.to_thread(self._cache.remove_from_ram, matches)
 
     async def remove_from_ssd(self, matches: Callable[[ObjectKey], bool]) -> None:
         """Remove the objects that the SSD tier has indexed. Disk errors are ignored."""
-        if (ssd := self._cache.ssd) is None:
-            return
-
-        def remove() -> None:
-            for key in filter(matches, ssd.objects()):
-                with suppress(TierError):
-                    ssd.remove(key, timeout_s=_IO_TIMEOUT_S)
-
-        await self._on_disk(remove)
+        await self._on_disk(partial(self._cache.remove_from_ssd, matches))
 
     async def erase_ssd(self, serials: Mapping[str, int], kept: ChunkSet) -> None:
         """Delete every file of some owners, except for the `kept` chunks, and record their purges' serials.
@@ -92,7 +77,7 @@ class Eraser:
         writes = {key for key in self._cache.keys_being_written() if key.owner in serials}
         while writes := writes.intersection(self._cache.keys_being_written()):  # noqa: ASYNC110 - threads write
             await asyncio.sleep(_POLL_S)
-        await self.remove_from_ssd(owned_by(serials, kept))
+        await self.remove_from_ssd(lambda key: key.owner in serials and key.hash not in kept)
         await self._on_disk(partial(ssd_erasure.erase_owners, root, serials, kept.__contains__))
         self._applied = {**self._applied, **serials}
         try:
@@ -144,8 +129,3 @@ class Eraser:
         finished.add_done_callback(lambda _: self._disk_turn.release())
         threading.Thread(target=run, name="ssd-erase", daemon=True).start()
         return await asyncio.shield(finished)
-
-
-def owned_by(owners: Collection[str], kept: ChunkSet) -> Callable[[ObjectKey], bool]:
-    """Match the objects of some owners, except for the `kept` chunks."""
-    return lambda key: key.owner in owners and key.hash not in kept

@@ -121,7 +121,7 @@ class ReadPool:
         kinds = (TierKind.SSD, TierKind.PEER, TierKind.OBJECT)
         self._readers = {kind: _Readers(settings.read_threads, kind.value) for kind in kinds}
         self._hedge_readers = _Readers(max(1, settings.max_hedges), "hedge")
-        self._running: set[asyncio.Future[BorrowedObject]] = set()
+        self._running: dict[asyncio.Future[BorrowedObject], str] = {}  # The owner of each read's object.
 
     def submit(
         self, candidate: ReadCandidate, size: int, *, is_hedge: bool
@@ -132,8 +132,8 @@ class ReadPool:
         timeout_s = self.settings.read_timeout_s + size / self.settings.min_read_bytes_per_s
         attempt = _Attempt(candidate, readers, timeout_s, source.meter.estimate().predict_ms(size), time.monotonic())
         future = asyncio.get_running_loop().run_in_executor(readers.executor, attempt.read, self._ram)
-        self._running.add(future)
-        future.add_done_callback(self._running.discard)
+        self._running[future] = candidate.expected.metadata.owner
+        future.add_done_callback(self._running.pop)
         return future, attempt
 
     def can_hedge(self) -> bool:
@@ -152,6 +152,11 @@ class ReadPool:
 
     def end_cooldown(self, source: Source) -> None:
         self._cooldown_until.pop(_source_name(source), None)
+
+    async def wait_for_owner(self, owner: str) -> None:
+        """Wait for a tenant's current reads. Even one that was cancelled can still put its object into RAM."""
+        if reads := [future for future, read_owner in self._running.items() if read_owner == owner]:
+            await asyncio.wait(reads)
 
     async def aclose(self) -> None:
         """Give cancelled reads a moment to end, which one from a hung disk never does, and stop the threads."""

@@ -1,0 +1,171 @@
+"""After a purge, no disk and no object holds a tenant's tokens, and none of its prompts gets a cache hit."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import struct
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from segue.continuation import tenancy
+from segue.contracts.v1 import chunks_pb2, common_pb2, maintenance_pb2, registration_pb2, worker_pb2, worker_pb2_grpc
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.settings import S3Config
+from segue_cli.demo.admin_client import describe, read_metric
+from segue_cli.embedded.cluster import WorkerHandle
+from segue_cli.embedded.polling import poll
+from segue_cli.embedded.services import ServiceAddress
+from tests.e2e.support import TIMEOUT_S, random_prompt, run_segue
+from tests.support.deployment import Deployment
+from tests.support.router_client import Tenant, generate, generate_request
+
+pytestmark = pytest.mark.slow
+
+Prompt = Sequence[int]
+
+
+@asynccontextmanager
+async def worker_without_ssd(deployment: Deployment) -> AsyncIterator[WorkerHandle]:
+    model, address, name = deployment.cluster.workers["worker-0"], ServiceAddress.allocate(), "without-ssd"
+    settings = {"WORKER_ID": name, "CHUNK_DIR": "", "LISTEN": address.target, "METRICS_LISTEN": address.metrics}
+    env = {**model.child.spec.env, **{f"SEGUE_WORKER_{key}": value for key, value in settings.items()}}
+    supervisor = deployment.cluster._supervisor
+    child = supervisor.spawn(replace(model.child.spec, name=name, env=env))
+    try:
+        await deployment.admin.wait_for_worker(name)
+        yield replace(model, name=name, target=address.target, metrics_url=address.metrics_url, child=child)
+    finally:
+        await supervisor.stop(child)
+
+
+async def run_on(deployment: Deployment, worker: WorkerHandle, tenant: Tenant, prompt: Prompt) -> common_pb2.Usage:
+    request = generate_request(deployment.model, tenant, prompt, deadline_ms=120_000).request
+    async with grpc.aio.insecure_channel(worker.target) as channel:
+        stub = worker_pb2_grpc.WorkerStub(channel)
+        call = stub.Generate(worker_pb2.WorkerGenerateRequest(request=request), timeout=TIMEOUT_S)
+        return [event async for event in call][-1].result.usage
+
+
+def contains(data: bytes, prompts: Sequence[Prompt]) -> bool:
+    """Look for the start of each prompt's two chunks, packed as in stored objects."""
+    return any(struct.pack("<16I", *prompt[start : start + 16]) in data for prompt in prompts for start in (0, 256))
+
+
+def on_disk(worker: WorkerHandle, *prompts: Prompt) -> list[Path]:
+    found = []
+    for path in worker.chunk_dir.glob("**/*"):
+        try:
+            found += [path] if contains(path.read_bytes(), prompts) else []
+        except (FileNotFoundError, IsADirectoryError):
+            continue
+    return found
+
+
+async def wait_until_on_disk(worker: WorkerHandle, prompt: Prompt) -> None:
+    async for _ in poll(f"{worker.name} has written a prompt to its SSD"):
+        if any("tmp" not in path.relative_to(worker.chunk_dir).parts for path in on_disk(worker, prompt)):
+            return
+
+
+async def in_bucket(deployment: Deployment, *prompts: Prompt) -> list[str]:
+    server = deployment.cluster.s3_server
+    store = AsyncS3Client(
+        S3Config(server.endpoint, server.bucket, server.access_key, server.secret_key), timeout_s=TIMEOUT_S
+    )
+    try:
+        async with aclosing(store.list("")) as pages:
+            keys = [listed.key async for page in pages for listed in page]
+        return [key for key in keys if contains(await store.read(key) or b"", prompts)]
+    finally:
+        await store.close()
+
+
+async def ram_bytes(deployment: Deployment, worker: WorkerHandle) -> float:
+    return await read_metric(deployment.http, worker.metrics_url, "segue_worker_tier_used_bytes", tier="ram")
+
+
+async def purge(deployment: Deployment, owner: str, *options: str, code: int) -> Any:
+    result = await run_segue(deployment, "cache", "purge", owner, "--yes", "--json", "--wait", "100", *options)
+    assert result.code == code, result.output
+    return json.loads(result.stdout or "{}")
+
+
+async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) -> None:
+    cluster, admin = deployment.cluster, deployment.admin
+    tenant, bystander = Tenant("purged", cluster.tenant_secret), Tenant("bystander", cluster.tenant_secret)
+    owner = tenancy.owner(tenant.salt)
+    live, down = cluster.workers.values()
+    pinned, others, *unsaved = (random_prompt(290, seed) for seed in range(6_100, 6_105))
+    prompts = (pinned, *unsaved)
+    endpoint = (await describe(down.target)).endpoint
+
+    async with worker_without_ssd(deployment) as ram_only:
+        await run_on(deployment, live, tenant, pinned)
+        await run_on(deployment, down, bystander, others)
+        lookup = chunks_pb2.LookupRequest(fingerprint=endpoint.models[0], tenant_salt=tenant.salt, tokens=pinned)
+        async for _ in poll("the prompt is published"):
+            if tail := (await admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)).tail.chunk.hash:
+                break
+        chunk = chunks_pb2.ChunkId(fingerprint=endpoint.models[0], hash=tail)
+        await admin.catalog.Pin(chunks_pb2.PinRequest(chunks=[chunk]), timeout=TIMEOUT_S)
+        await wait_until_on_disk(live, pinned)
+        await wait_until_on_disk(down, others)
+
+        cluster.s3.kill(signal.SIGSTOP)
+        try:
+            for worker, prompt in zip((live, down, ram_only), unsaved, strict=True):
+                await run_on(deployment, worker, tenant, prompt)
+            await wait_until_on_disk(live, unsaved[0])
+            await wait_until_on_disk(down, unsaved[1])
+            async for _ in poll("the worker without an SSD has a chunk in RAM"):
+                if await ram_bytes(deployment, ram_only):
+                    break
+            assert (await run_on(deployment, ram_only, tenant, unsaved[2])).cached_tokens
+            stopping = asyncio.create_task(cluster._supervisor.stop(down.child))
+            await asyncio.sleep(0)
+            down.child.kill()
+            await stopping
+
+            # The bucket cannot be purged now, but the workers drop their uploads and delete all that is not pinned.
+            await purge(deployment, owner, code=1)
+            async for _ in poll("the SSD has lost the chunks that were never uploaded"):
+                if not on_disk(live, unsaved[0]):
+                    break
+            assert on_disk(live, pinned)
+        finally:
+            cluster.s3.kill(signal.SIGCONT)
+
+        try:
+            assert await in_bucket(deployment, pinned)
+            await admin.catalog.Deregister(
+                registration_pb2.DeregisterRequest(worker=down.name, epoch=endpoint.epoch), timeout=TIMEOUT_S
+            )  # This saves the wait for the lease to expire.
+            result = await purge(deployment, owner, "--include-pinned", code=3)
+            assert result["pending"] == [
+                {"worker": down.name, "volume_id": endpoint.volume_id, "reason": "worker_down"}
+            ]
+            assert not on_disk(live, *prompts) and not await in_bucket(deployment, *prompts)
+            assert not await ram_bytes(deployment, ram_only)
+            assert on_disk(down, unsaved[1])
+        finally:
+            down = cluster.workers[down.name] = replace(down, child=await cluster._supervisor.start(down.child.spec))
+        assert not on_disk(down, *prompts) and on_disk(down, others)
+        async for _ in poll("the restarted worker has confirmed"):
+            request = maintenance_pb2.PurgeRequest(owner=owner, dry_run=True)
+            if not [message async for message in admin.catalog.Purge(request, timeout=TIMEOUT_S)][-1].pending:
+                break
+
+        await admin.wait_for_worker(down.name, newer_than=endpoint.epoch)
+        assert not (await run_on(deployment, ram_only, tenant, unsaved[2])).cached_tokens
+        assert not (await run_on(deployment, live, tenant, unsaved[0])).cached_tokens
+        for prompt in (pinned, unsaved[1]):
+            usage = (await generate(admin.router, deployment.model, tenant, prompt)).usage
+            assert usage.computed_tokens == len(prompt)
