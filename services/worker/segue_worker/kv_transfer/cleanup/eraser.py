@@ -95,8 +95,9 @@ class Eraser:
         old: set[str] = set()
         idle: set[str] = set()
         in_use: set[str] = set()
-        for tier in filter(None, (self._cache.ram, self._cache.ssd)):
-            for entry in tier.entries():
+        ram, ssd = self._cache.ram, self._cache.ssd
+        for entries in (ram.entries(), () if ssd is None else ssd.entries()):
+            for entry in entries:
                 # Days are counted as in the catalog's garbage collection.
                 limits = overrides.get(entry.key.owner, default)
                 if 0 < limits.max_age_days <= today - entry.stored_at // _DAY_S:
