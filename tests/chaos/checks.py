@@ -24,7 +24,7 @@ _ZERO_AT_REST = {
     "worker": (
         *(f'pages{{state="{state}"}}' for state in ("reserved", "loading", "in_use", "evicting")),
         *("num_requests_running", "num_requests_waiting", "restore_fetch_bytes", "restore_waiting", "restore_hedging"),
-        *("checkpoint_pending", "checkpoint_uploading", "checkpoint_staged_bytes"),
+        *("checkpoint_pending", "checkpoint_uploading"),
         *("tier_readers", "peer_server_streams"),
     ),
 }

@@ -15,6 +15,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -25,6 +26,7 @@ from segue.controller.protocol import Sampling, Tier
 from segue.s3.settings import S3Config
 from segue_cli.embedded.models import DEMO_MODEL, default_cache
 from segue_worker.engines.native.model.families import FAMILIES
+from segue_worker.engines.vllm.copies import Copier
 from segue_worker.models.source import resolve
 from tests.services.worker.exactness.model_worker import TIMEOUT_S, Turn
 from tests.services.worker.exactness.vllm_worker import VllmWorker, run_vllm_worker
@@ -299,3 +301,21 @@ async def test_a_corrupt_chunk_is_recomputed(workers, conversation, bucket) -> N
     bucket.write(key, corrupt(bucket.read(key)))
     await conversation.resume(reader, first, chain, Tier.OBJECT, end=last.start)
     assert reader.storage.counts.restore.corrupt == before + 1
+
+
+@pytest.mark.slow
+async def test_copies_that_fail_in_the_ranks_are_counted_and_leave_nothing_behind(case, model, workers) -> None:
+    worker, prompt = workers[Tier.RAM], PromptGenerator(model, seed=7).prompt(case.chunk_tokens + 2)
+    first = await worker.submit(prompt, 4, sampling=GREEDY)
+    chain, counts = await worker.wait_until_stored(first), worker.storage.counts
+    await worker.evict_all()
+    failed_restores, failed_checkpoints = counts.restore.attempts["failed"], counts.checkpoint.dropped["failed"]
+    # The ranks refuse an offset outside the shared memory.
+    with patch.object(Copier, "_offsets", lambda _, keys, pages: dict.fromkeys(pages, -1)):
+        again = await worker.submit(prompt, 4, chain, tenant_salt=first.request.tenant_salt, sampling=GREEDY)
+        of_another_tenant = await worker.submit(prompt, 4, sampling=GREEDY)
+        await worker.wait_idle()
+    assert_exact(again, (first.output, [entry.logprob for entry in first.logprobs]))
+    assert (again.usage.restored_tokens, again.usage.computed_tokens) == (0, len(prompt))
+    assert counts.restore.attempts["failed"] == failed_restores + 1
+    assert counts.checkpoint.dropped["failed"] > failed_checkpoints and not await worker.lookup(of_another_tenant)

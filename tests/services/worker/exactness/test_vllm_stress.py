@@ -22,6 +22,7 @@ from tests.support.random_models import GATED_DELTA_MODEL, SLIDING_WINDOW_MODEL,
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
 CLIENTS = 10
+BACKLOG_CHUNKS = 12  # More than the device holds.
 PHASES = (Phase.RESTORING, Phase.WAITING, Phase.QUEUED, Phase.PREFILLING, Phase.DECODING)
 
 
@@ -107,20 +108,22 @@ async def test_500_mixed_requests(config, stores, tmp_path, soak: bool) -> None:
     # The cache holds about 2,700 tokens, which is less than the clients need.
     sizes = {"kv_cache_bytes": "4MiB", "max_context": 1_536, "lanes": 8, "max_num_batched_tokens": 256}
     model = str(write_random_model(tmp_path, **config))
-    settings = WorkerSettings(**DEFAULT_SETTINGS | vllm_settings() | stores | sizes, model=model, staging_bytes="2MiB")
+    settings = WorkerSettings(**DEFAULT_SETTINGS | vllm_settings() | stores | sizes, model=model)
     goal = Counter(requests=5_000 if soak else 500, restores=20, declines=20)
     goal.update(f"cancelled {phase.name}" for phase in PHASES if phase is not Phase.WAITING)  # Memory is full first.
     engine = await load_vllm_engine(settings)
     async with serve(ModelWorker, settings, engine, stores=True) as worker:
         traffic, total_blocks = Traffic(worker), engine.process.ready.total_blocks
+        checkpoints = worker.storage.counts.checkpoint
         with sampled(worker.storage.tiers.store, "put", lambda: time.sleep(0.15)):
             clients = asyncio.gather(*(traffic.run_client(goal) for _ in range(CLIENTS)))
             with stalled(worker.storage.tiers.store, "put"):  # The delay alone causes no backlog on a slow machine.
-                await until(lambda: worker.storage.checkpointer.status().deferred or clients.done())
+                await until(lambda: checkpoints.pending >= BACKLOG_CHUNKS or clients.done())
+                assert checkpoints.pending >= BACKLOG_CHUNKS, "checkpoints waited for the store"
             await clients
             await traffic.fill_every_block()
         assert traffic.min_free_blocks <= total_blocks // 20, "the cache was nearly full"
-        assert worker.storage.checkpointer.status().deferred, "checkpoints waited for the store"
+        assert not checkpoints.dropped["failed"]
 
         await assert_no_preemption_or_leak(worker)
 
@@ -144,7 +147,7 @@ async def test_mixed_requests_on_a_hybrid(stores, tmp_path, soak: bool) -> None:
 
 async def assert_no_preemption_or_leak(worker: ModelWorker) -> None:
     engine = worker.engine
-    await until(lambda: worker.interpreter.idle and not worker.storage.checkpointer.status().pending)
+    await until(lambda: worker.interpreter.idle and not worker.storage.checkpointer.pending)
     await until(lambda: engine.last_update.free_blocks == engine.process.ready.total_blocks)
     assert_no_pages_in_use(engine)
     assert engine.stats().preemptions == 0 < engine.stats().evicted_pages["capacity"]
