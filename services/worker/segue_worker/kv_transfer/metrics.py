@@ -8,7 +8,7 @@ from segue.chunks.tiers.base import TierKind
 from segue.counters import counter, counter_by, gauge
 from segue_worker.kv_transfer.base import Outcome, RestoreEnd
 
-_RESTORE_OUTCOMES = ("skipped", "too_slow", *(end.name.lower() for end in RestoreEnd))
+_RESTORE_OUTCOMES = ("skipped", "too_slow", "failed", *(end.name.lower() for end in RestoreEnd))
 _DURABLE_OUTCOMES = [outcome.name.lower() for outcome in Outcome if outcome.durable]
 _DROP_REASONS = [outcome.name.lower() for outcome in Outcome if not outcome.durable]
 

@@ -69,6 +69,9 @@ class ChunkRestorer:
             with telemetry.span("worker.restore.attempt", {"segue.chunks": len(plan.chunks)}) as span:
                 outcome = await self._run(plan, on_loaded, stop)
                 span.set_attributes({"segue.restore.end": outcome.end.value, "segue.boundary": outcome.boundary})
+        except Exception:
+            self._counts.attempts["failed"] += 1
+            raise
         finally:
             self._active -= 1
             if not self._active:

@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from segue_worker.engines.vllm.host.protocol import VLLM_VERSION
+from segue.service.errors import StartError
+from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, Start, encode
+from segue_worker.engines.vllm.process import HostProcess
 from tests.services.worker.engines.vllm.host.driver import is_running, running_host, wait_until
+from tests.services.worker.harness import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="vLLM's host needs Linux")
 
@@ -22,6 +25,17 @@ multiprocessing.get_context("spawn").Process(target=time.sleep, args=(300,)).sta
 memory = SharedMemory(create=True, size=1)
 os.symlink("/dev/shm/" + memory.name, os.environ["TMPDIR"] + "/memory")
 ctypes.PyDLL(None).sleep(300)
+"""
+
+# An import that starts a rank and dies. Like a rank with a copy under way in the driver, it outlasts the group's kill.
+LINGERING_RANK = """
+import multiprocessing, os
+context = multiprocessing.get_context("spawn")
+ready, writer = context.Pipe()
+code = "import os, time; os.setsid(); ready.send(1); time.sleep(0.3); os.mkdir(os.environ['TMPDIR'] + '/copied')"
+context.Process(target=exec, args=(code, {"ready": writer})).start()
+ready.recv()
+os._exit(9)
 """
 
 
@@ -70,3 +84,24 @@ def test_a_death_during_start_up_leaves_nothing(tmp_path: Path, victim: str) -> 
         wait_until(lambda: not any(map(is_running, (host.pid, guardian, rank))))
     assert not (tmp_path / "memory").exists()
     assert not directory.exists()
+
+
+async def test_stopping_waits_for_a_rank_that_outlives_the_host(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("segue_worker.engines.vllm.process._EXIT_TIMEOUT_S", 60)
+    environment = install_vllm(tmp_path, VLLM_VERSION)
+    for module in ("torch", "vllm"):
+        (tmp_path / f"{module}.py").write_text(LINGERING_RANK)
+    process = HostProcess(sys.executable, environment)
+    await process.write(encode(Start(str(tmp_path), ())))
+    await until(lambda: not is_running(process.pid))
+    await process.stop()
+    assert (tmp_path / "copied").exists()
+
+
+async def test_memory_that_cannot_be_mapped_is_explained(tmp_path: Path) -> None:
+    process = HostProcess(sys.executable, {"TMPDIR": str(tmp_path)})
+    try:
+        with pytest.raises(StartError, match=r"RAM tier of \d+ MiB failed .*lower --ram-bytes"):
+            await process.share_memory(1 << 60)
+    finally:
+        await process.stop()

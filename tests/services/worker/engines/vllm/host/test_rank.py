@@ -296,6 +296,14 @@ def test_a_block_that_exceeds_the_buffer_is_explained(cuda: CudaRuntime, monkeyp
         rank_cache(allocate()).self_test(cuda_link())
 
 
+def test_links_must_be_reserved_before_the_cache_is_sized(monkeypatch) -> None:
+    monkeypatch.setattr(links, "_reserved_links", [])
+    with pytest.raises(HostStartError, match="sized its KV cache without room"):
+        links.take_links()
+    links.reserve_links(torch.device("cpu"))
+    assert len(links.take_links()) == links.COPY_THREADS
+
+
 class CountCalls(TorchFunctionMode):
     def __init__(self) -> None:
         self.names: list[str] = []
