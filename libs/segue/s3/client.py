@@ -6,20 +6,19 @@ The client never retries, because only the caller knows how much time is left an
 from __future__ import annotations
 
 import http.client
-import threading
-import time
+import ssl
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import islice
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import urllib3
-from minio import Minio
-from minio.error import S3Error
+from minio.error import InvalidResponseError, S3Error, ServerError
 
 from segue.s3 import minio_private
+from segue.s3.connections import DeadlinePool
 from segue.s3.credentials import AwsCredentialChain
 from segue.s3.errors import (
     BucketMissingError,
@@ -88,47 +87,29 @@ class Download:
         text = self._response.headers.get("content-range" if ranged else "content-length", "").rpartition("/")[2]
         return int(text) if text.isdigit() else None
 
-    def read(self, max_bytes: int | None = None) -> bytes:
-        """Read up to `max_bytes`, or the rest of the body. Raises `StoreError` if the connection fails."""
+    def read(self) -> bytes:
+        """Read the whole body. Raises `StoreError` if the connection fails."""
         with _typed_errors(self._endpoint):
-            return self._response.read(max_bytes, decode_content=False)
+            return self._response.read(decode_content=False)
+
+    def read_into(self, buffer: memoryview) -> int:
+        """Receive the next bytes straight into `buffer`, and return their number, which is 0 at the end or a cut.
+
+        Raises:
+            StoreError: If the connection fails.
+        """
+        # urllib3's own `readinto` reads into a new bytes object and copies that.
+        body: http.client.HTTPResponse = self._response._fp  # type: ignore[attr-defined]
+        with _typed_errors(self._endpoint):
+            count = body.readinto(buffer)
+        if body.length == 0:
+            self._response.release_conn()
+        return count
 
     def close(self) -> None:
         """Release the connection. It is reused only if the whole body was read."""
         self._response.close()
         self._response.release_conn()
-
-
-class _DeadlinePool(urllib3.PoolManager):
-    """A connection pool that derives timeouts from the calling thread's deadline. minio has no per-call timeout."""
-
-    def __init__(self, connections: int, timeout_s: float, ca_file: str | None) -> None:
-        super().__init__(maxsize=connections, retries=False, cert_reqs="CERT_REQUIRED", ca_certs=ca_file)
-        self._timeout_s = timeout_s
-        self.thread_state = threading.local()
-
-    def remaining_s(self) -> float:
-        """Return the time until the calling thread's deadline, or the default timeout if it has none."""
-        deadline: float | None = getattr(self.thread_state, "deadline", None)
-        return self._timeout_s if deadline is None else max(0.001, deadline - time.monotonic())
-
-    def urlopen(  # type: ignore[override]  # PoolManager's own signature also differs from its base class's.
-        self, method: str, url: str, redirect: bool = True, **options: Any
-    ) -> urllib3.BaseHTTPResponse:
-        try:
-            return super().urlopen(method, url, redirect, **options | {"timeout": self._timeout(method)})
-        except urllib3.exceptions.ProtocolError:
-            # A store may close a kept-alive connection at any moment (RFC 9112, section 9.3.1), and MinIO often does
-            # so after a refusal. Repeating a request can at worst leave an unfinished upload, which the
-            # catalog removes, or fail to complete one twice. So send it once more on a new connection.
-            self.clear()
-            return super().urlopen(method, url, redirect, **options | {"timeout": self._timeout(method)})
-
-    def _timeout(self, method: str) -> urllib3.Timeout:
-        remaining_s = self.remaining_s()
-        idle_s = min(self._timeout_s, remaining_s)
-        # The store acknowledges a write only once it is durable, so a long wait does not indicate a dead connection.
-        return urllib3.Timeout(connect=idle_s, read=remaining_s if method in ("PUT", "POST") else idle_s)
 
 
 class S3Client:
@@ -142,9 +123,9 @@ class S3Client:
 
     def __init__(self, config: S3Config, *, connections: int, timeout_s: float) -> None:
         self._endpoint, self._bucket = config.endpoint, config.bucket
-        self._http = _DeadlinePool(connections, timeout_s, config.ca_file)
+        self._http = DeadlinePool(connections, timeout_s, config.ca_file)
         self._write_headers = _encryption_headers(config)
-        self._minio = Minio(
+        self._minio = minio_private.Client(
             config.endpoint,
             access_key=config.access_key,
             secret_key=config.secret_key,
@@ -185,7 +166,10 @@ class S3Client:
         return None if response is None else Download(response, self._endpoint)
 
     def put(self, key: str, body: bytes | memoryview, *, overwrite: bool) -> str | None:
-        """Write an object. Return its ETag, or None if the key exists and `overwrite` is false."""
+        """Write an object. Return its ETag, or None if the key exists and `overwrite` is false.
+
+        A memoryview is sent without a checksum, here and in `upload_part`, so its readers must verify it.
+        """
         return self._request(
             lambda: minio_private.put_object(
                 self._minio, self._bucket, key, body, self._write_headers, overwrite=overwrite
@@ -248,6 +232,10 @@ class S3Client:
         )
         return tuple(uploads), page.is_truncated
 
+    def abort(self) -> None:
+        """Make the requests of all threads fail, now and later."""
+        self._http.abort()
+
     def close(self) -> None:
         """Close the idle connections."""
         self._http.clear()
@@ -286,11 +274,13 @@ def _translate(error: Exception, endpoint: str) -> StoreError:
         code = _KEY_EXISTS_CODE if error.response.status == 412 else str(error.code)
         if code in _DENIED_CODES or error.response.status == 403:
             return StoreDeniedError(endpoint, code)
-        return StoreResponseError(endpoint, f"{code}: {error.message}", code)
+        return StoreResponseError(endpoint, f"{code}: {error.message}", code, error.response.status)
     reason = " ".join(f"{type(error).__name__}: {error}".split())[:300]
     if isinstance(error, urllib3.exceptions.SSLError):
         remedy = "check that s3_endpoint matches the store's certificate, and that s3_ca_file is its CA's PEM file"
-        return StoreUnavailableError(endpoint, reason, remedy=remedy)
+        failure = StoreUnavailableError(endpoint, reason, remedy=remedy)
+        failure.is_outage = any(isinstance(cause, ssl.SSLEOFError) for cause in error.args)
+        return failure
     # urllib3 derives NewConnectionError from its timeout error, so it must be tested first.
     if isinstance(error, urllib3.exceptions.NewConnectionError):
         return StoreUnavailableError(endpoint, reason)
@@ -298,6 +288,10 @@ def _translate(error: Exception, endpoint: str) -> StoreError:
         return StoreTimeoutError(endpoint, reason)
     if isinstance(error, urllib3.exceptions.HTTPError | http.client.HTTPException | OSError):
         return StoreUnavailableError(endpoint, reason)
+    if isinstance(error, ServerError):
+        return StoreResponseError(endpoint, reason, status=error.status_code)
+    if isinstance(error, InvalidResponseError):  # For example, the error page of a proxy.
+        return StoreResponseError(endpoint, reason, status=minio_private.status_of(error))
     return StoreResponseError(endpoint, reason)
 
 

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 
 class StoreError(RuntimeError):
-    """A request to the object store failed."""
+    """A request to the object store failed.
+
+    Attributes:
+        is_outage: Whether the store is down or overloaded. Other errors point to a wrong setting or request.
+    """
+
+    is_outage = False
 
     def __init__(self, message: str, *, remedy: str) -> None:
         super().__init__(f"{message}: {remedy}")
@@ -13,6 +19,8 @@ class StoreError(RuntimeError):
 
 class StoreUnavailableError(StoreError):
     """The request may succeed if it is retried. The class itself is raised for connection failures."""
+
+    is_outage = True
 
     def __init__(self, endpoint: str, reason: str, *, remedy: str = "check that it is running and reachable") -> None:
         super().__init__(f"object store at {endpoint} is unavailable ({reason})", remedy=remedy)
@@ -25,9 +33,10 @@ class StoreTimeoutError(StoreUnavailableError):
 class StoreResponseError(StoreUnavailableError):
     """The store sent an error or a malformed response. `code` is the S3 error code, or empty if there was none."""
 
-    def __init__(self, endpoint: str, reason: str, code: str = "") -> None:
+    def __init__(self, endpoint: str, reason: str, code: str = "", status: int = 0) -> None:
         super().__init__(endpoint, reason)
         self.code = code
+        self.is_outage = status in (429, 500, 502, 503, 504)
 
 
 class StoreDeniedError(StoreError):
@@ -62,7 +71,7 @@ class CredentialsUnavailableError(StoreUnavailableError):
 
 
 class BucketMissingError(StoreError):
-    """The startup check found no bucket and was not allowed to create one."""
+    """The bucket does not exist, and the caller was not allowed to create it."""
 
     def __init__(self, endpoint: str, bucket: str) -> None:
         super().__init__(

@@ -18,6 +18,25 @@ from minio.helpers import md5sum_hash
 from minio.xml import Element, SubElement, findtext, getbytes
 
 
+class Client(Minio):
+    """A minio client that does not hash a body that is a memoryview.
+
+    minio's MD5 (with TLS) or SHA-256 (without) costs more than sending the bytes. KV cache objects need neither,
+    because their keys contain a content hash that every reader verifies.
+    """
+
+    def _build_headers(self, host: str, headers: Any = None, body: Any = None, creds: Any = None) -> Any:
+        if not isinstance(body, memoryview):
+            return super()._build_headers(host, headers, body, creds)
+        headers, date = super()._build_headers(host, headers, None, creds)
+        return {**headers, "Content-Length": str(body.nbytes), "x-amz-content-sha256": "UNSIGNED-PAYLOAD"}, date
+
+
+def status_of(error: InvalidResponseError) -> int:
+    """Return the HTTP status of a response that was not S3's XML."""
+    return error._code
+
+
 def put_object(
     client: Minio, bucket: str, key: str, body: bytes | memoryview, headers: Mapping[str, str], *, overwrite: bool
 ) -> str:

@@ -6,11 +6,15 @@ that checkpoints cannot starve restores. Failed requests are retried with backof
 Writes are conditional on the key being absent. Some stores keep an empty object when a writer dies, so an existing
 object of the wrong size is overwritten. That is safe because a key contains its content hash: concurrent writers send
 the same bytes.
+
+The catalog also takes an object of the wrong size for lost. A corrupt object is therefore emptied, which needs no
+permission to delete, and the next checkpoint of its chunk on any worker replaces it.
 """
 
 from __future__ import annotations
 
 import itertools
+import logging
 import random
 import threading
 import time
@@ -19,6 +23,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
 from typing import TypeVar
+
+from blake3 import blake3
+from cachetools import LRUCache
 
 from segue.backoff import Backoff
 from segue.chunks.cost import CostMeter, ReadCost
@@ -38,9 +45,11 @@ from segue.chunks.tiers.base import Parts, StoredObject, TierKind, Transfer
 from segue.chunks.tiers.metrics import TierCounts
 from segue.continuation.errors import ObjectError
 from segue.continuation.keys import ObjectKey
-from segue.s3.client import S3Client
+from segue.s3.client import Download, S3Client
 from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreError, StoreResponseError, StoreTimeoutError
 from segue.s3.settings import S3Config
+
+_LOG = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -53,6 +62,8 @@ _READ_BLOCK_BYTES = 1 << 20
 _ABORT_UPLOAD_TIMEOUT_S = 2.0
 _MIN_STAT_TIMEOUT_S = 1.0
 _PROBE_SIZES = (1, 4 << 20)
+_EMPTYING_TIMEOUT_S = 30.0
+_MAX_REMEMBERED_LOSSES = 4_096
 
 
 class _Operation:
@@ -76,7 +87,7 @@ class _Operation:
             raise TierTimeoutError(f"{self.name} timed out", remedy="check the store's load, or raise the timeout")
 
     def run_parallel(self, executor: ThreadPoolExecutor, jobs: Sequence[Callable[[], T]]) -> list[T]:
-        """Run the first job on this thread and the rest on the executor. The first failure stops all and is raised."""
+        """Run the jobs on this thread and on the executor. The first failure stops all and is raised."""
         results: dict[int, T] = {}
         errors: list[BaseException] = []
 
@@ -87,11 +98,18 @@ class _Operation:
                 errors.append(error)
                 self.sibling_failed.set()
 
-        futures = [executor.submit(run, index) for index in range(1, len(jobs))]
-        run(0)
-        # Wait even after a failure, because the jobs share the caller's buffer.
-        for future in futures:
-            future.result()
+        futures = {}
+        with suppress(RuntimeError):  # The executor has been shut down, so all jobs will fail on this thread.
+            for index in range(1, len(jobs)):
+                futures[index] = executor.submit(run, index)
+        # Every job must end, even after a failure, because the jobs share the caller's buffer. One that has found no
+        # thread runs here, so that other calls' stalled requests cannot hold this call beyond its deadline.
+        for index in range(len(jobs)):
+            if index not in futures or futures[index].cancel():
+                run(index)
+        for future in futures.values():
+            if not future.cancelled():
+                future.result()
         if errors:
             raise errors[0]
         return [results[index] for index in range(len(jobs))]
@@ -132,23 +150,23 @@ class ObjectStoreTier:
         self._readers = ThreadPoolExecutor(connections, thread_name_prefix="s3-range")
         self._writers = ThreadPoolExecutor(part_threads, thread_name_prefix="s3-part")
         self._closed = False
+        self._lost: LRUCache[str, bool] = LRUCache(_MAX_REMEMBERED_LOSSES)
+        self._lost_lock = threading.Lock()
 
-    def check(self, timeout_s: float = 10.0) -> None:
-        """Raise a `TierError` unless the bucket exists and the credentials work."""
-        self._request(_Operation("bucket check", timeout_s), lambda: self._client.ensure_bucket(create=False))
+    def check(self) -> bool:
+        """Check the bucket and the credentials. Log a warning and return False if an outage prevents that.
 
-    def wait_until_reachable(self, timeout_s: float) -> None:
-        """Repeat `check` while it fails with a retryable error. After `timeout_s`, raise the last error."""
-        deadline = time.monotonic() + timeout_s
-        for attempt in itertools.count(1):
-            try:
-                self.check()
-                return
-            except TierError as error:
-                delay_s = _BACKOFF.delay_s(attempt, random.random())  # noqa: S311
-                if not error.retryable or time.monotonic() + delay_s >= deadline:
-                    raise
-                time.sleep(delay_s)
+        Raises:
+            TierError: If a setting is wrong.
+        """
+        try:
+            self._client.ensure_bucket(create=False)
+        except StoreError as error:
+            if not error.is_outage:
+                raise _tier_error_type(error)(error.message, remedy=error.remedy) from error
+            _LOG.warning("continuing without the object store until it responds: %s", error)
+            return False
+        return True
 
     def probe(self, timeout_s: float = 5.0) -> None:
         """Measure latency and bandwidth by reading two probe objects, which are written once per bucket."""
@@ -165,7 +183,11 @@ class ObjectStoreTier:
         self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
     ) -> ObjectKey:
         """Download an object. Raises `SizeMismatchError` unless it is as long as the buffer."""
-        self._read(key.text, buffer, _Operation(f"read of {key.text}", timeout_s, abort))
+        try:
+            self._read(key.text, buffer, _Operation(f"read of {key.text}", timeout_s, abort))
+        except MissingObjectError:
+            self._note_lost(key)
+            raise
         self.counts.record_read(buffer.nbytes)
         return key
 
@@ -186,15 +208,57 @@ class ObjectStoreTier:
         self._request(_Operation(f"removal of {key.text}", timeout_s), lambda: self._client.remove(key.text))
 
     def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
-        """Count a corrupt object. Deleting it is left to the catalog's garbage collector."""
+        """Empty an object that is corrupt in the bucket, so that it counts as lost. This reads it a second time."""
         self.counts.errors["corrupt"] += 1
+        if not isinstance(error, SizeMismatchError):
+            operation = _Operation(f"emptying of {key.text}", _EMPTYING_TIMEOUT_S)
+            try:
+                # The damage may have happened in transit, or another worker may have replaced the object by now.
+                if self._request(operation, lambda: self._content_id(key.text, operation)) == key.content_id:
+                    return
+                self._write(key.text, memoryview(b""), operation, overwrite=True)
+            except TierError as failure:
+                _LOG.warning("cannot empty corrupt object %s; the next read will try again: %s", key.text, failure)
+                return
+        self._note_lost(key)
+
+    def take_lost(self, key: str) -> bool:
+        """Return whether a read has found an object missing or corrupt since the last call for its key."""
+        with self._lost_lock:
+            return self._lost.pop(key, False)
+
+    def abort(self) -> None:
+        """Make running and later calls raise `TierClosedError`, even if the store is frozen. This does not block."""
+        self._closed = True
+        self._client.abort()
 
     def close(self) -> None:
-        """Wait for running ranges and parts, which end by their deadlines, and close the connections."""
-        self._closed = True
-        self._readers.shutdown(wait=True, cancel_futures=True)
-        self._writers.shutdown(wait=True, cancel_futures=True)
+        """Abort all calls, wait for their ranges and parts, and close the connections."""
+        self.abort()
+        self._readers.shutdown()
+        self._writers.shutdown()
         self._client.close()
+
+    def _note_lost(self, key: ObjectKey) -> None:
+        with self._lost_lock:
+            self._lost[key.text] = True
+
+    def _content_id(self, key: str, operation: _Operation) -> str:
+        """Hash an object as it arrives."""
+        hasher, block = blake3(), memoryview(bytearray(_READ_BLOCK_BYTES))
+        with closing(self._download(key)) as download:
+            size = download.object_size(ranged=False) or 0
+            for start in range(0, size, len(block)):
+                part = block[: size - start]
+                _receive(download, part, operation)
+                hasher.update(part)
+        return hasher.hexdigest()
+
+    def _download(self, key: str, offset: int = 0, length: int = 0) -> Download:
+        download = self._client.download(key, offset, length)
+        if download is None:
+            raise MissingObjectError(f"{key} is not in bucket {self.bucket!r}", remedy="try another tier")
+        return download
 
     def _read(self, key: str, buffer: memoryview, operation: _Operation) -> None:
         self._check_open()
@@ -212,23 +276,13 @@ class ObjectStoreTier:
     def _read_range(self, key: str, buffer: memoryview, start: int, end: int, operation: _Operation) -> None:
         """Fill `buffer[start:end]` with the same range of the object, in one request."""
         ranged = end - start < buffer.nbytes
-        download = self._client.download(key, start, end - start if ranged else 0)
-        if download is None:
-            raise MissingObjectError(f"{key} is not in bucket {self.bucket!r}", remedy="try another tier")
-        with closing(download):
+        with closing(self._download(key, start, end - start if ranged else 0)) as download:
             size = download.object_size(ranged=ranged)
             if size != buffer.nbytes:
                 raise SizeMismatchError(
-                    f"{key} has {size} bytes, expected {buffer.nbytes}", remedy="run `segue cache verify`"
+                    f"{key} has {size} bytes, expected {buffer.nbytes}", remedy="its next checkpoint replaces it"
                 )
-            offset = start
-            while offset < end:
-                operation.check()
-                block = download.read(min(_READ_BLOCK_BYTES, end - offset))
-                if not block:
-                    raise UnreachableError(f"{key} was cut off after {offset} of {size} bytes", remedy="retry")
-                buffer[offset : offset + len(block)] = block
-                offset += len(block)
+            _receive(download, buffer[start:end], operation)
 
     def _stat(self, key: str, timeout_s: float) -> StoredObject | None:
         stat = self._request(_Operation(f"stat of {key}", timeout_s), lambda: self._client.stat(key))
@@ -278,14 +332,15 @@ class ObjectStoreTier:
 
     def _request(self, operation: _Operation, send: Callable[[], T]) -> T:
         """Make a request, retrying until it succeeds or the attempts or the time run out."""
-        self._check_open()
         failures = 0
         while True:
+            self._check_open()
             try:
                 return self._attempt(operation, send)
             except (MissingObjectError, AbortedError):
                 raise
             except TierError as error:
+                self._check_open()
                 failures += 1
                 delay_s = _BACKOFF.delay_s(failures, random.random())  # noqa: S311
                 if not error.retryable or failures >= self._max_attempts or delay_s >= operation.remaining_s:
@@ -307,10 +362,23 @@ class ObjectStoreTier:
             raise TierClosedError("the object store tier is closed")
 
 
+def _receive(download: Download, buffer: memoryview, operation: _Operation) -> None:
+    """Fill `buffer` with the next bytes of a response."""
+    offset = 0
+    while offset < len(buffer):
+        operation.check()
+        count = download.read_into(buffer[offset : offset + _READ_BLOCK_BYTES])
+        if not count:
+            raise UnreachableError(f"{operation.name} was cut off", remedy="retry")
+        offset += count
+
+
 def _tier_error_type(error: StoreError) -> type[TierError]:
     match error:
         case BucketMissingError() | StoreResponseError(code="NoSuchBucket"):
             return MissingBucketError
+        case StoreResponseError(code="InvalidRange"):  # The object ends before the range begins.
+            return SizeMismatchError
         case StoreDeniedError():
             return AccessRefusedError
         case StoreTimeoutError():

@@ -90,7 +90,6 @@ class StorageSettings:
         worker_id: The worker's own id, which is no peer.
         ram_bytes: Capacity of the RAM tier. With 0, restores and peers do not use it.
         write_buffer_bytes: RAM in which captured objects can wait for the SSD and S3, however low `ram_bytes` is.
-        startup_wait_s: How long to wait for the object store at startup.
         catalog_timeout_s: Time limit for one catalog call.
     """
 
@@ -99,7 +98,6 @@ class StorageSettings:
     worker_id: str = ""
     ram_bytes: int = 0
     write_buffer_bytes: int = _MIN_BUFFER_BYTES
-    startup_wait_s: float = 30.0
     catalog_timeout_s: float = 3.0
     restore: RestoreSettings = field(default_factory=RestoreSettings)
     checkpoint: CheckpointSettings = field(default_factory=CheckpointSettings)
@@ -163,7 +161,6 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
         ssd=ssd,
         worker_id=worker_id,
         write_buffer_bytes=max(_MIN_BUFFER_BYTES, checkpoint.capture_threads * checkpoint_bytes + chunk_bytes),
-        startup_wait_s=settings.startup_wait_s,
         restore=replace(restore, fetch_bytes=max(_MIN_BUFFER_BYTES, fetch_bytes)),
         checkpoint=checkpoint,
     )

@@ -68,13 +68,16 @@ class Storage:
         self.peer_server = PeerServer(tiers.local.tiers, counts.peer_server)
         self._tasks = [
             spawn(tiers.peers.run(catalog), name="peer discovery"),
+            spawn(tiers.measure_store(), name="object store probe"),
             spawn(self.usage.run(), name="usage reporter"),
         ]
 
     def _on_restored(self, plan: RestorePlan, load: ChunkLoad) -> None:
         chunk, groups = load.entry.chunk, {part.group for part in load.ranges}
         self.usage.record(plan.fingerprint, chunk.hash)
-        if not (chunk.receipts and chunk.has_groups(groups)):
+        if lost := [receipt for receipt in chunk.receipts if self.tiers.store.take_lost(receipt.key)]:
+            self.checkpointer.forget_durable(chunk.hash)
+        if lost or not (chunk.receipts and chunk.has_groups(groups)):
             # It came from a cache, and the worker that computed it may never upload it.
             self.checkpointer.enqueue_restored(plan, load)
 
@@ -95,6 +98,7 @@ class Storage:
 
     async def aclose(self) -> None:
         """Stop everything that uses the tiers, close them, and send the last updates to the catalog."""
+        self.tiers.store.abort()  # An upload to a frozen store would take minutes to time out.
         await self.checkpointer.aclose()
         await self.restorer.aclose()
         await self._reads.aclose()

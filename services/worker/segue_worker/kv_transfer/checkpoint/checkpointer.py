@@ -159,6 +159,10 @@ class ChunkCheckpointer:
             token_range = _unannounced(restore.fingerprint, restore.owner, chunk, load.tokens)
             self._enqueue_again(replace(token_range, with_state=with_state), "restore")
 
+    def forget_durable(self, chunk_hash: str) -> None:
+        """Note that S3 has lost an object of a chunk, so that `enqueue_restored` does not skip it."""
+        self._queue.forget_durable(chunk_hash)
+
     def _retry(self, key: str, reason: str) -> None:
         """Queue a dropped checkpoint again, if it is worth retrying."""
         if (token_range := self._retryable.pop(key, None)) is not None:

@@ -405,6 +405,11 @@ class CheckpointQueue:
         """Forget which chunks are durable, after some have been deleted from S3."""
         self._durable_hashes.clear()
 
+    def forget_durable(self, chunk_hash: str) -> None:
+        """Forget that one chunk and its state are durable."""
+        for is_state in (False, True):
+            self._durable_hashes.pop(checkpoint_key(chunk_hash, is_state), None)
+
     def _take(self, stage: Stage) -> Checkpoint | None:
         line = self._lines[stage]
         checkpoint = (line.take_turn(reused_only=True) if self.draining else None) or line.take_turn()

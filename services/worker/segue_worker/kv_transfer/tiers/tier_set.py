@@ -40,6 +40,7 @@ _REMOTE_PENALTY = {TierKind.PEER: 2.0, TierKind.OBJECT: 4.0}
 
 # One S3 connection is slow, so each transfer of a large object may use about this many more for its ranges or parts.
 _REQUESTS_PER_OBJECT = 4
+_PROBE_INTERVAL_S = 2.0
 
 
 def is_remote(kind: TierKind) -> bool:
@@ -115,6 +116,13 @@ class TierSet:
         local = {Tier[tier.kind.name]: tier.meter for tier in self.local.tiers}
         return local | {Tier.PEER: self.peers.client.meter, Tier.OBJECT: self.store.meter}
 
+    async def measure_store(self) -> None:
+        """Measure the speed of an object store that was down at startup, once it responds."""
+        while not self.store.meter.estimate().samples:
+            await asyncio.sleep(_PROBE_INTERVAL_S)
+            with suppress(TierError):
+                await asyncio.to_thread(self.store.probe)
+
     def export(self, metrics: Metrics) -> None:
         """Register each tier's metrics."""
         counts = {tier.kind: tier.counts for tier in self.local.tiers}
@@ -138,10 +146,10 @@ async def open_tiers(
     cache_counts: LocalCacheCounts,
     open_peer: Callable[[str], grpc.aio.Channel],
 ) -> TierSet:
-    """Open the configured tiers and take a first measurement of their speed.
+    """Open the configured tiers and take a first measurement of their speed. The object store may be down.
 
     Raises:
-        TierError: If the bucket or the SSD directory is unusable.
+        TierError: If the object store's settings are wrong, or the SSD directory is unusable.
     """
     store = ObjectStoreTier(
         settings.s3,
@@ -149,9 +157,9 @@ async def open_tiers(
         part_threads=_REQUESTS_PER_OBJECT * settings.checkpoint.upload_concurrency,
     )
     try:
-        await asyncio.to_thread(store.wait_until_reachable, settings.startup_wait_s)
-        with suppress(TierError):  # The worker can start with the default cost estimate.
-            await asyncio.to_thread(store.probe)
+        if await asyncio.to_thread(store.check):
+            with suppress(TierError):  # `TierSet.measure_store` tries again.
+                await asyncio.to_thread(store.probe)
         local = await asyncio.to_thread(LocalCache, settings, memory, journal, store.meter, cache_counts)
     except TierError:
         await asyncio.to_thread(store.close)

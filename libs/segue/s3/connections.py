@@ -1,0 +1,105 @@
+"""The HTTP connections of an `S3Client`, with per-call deadlines and a way to interrupt them. minio has neither."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import threading
+import time
+import weakref
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import urllib3
+from urllib3.connection import HTTPConnection, HTTPSConnection
+
+_SEND_BLOCK_BYTES = 1 << 20
+
+
+class DeadlinePool(urllib3.PoolManager):
+    """A connection pool that derives timeouts from the calling thread's deadline."""
+
+    def __init__(self, connections: int, timeout_s: float, ca_file: str | None) -> None:
+        super().__init__(maxsize=connections, retries=False, cert_reqs="CERT_REQUIRED", ca_certs=ca_file)
+        self.thread_state = threading.local()
+        self._timeout_s = timeout_s
+        self._lock = threading.Lock()
+        self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+        self._aborted = False
+
+    def remaining_s(self) -> float:
+        """Return the time until the calling thread's deadline, or the default timeout if it has none."""
+        deadline: float | None = getattr(self.thread_state, "deadline", None)
+        return self._timeout_s if deadline is None else max(0.001, deadline - time.monotonic())
+
+    def urlopen(  # type: ignore[override]  # PoolManager's own signature also differs from its base class's.
+        self, method: str, url: str, redirect: bool = True, **options: Any
+    ) -> urllib3.BaseHTTPResponse:
+        try:
+            return super().urlopen(method, url, redirect, **options | {"timeout": self._timeout(method)})
+        except urllib3.exceptions.ProtocolError as error:
+            if self._aborted:
+                raise
+            if isinstance(cause := error.args[-1], TimeoutError):  # This is how urllib3 reports a stalled send.
+                raise cause from None
+            # A store may close a kept-alive connection at any moment (RFC 9112, section 9.3.1), and MinIO often does
+            # so after a refusal. Repeating a request can at worst leave an unfinished upload, which the
+            # catalog removes, or fail to complete one twice. So send it once more on a new connection.
+            self.clear()
+            return super().urlopen(method, url, redirect, **options | {"timeout": self._timeout(method)})
+
+    def abort(self) -> None:
+        """Make running and later requests fail. One that is still connecting fails when that step ends."""
+        with self._lock:
+            self._aborted = True
+            sockets = list(self._sockets)
+        for sock in sockets:
+            with suppress(OSError):
+                # `SSLSocket.shutdown` would discard the TLS state while another thread uses it.
+                socket.socket.shutdown(sock, socket.SHUT_RDWR)
+
+    def track(self, sock: socket.socket) -> None:
+        """Put a new connection within reach of `abort`."""
+        with self._lock:
+            if self._aborted:
+                raise ConnectionAbortedError("the client is closed")
+            self._sockets.add(sock)
+
+    def _new_pool(self, scheme: str, *args: Any, **options: Any) -> urllib3.HTTPConnectionPool:
+        pool: Any = super()._new_pool(scheme, *args, **options)
+        pool.ConnectionCls = partial(_SecureConnection if scheme == "https" else _Connection, weakref.proxy(self))
+        return pool  # type: ignore[no-any-return]
+
+    def _timeout(self, method: str) -> urllib3.Timeout:
+        remaining_s = self.remaining_s()
+        idle_s = min(self._timeout_s, remaining_s)
+        # The store acknowledges a write only once it is durable, so a long wait does not indicate a dead connection.
+        return urllib3.Timeout(connect=idle_s, read=remaining_s if method in ("PUT", "POST") else idle_s)
+
+
+class _Connection(HTTPConnection):
+    def __init__(self, owner: DeadlinePool, **options: Any) -> None:
+        super().__init__(**options)
+        self._owner = owner
+
+    def connect(self) -> None:
+        super().connect()
+        self._owner.track(self.sock)
+
+    def send(self, data: Any) -> None:
+        """Send by the caller's deadline. urllib3 would allow the whole body only as much time as connecting."""
+        if self.sock is None:
+            self.connect()
+        view = memoryview(data)
+        try:
+            for start in range(0, len(view), _SEND_BLOCK_BYTES):
+                self.sock.settimeout(self._owner.remaining_s())
+                self.sock.sendall(view[start : start + _SEND_BLOCK_BYTES])
+        except ssl.SSLEOFError as error:
+            # A store that refuses an upload responds early and closes. urllib3 reads the response after a broken pipe.
+            raise BrokenPipeError(str(error)) from error
+
+
+class _SecureConnection(_Connection, HTTPSConnection):
+    pass
