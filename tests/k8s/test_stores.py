@@ -133,12 +133,12 @@ async def test_permissions_cover_a_chunks_whole_life(stores: Stores) -> None:
         tenant = await catalog.register_tenant()
         chunks = tenant.chain(TOKENS)
         with closing(ObjectStoreTier(stores.worker_s3(), stall_timeout_s=60)) as worker:
-            worker.check(60)
+            assert worker.check()
             worker.probe(60)
             for key in object_keys(chunks):
                 assert worker.stat(parse_key(key), timeout_s=60) is None
                 worker.put(parse_key(key), [memoryview(tenant.bodies[key])], timeout_s=60)
-                worker.get(parse_key(key), len(tenant.bodies[key]), timeout_s=60)
+                worker.read_into(parse_key(key), memoryview(bytearray(len(tenant.bodies[key]))), timeout_s=60)
         assert all(published.created for published in await catalog.publish(tenant, chunks))
         await catalog.collect()
         await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=tenant.owner)))

@@ -3,7 +3,7 @@
 A chunk is the KV cache of a run of tokens, stored as one object per layer group (see `segue.continuation`).
 
 - `tiers` holds the storage interface and its implementations, which move bytes without checking them.
-- `verification.open_verified` reads an object from any tier and checks it before use.
+- `verification.read_into_ram` reads an object from any other tier into RAM, and checks it there.
 - `cost` measures each tier's latency and bandwidth, and `hedging` decides when to try a second tier.
 - `gate` limits the bytes in flight, and `errors` lists the ways a tier can fail.
 

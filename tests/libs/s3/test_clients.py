@@ -110,7 +110,8 @@ def test_connection_is_reused_after_a_complete_download(client: S3Client) -> Non
     for _ in range(3):
         with closing(client.download("key")) as download:
             sockets.add(download._response.connection.sock)
-            assert download.read(4) == b"data"
+            buffer = memoryview(bytearray(4))
+            assert download.read_into(buffer) == 4 and buffer == b"data"
     assert len(sockets) == 1
 
 

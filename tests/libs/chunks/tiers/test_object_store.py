@@ -3,33 +3,39 @@
 from __future__ import annotations
 
 import io
+import socket
 import threading
 import time
+import tracemalloc
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from unittest.mock import patch
 
 import numpy as np
 import pytest
+from minio.helpers import sha256_hash
 
 from segue.chunks.errors import (
     AbortedError,
     AccessRefusedError,
     MissingBucketError,
     SizeMismatchError,
+    TierClosedError,
     TierError,
     TierTimeoutError,
     UnreachableError,
 )
 from segue.chunks.tiers.base import Transfer
 from segue.chunks.tiers.object_store import MAX_RANGES, ObjectStoreTier
-from segue.chunks.verification import open_verified
+from segue.continuation.errors import ContentMismatchError, ObjectError
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import LayerGroup
-from segue.s3.client import S3Client
+from segue.s3.client import Download, S3Client
 from segue.s3.settings import S3Config
 from tests.libs.chunks.background import NEVER_S, TIMEOUT_S, FaultyLink, wait_until
+from tests.libs.chunks.memory import delivers, read
 from tests.libs.chunks.samples import sample
 from tests.support.fault_proxy import Direction
 
@@ -64,9 +70,7 @@ def large(store: ObjectStoreTier):
 
 def test_parallel_ranges_form_the_object(proxied: ObjectStoreTier, large) -> None:
     encoded, expected = large
-    opened = open_verified(proxied, expected, timeout_s=TIMEOUT_S)
-    assert bytes(opened.view.data) == encoded.to_bytes()
-    opened.release()
+    assert delivers(proxied, encoded, expected)
 
 
 def test_a_larger_object_gets_larger_ranges(bucket: S3Config, large) -> None:
@@ -74,7 +78,7 @@ def test_a_larger_object_gets_larger_ranges(bucket: S3Config, large) -> None:
         closing(ObjectStoreTier(bucket, range_bytes=64 << 10, stall_timeout_s=NEVER_S)) as store,
         patch.object(S3Client, "download", autospec=True, side_effect=S3Client.download) as download,
     ):
-        open_verified(store, large[1], timeout_s=TIMEOUT_S).release()
+        read(store, large[1])
     assert len({call.args for call in download.call_args_list}) == MAX_RANGES
 
 
@@ -82,29 +86,28 @@ def test_connections_reset_on_accept(link: FaultyLink, proxied: ObjectStoreTier,
     link.apply(lambda proxy: setattr(proxy, "refuse", True))
     link.apply(lambda proxy: proxy.reset())
     with pytest.raises(UnreachableError):
-        open_verified(proxied, large[1], timeout_s=TIMEOUT_S)
+        read(proxied, large[1])
 
 
 def test_connection_refused(bucket: S3Config, large) -> None:
     store = ObjectStoreTier(replace(bucket, endpoint="127.0.0.1:9"), stall_timeout_s=NEVER_S)
+    assert not store.check()
     with pytest.raises(UnreachableError):
-        store.wait_until_reachable(0.3)
-    with pytest.raises(UnreachableError):
-        open_verified(store, large[1], timeout_s=TIMEOUT_S)
+        read(store, large[1])
     store.close()
 
 
 def test_unresponsive_store_times_out(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
     link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
     with pytest.raises(TierTimeoutError):
-        open_verified(proxied, large[1], timeout_s=0.3)
+        read(proxied, large[1], timeout_s=0.3)
     assert proxied.counts.errors["timeout"] >= 1
 
 
 def test_slow_link_times_out(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
     link.apply(lambda proxy: proxy.delay(30.0, DOWN))
     with pytest.raises(TierTimeoutError):
-        open_verified(proxied, large[1], timeout_s=0.4)
+        read(proxied, large[1], timeout_s=0.4)
 
 
 def test_reset_during_a_read_is_retried(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
@@ -115,43 +118,115 @@ def test_reset_during_a_read_is_retried(link: FaultyLink, proxied: ObjectStoreTi
             link.apply(lambda proxy: proxy.heal())
             return False
 
-    opened = open_verified(proxied, large[1], timeout_s=TIMEOUT_S, abort=HealDuringBackoff())
-    assert bytes(opened.view.data) == large[0].to_bytes() and proxied.counts.errors["retried"] >= 1
-    opened.release()
+    read(proxied, large[1], abort=HealDuringBackoff())
+    assert proxied.counts.errors["retried"] >= 1
 
 
 def test_retries_are_limited(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
     link.apply(lambda proxy: proxy.cut_after(1_000, DOWN))
     with pytest.raises(UnreachableError):
-        open_verified(proxied, large[1], timeout_s=TIMEOUT_S)
+        read(proxied, large[1])
 
 
 def test_reads_work_again_after_an_outage(link: FaultyLink, proxied: ObjectStoreTier, large) -> None:
     link.apply(lambda proxy: proxy.blackhole())
     with pytest.raises(TierTimeoutError):
-        open_verified(proxied, large[1], timeout_s=0.3)
+        read(proxied, large[1], timeout_s=0.3)
     link.apply(lambda proxy: proxy.heal())
     link.apply(lambda proxy: proxy.reset())
-    open_verified(proxied, large[1], timeout_s=TIMEOUT_S).release()
+    read(proxied, large[1])
 
 
 def test_cancellation_stops_a_running_read(store: ObjectStoreTier, large) -> None:
-    class CancelAfterFirstBlock(Transfer):
-        def add_received(self, count: int) -> None:
-            super().add_received(count)
-            self.set()
+    transfer, read_into = Transfer(), Download.read_into
 
-    transfer = CancelAfterFirstBlock()
-    with pytest.raises(AbortedError):
-        open_verified(store, large[1], timeout_s=NEVER_S, abort=transfer)
-    assert 0 < transfer.received_bytes < large[0].size
+    def cancel_after_first_block(download: Download, buffer: memoryview) -> int:
+        transfer.set()
+        return read_into(download, buffer)
+
+    with patch.object(Download, "read_into", cancel_after_first_block), pytest.raises(AbortedError):
+        read(store, large[1], timeout_s=NEVER_S, abort=transfer)
+
+
+def test_transfers_neither_copy_nor_hash_the_object(store: ObjectStoreTier, huge) -> None:
+    encoded, _ = huge
+    body, buffer = memoryview(encoded.to_bytes()), memoryview(bytearray(encoded.size))
+    store.remove(encoded.key, timeout_s=TIMEOUT_S)
+    with patch("minio.api.sha256_hash", wraps=sha256_hash) as hashed:
+        tracemalloc.start()
+        try:
+            assert store.put(encoded.key, [body], timeout_s=TIMEOUT_S).created
+            store.read_into(encoded.key, buffer, timeout_s=TIMEOUT_S)
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    identical = buffer == body
+    assert identical and peak_bytes < 1 << 20
+    assert not any(call.args[0] for call in hashed.call_args_list)
+
+
+def test_failed_read_returns_only_after_its_other_ranges(proxied: ObjectStoreTier, large) -> None:
+    caller, read_into = threading.current_thread(), Download.read_into
+    receiving, failed = threading.Event(), threading.Event()
+    running: list[None] = []
+
+    def fail_on_the_callers_thread(download: Download, buffer: memoryview) -> int:
+        if threading.current_thread() is caller:
+            assert receiving.wait(TIMEOUT_S)
+            failed.set()
+            raise AccessRefusedError("refused")
+        running.append(None)
+        receiving.set()
+        assert failed.wait(TIMEOUT_S)
+        time.sleep(0.05)
+        count = read_into(download, buffer)
+        running.pop()
+        return count
+
+    with patch.object(Download, "read_into", fail_on_the_callers_thread), pytest.raises(AccessRefusedError):
+        read(proxied, large[1])
+    assert not running
+
+
+@pytest.mark.parametrize("call", ["read", "put", "multipart"])
+def test_abort_ends_calls_to_a_frozen_store(bucket: S3Config, large, huge, call: str) -> None:
+    """Like a stopped process, the server has an open port but reads nothing, so a large upload blocks in `send`."""
+    with socket.create_server(("127.0.0.1", 0)) as frozen, ThreadPoolExecutor(1) as caller:
+        config = replace(bucket, endpoint=f"127.0.0.1:{frozen.getsockname()[1]}")
+        part_bytes = 5 << 20 if call == "multipart" else 16 << 20
+        with closing(ObjectStoreTier(config, part_bytes=part_bytes, stall_timeout_s=NEVER_S)) as store:
+            if call == "read":
+                result = caller.submit(read, store, large[1], NEVER_S)
+            else:
+                result = caller.submit(store.put, huge[0].key, huge[0].parts, timeout_s=NEVER_S)
+            with frozen.accept()[0] as connection:
+                connection.recv(1)
+                store.abort()
+                assert isinstance(result.exception(TIMEOUT_S), TierClosedError)
+
+
+def test_corrupt_object_is_emptied_so_that_a_put_replaces_it(store: ObjectStoreTier, raw_client, large) -> None:
+    encoded, expected = large
+    raw_client.put_object(store.bucket, encoded.key.text, io.BytesIO(bytes(encoded.size)), encoded.size)
+    with pytest.raises(ObjectError):
+        read(store, expected)
+    assert store.stat(encoded.key, timeout_s=TIMEOUT_S).size == 0
+    assert store.take_lost(encoded.key.text) and not store.take_lost(encoded.key.text)
+    store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    assert delivers(store, encoded, expected)
+
+
+def test_object_that_was_damaged_in_transit_is_kept(store: ObjectStoreTier, large) -> None:
+    encoded, expected = large
+    store.reject(encoded.key, ContentMismatchError("damaged in transit"))
+    assert delivers(store, encoded, expected) and not store.take_lost(encoded.key.text)
 
 
 def test_stalled_read_fails_before_the_deadline(link: FaultyLink, bucket: S3Config, large) -> None:
     link.apply(lambda proxy: proxy.blackhole(directions=DOWN))
     store = ObjectStoreTier(replace(bucket, endpoint=link.proxy.address), stall_timeout_s=0.1)
     with closing(store), pytest.raises(TierTimeoutError):
-        open_verified(store, large[1], timeout_s=NEVER_S)
+        read(store, large[1], timeout_s=NEVER_S)
     assert (store.counts.errors["retried"], store.counts.errors["timeout"]) == (2, 1)
 
 
@@ -159,7 +234,7 @@ def test_wrong_secret(bucket: S3Config, large) -> None:
     store = ObjectStoreTier(replace(bucket, secret_key="wrong" * 8))
     for work in (
         store.check,
-        lambda: open_verified(store, large[1], timeout_s=TIMEOUT_S),
+        lambda: read(store, large[1]),
         lambda: store.put(sample(5)[0].key, sample(5)[0].parts, timeout_s=TIMEOUT_S),
     ):
         with pytest.raises(AccessRefusedError, match="secret key"):
@@ -182,7 +257,7 @@ def test_read_of_a_wrong_sized_object_fails(store: ObjectStoreTier, raw_client) 
     encoded, expected = sample(time.monotonic_ns())
     raw_client.put_object(store.bucket, encoded.key.text, io.BytesIO(b"something else"), 14)
     with pytest.raises(SizeMismatchError):
-        open_verified(store, expected, timeout_s=TIMEOUT_S)
+        read(store, expected)
 
 
 @pytest.mark.parametrize("leftover", [b"", b"something else"])
@@ -192,9 +267,7 @@ def test_put_overwrites_a_wrong_sized_object(store: ObjectStoreTier, raw_client,
     raw_client.put_object(store.bucket, encoded.key.text, io.BytesIO(leftover), len(leftover))
     stored = store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
     assert not stored.created and stored.size == encoded.size
-    opened = open_verified(store, expected, timeout_s=TIMEOUT_S)
-    assert bytes(opened.view.data) == encoded.to_bytes()
-    opened.release()
+    assert delivers(store, encoded, expected)
     with patch.object(store._client, "put", wraps=store._client.put) as put:
         assert store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).etag == stored.etag
     assert [call.kwargs["overwrite"] for call in put.call_args_list] == [False]
@@ -219,7 +292,9 @@ def test_range_reads_of_any_size(proxied: ObjectStoreTier, raw_client, size: int
     key = ObjectKey("ab" * 32, "cd" * 16, "ef" * 32, "full-kv1-d4-float32", f"{size:064x}")
     data = np.random.default_rng(size).bytes(size)
     raw_client.put_object(proxied.bucket, key.text, io.BytesIO(data), size)
-    assert bytes(proxied.get(key, size, timeout_s=TIMEOUT_S).data) == data
+    buffer = bytearray(size)
+    proxied.read_into(key, memoryview(buffer), timeout_s=TIMEOUT_S)
+    assert buffer == data
 
 
 # Objects of this group are 14 MiB, or three parts.
@@ -252,9 +327,7 @@ def test_multipart_put_is_skipped_if_the_object_exists(multipart: ObjectStoreTie
     first = multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
     again = multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
     assert first.created and first.etag.endswith("-3") and not again.created and again.etag == first.etag
-    opened = open_verified(multipart, expected, timeout_s=TIMEOUT_S)
-    assert bytes(opened.view.data) == encoded.to_bytes()
-    opened.release()
+    assert delivers(multipart, encoded, expected)
     assert unfinished_uploads(bucket, encoded.key) == 0
 
 
@@ -262,7 +335,7 @@ def test_multipart_put_overwrites_a_wrong_sized_object(multipart: ObjectStoreTie
     encoded, expected = huge
     raw_client.put_object(multipart.bucket, encoded.key.text, io.BytesIO(b""), 0)
     assert multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).size == encoded.size
-    open_verified(multipart, expected, timeout_s=TIMEOUT_S).release()
+    read(multipart, expected)
     assert unfinished_uploads(bucket, encoded.key) == 0
 
 
@@ -281,7 +354,7 @@ def test_exactly_one_concurrent_multipart_put_creates_the_object(
     for thread in threads:
         thread.join(60)
     assert [result.created for result in results].count(True) == 1 and len(results) == 3
-    open_verified(multipart, expected, timeout_s=TIMEOUT_S).release()
+    read(multipart, expected)
     assert unfinished_uploads(bucket, encoded.key) == 0
 
 

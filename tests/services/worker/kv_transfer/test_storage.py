@@ -82,9 +82,9 @@ async def test_captures_and_loads_use_the_engines_host_memory_in_place(start_wor
 
 async def test_startup_fails_if_the_bucket_is_unusable(start_worker, s3):
     with pytest.raises(StorageError, match="secret key"):
-        await start_worker(s3=replace(s3, secret_key="wrong" * 8), startup_wait_s=5)
+        await start_worker(s3=replace(s3, secret_key="wrong" * 8))
     with pytest.raises(StorageError, match="has no bucket"):
-        await start_worker(s3=replace(s3, bucket="missing-bucket"), startup_wait_s=5)
+        await start_worker(s3=replace(s3, bucket="missing-bucket"))
 
 
 async def test_every_background_loop_reports_its_crash(start_worker, monkeypatch):
