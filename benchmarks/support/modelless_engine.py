@@ -1,4 +1,4 @@
-"""The native engine's KV cache and uploader without a model, for measuring transfers at any model's size."""
+"""The native engine's KV cache and copies without a model, for measuring transfers at any model's size."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from segue.controller.protocol import AssignmentId, DecodeCost, FinishReason, Pr
 from segue.paging.tables import GroupPages
 from segue_worker.engines.base import (
     EngineInfo,
-    GroupKV,
     JobEnded,
     JobStarted,
     PrefillFinished,
@@ -20,7 +19,7 @@ from segue_worker.engines.base import (
 )
 from segue_worker.engines.echo.model import echo_model
 from segue_worker.engines.native.attention.kv_cache import KVCache
-from segue_worker.engines.native.upload import Uploader
+from segue_worker.engines.native.copies import PageCopier
 from segue_worker.engines.paged.engine import PagedEngine
 from segue_worker.engines.paged.job import Job
 
@@ -32,12 +31,11 @@ class ModellessEngine(PagedEngine):
         max_context = min(kv.pages.values()) * kv.page_size
         model = replace(echo_model("modelless", max_context, vocab_size=512), groups=catalog_groups(kv.layout))
         super().__init__(EngineInfo(model, "modelless", kv.layout, kv.page_size, 1, max_context), kv.pages)
-        self._kv = kv
-        self._uploader = Uploader(kv)
+        self._copier = PageCopier(kv)
 
     @property
     def load_meter(self) -> CostMeter:
-        return self._uploader.meter
+        return self._copier.meter
 
     async def warm_up(self) -> None:
         """Measure nothing. Without prefill costs, a restore is never abandoned for being slow."""
@@ -52,7 +50,7 @@ class ModellessEngine(PagedEngine):
         pass
 
     async def _stop_loop(self) -> None:
-        self._uploader.close()
+        self._copier.close()
 
     def _enqueue(self, job: Job) -> None:
         start, end = job.pages.begin().start, len(job.request.tokens)
@@ -74,7 +72,7 @@ class ModellessEngine(PagedEngine):
         return 0.0
 
     async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
-        await self._uploader.upload(targets, objects)
+        await self._copier.load(targets, objects)
 
-    def _read_pages(self, source: GroupPages) -> GroupKV:
-        return self._kv.export(source)
+    def _read_pages(self, source: GroupPages, target: ObjectView) -> None:
+        self._copier.capture(source, target)

@@ -18,14 +18,16 @@ follow the safetensors library's order: float32, int32, 16-bit types, then bytes
 
 import json
 import re
-from dataclasses import dataclass, fields
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from segue.continuation.canonical import canonical_json
 from segue.continuation.chunking import Chunking
 from segue.continuation.errors import IdentityError, MalformedObjectError, TruncatedObjectError
 from segue.continuation.hashing import to_raw
-from segue.continuation.layout import DTYPES, Group, OpaqueGroup, group_chunking, parse_group_name
+from segue.continuation.layout import DTYPES, Group, LayerGroup, OpaqueGroup, group_chunking, parse_group_name
 from segue.continuation.tenancy import OWNER_BYTES
 
 if TYPE_CHECKING:
@@ -39,7 +41,10 @@ _LENGTH_BYTES = 8
 _MAX_HEADER_BYTES = 1 << 20  # Enough for 4,000 layers. A larger length prefix indicates corruption.
 _STORED_ORDER = ("F32", "I32", "F16", "BF16", "U8")
 _OTHER_DTYPES = {"int32": "I32", "uint8": "U8"}
-_LAYER_TENSOR = re.compile(r"[kv]\.(0|[1-9][0-9]{0,5})")
+_CACHED_SHAPES = 256  # A model has one for each layer group, length of tail and length of header.
+_LAYER_TENSOR = re.compile(r'"[kv]\.(0|[1-9][0-9]{0,5})":')
+_HEADER_START = f'{{"__metadata__":{{"{METADATA_KEY}":'
+_DECODER = json.JSONDecoder()
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,9 +98,7 @@ class ObjectMetadata:
     @property
     def json(self) -> str:
         """Canonical JSON as stored under the metadata key `segue`."""
-        return canonical_json(
-            {"v": OBJECT_VERSION, **{field.name: getattr(self, field.name) for field in fields(self)}}
-        )
+        return canonical_json({"v": OBJECT_VERSION, **{item.name: getattr(self, item.name) for item in fields(self)}})
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +119,12 @@ class ObjectFormat:
     header: bytes
     slots: tuple[TensorSlot, ...]
     size: int
+    slots_by_name: Mapping[str, TensorSlot] = field(repr=False, compare=False)
+
+
+def layer_tensors(group: LayerGroup) -> list[str]:
+    """Return the names of a group's key and value tensors in their stored order. They are adjacent in an object."""
+    return sorted(f"{kind}.{layer}" for kind in "kv" for layer in group.layers)
 
 
 def object_format(metadata: ObjectMetadata, group: Group) -> ObjectFormat:
@@ -126,33 +135,45 @@ def object_format(metadata: ObjectMetadata, group: Group) -> ObjectFormat:
     """
     if metadata.group != group.name:
         raise IdentityError(f"metadata is for group {metadata.group!r}, but the layers are {group.name!r}")
-    tensors: list[tuple[str, str, tuple[int, ...], int]] = [
-        (TOKENS_TENSOR, "int32", (metadata.tokens,), 4 * metadata.tokens)
-    ]
-    if isinstance(group, OpaqueGroup):
-        size = group.stored_bytes(metadata.tokens)
-        tensors.append((PAGES_TENSOR, "uint8", (size // group.page_bytes, group.page_bytes), size))
-    else:
-        shape, size = (metadata.tokens, group.kv_heads, group.head_dim), metadata.tokens * group.tensor_bytes_per_token
-        tensors += ((f"{kind}.{layer}", group.dtype, shape, size) for kind in "kv" for layer in group.layers)
-    tensors.sort(key=lambda tensor: (_STORED_ORDER.index(_stored_dtype(tensor[1])), tensor[0]))
-
-    entries: dict[str, object] = {"__metadata__": {METADATA_KEY: metadata.json}}
-    position = 0
-    for name, dtype, dims, nbytes in tensors:
-        offsets = [position, position + nbytes]
-        entries[name] = {"dtype": _stored_dtype(dtype), "shape": list(dims), "data_offsets": offsets}
-        position += nbytes
-    text = json.dumps(entries, separators=(",", ":")).encode()
+    entries = _tensor_entries(group, metadata.tokens)
+    text = (_HEADER_START + json.dumps(metadata.json) + "}," + entries + "}").encode()
     text += b" " * (-len(text) % 8)
     header = len(text).to_bytes(_LENGTH_BYTES, "little") + text
+    by_name = _slots(group, metadata.tokens, len(header))
+    slots = tuple(by_name.values())
+    return ObjectFormat(header, slots, slots[-1].offset + slots[-1].nbytes, by_name)
 
-    slots: list[TensorSlot] = []
-    offset = len(header)
+
+@lru_cache(_CACHED_SHAPES)
+def _slots(group: Group, tokens: int, offset: int) -> Mapping[str, TensorSlot]:
+    """Place an object's tensors in their stored order, beginning at `offset`."""
+    tensors: list[tuple[str, str, tuple[int, ...], int]] = [(TOKENS_TENSOR, "int32", (tokens,), 4 * tokens)]
+    if isinstance(group, OpaqueGroup):
+        size = group.stored_bytes(tokens)
+        tensors.append((PAGES_TENSOR, "uint8", (size // group.page_bytes, group.page_bytes), size))
+    else:
+        shape, size = (tokens, group.kv_heads, group.head_dim), tokens * group.tensor_bytes_per_token
+        tensors += ((name, group.dtype, shape, size) for name in layer_tensors(group))
+    tensors.sort(key=lambda tensor: (_STORED_ORDER.index(_stored_dtype(tensor[1])), tensor[0]))
+    slots = {}
     for name, dtype, dims, nbytes in tensors:
-        slots.append(TensorSlot(name, dtype, dims, offset, nbytes))
+        slots[name] = TensorSlot(name, dtype, dims, offset, nbytes)
         offset += nbytes
-    return ObjectFormat(header, tuple(slots), offset)
+    return slots
+
+
+@lru_cache(_CACHED_SHAPES)
+def _tensor_entries(group: Group, tokens: int) -> str:
+    """Return the members of the header's JSON object that describe the tensors."""
+    entries = {
+        name: {
+            "dtype": _stored_dtype(slot.dtype),
+            "shape": slot.shape,
+            "data_offsets": [slot.offset, slot.offset + slot.nbytes],
+        }
+        for name, slot in _slots(group, tokens, 0).items()
+    }
+    return json.dumps(entries, separators=(",", ":"))[1:-1]
 
 
 def _stored_dtype(dtype: str) -> str:
@@ -197,10 +218,11 @@ def header_size(start: "Buffer") -> int:
 def read_header(header: bytes, size: int) -> tuple[ObjectMetadata, Group, ObjectFormat]:
     """Like `read_format`, but given only the header bytes and the object's total size."""
     try:
-        entries = json.loads(header[_LENGTH_BYTES:].decode("ascii"))
-        metadata = _parse_metadata(json.loads(entries["__metadata__"][METADATA_KEY]))
-        layers = sorted({int(match[1]) for match in map(_LAYER_TENSOR.fullmatch, entries) if match})
-        group = parse_group_name(metadata.group, tuple(layers))
+        text = header[_LENGTH_BYTES:].decode("ascii")
+        # The comparison below checks the text around the metadata.
+        encoded, end = _DECODER.raw_decode(text, len(_HEADER_START))
+        metadata = _parse_metadata(json.loads(encoded))
+        group = _parse_group(metadata.group, text[end:])
         expected = object_format(metadata, group)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
         raise MalformedObjectError(f"object's header cannot be read ({error}): discard it and recompute") from error
@@ -213,6 +235,11 @@ def read_header(header: bytes, size: int) -> tuple[ObjectMetadata, Group, Object
     if size > expected.size:
         raise MalformedObjectError(f"object has {size} bytes but declares {expected.size}: discard it")
     return metadata, group, expected
+
+
+@lru_cache(_CACHED_SHAPES)
+def _parse_group(name: str, tensor_entries: str) -> Group:
+    return parse_group_name(name, tuple(sorted(set(map(int, _LAYER_TENSOR.findall(tensor_entries))))))
 
 
 def _parse_metadata(values: dict[str, object]) -> ObjectMetadata:

@@ -8,7 +8,7 @@ numpy has no bfloat16, so bfloat16 tensors are passed and returned as uint16 arr
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING
 
@@ -143,18 +143,25 @@ class ObjectView:
     group: Group
     format: ObjectFormat
     data: memoryview
-    _slots: Mapping[str, TensorSlot] = field(repr=False)
 
     def raw(self, name: str) -> memoryview:
         """Return a view of a tensor's bytes."""
-        slot = self._slots[name]
+        slot = self.format.slots_by_name[name]
         return self.data[slot.offset : slot.offset + slot.nbytes]
 
     def array(self, name: str) -> npt.NDArray[np.generic]:
         """Return a tensor as a numpy array that shares the buffer."""
-        slot = self._slots[name]
+        slot = self.format.slots_by_name[name]
         count = int(np.prod(slot.shape))
         return np.frombuffer(self.data, _NUMPY_DTYPES[slot.dtype], count, slot.offset).reshape(slot.shape)
+
+    def kv_bytes(self) -> npt.NDArray[np.uint8]:
+        """Return all tensors but the token ids as one flat array that shares the buffer."""
+        first, tokens = self.format.slots[0], self.format.slots_by_name[TOKENS_TENSOR]
+        start, end = (
+            (first.offset + first.nbytes, self.format.size) if first is tokens else (first.offset, tokens.offset)
+        )
+        return np.frombuffer(self.data, np.uint8, end - start, start)
 
     def token_ids(self) -> npt.NDArray[np.int32]:
         """Return a copy of the token ids, as int32 [tokens]."""
@@ -189,7 +196,7 @@ def begin_object(
     _check_tokens(metadata, group, tokens)
     data = allocate(file_format.size)
     data[: len(file_format.header)] = file_format.header
-    view = ObjectView(metadata, group, file_format, data, {slot.name: slot for slot in file_format.slots})
+    view = ObjectView(metadata, group, file_format, data)
     view.raw(TOKENS_TENSOR)[:] = pack_tokens(tokens)
     return view
 
@@ -201,8 +208,7 @@ def view_object(data: "Buffer") -> ObjectView:
         ObjectError: If the object is truncated or malformed.
     """
     metadata, group, file_format = read_format(data)
-    slots = {slot.name: slot for slot in file_format.slots}
-    return ObjectView(metadata, group, file_format, memoryview(data).cast("B"), slots)
+    return ObjectView(metadata, group, file_format, memoryview(data).cast("B"))
 
 
 def open_object(data: "Buffer", *, metadata: ObjectMetadata, group: Group, content: str, tokens: Tokens) -> ObjectView:

@@ -375,6 +375,18 @@ async def test_concurrent_captures_of_one_running_sequence_match_serial_ones(dri
         assert objects and (await driver.capture(chunk)).items() <= objects.items()
 
 
+async def test_a_capture_overwrites_whatever_its_memory_held(driver: Driver) -> None:
+    chunk, *_ = (await driver.generate(prompt(300))).ranges
+    expected, allocate = await driver.capture(chunk), driver.allocate
+
+    def allocate_used(size: int) -> memoryview:
+        (memory := allocate(size))[:] = b"\xa5" * size
+        return memory
+
+    driver.allocate = allocate_used
+    assert expected and await driver.capture(chunk) == expected
+
+
 async def test_overlapped_loads_restore_several_requests(driver: Driver, new_driver) -> None:
     prompts, expected, objects = [prompt(900), prompt(600, seed=1)], [], {}
     for tokens in prompts:

@@ -134,7 +134,7 @@ class EchoEngine(PagedEngine):
         """Discard the data."""
 
     def _read_pages(self, source: GroupPages, target: ObjectView) -> None:
-        pass
+        target.kv_bytes().fill(0)  # The memory may have held another tenant's object.
 
     # --- Step loop ---
 

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import torch
 
 from segue.service.errors import StartError
+from segue_worker.engines.native.copies import CUDA_SCRATCH_BYTES
 from segue_worker.settings import WorkerSettings
 
 CPU_KV_BYTES = 1 << 30
@@ -39,7 +40,7 @@ def choose_kv_cache_bytes(settings: WorkerSettings, device: torch.device) -> int
             f"{share / 2**30:.1f} GiB (gpu_memory_utilization={settings.gpu_memory_utilization:.2f})",
             remedy="raise that setting, run fewer workers or a smaller model, or use --device cpu",
         )
-    return int(min(share - weights, free) * _KV_FRACTION)
+    return int((min(share - weights, free) - CUDA_SCRATCH_BYTES) * _KV_FRACTION)
 
 
 @contextmanager

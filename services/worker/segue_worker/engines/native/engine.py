@@ -16,11 +16,11 @@ from segue.paging.tables import GroupPages
 from segue_worker.engines.base import EngineEvent, EngineInfo, EngineStats, JobEnded, RangeCompleted
 from segue_worker.engines.costs import WARMUP_NEW_TOKENS, measure_steps
 from segue_worker.engines.native.attention.kv_cache import KVCache
+from segue_worker.engines.native.copies import PageCopier, pin_host_memory
 from segue_worker.engines.native.device import explain_cuda_errors
 from segue_worker.engines.native.model.load import LoadedModel
 from segue_worker.engines.native.runtime.loop import DeviceLoop
-from segue_worker.engines.native.upload import Uploader
-from segue_worker.engines.paged.engine import PagedEngine
+from segue_worker.engines.paged.engine import PagedEngine, map_host_memory
 from segue_worker.engines.paged.job import Job
 from segue_worker.engines.paged.scheduler import BatchLimits
 
@@ -51,7 +51,7 @@ class NativeEngine(PagedEngine):
     ) -> None:
         super().__init__(info, kv.pages)
         self.kv = kv
-        self._uploader = Uploader(kv)
+        self._copier = PageCopier(kv)
         self.loop = DeviceLoop(
             model,
             kv,
@@ -65,7 +65,13 @@ class NativeEngine(PagedEngine):
 
     @property
     def load_meter(self) -> CostMeter:
-        return self._uploader.meter
+        return self._copier.meter
+
+    async def allocate_host_memory(self, size: int) -> memoryview:
+        memory = map_host_memory(size)
+        if self.kv.device.type == "cuda":
+            await asyncio.to_thread(pin_host_memory, memory, self.kv.device)
+        return memoryview(memory)
 
     def stats(self) -> EngineStats:
         return replace(super().stats(), layers_started=self.loop.layers_started)
@@ -82,7 +88,7 @@ class NativeEngine(PagedEngine):
         self.loop.start()
 
     async def _stop_loop(self) -> None:
-        await asyncio.to_thread(self._uploader.close)
+        await asyncio.to_thread(self._copier.close)
         await asyncio.to_thread(self.loop.close)
 
     def _enqueue(self, job: Job) -> None:
@@ -95,10 +101,10 @@ class NativeEngine(PagedEngine):
         return self.loop.queue_ms(upcoming, upcoming_steps)
 
     async def _write_pages(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
-        await self._uploader.upload(targets, objects)
+        await self._copier.load(targets, objects)
 
     def _read_pages(self, source: GroupPages, target: ObjectView) -> None:
-        self.kv.export(source, target)
+        self._copier.capture(source, target)
 
     # --- Warm-up ---
 
@@ -110,7 +116,7 @@ class NativeEngine(PagedEngine):
         """
         with explain_cuda_errors(self.kv.device):
             async with asyncio.timeout(_WARMUP_TIMEOUT_S):
-                await self._uploader.probe()
+                await self._copier.probe()
                 capacity_tokens = min(self.kv.pages.values()) * self._info.page_size
                 await measure_steps(
                     self._run_dummy_batch, self._info.lanes, capacity_tokens, self._info.model.max_context

@@ -8,7 +8,7 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 
 from segue.continuation.chain import root
@@ -32,6 +32,7 @@ from segue.paging.pool import PagePool
 from segue.paging.sequence import Namespace
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.paging.tables import ChunkPages, GroupPages
+from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue_worker.engines.base import (
     AdmissionError,
@@ -268,7 +269,7 @@ class PagedEngine(Engine):
     # --- Checkpoint ---
 
     async def allocate_host_memory(self, size: int) -> memoryview:
-        return memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
+        return memoryview(map_host_memory(size))
 
     def capture(self, token_range: CheckpointRange, targets: Mapping[str, ObjectView]) -> Collection[str] | None:
         with self._capture_locks[token_range.sequence_id % _CAPTURE_LOCKS]:
@@ -328,6 +329,19 @@ class PagedEngine(Engine):
             arrival_ms = prefix.remaining * ms_per_token
             prefixes.append(Resident(prefix.hash, prefix.end, Tier.INFLIGHT, prefix.fingerprint, arrival_ms))
         return prefixes
+
+
+def map_host_memory(size: int) -> mmap.mmap:
+    """Map `size` bytes that take memory only once they are written. Raises `StartError` if the kernel refuses."""
+    try:
+        memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
+    except OSError as error:
+        raise StartError(
+            f"cannot allocate {size >> 20} MiB of host memory ({error.strerror})", remedy="lower the setting ram_bytes"
+        ) from error
+    with suppress(AttributeError, OSError):  # Huge pages save page faults and TLB misses, where the kernel has them.
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return memory
 
 
 def _without_page_ids(target: ChunkPages) -> ChunkLoad:

@@ -1,4 +1,4 @@
-"""Run the KV cache's CUDA code on a CPU, with streams that delay every in-place copy until they are synchronized.
+"""Run the copier's CUDA code on a CPU, with streams that delay every in-place copy until they are synchronized.
 
 A missing synchronization, or a buffer that is reused too early, then gives wrong bytes. This checks the order of the
 calls, not CUDA itself.
@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
 
 import pytest
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from segue_worker.engines.native.attention.kv_cache import KVCache
+from segue_worker.engines.native.copies import CudaLink, PageCopier
 
 
 class FakeStream(TorchFunctionMode):
@@ -28,7 +27,7 @@ class FakeStream(TorchFunctionMode):
 
     def __torch_function__(self, function, types, args=(), kwargs=None):
         call = partial(function, *args, **kwargs or {})
-        if function not in (Tensor.copy_, Tensor.index_copy_, Tensor.__setitem__):
+        if function not in (Tensor.copy_, Tensor.index_copy_, torch.index_select):
             return call()
         self.queued.append(call)
         return args[0]
@@ -39,16 +38,11 @@ class FakeStream(TorchFunctionMode):
             self.queued.pop(0)()
 
 
-class Streams(NamedTuple):
-    read: FakeStream
-    write: FakeStream
-    compute: FakeStream
-
-
-def use_fake_streams(kv: KVCache, monkeypatch: pytest.MonkeyPatch) -> Streams:
-    """Switch a cache on the CPU to its CUDA code."""
-    streams = Streams(FakeStream(), FakeStream(), FakeStream())
-    kv._read_stream, kv._write_stream, kv._arrays = streams.read, streams.write, {}
+def use_fake_streams(
+    copier: PageCopier, monkeypatch: pytest.MonkeyPatch, scratch_bytes: int
+) -> tuple[FakeStream, FakeStream]:
+    """Switch a copier on the CPU to its CUDA code, and return the streams of captures and of loads."""
+    monkeypatch.setattr(torch.cuda, "Stream", lambda device, priority: FakeStream())
     monkeypatch.setattr(torch.cuda, "stream", lambda stream: stream)
-    monkeypatch.setattr(torch.cuda, "current_stream", lambda device: streams.compute)
-    return streams
+    copier._reader, copier._writer = (CudaLink(copier._kv, scratch_bytes) for _ in range(2))
+    return copier._reader._stream, copier._writer._stream

@@ -57,7 +57,8 @@ def test_gpu_kv_cache_fits_the_workers_share(monkeypatch: pytest.MonkeyPatch) ->
         monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: weights * GIB)
         return choose_kv_cache_bytes(WorkerSettings(gpu_memory_utilization=0.4, **settings), CUDA) / GIB
 
-    assert size_gib(free=17, weights=3) == size_gib(free=10, weights=3) == 4, "start order does not matter"
+    assert size_gib(free=17, weights=3) == size_gib(free=10, weights=3), "start order does not matter"
+    assert size_gib(free=17, weights=3) == pytest.approx(0.8 * (5 - 1 / 8)), "copies need an eighth of a GiB"
     assert size_gib(free=2, weights=3) < 2
     assert size_gib(free=17, weights=3, kv_cache_bytes="12GiB") == 12
     with pytest.raises(StartError, match=r"9\.0 GiB.*8\.0 GiB.*fewer workers.*--device cpu"):

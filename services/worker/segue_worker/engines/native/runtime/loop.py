@@ -342,7 +342,7 @@ class DeviceLoop:
             # On CUDA an index out of range would break the whole process, so the ids are checked on the host.
             table = lane.job.pages.tables[group.name]
             first, stop = first_page(group, span.start, page_size), math.ceil(span.end / page_size)
-            self._kv.check_range(group.name, table[first:stop], 0, span.end - first * page_size)
+            self._kv.check_range(group.name, table[first:stop], span.end - first * page_size)
             self._tables.upload(lane.index, group.name, table)
         lane.tables_uploaded = True
         return span

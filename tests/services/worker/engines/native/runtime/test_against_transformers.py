@@ -76,26 +76,6 @@ def test_the_tiny_model_is_sensitive_to_wrong_kv_cache(tiny: ModelPair, harness:
     assert tiny.max_logit_gap(prompt, wrong) > TOLERANCE
 
 
-def test_kv_cache_copied_through_the_host_gives_the_same_output(tiny: ModelPair, harness: Harness) -> None:
-    prompt = tiny.prompt(777, seed=5)
-    tables = harness.tables(900)
-    expected = harness.run(harness.job("cold", prompt, 30, pages=tables))
-    boundary = 760  # 47.5 pages
-    target = harness.tables(900)
-    for group in tiny.model.identity.layout.groups:
-        start = group.first_needed(boundary)
-        for begin in range(start, boundary, 100):
-            end = min(begin + 100, boundary)
-            pages = slice(begin // PAGE, -(-end // PAGE))
-            rows = harness.kv.read(group.name, tables[group.name][pages], begin % PAGE, end - begin)
-            assert set(rows) == {f"{kind}.{layer}" for layer in group.layers for kind in "kv"}
-            assert all(array.shape == (end - begin, group.tensor_bytes_per_token) for array in rows.values())
-            harness.kv.write(group.name, target[group.name][pages], begin % PAGE, rows)
-    restored = harness.run(harness.job("restored", prompt, 30, pages=target, computed=boundary))
-    assert restored == expected
-    assert tiny.max_logit_gap(prompt, restored) < TOLERANCE
-
-
 def test_branches_with_a_copied_partial_page_are_independent(tiny: ModelPair, harness: Harness) -> None:
     prompt = tiny.prompt(300, seed=6)
     tables = harness.tables(400)
@@ -136,8 +116,8 @@ def test_the_kv_cache_equals_that_of_transformers(tiny: ModelPair, harness: Harn
     with torch.inference_mode():
         tiny.reference(torch.tensor([prompt]), cache=cache)
     for group in tiny.model.identity.layout.groups:
-        rows, shape = harness.kv.read(group.name, tables[group.name], 0, 200), (200, group.kv_heads, group.head_dim)
         for layer in group.layers:
-            keys, values = (torch.from_numpy(rows[f"{kind}.{layer}"].view(group.dtype)).view(shape) for kind in "kv")
+            cached = (harness.kv.keys[layer], harness.kv.values[layer])
+            keys, values = (tensor[list(tables[group.name])].flatten(0, 1)[:200].cpu() for tensor in cached)
             torch.testing.assert_close(keys, cache.layers[layer].keys[0].transpose(0, 1), atol=1e-4, rtol=1e-4)
             torch.testing.assert_close(values, cache.layers[layer].values[0].transpose(0, 1), atol=1e-4, rtol=1e-4)

@@ -1,0 +1,207 @@
+"""Copy KV cache between the device's pages and stored objects in host memory, beside the step loop.
+
+Copies run on other threads during forward passes. That is safe because a page has one writer at a time and computed
+tokens never change. An object takes a few calls that release the GIL, however many layers it has.
+
+On a CPU each byte is copied once, by NumPy. PyTorch would start a second OpenMP thread pool, and two pools that spin on
+the same cores run ten times slower. On CUDA the bytes move by DMA between the pinned object and a scratch buffer, where
+a kernel gathers or scatters the pages. Each direction has its own buffer and low-priority stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import mmap
+import os
+import threading
+import weakref
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from segue.chunks.cost import CostMeter, ReadCost
+from segue.continuation.chunking import CHUNK_TOKENS
+from segue.continuation.objects import ObjectView
+from segue.paging.tables import GroupPages
+from segue.service.errors import StartError
+from segue.supervision import run_to_completion
+from segue_worker.engines.native.attention.kv_cache import KVCache
+
+CUDA_SCRATCH_BYTES = 128 << 20
+"""GPU memory outside the KV cache that copies need, half for each direction."""
+
+_INITIAL_COST = ReadCost(latency_ms=0.1, bytes_per_ms=4_000_000)
+_PROBE_BYTES = 4 << 20
+_MAX_LOAD_THREADS = 8  # More would only compete with decode for memory bandwidth.
+
+_HostTokens = npt.NDArray[np.uint8]
+"""A layer group's contiguous `[tensors, tokens, bytes per token]` in host memory, as in a stored object."""
+_Blocks = npt.NDArray[np.int64]
+"""The positions, in token order, of equal runs of tokens in each tensor of the KV cache, in units of one run."""
+
+
+class PageCopier:
+    """Copies objects to and from one KV cache, and owns the threads of loads. `meter` measures the cost of a load."""
+
+    def __init__(self, kv: KVCache) -> None:
+        self.meter = CostMeter(_INITIAL_COST)
+        self._kv = kv
+        self._reader: _CpuLink | CudaLink
+        self._writer: _CpuLink | CudaLink
+        if kv.device.type == "cuda":
+            torch.cuda.synchronize(kv.device)  # Other streams must not overtake the zeroing of the cache.
+            self._reader, self._writer = (CudaLink(kv, CUDA_SCRATCH_BYTES // 2) for _ in range(2))
+        else:
+            self._reader = self._writer = _CpuLink(kv)
+        self._executor = ThreadPoolExecutor(min(_MAX_LOAD_THREADS, os.cpu_count() or 1), thread_name_prefix="transfer")
+
+    def capture(self, source: GroupPages, target: ObjectView) -> None:
+        """Fill an object from the pages that hold all its tokens, on the calling thread.
+
+        Raises:
+            ValueError: If the pages do not hold exactly the object's range.
+        """
+        if (source.start, source.end) != (target.metadata.start, target.metadata.end):
+            raise ValueError(f"range [{source.start}, {source.end}) is not that of object {target.metadata.hash}")
+        self._reader.read(source.group, self._blocks(source), _host_tokens(target))
+
+    async def load(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView]) -> None:
+        """Copy each target's range from its object. If cancelled, wait for the object that is being copied.
+
+        Raises:
+            ValueError: If a range does not fit its object or its pages.
+        """
+        abort = threading.Event()
+        copy = asyncio.get_running_loop().run_in_executor(self._executor, self._load, targets, objects, abort)
+        await run_to_completion(copy, on_cancel=abort.set)
+
+    def _load(self, targets: Sequence[GroupPages], objects: Sequence[ObjectView], abort: threading.Event) -> None:
+        with self.meter.reading() as sample:
+            for target, view in zip(targets, objects, strict=True):
+                if abort.is_set():
+                    return
+                start, end = view.metadata.start, view.metadata.end
+                if not start <= target.start < target.end <= end:
+                    raise ValueError(f"range [{target.start}, {target.end}) does not fit an object of [{start}, {end})")
+                tokens = slice(target.start - start, target.end - start)
+                self._writer.write(target.group, self._blocks(target), _host_tokens(view), tokens)
+                sample.bytes += view.group.stored_bytes(target.end - target.start)
+
+    async def probe(self) -> None:
+        """Measure the latency and bandwidth of loads. This overwrites page 0, so call it before any page is in use."""
+        await asyncio.get_running_loop().run_in_executor(self._executor, self._probe)
+
+    def _probe(self) -> None:
+        group, page_size = self._kv.layout.groups[0], self._kv.page_size
+        most = min(CHUNK_TOKENS // page_size, math.ceil(_PROBE_BYTES / group.stored_bytes(page_size)))
+        for pages in (1, 1, most):
+            shape = (2 * len(group.layers), pages * page_size, group.tensor_bytes_per_token)
+            zeros = torch.empty(shape, dtype=torch.uint8, pin_memory=self._kv.device.type == "cuda").numpy()
+            zeros.fill(0)
+            with self.meter.reading() as sample:
+                self._writer.write(group.name, np.zeros(pages, np.int64), zeros, slice(0, pages * page_size))
+                sample.bytes = zeros.nbytes
+
+    def close(self) -> None:
+        """Wait for the current loads and drop the queued ones. No page is written afterwards."""
+        self._executor.shutdown(cancel_futures=True)
+
+    def _blocks(self, part: GroupPages) -> _Blocks:
+        """Describe a range as blocks, which are whole pages unless it ends inside one."""
+        page_size, tokens = self._kv.page_size, part.end - part.start
+        if part.start % page_size:
+            raise ValueError(f"range [{part.start}, {part.end}) does not fit pages of {page_size} tokens")
+        self._kv.check_range(part.group, part.pages, tokens)
+        block_tokens = math.gcd(page_size, tokens)
+        per_page = page_size // block_tokens
+        blocks = np.array(part.pages, np.int64)[:, None] * per_page + np.arange(per_page)
+        return blocks.reshape(-1)[: tokens // block_tokens]
+
+
+def _host_tokens(view: ObjectView) -> _HostTokens:
+    return view.kv_bytes().reshape(2 * len(view.group.layers), view.metadata.tokens, -1)
+
+
+class _CpuLink:
+    """Copies blocks of a KV cache that is itself in host memory. Any number of threads may use it at once."""
+
+    def __init__(self, kv: KVCache) -> None:
+        self._arrays = {name: tensors.view(torch.uint8).numpy() for name, tensors in kv.groups.items()}
+
+    def read(self, group: str, blocks: _Blocks, host: _HostTokens) -> None:
+        target = host.reshape(len(host), len(blocks), -1)
+        # The ids are already checked, and the default mode would copy through a temporary array.
+        self._arrays[group].reshape(len(host), -1, target.shape[2]).take(blocks, axis=1, out=target, mode="clip")
+
+    def write(self, group: str, blocks: _Blocks, host: _HostTokens, tokens: slice) -> None:
+        source = host[:, tokens].reshape(len(host), len(blocks), -1)
+        rows = self._arrays[group].reshape(-1, source.shape[2])
+        # One index for all tensors reads the source in order, which is a quarter faster than indexing the second axis.
+        rows[np.arange(0, len(rows), len(rows) // len(host))[:, None] + blocks] = source
+
+
+class CudaLink:
+    """Copies blocks by DMA through `scratch_bytes` on the GPU, one object at a time. It allocates nothing later."""
+
+    def __init__(self, kv: KVCache, scratch_bytes: int) -> None:
+        self._kv = kv
+        self._lock = threading.Lock()
+        # Priority 0 is the lowest. The step loop's stream has -1.
+        self._stream = torch.cuda.Stream(kv.device, priority=0)  # type: ignore[no-untyped-call]
+        self._scratch = torch.empty(scratch_bytes, dtype=torch.uint8, device=kv.device)
+        self._index = torch.empty(CHUNK_TOKENS, dtype=torch.int64, device=kv.device)
+
+    def read(self, group: str, blocks: _Blocks, host: _HostTokens) -> None:
+        with self._copying(blocks) as index:
+            for tensors, scratch, pinned in self._pieces(group, host):
+                gathered = scratch.view(tensors.dtype).view(len(tensors), len(blocks), -1)
+                torch.index_select(tensors.view(len(tensors), -1, gathered.shape[2]), 1, index, out=gathered)
+                pinned.copy_(scratch, non_blocking=True)
+
+    def write(self, group: str, blocks: _Blocks, host: _HostTokens, tokens: slice) -> None:
+        with self._copying(blocks) as index:
+            for tensors, scratch, pinned in self._pieces(group, host):
+                # All tokens are uploaded, because PyTorch would copy a strided source on the host first.
+                scratch.copy_(pinned, non_blocking=True)
+                source = scratch.view(tensors.dtype)[:, tokens].view(len(tensors), len(blocks), -1)
+                tensors.view(len(tensors), -1, source.shape[2]).index_copy_(1, index, source)
+
+    def _pieces(self, group: str, host: _HostTokens) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+        """Yield as many tensors at a time as fit the scratch buffer: in the KV cache, in that buffer, and in `host`."""
+        count = len(self._scratch) // host[0].nbytes
+        for first in range(0, len(host), count):
+            pinned = torch.from_numpy(host[first : first + count])
+            scratch = self._scratch[: pinned.nbytes].view(pinned.shape)
+            yield self._kv.groups[group][first : first + count], scratch, pinned
+
+    @contextmanager
+    def _copying(self, blocks: _Blocks) -> Iterator[Tensor]:
+        """Queue the block's work on the stream and wait for it. Even after an error, no copy outlives its buffers."""
+        with self._lock:
+            try:
+                with torch.cuda.stream(self._stream):
+                    yield self._index[: len(blocks)].copy_(torch.from_numpy(blocks), non_blocking=True)
+            finally:
+                self._stream.synchronize()
+
+
+def pin_host_memory(memory: mmap.mmap, device: torch.device) -> None:
+    """Commit and page-lock a mapping until it is garbage collected, so that a GPU can reach it by DMA.
+
+    Raises:
+        StartError: If the driver refuses.
+    """
+    address, runtime = np.frombuffer(memory, np.uint8).ctypes.data, torch.cuda.cudart()  # type: ignore[no-untyped-call]
+    with torch.cuda.device(device):
+        if error := int(runtime.cudaHostRegister(address, len(memory), 0)):
+            raise StartError(
+                f"cannot pin {len(memory) >> 20} MiB of host memory for {device} (CUDA error {error})",
+                remedy="lower the setting ram_bytes, or raise the worker's limits on memory and locked memory",
+            )
+    weakref.finalize(memory, runtime.cudaHostUnregister, address).atexit = False
