@@ -1,13 +1,13 @@
-"""Encode KV cache tensors as a stored object, and open and verify one, without copying the tensors.
+"""Begin a stored object in memory that the caller provides, and open and verify one, without copying its tensors.
 
 Opening checks the header, the object's identity, the content hash and the token ids. Comparing token ids directly
 protects against hash collisions as well. A failed check raises an `ObjectError`, and the bytes must not be used.
 
-numpy has no bfloat16, so bfloat16 tensors are passed and returned as uint16 arrays of their raw bits.
+numpy has no bfloat16, so bfloat16 tensors are returned as uint16 arrays of their raw bits.
 `object_format` describes the file layout.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING
@@ -25,114 +25,18 @@ from segue.continuation.errors import (
 )
 from segue.continuation.hashing import Tokens, content_id, pack_tokens
 from segue.continuation.keys import ObjectKey
-from segue.continuation.layout import Group, LayerGroup, OpaqueGroup
-from segue.continuation.object_format import (
-    PAGES_TENSOR,
-    TOKENS_TENSOR,
-    ObjectFormat,
-    ObjectMetadata,
-    TensorSlot,
-    object_format,
-    read_format,
-)
+from segue.continuation.layout import Group
+from segue.continuation.object_format import TOKENS_TENSOR, ObjectFormat, ObjectMetadata, object_format, read_format
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 _NUMPY_DTYPES = {"float32": "<f4", "float16": "<f2", "bfloat16": "<u2", "int32": "<i4", "uint8": "u1"}
-# Accepted buffer format codes per dtype. Integer codes carry raw bits, for array libraries that lack the dtype.
-_ACCEPTED_FORMATS = {"float32": "fBb", "float16": "eBbHh", "bfloat16": "BbHh", "uint8": "B"}
-
-
-@dataclass(frozen=True, slots=True)
-class EncodedObject:
-    """An object that is ready to be written as the concatenation of `parts`.
-
-    The parts reference the caller's tensors, which must not change until the write has finished.
-    """
-
-    metadata: ObjectMetadata
-    parts: tuple[memoryview, ...]
-    size: int
-    content_id: str
-
-    @property
-    def key(self) -> ObjectKey:
-        """The object's key in every storage tier."""
-        return object_key(self.metadata, self.content_id)
-
-    def to_bytes(self) -> bytes:
-        """Return a contiguous copy of the object."""
-        return b"".join(self.parts)
 
 
 def object_key(metadata: ObjectMetadata, content: str) -> ObjectKey:
     """The key of the object with this metadata and content id."""
     return ObjectKey(metadata.fingerprint, metadata.owner, metadata.hash, metadata.group, content)
-
-
-def encode_object(
-    metadata: ObjectMetadata,
-    group: LayerGroup,
-    tokens: Tokens,
-    keys: "Mapping[int, Buffer]",
-    values: "Mapping[int, Buffer]",
-) -> EncodedObject:
-    """Encode the KV cache of one chunk or tail for one layer group.
-
-    Args:
-        metadata: The object's identity.
-        group: The layers and tensor shape.
-        tokens: The token ids at positions [metadata.start, metadata.end).
-        keys: For each layer index, a C-contiguous little-endian buffer of [tokens, kv_heads, head_dim] in the group's
-            dtype. Raw bytes of the same size are accepted, as are 16-bit integers for the 16-bit dtypes.
-        values: The value tensors, in the same form as `keys`.
-
-    Raises:
-        IdentityError: If the tensors do not match the group, or the tokens do not produce `metadata.hash`.
-    """
-    if set(keys) != set(group.layers) or set(values) != set(group.layers):
-        raise IdentityError(f"tensors for layers {sorted(keys)} and {sorted(values)}: {group.name} has {group.layers}")
-    tensors = {f"k.{layer}": keys[layer] for layer in keys} | {f"v.{layer}": values[layer] for layer in values}
-    return _encode(metadata, group, tokens, tensors)
-
-
-def encode_pages(metadata: ObjectMetadata, group: OpaqueGroup, tokens: Tokens, pages: "Buffer") -> EncodedObject:
-    """Like `encode_object`, for an opaque group. `pages` is `group.stored_bytes(len(tokens))` contiguous bytes."""
-    return _encode(metadata, group, tokens, {PAGES_TENSOR: pages})
-
-
-def _check_tokens(metadata: ObjectMetadata, group: Group, tokens: Tokens) -> None:
-    chunk_hash = node_hash(metadata.parent, tokens, group.chunking)
-    if len(tokens) != metadata.tokens or chunk_hash != metadata.hash:
-        raise IdentityError(
-            f"{len(tokens)} tokens hash to {chunk_hash}, expected {metadata.hash}: pass the chunk's tokens"
-        )
-
-
-def _encode(metadata: ObjectMetadata, group: Group, tokens: Tokens, tensors: "Mapping[str, Buffer]") -> EncodedObject:
-    file_format = object_format(metadata, group)
-    _check_tokens(metadata, group, tokens)
-    parts = [memoryview(file_format.header)]
-    for slot in file_format.slots:
-        is_tokens = slot.name == TOKENS_TENSOR
-        parts.append(memoryview(pack_tokens(tokens)) if is_tokens else _raw_bytes(tensors[slot.name], slot))
-    return EncodedObject(metadata, tuple(parts), file_format.size, content_id(*parts))
-
-
-def _raw_bytes(tensor: "Buffer", slot: TensorSlot) -> memoryview:
-    view = memoryview(tensor)
-    if (
-        not view.c_contiguous
-        or view.nbytes != slot.nbytes
-        or view.format.lstrip("@<") not in _ACCEPTED_FORMATS[slot.dtype]
-    ):
-        raise IdentityError(
-            f"{slot.name} is {view.nbytes} bytes of format {view.format!r}, C-contiguous: {view.c_contiguous}; "
-            f"expected {slot.nbytes} contiguous bytes of {slot.dtype} {list(slot.shape)}"
-        )
-    # memoryview.cast would fail here, because it supports only native formats.
-    return np.frombuffer(view, np.uint8).data
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,7 +97,11 @@ def begin_object(
         IdentityError: If the tokens do not produce `metadata.hash`.
     """
     file_format = object_format(metadata, group)
-    _check_tokens(metadata, group, tokens)
+    chunk_hash = node_hash(metadata.parent, tokens, group.chunking)
+    if len(tokens) != metadata.tokens or chunk_hash != metadata.hash:
+        raise IdentityError(
+            f"{len(tokens)} tokens hash to {chunk_hash}, expected {metadata.hash}: pass the chunk's tokens"
+        )
     data = allocate(file_format.size)
     data[: len(file_format.header)] = file_format.header
     view = ObjectView(metadata, group, file_format, data)

@@ -8,8 +8,9 @@ from segue.chunks.tiers.base import ExpectedObject, Source, Transfer
 from segue.chunks.tiers.direct_io import aligned_buffer
 from segue.chunks.tiers.ram import BorrowedObject, RamTier
 from segue.chunks.verification import read_into_ram
-from segue.continuation.objects import EncodedObject, view_object
+from segue.continuation.objects import view_object
 from tests.libs.chunks.background import TIMEOUT_S
+from tests.support.objects import EncodedObject
 
 
 def new_ram(cap: int = 16 << 20, surplus: int = 4 << 20, **options: Any) -> RamTier:

@@ -11,7 +11,7 @@ from segue.continuation.chain import node_hash, root
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.continuation.layout import LayerGroup
 from segue.continuation.object_format import ObjectMetadata
-from segue.continuation.objects import EncodedObject, encode_object
+from tests.support.objects import EncodedObject, encode_object
 
 FINGERPRINT, SALT, OWNER = "ab" * 32, "cd" * 32, "ef" * 16
 GROUP = LayerGroup(None, 1, 16, "float32", (0, 2))

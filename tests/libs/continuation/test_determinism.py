@@ -9,7 +9,7 @@ import json
 from tests.libs.continuation.test_golden import IDS, INPUTS, library_vectors
 from tests.libs.continuation.test_objects import ENCODED, GROUP, KEYS, TOKENS, VALUES
 from segue.continuation.hashing import content_id
-from segue.continuation.objects import encode_object
+from tests.support.objects import encode_object
 layers = set(map(str, GROUP.layers))  # its order follows the hash seed
 keys, values = ({int(layer): source[int(layer)] for layer in layers} for source in (KEYS, VALUES))
 again = encode_object(ENCODED.metadata, GROUP, TOKENS, keys, values)

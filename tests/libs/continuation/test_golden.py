@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
-from segue.continuation import chain, fingerprint, hashing, layout, objects, tenancy
+from segue.continuation import chain, fingerprint, hashing, layout, tenancy
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.continuation.object_format import ObjectMetadata
 from tests.libs.continuation import reference
+from tests.support.objects import encode_object, encode_pages
 
 GOLDEN = json.loads((Path(__file__).parent / "golden.json").read_text())
 INPUTS, IDS = GOLDEN["inputs"], GOLDEN["ids"]
@@ -42,7 +43,7 @@ def library_vectors(inputs: dict) -> dict:
         nbytes = spec["tokens"] * group.tensor_bytes_per_token
         keys = {layer: reference.tensor_bytes(f"k.{layer}", nbytes) for layer in group.layers}
         values = {layer: reference.tensor_bytes(f"v.{layer}", nbytes) for layer in group.layers}
-        item = objects.encode_object(metadata, group, tokens[node.start : node.end], keys, values)
+        item = encode_object(metadata, group, tokens[node.start : node.end], keys, values)
         header = bytes(item.parts[0])[8:].decode()
         encoded[name] = {
             "size": item.size,
@@ -93,7 +94,7 @@ def test_the_library_and_the_reference_give_the_golden_ids_of_opaque_groups(mode
             IDS["fingerprint"], node.parent, node.hash, IDS["owner"], group.name, node.start, node.end
         )
         pages = reference.tensor_bytes(group.name, group.stored_bytes(metadata.tokens))
-        item = objects.encode_pages(metadata, group, tokens[node.start : node.end], pages)
+        item = encode_pages(metadata, group, tokens[node.start : node.end], pages)
         header = bytes(item.parts[0])[8:].decode()
         encoded[group.name] = {"size": item.size, "header": header, "content_id": item.content_id}
     hashes = [root, *(node.hash for node in nodes)]

@@ -25,7 +25,8 @@ from segue.continuation.errors import (
 from segue.continuation.keys import parse_key
 from segue.continuation.layout import LayerGroup
 from segue.continuation.object_format import ObjectMetadata
-from segue.continuation.objects import encode_object, object_key, open_by_key, open_object, view_object
+from segue.continuation.objects import object_key, open_by_key, open_object, view_object
+from tests.support.objects import encode_object
 
 BITS = {"float32": np.uint32, "float16": np.uint16, "bfloat16": np.uint16}
 NATIVE = {"float32": np.float32, "float16": np.float16, "bfloat16": np.uint16}
@@ -86,7 +87,7 @@ def test_round_trip(group, tokens, chunk, seed):
     assert view.token_ids().tolist() == tokens
     for layer in group.layers:
         for name, expected in ((f"k.{layer}", keys[layer]), (f"v.{layer}", values[layer])):
-            assert view._slots[name].dtype == group.dtype
+            assert view.format.slots_by_name[name].dtype == group.dtype
             assert view.array(name).dtype == expected.dtype
             assert view.array(name).shape == expected.shape
             assert view.raw(name).tobytes() == view.array(name).tobytes() == expected.tobytes()
@@ -117,10 +118,8 @@ def test_safetensors_library_can_load_an_object():
     assert loaded["k.10"].tobytes() == keys[10].tobytes()
 
 
-def test_encoding_and_opening_copy_no_tensor(tmp_path):
-    """The parts alias the caller's arrays; a view aliases the mmap, which closes once the view is released."""
-    assert all(any(np.shares_memory(part, array) for array in [*KEYS.values(), *VALUES.values()])
-               for part in map(np.asarray, ENCODED.parts[2:]))  # fmt: skip
+def test_opening_copies_no_tensor(tmp_path):
+    """A view aliases the mmap, which closes once the view is released."""
     path = tmp_path / "chunk"
     path.write_bytes(DATA)
     with path.open("rb") as file:
@@ -129,7 +128,7 @@ def test_encoding_and_opening_copy_no_tensor(tmp_path):
     view = open_sample(mapped)
     array = view.array("k.2")
     assert np.shares_memory(array, base)
-    assert array.ctypes.data == base.ctypes.data + view._slots["k.2"].offset
+    assert array.ctypes.data == base.ctypes.data + view.format.slots_by_name["k.2"].offset
     del base
     view.release()
     with pytest.raises(BufferError):
@@ -297,18 +296,7 @@ def test_invalid_metadata_is_rejected(changes):
 
 
 def test_encoding_rejects_mismatched_inputs():
-    good = KEYS[0]
-    invalid = (good[:-1], good.view(np.uint32), good.view(np.float16), good.astype(">u2"), np.asfortranarray(
-        np.zeros((16, 2), np.uint16)), good.tobytes()[:-1])  # fmt: skip
-    for tensor in invalid:
-        with pytest.raises(IdentityError, match=r"k\.0"):
-            encode_object(ENCODED.metadata, GROUP, TOKENS, {**KEYS, 0: tensor}, VALUES)
-    with pytest.raises(IdentityError, match="layers"):
-        encode_object(ENCODED.metadata, GROUP, TOKENS, {0: good}, VALUES)
     with pytest.raises(IdentityError, match="group"):
         encode_object(ENCODED.metadata, dataclasses.replace(GROUP, window=9), TOKENS, KEYS, VALUES)
     with pytest.raises(IdentityError, match="hash"):
         encode_object(ENCODED.metadata, GROUP, [*TOKENS[:-1], 7], KEYS, VALUES)
-    raw = {layer: array.tobytes() for layer, array in KEYS.items()}
-    signed = {layer: array.view(np.int16) for layer, array in VALUES.items()}
-    assert encode_object(ENCODED.metadata, GROUP, TOKENS, raw, signed).content_id == ENCODED.content_id

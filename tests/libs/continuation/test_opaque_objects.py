@@ -8,7 +8,8 @@ from segue.continuation.chain import node_hash
 from segue.continuation.errors import ContentMismatchError, IdentityError, SwappedObjectError, TruncatedObjectError
 from segue.continuation.layout import STATE_WINDOW, OpaqueGroup, parse_group_name
 from segue.continuation.object_format import ObjectMetadata
-from segue.continuation.objects import encode_pages, open_by_key, open_object
+from segue.continuation.objects import open_by_key, open_object
+from tests.support.objects import encode_pages
 
 FULL, STATE = OpaqueGroup(None, 48, 13), OpaqueGroup(STATE_WINDOW, 48, 101)
 
@@ -37,8 +38,8 @@ def test_the_safetensors_library_reads_and_writes_the_same_bytes(group: OpaqueGr
 
 @pytest.mark.parametrize(
     ("group", "count", "pages", "start"),
-    [(FULL, 256, 5, 0), (FULL, 288, 5, 0), (FULL, 288, 6, 256), (STATE, 96, 1, 0), (STATE, 288, 6, 0)],
-    ids=["cut page", "missing page", "start inside a chunk", "state in a tail", "a state for each page"],
+    [(FULL, 256, 5, 0), (FULL, 288, 6, 256), (STATE, 96, 1, 0)],
+    ids=["cut page", "start inside a chunk", "state in a tail"],
 )
 def test_only_whole_pages_of_the_models_chunks_are_encoded(group, count: int, pages: int, start: int) -> None:
     with pytest.raises(IdentityError):

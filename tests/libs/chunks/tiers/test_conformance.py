@@ -26,10 +26,10 @@ from segue.chunks.tiers.base import ExpectedObject, Source, StorageTier, Transfe
 from segue.chunks.tiers.ssd import SsdTier
 from segue.continuation.errors import ObjectError, TokenMismatchError
 from segue.continuation.keys import ObjectKey
-from segue.continuation.objects import EncodedObject
 from tests.libs.chunks.background import NEVER_S, TIMEOUT_S, wait_until
 from tests.libs.chunks.memory import delivers, read
 from tests.libs.chunks.samples import sample
+from tests.support.objects import EncodedObject
 
 SEEDS = itertools.count(1)
 

@@ -17,9 +17,9 @@ from segue.continuation.hashing import pack_tokens
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import LayerGroup
 from segue.continuation.object_format import ObjectMetadata
-from segue.continuation.objects import encode_object
 from segue.continuation.tenancy import owner
 from segue.contracts.v1 import chunks_pb2, registration_pb2
+from tests.support.objects import encode_object
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

@@ -18,6 +18,7 @@ from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import Tier
 from tests.services.worker.exactness.model_worker import ModelWorker, Turn, run_worker
 from tests.support.fault_proxy import FaultProxy
+from tests.support.objects import encode_object
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -126,7 +127,7 @@ def forge_collision(bucket: Bucket, entry: ChunkEntry) -> ChunkEntry:
         view = objects.view_object(bucket.get(receipt.key))
         zeros = dict.fromkeys(view.group.layers, bytes(length * view.group.tensor_bytes_per_token))
         with patch.object(objects, "node_hash", return_value=entry.chunk.hash):
-            forged = objects.encode_object(view.metadata, view.group, [7] * length, zeros, zeros)
+            forged = encode_object(view.metadata, view.group, [7] * length, zeros, zeros)
         bucket.put(forged.key.text, forged.to_bytes())
         receipts.append(replace(receipt, key=forged.key.text, content_id=forged.content_id, size=forged.size))
     return replace(entry, chunk=replace(entry.chunk, receipts=tuple(receipts)))
