@@ -392,7 +392,7 @@ async def test_overlapped_loads_restore_several_requests(driver: Driver, new_dri
     for tokens in prompts:
         original = await driver.generate(tokens, 8)
         objects |= await driver.checkpoint(original)
-        expected.append((original.tokens, len(tokens) % 16))
+        expected.append((original.tokens, len(tokens) % driver.info.page_size))
 
     other = await new_driver()
     runs = [other.reserve(tokens, 8, chain=stored_chain(other.info.model, tokens)) for tokens in prompts]
@@ -400,7 +400,8 @@ async def test_overlapped_loads_restore_several_requests(driver: Driver, new_dri
     await asyncio.gather(
         *(other.load(run, [chunk], objects) for run, plan in zip(runs, plans, strict=True) for chunk in plan)
     )
-    for run, end in zip(runs, (896, 592), strict=True):
+    for run, tokens in zip(runs, prompts, strict=True):
+        end = len(tokens) - len(tokens) % other.info.page_size
         assert other.engine.finish_load(run.assignment, end) == end
         await other.finish(other.submit(run))
     assert [(run.tokens, run.computed_tokens) for run in runs] == expected

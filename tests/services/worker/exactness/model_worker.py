@@ -237,7 +237,7 @@ async def serve(
         await server.start()
         stack.push_async_callback(server.stop, 0)
         await worker.register(server.target)
-        stack.push_async_callback(registration.deregister)
+        stack.push_async_callback(registration.deregister, TIMEOUT_S)
         background = asyncio.create_task(worker.run())
         stack.push_async_callback(asyncio.wait, [background])
         stack.callback(background.cancel)
