@@ -26,7 +26,7 @@ BENCHMARKS := $(filter-out __init__,$(basename $(notdir $(wildcard benchmarks/*.
 # What each benchmark compares Segue with. `engines` installs llama.cpp itself, from conda-forge.
 PEERS_headline := $(VLLM_CPU) .venv-vllm-router/.installed .venv-vllm-lmcache/.installed
 PEERS_engines := $(VLLM_CPU)
-PEERS_kv_data_path := $(if $(filter --no-lmcache,$(ARGS)),,.venv-lmcache/.installed)
+PEERS_kv_data_path := $(VLLM_CPU) $(if $(filter --no-lmcache,$(ARGS)),,.venv-lmcache/.installed)
 PEERS_vllm_engine := $(VLLM_CPU)
 BENCH_NAMES := $(or $(NAME),headline engines)
 UNKNOWN_BENCHMARKS := $(filter-out $(BENCHMARKS),$(BENCH_NAMES))

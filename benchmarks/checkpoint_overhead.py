@@ -1,7 +1,7 @@
 """Measure how much checkpointing to SSD and a local MinIO slows down decode on one CPU thread.
 
-The prompts' checkpoints are held back until every lane is decoding, so that they overlap the measured steps. Three
-workers take turns: one without storage, one with it, and one whose staging memory holds only a single chunk.
+The prompts' checkpoints are held back until every lane is decoding, so that they overlap the measured steps. Two
+workers take turns: one without storage, and one with it.
 """
 
 from __future__ import annotations
@@ -18,12 +18,11 @@ from unittest.mock import patch
 import numpy as np
 
 from benchmarks.support.report import spread, write_report
-from segue.continuation.chunking import CHUNK_TOKENS
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.models import DEMO_MODEL, default_cache
 from segue_worker.models.source import resolve
-from tests.services.worker.exactness.model_worker import ModelWorker, load_once, run_worker
+from tests.services.worker.exactness.model_worker import ModelWorker, run_worker
 from tests.services.worker.harness import until
 from tests.services.worker.processes import catalog_process
 from tests.support.prompts import PromptGenerator
@@ -52,12 +51,7 @@ async def measure(folder: Path, args: argparse.Namespace) -> dict[str, object]:
         catalog = catalog_process(etcd.endpoint, s3.service_settings).start()
         stack.callback(catalog.stop)
         stores = {"catalog": catalog.wait_ready().target, **s3.service_settings}
-        chunk_bytes = CHUNK_TOKENS * load_once(folder, "cpu", "float32").identity.layout.bytes_per_token
-        modes = {
-            "off": run_worker(folder),
-            "on": run_worker(folder, stores, chunk_dir=scratch / "on"),
-            "saturated": run_worker(folder, stores, chunk_dir=scratch / "full", staging_bytes=chunk_bytes * 5 // 2),
-        }
+        modes = {"off": run_worker(folder), "on": run_worker(folder, stores, chunk_dir=scratch / "on")}
         workers = {mode: await stack.enter_async_context(context) for mode, context in modes.items()}
         text, gaps = PromptGenerator(folder, seed=38), defaultdict(list)
         for _ in range(args.rounds):
@@ -68,10 +62,9 @@ async def measure(folder: Path, args: argparse.Namespace) -> dict[str, object]:
             mode: {
                 "token_gap_p50_ms": spread(np.percentile(gaps[mode], 50, axis=1)),
                 "token_gap_p99_ms": spread(np.percentile(gaps[mode], 99, axis=1)),
-                "deferred_chunks": worker.storage.checkpointer.status().deferred,
             }
-            for mode, worker in workers.items()
-        }
+            for mode in workers
+        } | {"published_chunks": workers["on"].storage.counts.checkpoint.durable["published"]}
 
 
 def main() -> None:

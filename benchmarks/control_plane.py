@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import ctypes
 import json
 import random
 import statistics
@@ -31,6 +30,7 @@ from urllib.parse import urlsplit
 
 import uvloop
 
+from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.report import spread, write_report
 from segue_cli.demo.scenario import demo_text
 from segue_cli.embedded.children import Child, Supervisor
@@ -79,14 +79,8 @@ class Target:
 def _cpu_ms(child: Child) -> float:
     if child.pid is None:
         raise RuntimeError(f"{child.spec.name} has exited; its last output was {list(child.tail)}")
-    return sum(map(_process_cpu_ms, (child.pid, *descendants(child.pid))))  # An ingress tokenizes in child processes.
-
-
-def _process_cpu_ms(pid: int) -> float:
-    clock = ctypes.c_int()  # The times in /proc advance in steps of 10 ms, which is too coarse for a short round.
-    if ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
-        raise RuntimeError(f"process {pid} has exited")
-    return 1_000 * time.clock_gettime(clock.value)
+    # An ingress tokenizes in child processes.
+    return 1_000 * sum(map(cpu_seconds, (child.pid, *descendants(child.pid))))
 
 
 @asynccontextmanager

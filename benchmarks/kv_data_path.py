@@ -1,18 +1,23 @@
-"""Measure a worker's restores and checkpoints with the 32 MiB chunks of an 8B model, each beside a plain baseline.
+"""Measure captures and restores of an 8B model's 32 MiB chunks on both engines, each beside its unavoidable work.
 
-Three workers with default budgets share one native KV cache of random bytes, a catalog and a local MinIO. One has a RAM
-tier, one an SSD tier and one neither. A restore is timed from the offer to the end of the request, with verification on
-and no model to run. All measurements take turns within each round, after one round of warm-up. The run fails if a
-transfer's peak resident memory exceeds its budget.
+This process holds a worker's real storage, with default threads, around one engine at a time:
+
+- `native`: the native engine's KV cache and copies without a model. It has 32 layers of random bfloat16 values.
+- `vllm`: real vLLM in its own process, on a random model whose chunks are as large. It has 16 layers of float32,
+  because most CPUs compute bfloat16 slowly.
+
+The peer is another worker process, which serves from its RAM. The catalog, etcd and MinIO run locally. A capture is
+timed from the checkpointer's `enqueue` until every chunk is hashed and in RAM. A restore is timed from the engine's
+`reserve` to its `finish_load`. Each row runs alone, so nothing is written behind it. It takes turns with its baseline,
+after one round of warm-up.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import io
+import itertools
 import json
-import math
 import os
 import re
 import shutil
@@ -21,308 +26,442 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, contextmanager
-from itertools import product
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+from unittest.mock import Mock, patch
 
 import numpy as np
 import torch
-import urllib3
-from blake3 import blake3
-from minio import Minio
 
+from benchmarks.support.cpu import cpu_seconds
+from benchmarks.support.kv_baselines import Baselines
 from benchmarks.support.modelless_engine import ModellessEngine
-from benchmarks.support.report import spread, write_report
-from segue.chunks.tiers.object_store import MAX_RANGES
-from segue.chunks.tiers.ssd_files import drop_page_cache
+from benchmarks.support.report import progress, save_report, spread
+from segue.chunks.tiers.ram import BorrowedObject
 from segue.continuation.chunking import CHUNK_TOKENS
-from segue.continuation.keys import ObjectKey, parse_key
 from segue.continuation.layout import LayerSpec, Layout
-from segue.controller.protocol import Tier
+from segue.controller.catalog_facts import Chunk, ChunkEntry, Receipt, Replica
+from segue.controller.protocol import AssignmentId, GenerationRequest, Tier
+from segue.service import machine
+from segue.service.channel import open_channel
+from segue.service.event_loop import EventLoop
+from segue.service.transport import Transport
+from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
+from segue_cli.embedded.ports import free_ports
+from segue_cli.embedded.services import ServiceAddress, service_spec
+from segue_worker.engines.base import CheckpointRange, Engine, EngineEvent, JobEnded, RangeCompleted
 from segue_worker.engines.native.attention.kv_cache import KVCache
-from segue_worker.engines.native.malloc import limit_arenas
-from segue_worker.kv_transfer.settings import CACHE_THREADS
-from segue_worker.kv_transfer.storage import storage_settings
+from segue_worker.engines.vllm.engine import VllmEngine
+from segue_worker.engines.vllm.factory import load_vllm_engine
+from segue_worker.engines.vllm.host.links import COPY_THREADS
+from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestorePlan
+from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
+from segue_worker.kv_transfer.settings import StorageSettings, storage_settings
+from segue_worker.kv_transfer.storage import Storage, open_storage
 from segue_worker.settings import WorkerSettings
-from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, TIMEOUT_S, ModelWorker, Turn, serve
-from tests.services.worker.processes import catalog_process
+from tests.support.engines import vllm_settings
 from tests.support.paths import REPO_ROOT
-from tests.support.servers import BackgroundSupervisor
+from tests.support.processes import descendants
+from tests.support.random_models import write_random_model
 
 LAYOUT = Layout.from_layers([LayerSpec(index, None, 8, 128, "bfloat16") for index in range(32)])
+VLLM_MODEL = {"num_hidden_layers": 16, "num_attention_heads": 8, "num_key_value_heads": 8, "head_dim": 128}
 CHUNK_BYTES = CHUNK_TOKENS * LAYOUT.bytes_per_token
 LMCACHE = REPO_ROOT / ".venv-lmcache/bin/lmcache"
-MIB = 1 << 20
-PART_BYTES = 16 * MIB
-# The budgets cover chunks, but not thread stacks, sockets and Python objects.
-UNBUDGETED_BYTES = CHUNK_BYTES // 2
+PEER = "peer"
+TIMEOUT_S = 600.0
 
-ROWS = (
-    ("ram_to_pages", "plain_copy"),
-    ("cold_ssd_to_pages", "cold_plain_read_and_hash"),
-    ("cached_ssd_to_pages", "cached_plain_read_and_hash"),
-    ("s3_to_pages", "bare_get"),
-    ("s3_tier_get", "bare_get"),
-    ("pages_to_s3", "bare_put"),
-    ("pages_to_ram", "plain_copy_and_hash"),
-    ("ssd_store", "plain_write_and_sync"),
-    ("ssd_store", "lmcache_store"),
-    ("cached_ssd_to_pages", "lmcache_load"),
-    ("verified_ssd_to_pages", "lmcache_load"),
-)
+HOST_COPIES = {
+    "capture": ("pages to RAM tier",),
+    "ssd_store": (),
+    "s3_store": ("RAM tier to socket",),
+    "ram_restore": ("RAM tier to pages",),
+    "ssd_restore": ("RAM tier to pages",),
+    "peer_restore": (
+        "peer's RAM tier to message",
+        "message to gRPC",
+        "gRPC to socket",
+        "socket to gRPC",
+        "gRPC to Python, in pieces",
+        "pieces to message",
+        "message to RAM tier",
+        "RAM tier to pages",
+    ),
+    "s3_restore": ("socket to RAM tier", "RAM tier to pages"),
+}
+"""The copies that a CPU makes of each byte on either engine, counted by reading the code. They include the kernel's,
+but not MinIO's. The disk uses DMA, and on a GPU so do the copies from and to pages."""
+
+LMCACHE_ADAPTERS = {"lmcache": {}, "lmcache_direct": {"use_odirect": True}}
 
 
-class Samples:
-    """For each measurement and round: the time taken, this process's CPU time, and its growth in resident memory."""
+class Sample(NamedTuple):
+    """One transfer of all chunks. `cpu_seconds` is by role, and `growth_bytes` is this process's peak of new memory."""
 
-    def __init__(self) -> None:
-        self.seconds: dict[str, list[float]] = defaultdict(list)
-        self.cpu_seconds: dict[str, list[float]] = defaultdict(list)
-        self.peak_bytes: dict[str, list[int]] = defaultdict(list)
+    seconds: float
+    cpu_seconds: dict[str, float]
+    growth_bytes: int
+
+
+class Meter:
+    """Records samples by name. `pids` has the processes of each role whose CPU time counts."""
+
+    def __init__(self, pids: dict[str, list[int]]) -> None:
+        self.pids = pids
+        self.samples: dict[str, list[Sample]] = defaultdict(list)
 
     @contextmanager
     def timed(self, name: str) -> Iterator[None]:
         Path("/proc/self/clear_refs").write_text("5")  # This resets the peak to the current size.
-        resident, cpu_started, started = peak_resident_bytes(), time.process_time(), time.perf_counter()
+        resident, before, started = peak_resident_bytes(), self._cpu_seconds(), time.perf_counter()
         yield
-        self.seconds[name].append(time.perf_counter() - started)
-        self.cpu_seconds[name].append(time.process_time() - cpu_started)
-        self.peak_bytes[name].append(peak_resident_bytes() - resident)
+        seconds = time.perf_counter() - started
+        used = {role: total - before[role] for role, total in self._cpu_seconds().items()}
+        self.samples[name].append(Sample(seconds, used, peak_resident_bytes() - resident))
 
-    async def run(self, name: str, threads: int, work: Callable[[Any], object], items: Iterable[object]) -> None:
-        """Time `work` on all items. The event loop stays free, because the workers' heartbeats run on it."""
-        with ThreadPoolExecutor(threads) as executor, self.timed(name):
-            await asyncio.gather(*(asyncio.wrap_future(executor.submit(work, item)) for item in items))
+    async def baseline(self, row: str, work: Callable[[], None]) -> None:
+        with self.timed(f"{row} baseline"):
+            await asyncio.to_thread(work)
+
+    def _cpu_seconds(self) -> dict[str, float]:
+        return {role: sum(map(cpu_seconds, pids)) for role, pids in self.pids.items()}
 
 
 def peak_resident_bytes() -> int:
     return int(re.findall(r"VmHWM:\s*(\d+) kB", Path("/proc/self/status").read_text())[0]) << 10
 
 
-def read_and_hash(path: Path) -> None:
-    hasher, buffer = blake3(), memoryview(bytearray(MIB))
-    with path.open("rb", buffering=0) as file:
-        while count := file.readinto(buffer):
-            hasher.update(buffer[:count])
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.002)
 
 
+class SilentCatalog:
+    """Never answers, so that a checkpoint goes no further than its capture."""
+
+    async def stored_groups(self, ranges: object) -> None:
+        await asyncio.Event().wait()
+
+
+@dataclass
 class Rig:
-    """The workers, named after the tier that they restore from, and the data of the baselines."""
+    """One engine with its storage, and one prompt of `chunks` chunks. Call the methods in the order shown."""
 
-    def __init__(self, workers: dict[Tier, ModelWorker], minio: MinioServer, scratch: Path, chunks: int) -> None:
-        self.samples = Samples()
-        self.workers = workers
-        self.settings = workers[Tier.OBJECT].settings
-        self.scratch = scratch
-        self.chunks = range(chunks)
-        self.prompt = [1] * (chunks * CHUNK_TOKENS + 1)
-        self.bodies = [np.random.default_rng(index).bytes(CHUNK_BYTES) for index in self.chunks]
-        self.copies = np.ones((chunks, CHUNK_BYTES), np.uint8)
-        self.bucket = minio.bucket
-        http = urllib3.PoolManager(maxsize=MAX_RANGES * self.settings.fetch_concurrency)
-        self.client = Minio(
-            minio.endpoint, minio.access_key, minio.secret_key, secure=False, region="us-east-1", http_client=http
-        )
+    engine: Engine
+    storage: Storage
+    settings: StorageSettings
+    baselines: Baselines
+    meter: Meter
+    chunks: int
 
-    async def run_round(self, lmcache: Path | None) -> None:
-        """Checkpoint the prompt for a new tenant, restore it from each tier, and delete it."""
-        turn = await self.measure_s3_writes()
-        await self.measure_ram(turn)
-        await self.measure_s3_reads(turn)
-        await self.measure_ssd(turn)
-        if lmcache:
-            await asyncio.to_thread(self.measure_lmcache, lmcache)
-        for worker in self.workers.values():
-            for tier in worker.storage.tiers.local.tiers:
-                for key in tier.objects():
-                    tier.remove(key, timeout_s=TIMEOUT_S)
-        for stored in self.client.list_objects(self.bucket, recursive=True):
-            self.client.remove_object(self.bucket, stored.object_name)
+    async def prefill(self) -> None:
+        events: list[EngineEvent] = []
+        prompt = tuple(np.random.default_rng(0).integers(20, 500, self.chunks * CHUNK_TOKENS + 1).tolist())
+        self._request = GenerationRequest("bench", "", prompt, len(prompt), 1, tenant_salt=os.urandom(32).hex())
+        self._assignments = (AssignmentId("bench", attempt) for attempt in itertools.count(1))
+        assignment = next(self._assignments)
+        self.engine.start(events.extend)
+        self.engine.reserve(assignment, self._request)
+        self.engine.submit(assignment)
+        await until(lambda: events and isinstance(events[-1], JobEnded))
+        self.engine.release(assignment)
+        self._ranges: list[CheckpointRange] = [event.range for event in events if isinstance(event, RangeCompleted)]
+        assert len(self._ranges) == self.chunks, events[-1]
 
-    async def checkpoint(self, name: str, tier: Tier, **fields: object) -> Turn:
-        worker = self.workers[tier]
-        with self.samples.timed(name):
-            turn = await worker.submit(self.prompt, 1, **fields)
-            assert await worker.storage.checkpointer.drain(TIMEOUT_S) == 0
-        return turn
+    async def capture(self) -> None:
+        """Capture the prompt with a new checkpointer. Its ranges stay unsettled, so that they can be captured again."""
+        tiers, layout = self.storage.tiers, self.engine.describe().layout
+        self._empty_ram()
+        with patch.object(tiers.local, "ssd", None), patch.object(self.engine, "settle_checkpoint"):
+            counts = self.storage.counts.checkpoint
+            checkpointer = ChunkCheckpointer(
+                self.engine, layout, tiers, Mock(), SilentCatalog(), self.settings.checkpoint, counts
+            )
+            with self.meter.timed("capture"):
+                for token_range in self._ranges:
+                    checkpointer.enqueue(token_range)
+                await until(lambda: not checkpointer.is_capturing)
+            await checkpointer.aclose()
+        assert len(tiers.local.ram.objects()) == self.chunks
+        await self.meter.baseline("capture", self.baselines.copy_and_hash)
 
-    async def restore(self, name: str, tier: Tier, stored: Turn) -> None:
-        worker = self.workers[tier]
-        chain, counts = await worker.lookup(stored), worker.storage.counts.restore
-        bytes_before = counts.bytes[tier.name.lower()]
-        with self.samples.timed(name):
-            await worker.submit(self.prompt, 1, chain, tenant_salt=stored.request.tenant_salt)
-        restored = counts.bytes[tier.name.lower()] - bytes_before
-        assert restored // CHUNK_BYTES == len(self.chunks), f"{name} read {restored} bytes from its tier"
-        await worker.evict_all()
+    @contextmanager
+    def objects(self) -> Iterator[list[BorrowedObject]]:
+        """Borrow the prompt's objects from RAM, in order."""
+        ram = self.storage.tiers.local.ram
+        objects = sorted(filter(None, map(ram.borrow, ram.objects())), key=lambda cached: cached.view.metadata.start)
+        yield objects
+        for cached in objects:
+            cached.release()
 
-    async def measure_s3_writes(self) -> Turn:
-        def put(index: int) -> None:
-            body = io.BytesIO(self.bodies[index])
-            self.client.put_object(self.bucket, f"bare/{index}", body, CHUNK_BYTES, part_size=PART_BYTES)
+    async def store_on_ssd(self) -> None:
+        local = self.storage.tiers.local
+        assert local.ssd is not None
+        for key in local.ssd.objects():
+            local.ssd.remove(key, timeout_s=TIMEOUT_S)
+        with self.objects() as objects, self.meter.timed("ssd_store"):
+            for cached in objects:
+                local.write_behind(cached)
+            await until(lambda: not local.pending_writes)
+        assert len(local.ssd.objects()) == self.chunks
+        self.baselines.delete_files()
+        await self.meter.baseline("ssd_store", self.baselines.write_files)
 
-        turn = await self.checkpoint("pages_to_s3", Tier.OBJECT)
-        await self.workers[Tier.OBJECT].evict_all()
-        await self.samples.run("bare_put", self.settings.upload_concurrency, put, self.chunks)
-        return turn
+    async def store_in_s3(self) -> None:
+        store = self.storage.tiers.store
 
-    async def measure_s3_reads(self, turn: Turn) -> None:
-        def get(request: tuple[int, int]) -> None:
-            index, offset = request
-            with self.client.get_object(self.bucket, f"bare/{index}", offset, range_bytes) as response:
-                response.read()
+        def upload(cached: BorrowedObject) -> Receipt:
+            key, stored = cached.key, store.put(cached.key, [cached.view.data], timeout_s=TIMEOUT_S)
+            assert stored.created
+            return Receipt(key.group, store.bucket, key.text, stored.etag, cached.size, key.content_id)
 
-        def tier_get(key: ObjectKey) -> None:
-            worker.storage.tiers.store.get(key, sizes[key], timeout_s=TIMEOUT_S).release()
+        with self.objects() as objects, ThreadPoolExecutor(self.settings.checkpoint.upload_concurrency) as executor:
+            for cached in objects:
+                await asyncio.to_thread(store.remove, cached.key, timeout_s=TIMEOUT_S)
+            with self.meter.timed("s3_store"):
+                uploads = (asyncio.wrap_future(executor.submit(upload, cached)) for cached in objects)
+                self._receipts = await asyncio.gather(*uploads)
+        await self.meter.baseline("s3_store", self.baselines.upload)
 
-        worker, threads = self.workers[Tier.OBJECT], self.settings.fetch_concurrency
-        sizes = {parse_key(item.key): item.size for entry in await worker.lookup(turn) for item in entry.chunk.receipts}
-        await self.restore("s3_to_pages", Tier.OBJECT, turn)
-        # The bare client makes the same requests, with as many in flight, and discards the bytes.
-        range_bytes = math.ceil(CHUNK_BYTES / MAX_RANGES)
-        ranges = product(self.chunks, range(0, CHUNK_BYTES, range_bytes))
-        await self.samples.run("bare_get", MAX_RANGES * threads, get, ranges)
-        await self.samples.run("s3_tier_get", threads, tier_get, sizes)
+    async def restore_from_each_tier(self) -> None:
+        local, baselines = self.storage.tiers.local, self.baselines
+        await self._restore("ssd_restore", Tier.SSD, baselines.restore_from_files)
+        with patch.object(local, "ssd", None):
+            sizes = [receipt.size for receipt in self._receipts]
+            await self._restore("peer_restore", Tier.PEER, partial(baselines.restore_from_peer, sizes))
+            await self._restore("s3_restore", Tier.OBJECT, baselines.restore_from_s3)
+            await self._restore("ram_restore", Tier.RAM, baselines.copy)
 
-    async def measure_ram(self, turn: Turn) -> None:
-        def copy(index: int) -> None:
-            self.copies[index] = np.frombuffer(self.bodies[index], np.uint8)
+    async def _restore(self, row: str, tier: Tier, baseline: Callable[[], None]) -> None:
+        chain = [
+            ChunkEntry(
+                Chunk(part.hash, part.parent, part.start, part.end, receipts=(receipt,) * (tier is Tier.OBJECT)),
+                (Replica(PEER, receipt.group),) * (tier is Tier.PEER),
+            )
+            for part, receipt in zip(self._ranges, self._receipts, strict=True)
+        ]
+        engine, last, assignment = self.engine, self._ranges[-1], next(self._assignments)
+        engine.purge(last.owner)  # This empties the device.
+        if tier is not Tier.RAM:
+            self._empty_ram()
+        loaded: list[LoadedChunk] = []
+        with patch.object(self.storage.checkpointer, "enqueue_restored"), self.meter.timed(row):
+            wanted = engine.reserve(assignment, self._request, chain=chain).chunks_to_restore
+            plan = RestorePlan(assignment, last.fingerprint, last.owner, last.end, engine.plan_load(assignment, wanted))
+            outcome = await self.storage.restorer.restore(plan, loaded.append, asyncio.Event())
+            usable = engine.finish_load(assignment, outcome.boundary)
+        engine.release(assignment)
+        assert (outcome.end, usable) == (RestoreEnd.DONE, last.end), outcome
+        assert [chunk.tier for chunk in loaded] == [tier] * self.chunks, loaded
+        await self.meter.baseline(row, baseline)
 
-        def copy_and_hash(index: int) -> None:
-            copy(index)
-            blake3(self.copies[index].data)
+    def _empty_ram(self) -> None:
+        ram = self.storage.tiers.local.ram
+        for key in ram.objects():
+            ram.remove(key)
 
-        # The chunks are already in S3, so this checkpoint only fills the RAM tier.
-        await self.checkpoint("pages_to_ram", Tier.RAM, tenant_salt=turn.request.tenant_salt)
-        await self.workers[Tier.RAM].evict_all()
-        await self.samples.run("plain_copy_and_hash", 1, copy_and_hash, self.chunks)
-        await self.restore("ram_to_pages", Tier.RAM, turn)
-        await self.samples.run("plain_copy", 1, copy, self.chunks)
 
-    async def measure_ssd(self, turn: Turn) -> None:
-        def write_and_sync(index: int) -> None:
-            with plain_files[index].open("wb") as file:
-                file.write(self.bodies[index])
-                os.fsync(file.fileno())
-
-        ram, cache = self.workers[Tier.RAM].storage.tiers.local.ram, self.workers[Tier.SSD].storage.tiers.local
-        plain_files = [self.scratch / f"plain-{index}" for index in self.chunks]
-        await self.samples.run("ssd_store", CACHE_THREADS, lambda key: cache.store(key, ram.peek(key)), ram.objects())
-        await self.samples.run("plain_write_and_sync", CACHE_THREADS, write_and_sync, self.chunks)
-        chunk_files = list(self.workers[Tier.SSD].settings.chunk_dir.rglob("*.safetensors"))
-        for path in (*chunk_files, *plain_files):
-            drop_page_cache(path)
-        for state in ("cold", "cached"):
-            for path in chunk_files:
-                path.touch()  # The tier hashes a file again only if it has changed.
-            await self.restore(f"{state}_ssd_to_pages", Tier.SSD, turn)
-            threads = self.settings.fetch_concurrency
-            await self.samples.run(f"{state}_plain_read_and_hash", threads, read_and_hash, plain_files)
-        await self.restore("verified_ssd_to_pages", Tier.SSD, turn)
-        for path in plain_files:
-            path.unlink()
-
-    def measure_lmcache(self, program: Path) -> None:
-        """Store and load as many bytes with LMCache's native file adapter, after its own round of warm-up."""
-        folder, report = self.scratch / "lmcache", self.scratch / "lmcache.json"
-        adapter = json.dumps({"type": "fs_native", "base_path": str(folder)})
-        command = [program, "bench", "l2", "--l2-adapter", adapter, "--format=json", f"--output={report}"]
-        command += [f"--num-keys={len(self.chunks)}", f"--data-size-kb={CHUNK_BYTES >> 10}"]
+def measure_lmcache(meter: Meter, chunks: int, scratch: Path) -> None:
+    """Store and load as many bytes with LMCache's native file adapter, after its own round of warm-up."""
+    folder, report = scratch / "lmcache", scratch / "lmcache.json"
+    for name, options in LMCACHE_ADAPTERS.items():
+        adapter = json.dumps({"type": "fs_native", "base_path": str(folder), **options})
+        command = [str(LMCACHE), "bench", "l2", "--l2-adapter", adapter, "--format=json", f"--output={report}"]
+        command += [f"--num-keys={chunks}", f"--data-size-kb={CHUNK_BYTES >> 10}", "--l1-align-bytes=4096"]
         finished = subprocess.run(command, capture_output=True, text=True, env=os.environ | {"DO_NOT_TRACK": "1"})
         if finished.returncode:
-            sys.exit(f"{program} failed; pass --no-lmcache to run without it:\n{finished.stderr}")
+            raise RuntimeError(f"{LMCACHE} failed; pass --no-lmcache to run without it:\n{finished.stderr}")
         sections = {section.get("operation"): section for section in json.loads(report.read_text())["metrics"].values()}
-        for operation in ("Store", "Load"):
-            assert sections[operation]["total_success"] == len(self.chunks), sections[operation]
-            self.samples.seconds[f"lmcache_{operation.lower()}"].append(sections[operation]["duration_avg_ms"] / 1e3)
+        for operation, row in (("Store", "ssd_store"), ("Load", "ssd_restore")):
+            assert sections[operation]["total_success"] == chunks, sections[operation]
+            meter.samples[f"{row} {name}"].append(Sample(sections[operation]["duration_avg_ms"] / 1e3, {}, 0))
         shutil.rmtree(folder)
 
 
-def summarize(samples: Samples, chunks: int, rounds: int) -> dict[str, object]:
-    seconds = {name: np.array(values[-rounds:]) for name, values in samples.seconds.items()}
-    return {
-        "mb_per_s": {name: spread(chunks * CHUNK_BYTES / 1e6 / values) for name, values in seconds.items()},
-        "ratio_within_a_round": {
-            f"{name} / {baseline}": spread(seconds[baseline] / seconds[name])
-            for name, baseline in ROWS
-            if baseline in seconds
-        },
-        "cpu_ms_per_chunk": {
-            name: spread(value * 1e3 / chunks for value in values[-rounds:])
-            for name, values in samples.cpu_seconds.items()
-        },
-    }
-
-
-def memory_use(samples: Samples, settings: WorkerSettings) -> dict[str, dict[str, float]]:
-    """Return the highest peak of any round beside its budget, for the transfers that fill no cache."""
-    limits = storage_settings(settings, LAYOUT)
-    budgets = {name: limits.restore.fetch_bytes for name in samples.peak_bytes if name.endswith("_to_pages")}
-    budgets["pages_to_s3"] = limits.checkpoint.staging_bytes
-    return {
-        name: {"peak": round(max(samples.peak_bytes[name]) / MIB), "budget": round(budget / MIB)}
-        for name, budget in budgets.items()
-    }
-
-
-def random_kv_cache(tokens: int, page_size: int) -> KVCache:
+async def native_engine(tokens: int, scratch: Path) -> Engine:
+    page_size = WorkerSettings.model_fields["page_size"].default
     kv = KVCache(LAYOUT, {LAYOUT.groups[0].name: tokens // page_size}, page_size, torch.device("cpu"))
     for seed, tensor in enumerate((*kv.keys.values(), *kv.values.values())):
         words = tensor.view(torch.int64).numpy()
         words[:] = np.random.PCG64(seed).random_raw(words.shape)
-    return kv
+    return ModellessEngine(kv)
 
 
-async def measure(args: argparse.Namespace) -> dict[str, Any]:
+async def vllm_engine(tokens: int, scratch: Path) -> Engine:
+    folder = write_random_model(scratch / "model", hidden_size=64, max_position_embeddings=tokens, **VLLM_MODEL)
+    sizes = {"kv_cache_bytes": (tokens + CHUNK_TOKENS) * LAYOUT.bytes_per_token, "lanes": 1}
+    return await load_vllm_engine(WorkerSettings(**vllm_settings() | sizes, model=str(folder)))
+
+
+ENGINES = {"native": native_engine, "vllm": vllm_engine}
+
+
+@dataclass(frozen=True)
+class Services:
+    """The local processes that both engines use. `settings` connect a worker to them."""
+
+    supervisor: Supervisor
+    minio: MinioServer
+    minio_pid: int
+    settings: dict[str, str]
+
+
+async def open_rig(name: str, chunks: int, scratch: Path, services: Services, stack: AsyncExitStack) -> Rig:
+    engine = await ENGINES[name]((chunks + 1) * CHUNK_TOKENS, scratch)
+    stack.push_async_callback(engine.aclose)
+    info = engine.describe()
+    assert info.layout.groups[0].stored_bytes(CHUNK_TOKENS) == CHUNK_BYTES, info.layout
+    # Half of the RAM tier may wait for the SSD. A row has one source, so there is nothing to hedge with.
+    tiers = {"ram_bytes": 2 * (chunks + 1) * CHUNK_BYTES, "chunk_dir": scratch / "ssd", "chunk_dir_free": 0}
+    settings = storage_settings(WorkerSettings(**services.settings | tiers), info.layout)
+    storage = await open_storage(
+        settings,
+        engine=engine,
+        fingerprint=info.model.fingerprint,
+        layout=info.layout,
+        catalog=await stack.enter_async_context(open_channel(services.settings["catalog"], Transport())),
+        prefill=tuple,  # Without prefill costs, a restore is never abandoned for being slow.
+        open_peer=partial(open_channel, transport=Transport()),
+    )
+    stack.push_async_callback(storage.aclose)
+    pids, copy_threads = {"worker": [os.getpid()], "minio": [services.minio_pid]}, machine.usable_cores()
+    if isinstance(engine, VllmEngine):
+        pids["vllm"], copy_threads = [engine.process.pid, *descendants(engine.process.pid)], COPY_THREADS
+    (files := scratch / "bare").mkdir()
+    copy_threads = min(copy_threads, settings.restore.concurrent_loads)
+    baselines = Baselines(chunks, CHUNK_BYTES, settings, copy_threads, files, services.minio)
+    return Rig(engine, storage, settings, baselines, Meter(pids), chunks)
+
+
+async def start_peer(rig: Rig, folder: Path, services: Services, stack: AsyncExitStack) -> None:
+    """Start a worker process that has the rig's objects in its RAM."""
+    await asyncio.to_thread(folder.mkdir)
+    with rig.objects() as objects:
+        for index, cached in enumerate(objects):
+            (folder / str(index)).write_bytes(cached.view.data)
+    (rig.baselines.peer_port,) = free_ports(1)
+    settings = {"model": "tiny", "kv_cache_bytes": "4MiB", "worker_id": PEER, "shutdown_grace_s": "1"}
+    settings |= {"ram_bytes": str(rig.settings.ram_bytes), "cache_dir": str(folder.with_name("models"))}
+    spec = service_spec("worker", ServiceAddress.allocate(), services.settings | settings, restart=False)
+    argv = (sys.executable, "-m", "benchmarks.support.kv_peer", str(folder), str(rig.baselines.peer_port))
+    peer = await services.supervisor.start(replace(spec, argv=argv, cwd=REPO_ROOT))
+    stack.push_async_callback(services.supervisor.stop, peer)
+    await asyncio.to_thread(shutil.rmtree, folder)
+    await until(lambda: rig.storage.tiers.peers.find(PEER))
+    rig.meter.pids["peer"] = [peer.pid]
+
+
+async def measure_engine(name: str, args: argparse.Namespace, scratch: Path, services: Services) -> dict[str, Any]:
+    async def repeat(step: Callable[[], Awaitable[None]], times: int = args.rounds + 1) -> None:
+        progress(f"{name}: {step.__name__.replace('_', ' ')}")
+        for _ in range(times):
+            await step()
+
+    async def restore_beside_lmcache() -> None:
+        await rig.restore_from_each_tier()
+        await rig.store_on_ssd()
+        await asyncio.to_thread(measure_lmcache, rig.meter, args.chunks, scratch)
+
     async with AsyncExitStack() as stack:
-        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="segue-kv-")))
-        supervisor = stack.enter_context(BackgroundSupervisor())
-        etcd, minio = EtcdServer.in_dir(scratch / "etcd"), MinioServer.in_dir(scratch / "s3")
-        for server in (etcd, minio):
-            supervisor.start(server.spec())
-        catalog = catalog_process(etcd.endpoint, minio.service_settings).start()
-        stack.callback(catalog.stop)
-        common = DEFAULT_SETTINGS | minio.service_settings | {"catalog": catalog.wait_ready().target}
-        kv = random_kv_cache((args.chunks + 1) * CHUNK_TOKENS, WorkerSettings(**common).page_size)
-        tiers = {Tier.RAM: {"ram_bytes": kv.bytes}, Tier.SSD: {"chunk_dir": scratch / "ssd"}, Tier.OBJECT: {}}
-        workers = {
-            tier: await stack.enter_async_context(
-                serve(
-                    ModelWorker,
-                    WorkerSettings(**common | options),
-                    ModellessEngine(kv),
-                    stores=True,
-                    measure_costs=True,
-                )
-            )
-            for tier, options in tiers.items()
+        progress(f"{name}: start")
+        rig = await open_rig(name, args.chunks, scratch, services, stack)
+        await repeat(rig.prefill, 1)
+        await repeat(rig.capture)
+        # The engine has no part in a store, so only the first one measures them.
+        is_first = name == args.engines[0]
+        for store in (rig.store_on_ssd, rig.store_in_s3):
+            await repeat(store, args.rounds + 1 if is_first else 1)
+        await start_peer(rig, scratch / "peer", services, stack)
+        if is_first and args.lmcache:
+            await repeat(rig.restore_from_each_tier, 1)
+            await repeat(restore_beside_lmcache, args.rounds)
+        else:
+            await repeat(rig.restore_from_each_tier)
+    samples = {row: values[-args.rounds :] for row, values in rig.meter.samples.items() if len(values) >= args.rounds}
+    return {row: summarize(row, samples, args.chunks * CHUNK_BYTES / 1e9) for row in HOST_COPIES if row in samples}
+
+
+def summarize(row: str, samples: dict[str, list[Sample]], gigabytes: float) -> dict[str, Any]:
+    """Describe a row and each of its rivals. A ratio is Segue's speed over the rival's, within one round."""
+
+    def describe(values: Sequence[Sample]) -> dict[str, Any]:
+        return {
+            "gb_per_s": spread(gigabytes / value.seconds for value in values),
+            "cpu_s_per_gb": {
+                role: spread(value.cpu_seconds.get(role, 0.0) / gigabytes for value in values)
+                for role in values[-1].cpu_seconds
+            },
         }
-        rig = Rig(workers, minio, scratch, args.chunks)
-        for number in range(args.rounds + 1):
-            print(f"round {number} of {args.rounds}" if number else "warm-up", file=sys.stderr)
-            await rig.run_round(LMCACHE if number and args.lmcache else None)
-        return summarize(rig.samples, args.chunks, args.rounds) | {"memory_mib": memory_use(rig.samples, rig.settings)}
+
+    own = samples[row]
+    summary = describe(own) | {"host_copies": HOST_COPIES[row]}
+    summary["memory_growth_mib"] = max(value.growth_bytes for value in own) >> 20
+    for rival in ("baseline", *LMCACHE_ADAPTERS):
+        if values := samples.get(f"{row} {rival}"):
+            ratios = (theirs.seconds / ours.seconds for ours, theirs in zip(own, values, strict=True))
+            summary[rival] = describe(values) | {"ratio": spread(ratios)}
+    return summary
+
+
+def table(results: dict[str, dict[str, Any]]) -> Iterator[str]:
+    """Yield the medians and ranges as a Markdown table, with LMCache's rows last."""
+
+    def ranged(values: dict[str, float]) -> str:
+        return "{median:.2f} ({min:.2f}\N{EN DASH}{max:.2f})".format(**values)
+
+    def cpu(summary: dict[str, Any]) -> str:
+        medians = {role: values["median"] for role, values in summary["cpu_s_per_gb"].items()}
+        text = f"{medians['worker'] + medians.get('vllm', 0.0):.2f}"
+        return text + "".join(f" + {medians[role]:.2f}" for role in ("peer", "minio") if medians.get(role, 0.0) > 0.05)
+
+    yield "| Transfer | Engine | GB/s | Baseline, GB/s | Ratio | CPU s/GB | Baseline, CPU s/GB | Host copies |"
+    yield "|---" * 8 + "|"
+    rows = [(row, engine, of[row]) for row in HOST_COPIES for engine, of in results.items() if row in of]
+    for row, engine, own in rows:
+        bare = own["baseline"]
+        speeds = map(ranged, (own["gb_per_s"], bare["gb_per_s"], bare["ratio"]))
+        yield f"| `{row}` | {engine} | {' | '.join(speeds)} | {cpu(own)} | {cpu(bare)} | {len(own['host_copies'])} |"
+    for (row, engine, own), rival in itertools.product(rows, LMCACHE_ADAPTERS):
+        if rival in own:
+            speeds = map(ranged, (own["gb_per_s"], own[rival]["gb_per_s"], own[rival]["ratio"]))
+            yield f"| `{row}` against `{rival}` | {engine} | {' | '.join(speeds)} | | | |"
+
+
+async def measure(args: argparse.Namespace, scratch: Path) -> dict[str, dict[str, Any]]:
+    etcd, minio = EtcdServer.in_dir(scratch / "etcd"), MinioServer.in_dir(scratch / "s3")
+    catalog, results = ServiceAddress.allocate(), {}
+    async with Supervisor() as supervisor:
+        _, minio_process = await asyncio.gather(*(supervisor.start(server.spec()) for server in (etcd, minio)))
+        stores = {"etcd_endpoint": etcd.endpoint, **minio.service_settings}
+        await supervisor.start(service_spec("catalog", catalog, stores))
+        services = Services(supervisor, minio, minio_process.pid, {"catalog": catalog.target, **minio.service_settings})
+        for name in args.engines:
+            with tempfile.TemporaryDirectory(dir=scratch) as folder:
+                results[name] = await measure_engine(name, args, Path(folder), services)
+    return results
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--chunks", type=int, default=12, help="chunks per transfer; more than 8 exceed the budgets")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--engines", nargs="+", choices=ENGINES, default=list(ENGINES))
+    parser.add_argument("--chunks", type=int, default=16, help="chunks per transfer")
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--lmcache", action=argparse.BooleanOptionalAction, default=True, help="also run LMCache")
     args = parser.parse_args()
     if args.lmcache and not LMCACHE.exists():
         parser.error(f"{LMCACHE} is missing: run make bench NAME=kv_data_path, or pass --no-lmcache")
-    limit_arenas()
-    results = asyncio.run(measure(args))
-    write_report("kv_data_path", vars(args) | results)
-    for name, memory in results["memory_mib"].items():
-        if memory["peak"] > memory["budget"] + UNBUDGETED_BYTES / MIB:
-            sys.exit(f"{name} used {memory['peak']} MiB, but its budget is {memory['budget']} MiB")
+    with tempfile.TemporaryDirectory(prefix="segue-kv-") as scratch, asyncio.Runner(loop_factory=EventLoop) as runner:
+        results = runner.run(measure(args, Path(scratch)))
+    save_report("kv_data_path", {"settings": vars(args), **results})
+    print("\n".join(table(results)))
 
 
 if __name__ == "__main__":
