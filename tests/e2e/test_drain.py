@@ -26,7 +26,6 @@ from tests.support.streams import RecordedStream, record_stream
 GRACE_S = 25
 CHUNK_TOKENS = 256
 PREFIX_CHUNKS = 3
-UPLOAD_CONCURRENCY = 2
 OUTPUT_TOKENS = 400  # The spot worker needs more than the grace period for them.
 
 
@@ -55,7 +54,6 @@ async def test_a_short_notice_loses_no_stream_and_no_reused_prefix(
             "s3_endpoint": f"http://{store.address}",
             "shutdown_grace_s": str(GRACE_S),
             "upload_bytes_per_s": "1",  # Only the first chunk is uploaded before the drain.
-            "upload_concurrency": str(UPLOAD_CONCURRENCY),
             "lanes": "2",
         }
         return spot_node.on_spot_node(service_spec(service, address, {**settings, **own}, **options))
@@ -92,9 +90,9 @@ async def test_a_short_notice_loses_no_stream_and_no_reused_prefix(
             await wait_for_pool(deployment, lambda pool: all(endpoint.active for endpoint in pool.endpoints))
             assert [await durable_chunks(deployment, model, prefix) for prefix in reused] == [0, 0]
 
-            # The spare chunks cover the headers, and the uploads that run beside the last reused one.
+            # The spare chunk covers the headers.
             chunk_bytes = sum(group.stored_bytes(CHUNK_TOKENS) for group in model.groups)
-            budget = (len(reused) * PREFIX_CHUNKS + 2 * UPLOAD_CONCURRENCY) * chunk_bytes
+            budget = (len(reused) * PREFIX_CHUNKS + 1) * chunk_bytes
             store.cut_after(budget, frozenset({Direction.UP}))
             spot.child.kill(signal.SIGTERM)
 
@@ -102,9 +100,8 @@ async def test_a_short_notice_loses_no_stream_and_no_reused_prefix(
         for stream in streams:
             stream.assert_complete()
             assert (len(stream.tokens), stream.served["worker"]) == (OUTPUT_TOKENS, other.name)
-        moved = [stream.served["attempt_details"][-1] for stream in streams if stream.request_id in decoding]
-        moved = [attempt for attempt in moved if attempt["resumed_at"]]
-        assert len(moved) >= 2 and all(attempt["tier"] == "peer" for attempt in moved), moved
+        last_attempts = [stream.served["attempt_details"][-1] for stream in streams]
+        assert [attempt["tier"] for attempt in last_attempts if attempt["resumed_at"]] == ["peer", "peer"]
         for prefix in reused:
             await deployment.admin.wait_until_durable(prefix)
 

@@ -32,17 +32,22 @@ def on_spot_node(spec: ChildSpec) -> ChildSpec:
 def _install() -> None:
     from segue_worker.endpoint import drain
     from segue_worker.engines.native.runtime.loop import DeviceLoop
+    from segue_worker.worker import Worker
 
-    forward = DeviceLoop._forward
+    forward, register = DeviceLoop._forward, Worker.register
 
     def slow_forward(loop, decodes, prefills):
         time.sleep(0 if prefills else DECODE_STEP_S)
         return forward(loop, decodes, prefills)
 
+    def slow_down_and_register(worker, address):  # The warm-up is over by now.
+        DeviceLoop._forward = slow_forward
+        return register(worker, address)
+
     def end_grace(_signum: int, _frame: object) -> None:
         drain.time = SimpleNamespace(monotonic=lambda: time.monotonic() + 3_600)
 
-    DeviceLoop._forward = slow_forward
+    Worker.register = slow_down_and_register
     signal.signal(END_GRACE, end_grace)
 
 

@@ -97,6 +97,7 @@ class Checkpoint:
         is_state: Whether it saves the recurrent state, rather than all other layer groups.
         stored_groups: Those of its layer groups that the lookup found in S3 already.
         size: Total bytes of the objects that were copied from the device.
+        upload_failed: Whether an attempt to upload it has failed.
         record: The catalog record to publish. Set after the upload.
         children: Captured chunks that directly follow this one, and its state.
     """
@@ -108,6 +109,7 @@ class Checkpoint:
     stage: Stage = Stage.AWAITING_CAPTURE
     stored_groups: frozenset[str] = frozenset()
     size: int = 0
+    upload_failed: bool = False
     record: Chunk | None = None
     children: dict[Checkpoint, None] = field(default_factory=dict)
 
@@ -196,6 +198,7 @@ class CheckpointQueue:
         self._state_groups = frozenset(state_groups)
         self._pending: dict[str, Checkpoint] = {}
         self._lines = {stage: _Line(states_first=stage is Stage.AWAITING_CAPTURE) for stage in _WAITING_STAGES}
+        self._uploading: set[Checkpoint] = set()
         self._dropped_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
         self._durable_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
         self._reused_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
@@ -326,9 +329,15 @@ class CheckpointQueue:
         return []
 
     def start_upload(self) -> Checkpoint | None:
-        """Take the checkpoint to upload next."""
-        if (checkpoint := self._take(Stage.AWAITING_UPLOAD)) is not None:
+        """Take the checkpoint to upload next.
+
+        In a drain, no other chunk starts while a reused one is uploading, since they would share the bandwidth. That
+        holds only for its first attempt, so that a chunk that keeps failing does not block the others.
+        """
+        exclusive = self.draining and any(other.reused and not other.upload_failed for other in self._uploading)
+        if (checkpoint := self._take(Stage.AWAITING_UPLOAD, reused_only=exclusive)) is not None:
             self._move(checkpoint, Stage.UPLOADING)
+            self._uploading.add(checkpoint)
         return checkpoint
 
     def finish_upload(self, checkpoint: Checkpoint, record: Chunk, now: float) -> None:
@@ -357,6 +366,7 @@ class CheckpointQueue:
         """Undo the start of a lookup, an upload or a publication that failed."""
         for checkpoint in checkpoints:
             if not checkpoint.settled:
+                checkpoint.upload_failed |= checkpoint.stage is Stage.UPLOADING
                 self._move(checkpoint, _RETRY_STAGE[checkpoint.stage])
 
     def overdue(self, now: float, timeout_s: float) -> list[Checkpoint]:
@@ -410,9 +420,11 @@ class CheckpointQueue:
         for is_state in (False, True):
             self._durable_hashes.pop(checkpoint_key(chunk_hash, is_state), None)
 
-    def _take(self, stage: Stage) -> Checkpoint | None:
+    def _take(self, stage: Stage, *, reused_only: bool = False) -> Checkpoint | None:
         line = self._lines[stage]
-        checkpoint = (line.take_turn(reused_only=True) if self.draining else None) or line.take_turn()
+        checkpoint = line.take_turn(reused_only=self.draining)
+        if checkpoint is None and not reused_only:
+            checkpoint = line.take_turn()
         if checkpoint is not None:
             line.remove(checkpoint)
         return checkpoint
@@ -421,6 +433,7 @@ class CheckpointQueue:
         for waiting, line in self._lines.items():
             if (waiting is checkpoint.stage or stage is Stage.SETTLED) and checkpoint in line:
                 line.remove(checkpoint)
+        self._uploading.discard(checkpoint)
         checkpoint.stage = stage
         if stage in self._lines:
             self._lines[stage].add(checkpoint)

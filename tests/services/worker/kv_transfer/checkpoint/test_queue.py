@@ -270,5 +270,45 @@ def test_tenants_take_turns_but_a_drain_saves_reused_chunks_first(captured: bool
     queue, put = flooded_queue(10, captured=captured, reused=True)
     put("a", "aa")
     queue.draining = draining
-    order = hashes(iter(queue.start_upload if captured else queue.start_capture, None))
+    order = []
+    for checkpoint in iter(queue.start_upload if captured else queue.start_capture, None):
+        order.append(checkpoint.range.hash)
+        if captured:
+            queue.finish_upload(checkpoint, RECORD, 0.0)
     assert order == ([*FLOOD, "a", "aa"] if draining else ["f", "a", "ff", "aa", *FLOOD[2:]])
+
+
+@pytest.mark.parametrize("end", ["uploaded", "dropped", "failed"])
+def test_in_a_drain_other_uploads_wait_for_one_attempt_at_a_reused_chunk(end: str):
+    queue = CheckpointQueue(10, GROUPS)
+    add(queue, "a", "b", "c")
+    queue.mark_reused(["b"])
+    queue.mark_reused(["c"])
+    queue.draining = True
+    first, last = iter(queue.start_upload, None)
+    assert hashes([first, last]) == ["b", "c"]
+    queue.finish_upload(first, RECORD, 0.0)
+    assert queue.start_upload() is None
+    match end:
+        case "uploaded":
+            queue.finish_upload(last, RECORD, 0.0)
+        case "dropped":
+            queue.settle(last, Outcome.NOT_RESIDENT)
+        case "failed":
+            queue.retry([last])
+            assert queue.start_upload() is last
+    assert hashes(iter(queue.start_upload, None)) == ["a"]
+
+
+@pytest.mark.parametrize("steps", range(4))
+def test_a_reused_chunk_that_is_stuck_before_its_upload_holds_up_no_other_in_a_drain(steps: int):
+    queue = CheckpointQueue(10, GROUPS)
+    add(queue, "a")
+    enqueue(queue, "b")
+    queue.mark_reused(["b"])
+    queue.draining = True
+    stuck = queue.pending()[-1]
+    for step in (queue.start_capture, lambda: queue.finish_capture(stuck), lambda: queue.start_lookup(1))[:steps]:
+        step()
+    assert stuck.reused and stuck.stage is list(Stage)[steps]
+    assert hashes(iter(queue.start_upload, None)) == ["a"]

@@ -181,9 +181,11 @@ async def test_a_drain_ignores_the_bandwidth_limit_and_saves_displaced_chunks(st
     counts = worker.counts.checkpoint
     worker.prefill(random_tokens(256, seed=1))
     await until(lambda: counts.durable["published"] == 1)
-    worker.prefill()
-    await until(lambda: all(entry.stage is Stage.AWAITING_UPLOAD for entry in worker.checkpointer._queue.pending()))
-    worker.prefill(random_tokens(768))
+    pending = worker.checkpointer._queue.pending
+    # Chunks that are being looked up do not count against the limit, so each must get past that before the next.
+    for tokens in (PROMPT, *(random_tokens(256, seed) for seed in (2, 3, 4))):
+        worker.prefill(tokens)
+        await until(lambda: all(entry.stage is Stage.AWAITING_UPLOAD for entry in pending()))
     await until(lambda: len(worker.ssd.objects()) == 2 * 9 and counts.dropped["queue_full"] == 3)
     assert counts.durable["published"] == 1
     assert await worker.drain() == 0
