@@ -23,9 +23,9 @@ from benchmarks.support.report import spread, write_report
 from benchmarks.support.servers import plain_vllm, wait_for_checkpoints
 from benchmarks.support.streams import Client, Stream, decode_rate
 from segue.continuation.chunking import CHUNK_TOKENS
+from segue.service.machine import usable_cores
 from segue_cli.demo.admin_client import read_metric
 from segue_cli.embedded.children import Supervisor
-from segue_cli.embedded.cluster import available_cores
 from segue_cli.embedded.models import DEMO_MODEL
 from segue_cli.embedded.ports import free_ports
 from segue_worker.settings import WorkerSettings
@@ -151,7 +151,7 @@ def main() -> None:
     parser.add_argument("--output-tokens", type=int, default=64)
     parser.add_argument("--history-tokens", type=int, default=2_000)
     # One core is left for the HTTP servers, the stores and this client.
-    parser.add_argument("--threads", type=int, default=max(1, available_cores() - 1))
+    parser.add_argument("--threads", type=int, default=max(1, usable_cores() - 1))
     parser.add_argument("--dtype", default="float32" if DEVICE == "cpu" else "auto")
     parser.add_argument("--kv-cache-bytes", default="1GiB")
     parser.add_argument("--vllm-args", default="", help="further engine arguments for both servers")

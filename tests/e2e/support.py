@@ -93,6 +93,12 @@ async def wait_for_pool(
     return pool
 
 
+async def withhold(deployment: Deployment, worker: str, *, resume: bool = False) -> None:
+    """Keep the first router from sending new requests to a worker, or let it again."""
+    request = router_pb2.DrainEndpointRequest(worker=worker, resume=resume)
+    await deployment.admin.router.DrainEndpoint(request, timeout=TIMEOUT_S)
+
+
 async def recorded_attempts(
     deployment: Deployment, request_id: str, at_least: int = 1
 ) -> list[decisions_pb2.DecisionAttempt]:

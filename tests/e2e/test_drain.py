@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 import pytest
 
 from segue.continuation.tenancy import DEFAULT_TENANT, salt
-from segue.contracts.v1 import chunks_pb2, router_pb2
+from segue.contracts.v1 import chunks_pb2
 from segue.controller.catalog_facts import Model
 from segue.controller.wire.convert import from_proto
 from segue_cli.demo.admin_client import describe
@@ -17,7 +17,7 @@ from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from segue_cli.exactness import Generation, ReferenceModel
-from tests.e2e.support import SAMPLED, TIMEOUT_S, deploy_tiny, random_prompt, wait_for_pool
+from tests.e2e.support import SAMPLED, TIMEOUT_S, deploy_tiny, random_prompt, wait_for_pool, withhold
 from tests.support import spot_node
 from tests.support.deployment import Deployment
 from tests.support.fault_proxy import Direction, FaultProxy
@@ -33,11 +33,6 @@ async def durable_chunks(deployment: Deployment, model: Model, tokens: Sequence[
     tenant_salt = salt(DEFAULT_TENANT, bytes.fromhex(deployment.cluster.tenant_secret))
     lookup = chunks_pb2.LookupRequest(fingerprint=model.fingerprint, tenant_salt=tenant_salt, tokens=tokens)
     return len((await deployment.admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)).entries)
-
-
-async def withhold(deployment: Deployment, worker: str, *, resume: bool = False) -> None:
-    request = router_pb2.DrainEndpointRequest(worker=worker, resume=resume)
-    await deployment.admin.router.DrainEndpoint(request, timeout=TIMEOUT_S)
 
 
 @pytest.mark.slow

@@ -20,13 +20,14 @@ from typing import TextIO
 import grpc.aio
 import httpx
 
+from segue.service.machine import usable_cores
 from segue_cli.connection import console
 from segue_cli.demo.admin_client import AdminClient
 from segue_cli.demo.api_client import ApiClient, StreamBrokenError
 from segue_cli.demo.echo import ECHO_WORKER_SETTINGS, run_echo_scenario
 from segue_cli.demo.report import Report
 from segue_cli.demo.scenario import Scenario
-from segue_cli.embedded.cluster import START_ERRORS, ClusterSpec, EngineName, available_cores, run_cluster
+from segue_cli.embedded.cluster import START_ERRORS, ClusterSpec, EngineName, run_cluster
 from segue_cli.exactness import ReferenceFailedError
 
 _EXPECTED_ERRORS = (*START_ERRORS, ReferenceFailedError, StreamBrokenError)
@@ -92,7 +93,7 @@ def run(
     report.plot(stem.with_suffix(".png"))
     document = {
         "version": metadata.version("segue"),
-        "machine": f"{platform.machine()}, {available_cores()} cores, Python {platform.python_version()}",
+        "machine": f"{platform.machine()}, {usable_cores()} cores, Python {platform.python_version()}",
         "model": "echo" if echo else model,
         "engine": engine,
         "seconds": round(timeline.elapsed_s, 1),

@@ -16,10 +16,11 @@ from contextlib import asynccontextmanager, suppress
 from importlib.resources import files
 from pathlib import Path
 
+from segue.service.machine import usable_cores
 from segue_cli.demo.admin_client import AdminClient, describe, drain
 from segue_cli.demo.api_client import ApiClient
 from segue_cli.demo.report import Report, Turn
-from segue_cli.embedded.cluster import Cluster, WorkerHandle, available_cores
+from segue_cli.embedded.cluster import Cluster, WorkerHandle
 from segue_cli.exactness import reference_model
 
 Narrator = Callable[[str], None]
@@ -128,7 +129,7 @@ class Scenario:
     async def _check_exactness(self) -> None:
         self._narrate("[6/6] comparing every generated token with transformers")
         differing = 0
-        async with reference_model(self._cluster.model_folders[self._api.model], available_cores()) as reference:
+        async with reference_model(self._cluster.model_folders[self._api.model], usable_cores()) as reference:
             for turn in self._report.turns:
                 comparison = await reference.compare(turn.answer.generation)
                 turn.exact = comparison.exact

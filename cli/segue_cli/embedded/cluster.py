@@ -19,6 +19,7 @@ import grpc.aio
 from prometheus_client.parser import text_string_to_metric_families
 
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2, router_pb2, router_pb2_grpc
+from segue.service import machine
 from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
@@ -56,6 +57,8 @@ START_ERRORS = (
 
 _GPU_SHARE = 0.8
 """Fraction of the GPU's memory that the workers split equally. The rest is left for the desktop."""
+_RAM_SHARE = 0.1
+"""Fraction of the memory that the workers' RAM tiers split equally."""
 _CALL_TIMEOUT_S = 30.0
 # Services restart at the same address, and gRPC's default backoff would delay reconnecting by many seconds.
 _CHANNEL_OPTIONS = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 200)]
@@ -142,6 +145,10 @@ class Cluster:
         if spec.engine == "remote":
             self._models = {server.name: server.model for server in spec.servers}
         self._model_settings = settings_by_model(spec.model_options, self._models)
+        # A worker's own default assumes that it has its container to itself.
+        memory = machine.memory_below_limit() or machine.physical_memory()
+        workers = len(spec.servers) or spec.workers * len(self._models)
+        self._ram_bytes = int(_RAM_SHARE * memory / max(1, workers))
         self._supervisor = supervisor
         self._progress = progress
         self._catalog_address = ServiceAddress.allocate()
@@ -265,6 +272,7 @@ class Cluster:
             "served_model_name": model,
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
+            "ram_bytes": os.environ.get("SEGUE_WORKER_RAM_BYTES") or str(self._ram_bytes),
             **self.s3_server.service_settings,
             **self._model_settings[model],
             **own_settings,
@@ -274,7 +282,7 @@ class Cluster:
             gpu_share = os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or str(_GPU_SHARE / num_workers)
             settings |= {
                 "device": spec.device,
-                "threads": str(spec.threads or max(1, available_cores() // num_workers)),
+                "threads": str(spec.threads or max(1, machine.usable_cores() // num_workers)),
                 "gpu_memory_utilization": gpu_share,
             }
         child = self._spawn("worker", address, {**settings, **spec.worker_settings}, name)
@@ -329,13 +337,6 @@ async def run_cluster(
             cluster = Cluster(spec, supervisor, progress or (lambda _step, _fraction: None))
             await cluster.start()
             yield cluster
-
-
-def available_cores() -> int:
-    """Return the number of cores that this process may use, which `taskset` or a container can restrict."""
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
 
 
 async def _connected_workers(cluster: Cluster, router_target: str) -> set[str]:

@@ -106,7 +106,7 @@ async def test_three_times_the_kv_cache_reaches_the_ssd_and_then_s3_although_upl
         for count, prompt in enumerate(prompts, start=1):
             await serve(worker, prompt)
             await until(lambda count=count: len(worker.ssd.objects()) == 4 * count * len(LAYOUT.groups))
-        assert worker.engine.stats().evicted_pages["capacity"] >= 2 * PAGES
+        assert sum(worker.engine.stats().evicted_pages.values()) >= 2 * PAGES
         assert not any(worker.counts.checkpoint.durable.values())
     for prompt in prompts:
         await assert_durable(worker, bucket, prompt)

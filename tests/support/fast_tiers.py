@@ -1,0 +1,41 @@
+"""Run a worker whose tiers always beat prefill: `python -m tests.support.fast_tiers -m segue_worker`.
+
+With measured costs, one slow read on a busy machine would make routers prefer prefill.
+"""
+
+from __future__ import annotations
+
+import runpy
+import sys
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from tests.support.paths import REPO_ROOT
+
+if TYPE_CHECKING:
+    from segue_cli.embedded.children import ChildSpec
+
+
+def with_fast_tiers(spec: ChildSpec) -> ChildSpec:
+    """Wrap a worker that is started with `python -m MODULE`."""
+    python, *arguments = spec.argv
+    return replace(spec, argv=(python, "-m", __name__, *arguments), env={**spec.env, "PYTHONPATH": str(REPO_ROOT)})
+
+
+def _install() -> None:
+    from segue.chunks.cost import ReadCost
+    from segue.controller.protocol import Heartbeat, PrefillCost, Tier, TierCost
+    from segue_worker.endpoint import observer
+    from segue_worker.kv_transfer.restore.costs import RestoreCosts
+
+    latency_ms = {Tier.GPU: 0.01, Tier.RAM: 0.01, Tier.SSD: 0.02, Tier.PEER: 0.03, Tier.OBJECT: 0.04}
+    RestoreCosts.estimate = lambda _, tier: ReadCost(latency_ms[tier], bytes_per_ms=1e9, samples=1)
+    RestoreCosts.tier_costs = lambda _: [TierCost(tier, latency, 1e9) for tier, latency in latency_ms.items()]
+    # Routers add the delays that they observe, so only a slow prefill leaves enough margin.
+    observer.Heartbeat = lambda **fields: Heartbeat(**fields | {"prefill": (PrefillCost(1 << 20, ms_per_token=20.0),)})
+
+
+if __name__ == "__main__":
+    _install()
+    del sys.argv[:2]
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
