@@ -23,9 +23,9 @@ from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.cleanup.eraser import Eraser
 from segue_worker.kv_transfer.metrics import StorageCounts
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
-from segue_worker.kv_transfer.restore.hedged_read import ReadPool
 from segue_worker.kv_transfer.restore.restorer import ChunkRestorer
 from segue_worker.kv_transfer.settings import StorageSettings
+from segue_worker.kv_transfer.tiers.hedged_read import ReadPool
 from segue_worker.kv_transfer.tiers.journal import TierJournal
 from segue_worker.kv_transfer.tiers.peer_server import PeerServer
 from segue_worker.kv_transfer.tiers.tier_set import TierSet, open_tiers

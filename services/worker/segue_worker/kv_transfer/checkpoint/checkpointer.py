@@ -58,10 +58,10 @@ from segue_worker.kv_transfer.checkpoint.queue import (
 )
 from segue_worker.kv_transfer.checkpoint.tracing import CheckpointTracer
 from segue_worker.kv_transfer.metrics import CheckpointCounts
-from segue_worker.kv_transfer.restore.hedged_read import FetchedObject, HedgedRead, ReadPool
 from segue_worker.kv_transfer.retry import RetryDelay
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.threads import background_executor
+from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, HedgedRead, ReadPool
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
 log = get_logger(__name__)

@@ -18,7 +18,7 @@ from segue.contracts.v1 import maintenance_pb2
 from segue.service.logs import get_logger
 from segue_worker.kv_transfer.catalog.client import ChunkSet
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
-from segue_worker.kv_transfer.restore.hedged_read import ReadPool
+from segue_worker.kv_transfer.tiers.hedged_read import ReadPool
 from segue_worker.kv_transfer.tiers.local_cache import LocalCache
 
 log = get_logger(__name__)

@@ -4,8 +4,7 @@ Each module calls the next:
 
 - `manager` owns a request's restore, and plans again for a shorter prefix if a chunk is unavailable.
 - `restorer` runs one plan: it prefetches objects and loads the chunks in order.
-- `fetcher` shares fetches between restores and bounds their memory.
-- `hedged_read` gets one verified object from the first source that delivers it.
+- `fetcher` shares fetches between restores and bounds their memory. It reads through `tiers.hedged_read`.
 
 `budget` decides when prefill has become the faster choice, and `costs` measures restores for the routers.
 """

@@ -21,7 +21,7 @@ from segue.chunks.tiers.base import TierKind
 from segue.chunks.verification import check_tokens
 from segue.continuation.errors import TokenMismatchError
 from segue_worker.kv_transfer.base import RestoreEnd
-from segue_worker.kv_transfer.restore.hedged_read import (
+from segue_worker.kv_transfer.tiers.hedged_read import (
     FetchedObject,
     FetchFailure,
     FetchResult,

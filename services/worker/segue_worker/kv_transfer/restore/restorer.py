@@ -25,7 +25,7 @@ from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcom
 from segue_worker.kv_transfer.restore.budget import RestoreBudget, resumable_positions
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
 from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher, SharedFetch
-from segue_worker.kv_transfer.restore.hedged_read import FetchedObject, FetchFailure, ReadPool
+from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, FetchFailure, ReadPool
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
 _SKIPPED = "prefill is predicted to be faster"

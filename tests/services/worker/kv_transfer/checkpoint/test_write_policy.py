@@ -8,7 +8,6 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from segue.continuation.layout import LayerSpec, Layout
 from segue.controller.catalog_facts import Chunk, ChunkEntry
 from segue.controller.protocol import Tier
 from segue.service import machine
@@ -17,15 +16,18 @@ from segue_worker.kv_transfer.checkpoint.queue import Stage
 from segue_worker.kv_transfer.settings import CheckpointSettings, storage_settings
 from segue_worker.settings import WorkerSettings
 from tests.services.catalog.support.server import until
-from tests.services.worker.kv_transfer.support.fake_engine import LAYOUT, PROMPT, FakeEngine, Model, random_tokens
+from tests.services.worker.kv_transfer.support.fake_engine import (
+    LAYOUT,
+    PROMPT,
+    FakeEngine,
+    Model,
+    llama_layout,
+    random_tokens,
+)
 from tests.services.worker.kv_transfer.support.faults import sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S, expire_all, failing_uploads
 
 ONE_UPLOAD = CheckpointSettings(upload_concurrency=1, capture_threads=1)
-
-
-def llama_layout(layers: int) -> Layout:
-    return Layout.from_layers(LayerSpec(layer, None, 8, 128, "bfloat16") for layer in range(layers))
 
 
 def published(worker) -> list:

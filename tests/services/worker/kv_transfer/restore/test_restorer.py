@@ -14,8 +14,9 @@ from segue.continuation.objects import ObjectView
 from segue.controller.protocol import Tier
 from segue.supervision import run_to_completion
 from segue_worker.kv_transfer.base import RestoreEnd, RestoreOutcome
-from segue_worker.kv_transfer.restore import budget, hedged_read
+from segue_worker.kv_transfer.restore import budget
 from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher
+from segue_worker.kv_transfer.tiers import hedged_read
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, RESTORED_OBJECTS, random_tokens
 from tests.services.worker.kv_transfer.support.faults import (

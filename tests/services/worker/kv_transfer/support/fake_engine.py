@@ -29,6 +29,10 @@ GEMMA_LAYOUT = Layout.from_layers(
 _SEQUENCE_IDS = itertools.count(1)
 
 
+def llama_layout(layers: int) -> Layout:
+    return Layout.from_layers(LayerSpec(layer, None, 8, 128, "bfloat16") for layer in range(layers))
+
+
 def random_tokens(count: int, seed: int = 0) -> tuple[int, ...]:
     return tuple(random.Random(seed).choices(range(512), k=count))
 

@@ -10,7 +10,7 @@ from segue.contracts.v1 import worker_pb2_grpc
 from segue.controller.protocol import Tier
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
-from segue_worker.kv_transfer.restore.hedged_read import ReadPool
+from segue_worker.kv_transfer.tiers.hedged_read import ReadPool
 from tests.libs.chunks.peers import FetchOnly
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import RESTORED_OBJECTS

@@ -18,8 +18,8 @@ from segue.chunks.tiers.base import TierKind
 from segue.chunks.tiers.ram import RamTier
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.metrics import RestoreCounts
-from segue_worker.kv_transfer.restore import hedged_read
-from segue_worker.kv_transfer.restore.hedged_read import FetchedObject, HedgedRead, ReadPool
+from segue_worker.kv_transfer.tiers import hedged_read
+from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, HedgedRead, ReadPool
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate
 from tests.libs.chunks.samples import sample
 from tests.services.catalog.support.server import until

@@ -1,0 +1,45 @@
+"""The RAM tier and the transfer threads follow the machine and the model."""
+
+import pytest
+
+from segue.continuation.layout import Layout
+from segue.service import machine
+from segue_worker.kv_transfer.settings import StorageSettings, max_chunk_bytes, storage_settings
+from segue_worker.settings import WorkerSettings
+from tests.services.worker.kv_transfer.support.fake_engine import llama_layout
+
+GIB = 1 << 30
+
+
+@pytest.fixture
+def defaults(monkeypatch: pytest.MonkeyPatch):
+    def on_machine(layout: Layout, cores: int = 16, free: int | None = None, **settings: object) -> StorageSettings:
+        monkeypatch.setattr(machine, "usable_cores", lambda: cores)
+        monkeypatch.setattr(machine, "memory_below_limit", lambda: free)
+        monkeypatch.setattr(machine, "physical_memory", lambda: 2_048 * GIB)
+        return storage_settings(WorkerSettings(**settings), layout)
+
+    return on_machine
+
+
+@pytest.mark.parametrize(("free", "total"), [(200 * GIB, 100 * GIB), (None, 128 * GIB)], ids=["limit", "no limit"])
+def test_host_memory_is_a_share_of_the_limit_or_else_of_the_machine(defaults, free: int | None, total: int) -> None:
+    layout = llama_layout(32)
+    settings = defaults(layout, free=free)
+    assert settings.host_memory_bytes(layout) == total
+    assert settings.ram_bytes > total - 2 * GIB
+
+
+def test_the_ram_tier_holds_at_least_one_chunk_unless_it_is_set(defaults) -> None:
+    layout = llama_layout(32)
+    assert defaults(layout, free=0).ram_bytes == max_chunk_bytes(layout)
+    assert defaults(layout, free=200 * GIB, ram_bytes=0).ram_bytes == 0
+
+
+@pytest.mark.parametrize(
+    ("cores", "layers", "threads"), [(2, 32, (2, 4, 4)), (16, 32, (8, 8, 16)), (16, 320, (3, 3, 3))]
+)
+def test_threads_grow_with_the_cores_and_shrink_with_the_chunks(defaults, cores, layers, threads) -> None:
+    settings = defaults(llama_layout(layers), cores)
+    checkpoint = settings.checkpoint
+    assert (checkpoint.capture_threads, checkpoint.upload_concurrency, settings.restore.read_threads) == threads
