@@ -105,7 +105,7 @@ def verify(
     ] = None,
     s3_endpoint: Annotated[str, typer.Option(metavar="URL", help="Override the catalog's s3_endpoint.")] = "",
     repair: Annotated[
-        bool, typer.Option("--repair", help="Remove chunks with missing objects, and their descendants.")
+        bool, typer.Option("--repair", help="Remove chunks with missing or corrupt objects, and their descendants.")
     ] = False,
     dry_run: DryRun = False,
     as_json: Json = False,
@@ -132,7 +132,9 @@ def verify(
     document = asdict(result)
     repaired = None
     if repair:
-        request = maintenance_pb2.RepairRequest(fingerprint=fingerprint, owner=owner, dry_run=dry_run)
+        request = maintenance_pb2.RepairRequest(
+            fingerprint=fingerprint, owner=owner, dry_run=dry_run, corrupt_keys=result.corrupt_keys()
+        )
         repaired = run(
             context.obj, lambda stub: follow_job(stub.Repair(request), maintenance_pb2.RepairResponse(), as_json)
         )
@@ -146,7 +148,7 @@ def verify(
         typer.echo(f"{result.chunks} chunks, {tables.format_size(result.bytes)} read, {len(result.faults)} faults")
         if repaired is not None:
             tables.print_removals(repaired.collected, dry_run)
-            typer.echo(f"{len(repaired.missing)} objects are missing, affecting {repaired.pinned} pinned chunks")
+            typer.echo(f"{len(repaired.missing)} objects are lost, affecting {repaired.pinned} pinned chunks")
     if has_remaining_faults(result, repaired, dry_run):
         raise typer.Exit(1)
 

@@ -1,6 +1,7 @@
 """Check the catalog's chunk records against each other and against the objects in the bucket.
 
-Nothing is changed here. With `--repair`, the catalog removes broken records after checking the bucket itself.
+Nothing is changed here. With `--repair`, the catalog deletes the corrupt objects that were found here, and removes
+the chunks whose objects it then finds missing.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ from segue_cli.output import bar
 
 _CONCURRENT_CHUNKS = 4
 _READ_TIMEOUT_S = 60.0
+_CORRUPT_REASONS = ("truncated", "malformed", "content_mismatch", "swapped")
+_MAX_CORRUPT_KEYS = 10_000  # They must fit into one gRPC message. A second repair takes the rest.
 
 
 @dataclass(frozen=True)
@@ -55,6 +58,10 @@ class Verification:
     chunks: int
     bytes: int
     faults: list[Fault]
+
+    def corrupt_keys(self) -> list[str]:
+        """Return the keys of the objects whose bytes are not those that the key names."""
+        return [fault.key for fault in self.faults if fault.reason in _CORRUPT_REASONS][:_MAX_CORRUPT_KEYS]
 
 
 def load_s3_config(catalog: Target, config_file: Path | None, s3_endpoint: str) -> S3Config:
@@ -131,10 +138,15 @@ async def _verify_objects(
     try:
         with bar(silent) as progress:
             task = progress.add_task("reading", total=len(chunks), note="")
+            suspects: list[chunks_pb2.ListedChunk] = []
             for batch in batched(chunks, _CONCURRENT_CHUNKS):
-                for faults in await gather(check(listed) for listed in batch):
-                    result.faults += faults
-                progress.update(task, advance=len(batch), note=f"{len(result.faults)} faults")
+                found = await gather(check(listed) for listed in batch)
+                suspects += [listed for listed, faults in zip(batch, found, strict=True) if faults]
+                progress.update(task, advance=len(batch), note=f"{len(suspects)} faulty chunks")
+        # The first pass can take hours, in which workers replace corrupt objects. A repair must not delete those.
+        for batch in batched(suspects, _CONCURRENT_CHUNKS):
+            for faults in await gather(check(listed) for listed in batch):
+                result.faults += faults
     except StoreError as error:
         fail(str(error))
     finally:

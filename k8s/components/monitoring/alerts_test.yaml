@@ -230,6 +230,21 @@ tests:
               runbook: docs/runbook.md#segueobjectstorefailing
   - interval: 1m
     input_series:
+      - {series: 'segue_catalog_bucket_missing{namespace="bad", instance="a"}', values: 0 0 1 1 1 0}
+      - {series: 'segue_catalog_bucket_missing{namespace="bad", instance="b"}', values: 0 0 0 1 1 0}
+      - {series: 'segue_catalog_bucket_missing{namespace="good", instance="a"}', values: 0x5}
+    alert_rule_test:
+      - {alertname: SegueBucketMissing, eval_time: 2m}
+      - alertname: SegueBucketMissing
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: bad}
+            exp_annotations:
+              summary: The object store does not have the bucket.
+              runbook: docs/runbook.md#seguebucketmissing
+      - {alertname: SegueBucketMissing, eval_time: 5m}
+  - interval: 1m
+    input_series:
       - {series: 'segue_worker_checkpoint_enqueued_total{namespace="bad"}', values: 0+100x40}
       - {series: 'segue_worker_checkpoint_enqueued_total{namespace="good"}', values: 0+100x40}
       - {series: 'segue_worker_checkpoint_dropped_total{reason="timed_out", namespace="bad"}', values: 0+30x40}

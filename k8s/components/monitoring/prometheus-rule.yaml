@@ -122,6 +122,13 @@ spec:
           annotations:
             summary: Requests from workers to the object store keep failing or timing out.
             runbook: docs/runbook.md#segueobjectstorefailing
+        - alert: SegueBucketMissing
+          expr: max by (namespace) (segue_catalog_bucket_missing) == 1
+          for: 1m
+          labels: {severity: critical}
+          annotations:
+            summary: The object store does not have the bucket.
+            runbook: docs/runbook.md#seguebucketmissing
         - alert: SegueCheckpointsDropped
           expr: |
             sum by (namespace) (rate(segue_worker_checkpoint_dropped_total[10m]))

@@ -32,6 +32,9 @@ class CatalogMetrics:
             "segue_catalog_watch_lag_seconds",
             "Time since the etcd watch on worker endpoints was disconnected, or 0 while it is connected.",
         )
+        self.bucket_missing = gauge(
+            "segue_catalog_bucket_missing", "1 while the object store does not have the bucket."
+        )
         self.conflicts = counter(
             "segue_catalog_conflicts_total",
             "Chunks whose hash is recorded with different tokens than the caller's. Alert on any increase.",

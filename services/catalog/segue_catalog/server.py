@@ -1,4 +1,4 @@
-"""Assemble the catalog's components and start the service once etcd and the object store are reachable."""
+"""Assemble the catalog's components and start the service once etcd and, on its first start, the bucket respond."""
 
 from __future__ import annotations
 
@@ -7,13 +7,12 @@ import itertools
 import random
 import time
 from collections.abc import Awaitable, Callable
-from functools import partial
 from pathlib import Path
 
 from segue.backoff import Backoff
 from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
 from segue.s3.async_client import AsyncS3Client
-from segue.s3.errors import StoreError, StoreUnavailableError
+from segue.s3.errors import BucketMissingError, StoreError, StoreUnavailableError
 from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
@@ -44,6 +43,7 @@ log = get_logger(__name__)
 # Server reflection needs this descriptor to be loaded, and the generated gRPC module does not import it.
 _SERVICE_NAME = catalog_pb2.DESCRIPTOR.services_by_name["Catalog"].full_name
 _STARTUP_BACKOFF = Backoff(initial_s=0.2, max_s=2.0, jitter=0.95)
+_BUCKET_CHECK_INTERVAL_S = 30.0
 _ETCD_SETTINGS = "etcd_endpoint, etcd_prefix, etcd_user and etcd_password"
 _STORE_SETTINGS = "s3_endpoint, s3_bucket, s3_access_key, s3_secret_key and s3_sse"
 
@@ -123,11 +123,18 @@ async def build(settings: CatalogSettings, service: Service) -> None:
 
     deadline = time.monotonic() + settings.startup_wait_s
     await _wait_for_dependency(etcd.revision, deadline, _ETCD_SETTINGS)
-    await _wait_for_dependency(partial(store.ensure_bucket, settings.s3_create_bucket), deadline, _STORE_SETTINGS)
+    ownership = BucketOwnership(etcd, catalog.keys, store)
 
     async def claim_bucket() -> None:
-        if not await BucketOwnership(etcd, catalog.keys, store).claim():
-            log.warning(OWNER_MISMATCH_WARNING, bucket=settings.s3_bucket)
+        try:
+            await store.ensure_bucket(settings.s3_create_bucket)
+            if not await ownership.claim():
+                log.warning(OWNER_MISMATCH_WARNING, bucket=settings.s3_bucket)
+        except StoreError as error:
+            # Workers and routers need the catalog to find each other. On a first start, a wrong address is likelier.
+            if not (error.is_outage and await ownership.was_claimed()):
+                raise
+            log.warning("continuing without the object store until it responds", error=str(error))
 
     await _wait_for_dependency(claim_bucket, deadline, f"{_ETCD_SETTINGS}, or {_STORE_SETTINGS}")
 
@@ -138,11 +145,26 @@ async def build(settings: CatalogSettings, service: Service) -> None:
     service.add(catalog, catalog_pb2_grpc.add_CatalogServicer_to_server, _SERVICE_NAME)
     service.spawn(catalog.endpoint_watcher.run(), "endpoint watch")
     service.spawn(catalog.crashes.run(), "crash watch")
+    service.spawn(_watch_bucket(store, metrics), "bucket watch")
     service.on_drain(end_watch_streams)
     if settings.gc_interval_s:
         service.spawn(collect_periodically(catalog.collector, settings.gc_interval_s), "garbage collection")
     # Before the first endpoint map arrives, the cluster would appear to have no workers.
     await _wait_for_dependency(catalog.endpoint_watcher.current, deadline, _ETCD_SETTINGS)
+
+
+async def _watch_bucket(store: AsyncS3Client, metrics: CatalogMetrics) -> None:
+    """Report a bucket that vanishes. Creating it again would hide the loss, and omit its policy and encryption."""
+    while True:
+        await asyncio.sleep(_BUCKET_CHECK_INTERVAL_S)
+        try:
+            await store.ensure_bucket(create=False)
+            metrics.bucket_missing.set(0)
+        except BucketMissingError as error:
+            log.error("the bucket has vanished", error=str(error))
+            metrics.bucket_missing.set(1)
+        except StoreError as error:
+            log.warning("cannot check the bucket", error=str(error))
 
 
 async def _wait_for_dependency(probe: Callable[[], Awaitable[object]], deadline: float, setting_names: str) -> None:

@@ -150,7 +150,27 @@ async def test_verify_repair_removes_chunks_with_missing_objects(
     assert result["repair"]["collected"] == predicted["repair"]["collected"] and result["repair"]["pinned"] == 1
     assert set(await catalog.chunks()) == {chunks[0].hash}
     output = await segue("verify", "--facts-only", "--repair")
-    assert "0 faults" in output and "0 objects are missing" in output
+    assert "0 faults" in output and "0 objects are lost" in output
+
+
+async def test_verify_repair_deletes_corrupt_objects(
+    catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
+) -> None:
+    await catalog.collect()
+    chunks = await catalog.checkpoint(tenant, TOKENS)
+    key = chunks[1].receipts[0].key
+    flipped = bytearray(tenant.bodies[key])
+    flipped[len(flipped) // 2] ^= 1
+    await catalog.store.put(key, bytes(flipped))
+    predicted = await segue.json("verify", "--repair", "--dry-run", exit_code=1)
+    assert key in await catalog.objects() and len(await catalog.chunks()) == 4
+    result = await segue.json("verify", "--repair")
+    assert [(fault["key"], fault["reason"]) for fault in result["faults"]] == [(key, "content_mismatch")]
+    assert result["repair"]["collected"] == predicted["repair"]["collected"]
+    assert key not in await catalog.objects() and set(await catalog.chunks()) == {chunks[0].hash}
+    await catalog.checkpoint(tenant, TOKENS)
+    repaired = await segue.json("verify")
+    assert (repaired["chunks"], repaired["faults"]) == (4, [])
 
 
 async def test_errors_name_their_cause(catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand) -> None:

@@ -6,12 +6,15 @@ import asyncio
 import os
 import re
 import signal
+from collections.abc import Awaitable, Callable
+from functools import partial
 from unittest.mock import AsyncMock
 
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
+from minio import Minio
 
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
 from segue.service.channel import open_channel
@@ -19,7 +22,7 @@ from segue.service.lifecycle import Service
 from segue.service.settings import SettingsError, load
 from segue.service.transport import Transport
 from segue_catalog.etcd.errors import EtcdUnavailableError
-from segue_catalog.gc.ownership import BucketOwnership
+from segue_catalog.gc.ownership import MARKER_KEY, BucketOwnership
 from segue_catalog.server import build
 from segue_catalog.settings import CatalogSettings
 from segue_cli.embedded.children import Supervisor
@@ -27,7 +30,7 @@ from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.services.catalog.support.factories import hex_id, registration
-from tests.services.catalog.support.server import TIMEOUT_S, expect_error
+from tests.services.catalog.support.server import TIMEOUT_S, expect_error, until
 from tests.support.processes import run_command
 
 
@@ -69,16 +72,50 @@ async def test_start_outlasts_an_outage_after_its_first_probes(
 ) -> None:
     claim = AsyncMock(side_effect=[EtcdUnavailableError("etcd:2379", "frozen"), True])
     monkeypatch.setattr(BucketOwnership, "claim", claim)
-    settings = load(CatalogSettings, [], {CatalogSettings.variable(name): text for name, text in base_settings.items()})
+    await run_catalog(base_settings, AsyncMock())
+    assert claim.await_count == 2
 
-    async def build_and_stop(service: Service) -> None:
+
+async def run_catalog(texts: dict[str, str], check: Callable[[Service], Awaitable[None]]) -> None:
+    """Start a catalog in this process, run `check` and stop it."""
+    settings = load(CatalogSettings, [], {CatalogSettings.variable(name): text for name, text in texts.items()})
+
+    async def build_and_check(service: Service) -> None:
         await build(settings, service)
+        await check(service)
         service.stop("the test is over")
 
     async with asyncio.TaskGroup() as tasks:
         service = Service(settings, tasks)
-        await service._run(build_and_stop)
-    assert service._failure is None and claim.await_count == 2
+        await service._run(build_and_check)
+    assert service._failure is None
+
+
+async def test_restart_does_not_wait_for_the_object_store(base_settings: dict[str, str]) -> None:
+    started = AsyncMock()
+    await run_catalog(base_settings | {"s3_bucket": (bucket := f"new-{hex_id(4)}")}, started)
+    outage = {"s3_bucket": bucket, "s3_endpoint": "http://127.0.0.1:9", "startup_wait_s": "3600"}
+    await run_catalog(base_settings | outage, started)
+    assert started.await_count == 2
+
+
+async def test_vanished_bucket_is_reported_until_it_returns(
+    base_settings: dict[str, str], s3_server: MinioServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("segue_catalog.server._BUCKET_CHECK_INTERVAL_S", 0.01)
+    bucket = f"new-{hex_id(4)}"
+    admin = Minio(s3_server.endpoint, s3_server.access_key, s3_server.secret_key, secure=False, region="us-east-1")
+
+    async def delete_and_create(service: Service) -> None:
+        missing = partial(service.metrics.registry.get_sample_value, "segue_catalog_bucket_missing")
+        assert missing() == 0
+        admin.remove_object(bucket, MARKER_KEY)
+        admin.remove_bucket(bucket)
+        await until(lambda: missing() == 1)
+        admin.make_bucket(bucket)
+        await until(lambda: missing() == 0)
+
+    await run_catalog(base_settings | {"s3_bucket": bucket}, delete_and_create)
 
 
 @pytest.mark.slow

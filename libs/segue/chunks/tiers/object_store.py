@@ -186,6 +186,8 @@ class ObjectStoreTier:
         try:
             self._read(key.text, buffer, _Operation(f"read of {key.text}", timeout_s, abort))
         except MissingObjectError:
+            _LOG.warning("object %s is missing from the bucket; its next checkpoint replaces it", key.text)
+            self.counts.errors["missing"] += 1
             self._note_lost(key)
             raise
         self.counts.record_read(buffer.nbytes)

@@ -385,7 +385,7 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Repair(self, request, context):
-        """Repair removes chunks whose objects are missing from the bucket, together with their descendants and pins, and
+        """Repair removes chunks whose objects are missing or corrupt, together with their descendants and pins, and
         streams its progress. It fails with FAILED_PRECONDITION (reason BUCKET_NOT_OWNED) unless the bucket's ownership
         marker matches etcd's, and with UNAVAILABLE if the object store does not respond. It takes the same lock as
         CollectGarbage.

@@ -182,14 +182,16 @@ class PurgeResponse(_message.Message):
     def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., pinned: _Optional[int] = ..., pending: _Optional[_Iterable[_Union[PendingPurge, _Mapping]]] = ...) -> None: ...
 
 class RepairRequest(_message.Message):
-    __slots__ = ("fingerprint", "owner", "dry_run")
+    __slots__ = ("fingerprint", "owner", "dry_run", "corrupt_keys")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    CORRUPT_KEYS_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     owner: str
     dry_run: bool
-    def __init__(self, fingerprint: _Optional[str] = ..., owner: _Optional[str] = ..., dry_run: _Optional[bool] = ...) -> None: ...
+    corrupt_keys: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, fingerprint: _Optional[str] = ..., owner: _Optional[str] = ..., dry_run: _Optional[bool] = ..., corrupt_keys: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MissingObject(_message.Message):
     __slots__ = ("fingerprint", "hash", "group", "key")

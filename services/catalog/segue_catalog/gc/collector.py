@@ -175,7 +175,7 @@ class Collector:
             await asyncio.sleep(_PENDING_POLL_S)
 
     async def repair(self, request: maintenance_pb2.RepairRequest) -> AsyncGenerator[maintenance_pb2.RepairResponse]:
-        """Remove chunks whose objects are missing, together with their descendants and pins.
+        """Remove chunks whose objects are missing or corrupt, together with their descendants and pins.
 
         Raises:
             BucketNotOwnedError: If the bucket's ownership marker is missing or does not match.
@@ -186,7 +186,7 @@ class Collector:
             await self._require_ownership()
             fingerprints = [request.fingerprint] if request.fingerprint else await list_fingerprints(run)
             for fingerprint in fingerprints:
-                search = MissingObjectSearch(run, fingerprint, request.owner)
+                search = MissingObjectSearch(run, fingerprint, request.owner, request.corrupt_keys)
                 async for missing in search.scan():
                     yield maintenance_pb2.RepairResponse(phase="objects", missing=missing, totals=run.totals)
                 lost = await search.confirm()

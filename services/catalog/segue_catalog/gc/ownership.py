@@ -42,6 +42,10 @@ class BucketOwnership:
             bucket_marker = await self._store.read(MARKER_KEY)
         return bucket_marker == etcd_marker
 
+    async def was_claimed(self) -> bool:
+        """Return whether this cluster has ever marked the bucket. This reads only etcd."""
+        return await self._etcd_marker() is not None
+
     async def is_verified(self) -> bool:
         """Return whether both markers exist and match. Unlike `claim`, this does not accept an unmarked bucket."""
         etcd_marker = await self._etcd_marker()

@@ -5,7 +5,7 @@ worker id. If the lease expires, for example during a catalog outage, the worker
 the same epoch. If the catalog knows a larger epoch, another process has taken over the id and this one must exit.
 
 Before it registers, the worker publishes its model's bundle, from which ingresses take the tokenizer and chat template.
-It publishes the bundle again whenever the bucket has lost it.
+It publishes the bundle again whenever the bucket has lost it. If the object store is down, the worker registers first.
 """
 
 from __future__ import annotations
@@ -102,6 +102,7 @@ class Registration:
         self._request = registration_pb2.RegisterRequest()
         self._lease: _Lease | None = None
         self._deregistered = False
+        self._bundle_failures = 0
 
     @property
     def registered(self) -> bool:
@@ -126,7 +127,7 @@ class Registration:
         failures = 0
         while True:
             try:
-                await self._publish_bundle()
+                await self._try_publish_bundle()
                 self._lease = await self._request_lease(epoch=0)
                 return self._lease.epoch
             except grpc.aio.AioRpcError as error:
@@ -174,11 +175,14 @@ class Registration:
     async def keep_bundle(self) -> None:
         """Publish the bundle again whenever it is missing, until cancelled. A slow upload must not delay `run`."""
         while True:
-            await asyncio.sleep(_BUNDLE_CHECK_INTERVAL_S * random.uniform(0.7, 1.3))  # noqa: S311 - jitter
+            if self._bundle_failures:
+                await asyncio.sleep(_retry_delay_s(self._bundle_failures, _MAX_RETRY_S))
+            else:
+                await asyncio.sleep(_BUNDLE_CHECK_INTERVAL_S * random.uniform(0.7, 1.3))  # noqa: S311 - jitter
             try:
-                await self._publish_bundle()
+                await self._try_publish_bundle()
             except grpc.aio.AioRpcError as error:
-                log.warning("cannot confirm that the bucket has the model's bundle", error=_status(error))
+                log.warning("the catalog refused the model's bundle", error=_status(error))
 
     async def deregister(self, timeout_s: float = _CALL_TIMEOUT_S) -> None:
         """Remove the endpoint without waiting for its lease to expire. A failure is only logged."""
@@ -190,6 +194,18 @@ class Registration:
             await self._stub.Deregister(request, timeout=min(timeout_s, _CALL_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
             log.warning("deregistration failed; the lease will expire instead", error=_status(error))
+
+    async def _try_publish_bundle(self) -> None:
+        """Publish the bundle. Only an error that a retry cannot fix is raised."""
+        failures, self._bundle_failures = self._bundle_failures, 0
+        try:
+            await self._publish_bundle()
+        except grpc.aio.AioRpcError as error:
+            if error.code() not in _RETRYABLE:
+                raise
+            if not failures:
+                log.warning("cannot confirm that the bucket has the model's bundle; retrying", error=_status(error))
+            self._bundle_failures = failures + 1
 
     async def _publish_bundle(self) -> None:
         if self.bundle is None:

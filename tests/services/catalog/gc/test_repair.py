@@ -55,6 +55,18 @@ async def test_chunk_with_a_missing_object_is_removed_with_its_descendants_and_p
     assert len(await catalog.chunks()) == 6 and not (await repair(catalog)).collected
 
 
+async def test_emptied_object_counts_as_missing(catalog: RunningCatalog, tenant: Tenant) -> None:
+    chunks = await catalog.checkpoint(tenant, TOKENS)
+    await catalog.store.put(chunks[-1].receipts[0].key, b"")
+    assert hashes((await repair(catalog)).collected) == hashes(chunks[-1:])
+
+
+async def test_only_objects_of_included_chunks_are_deleted_as_corrupt(catalog: RunningCatalog, tenant: Tenant) -> None:
+    chunks = await catalog.checkpoint(tenant, TOKENS)
+    await repair(catalog, owner="ab" * 16, corrupt_keys=[MARKER_KEY, *object_keys(chunks)])
+    assert not (await repair(catalog)).missing
+
+
 async def test_filters_limit_the_repair(catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]) -> None:
     assert not (await repair(catalog, owner="ab" * 16)).collected
     assert not (await repair(catalog, fingerprint="ab" * 32)).collected
@@ -87,8 +99,13 @@ async def test_bucket_that_disappears_during_the_search_removes_nothing(
 async def test_object_that_reappears_is_not_lost(
     catalog: RunningCatalog, chain: list[chunks_pb2.Chunk], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    count = len(object_keys(chain))
-    monkeypatch.setattr(catalog.store, "stat", AsyncMock(side_effect=[None] * count + [ObjectStat(1, "etag")] * count))
+    stats = [
+        ObjectStat(receipt.size, "etag")
+        for chunk in sorted(chain, key=lambda chunk: chunk.hash)
+        for receipt in chunk.receipts
+    ]
+    count = len(stats)
+    monkeypatch.setattr(catalog.store, "stat", AsyncMock(side_effect=[None] * count + stats))
     result = await repair(catalog)
     assert len(result.missing) == count and not result.collected
 
