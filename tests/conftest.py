@@ -121,5 +121,5 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 def no_shutdown_watchdog() -> Iterator[None]:
     """A service that stops inside the test process would otherwise end that process a minute later."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("segue.service.lifecycle._exit_after", lambda _: None)
+        patch.setattr("segue.service.lifecycle._exit_after", lambda *_: None)
         yield

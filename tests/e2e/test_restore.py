@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import signal
 import zipfile
 from pathlib import Path
 
@@ -15,8 +16,16 @@ from segue.contracts.v1 import chunks_pb2, worker_pb2, worker_pb2_grpc
 from segue_cli.demo.admin_client import describe
 from segue_cli.demo.api_client import Answer
 from segue_cli.exactness import Generation, ReferenceModel
-from tests.e2e.support import TIMEOUT_S, assert_history_reused, deploy_tiny, next_turn, random_prompt, run_segue
-from tests.support.deployment import Deployment
+from tests.e2e.support import (
+    TIMEOUT_S,
+    assert_history_reused,
+    deploy_tiny,
+    next_turn,
+    print_log,
+    random_prompt,
+    run_segue,
+)
+from tests.support.deployment import Deployment, deploy
 from tests.support.router_client import Tenant, generate_request
 
 CHUNK_TOKENS = 256
@@ -94,3 +103,20 @@ async def test_bucket_written_by_an_earlier_version_restores(deployment: Deploym
     assert events[-1].result.usage.restored_tokens == len(stored_tokens)
     output = [token for event in events for token in event.delta.tokens]
     assert not await reference.errors([Generation("restored", prompt, output)])
+
+
+@pytest.mark.slow
+async def test_a_worker_starts_and_serves_while_minio_is_frozen() -> None:
+    async with deploy(engine="echo", workers=1, sink=print_log) as deployment:
+        admin, store = deployment.admin, deployment.cluster.s3
+        (worker,) = deployment.cluster.workers.values()
+        before = await deployment.api.complete(random_prompt(20, seed=1), 2)
+        store.kill(signal.SIGSTOP)
+        try:
+            await admin.kill_worker(worker)
+            await admin.wait_for_worker(worker.name, newer_than=before.served.epoch)
+            answer = await deployment.api.complete(random_prompt(300, seed=2), 2)
+            assert answer.served.epoch > before.served.epoch
+        finally:
+            store.kill(signal.SIGCONT)
+        await admin.wait_until_durable(answer.processed)

@@ -196,6 +196,8 @@ tests:
       - {series: 'segue_worker_tier_errors_total{tier="ssd", reason="failed", instance="bad"}', values: 0+1x20}
       - {series: 'segue_worker_tier_errors_total{tier="ssd", reason="failed", instance="good"}', values: 0 1x20}
       - {series: 'segue_worker_tier_errors_total{tier="ssd", reason="disk_full", instance="full"}', values: 0+1x20}
+      - {series: 'segue_worker_tier_stalled{tier="ssd", instance="hung"}', values: 1x20}
+      - {series: 'segue_worker_tier_stalled{tier="ssd", instance="good"}', values: 1 1 0x18}
       - {series: 'segue_worker_tier_errors_total{tier="ssd", reason="full", instance="good"}', values: 0+1x20}
       - {series: 'segue_worker_tier_errors_total{tier="peer", reason="failed", instance="good"}', values: 0+1x20}
     alert_rule_test:
@@ -205,9 +207,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: bad}
             exp_annotations: &SegueDiskFailing
-              summary: A worker's cache disk is full or returns errors.
+              summary: A worker's cache disk is full, hangs or returns errors.
               runbook: docs/runbook.md#seguediskfailing
           - exp_labels: {severity: warning, instance: full}
+            exp_annotations: *SegueDiskFailing
+          - exp_labels: {severity: warning, instance: hung}
             exp_annotations: *SegueDiskFailing
   - interval: 1m
     input_series:

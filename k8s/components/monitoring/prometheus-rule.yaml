@@ -107,11 +107,13 @@ spec:
             summary: A worker read KV cache that failed verification.
             runbook: docs/runbook.md#seguechunkscorrupt
         - alert: SegueDiskFailing
-          expr: sum without (tier, reason) (rate(segue_worker_tier_errors_total{tier="ssd", reason=~"failed|disk_full"}[5m])) > 0
+          expr: |
+            sum without (tier, reason) (rate(segue_worker_tier_errors_total{tier="ssd", reason=~"failed|disk_full"}[5m])) > 0
+              or sum without (tier) (segue_worker_tier_stalled) > 0
           for: 15m
           labels: {severity: warning}
           annotations:
-            summary: A worker's cache disk is full or returns errors.
+            summary: A worker's cache disk is full, hangs or returns errors.
             runbook: docs/runbook.md#seguediskfailing
         - alert: SegueObjectStoreFailing
           expr: |

@@ -46,3 +46,4 @@ class Occupancy:
     capacity_bytes: int = gauge("Capacity of a local tier in bytes")
     readers: int = gauge("Reads in progress, each of which protects an object from eviction")
     evicted_objects: int = counter("Objects evicted to make room")
+    stalled: int = gauge("1 while a tier is bypassed because its disk does not respond")

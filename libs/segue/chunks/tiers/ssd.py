@@ -20,6 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from segue.chunks.cost import CostMeter, ReadCost
@@ -125,7 +126,7 @@ class SsdTier:
         return self._index.cap
 
     def occupancy(self) -> Occupancy:
-        return self._index.occupancy()
+        return replace(self._index.occupancy(), stalled=int(self.stalled))
 
     def objects(self) -> tuple[ObjectKey, ...]:
         """Return the keys of all stored objects, also during a stall."""

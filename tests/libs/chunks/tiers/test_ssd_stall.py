@@ -63,6 +63,7 @@ def test_any_hung_call_stalls_the_tier_until_it_returns(
                 ssd._watch.tick(ssd._on_stall_changed)
             assert not find(ssd, KEYS[1]) and not any(reported.values())
             assert ssd.counts.errors["stalled"] == len(caplog.records) == 1
+            assert ssd.occupancy().stalled == 1
             for refused in (
                 lambda: put(ssd, 3),
                 lambda: read(ssd, SAMPLES[1][1]),

@@ -15,7 +15,7 @@ from segue_worker.kv_transfer.storage import StorageError
 from segue_worker.kv_transfer.tiers.peers import PeerDirectory
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import FULL, WINDOWED, FakeEngine, random_tokens
-from tests.services.worker.kv_transfer.support.faults import break_link
+from tests.services.worker.kv_transfer.support.faults import break_link, sampled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES
 from tests.support.crashes import recorded_crashes
 
@@ -85,6 +85,28 @@ async def test_startup_fails_if_the_bucket_is_unusable(start_worker, s3):
         await start_worker(s3=replace(s3, secret_key="wrong" * 8))
     with pytest.raises(StorageError, match="has no bucket"):
         await start_worker(s3=replace(s3, bucket="missing-bucket"))
+
+
+async def test_a_worker_starts_while_s3_is_down_and_measures_it_later(start_worker, s3_proxy, monkeypatch):
+    monkeypatch.setattr("segue_worker.kv_transfer.tiers.tier_set._PROBE_INTERVAL_S", 0.01)
+    break_link(s3_proxy, "refuse")
+    worker = await start_worker(s3_proxy=s3_proxy, measure_costs=True)
+    ranges = worker.prefill(random_tokens(256))
+    await until(lambda: len(worker.ssd.objects()) == 2 and worker.counts.checkpoint.errors["store"])
+    assert not worker.store.meter.estimate().samples
+    s3_proxy.heal()
+    await until(lambda: worker.store.meter.estimate().samples)
+    assert await worker.drain() == 0 and all(worker.engine.outcomes(ranges))
+
+
+async def test_closing_does_not_wait_for_an_upload_to_a_frozen_store(start_worker, s3_proxy):
+    worker = await start_worker(s3_proxy=s3_proxy, checkpoint=CheckpointSettings(put_timeout_s=3_600))
+    break_link(s3_proxy, "blackhole")
+    with sampled(worker.store, "put", lambda: None) as puts:
+        worker.prefill(random_tokens(256))
+        await until(lambda: puts)
+    await worker.aclose()
+    assert worker.counts.checkpoint.dropped["closed"] == 1
 
 
 async def test_every_background_loop_reports_its_crash(start_worker, monkeypatch):

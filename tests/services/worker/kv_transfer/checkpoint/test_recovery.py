@@ -3,7 +3,7 @@
 import asyncio
 import secrets
 from contextlib import AsyncExitStack
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -20,8 +20,8 @@ from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.settings import WorkerSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import Model, random_tokens
-from tests.services.worker.kv_transfer.support.faults import stalled
-from tests.services.worker.kv_transfer.support.harness import expire_all, failing_uploads
+from tests.services.worker.kv_transfer.support.faults import corrupt, stalled
+from tests.services.worker.kv_transfer.support.harness import expire_all, failing_uploads, fix_latency
 
 PAGES = 256
 CHAT = random_tokens(1_600, seed=1)
@@ -180,6 +180,43 @@ async def test_recomputing_replaces_only_the_lost_objects(start, bucket, fill_va
     assert second.store.counts.transfers["write"] == len(LAYOUT.groups)
     after = await second.lookup(tokens)
     assert [old == new for old, new in zip(before, after, strict=True)] == [True, fill_value == 0, True]
+
+
+@pytest.mark.parametrize("fill_value", [0, 1], ids=["same bytes", "different bytes"])
+async def test_a_corrupt_object_is_logged_and_replaced_at_the_next_checkpoint(start, bucket, fill_value, caplog):
+    tokens = CHAT[:768]
+    first, second = await start(), await start(fill_value)
+    await serve(first, tokens)
+    await wait_idle(first)
+    entries = await first.lookup(tokens)
+    key = entries[0].chunk.receipts[0].key
+    bucket.write(key, corrupt(bucket.read(key)))
+
+    outcome, _ = await second.run(second.plan(entries, tokens))
+    assert (outcome.end, outcome.boundary) == (RestoreEnd.CORRUPT, 0) and f"corrupt object {key}" in caplog.text
+    await serve(second, tokens)
+    await wait_idle(second)
+    assert second.counts.checkpoint.durable == {"published": 1, "already_durable": 2}
+    await assert_durable(await start(), bucket, tokens)
+
+
+@pytest.mark.parametrize("fault", ["corrupt", "missing"])
+async def test_a_lost_object_is_replaced_from_the_ssd_that_restored_it(start_worker, bucket, fault, caplog):
+    worker = await start_worker("origin")
+    entries = await worker.save()
+    key = entries[-1].chunk.receipts[0].key
+    intact = bucket.read(key)
+    if fault == "corrupt":
+        bucket.write(key, corrupt(intact))
+    else:
+        bucket.delete(key)
+    worker.engine.capture = Mock(side_effect=AssertionError)
+    fix_latency(worker.ssd.meter, 1e3)  # S3 is read first.
+    await worker.restore(entries)
+    await worker.wait_idle()
+    replaced = bucket.read(key) == intact
+    assert replaced and key in caplog.text and worker.store.counts.errors[fault] == 1
+    assert worker.counts.checkpoint.retries["restore"] == 1
 
 
 @pytest.mark.parametrize("step", ["capture", "upload"])
