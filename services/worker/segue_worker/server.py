@@ -82,9 +82,10 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     await service.enter(worker)
     service.spawn(_exit_if_hung(worker, service), "engine watchdog")
     client = CatalogClient(catalog, _CATALOG_TIMEOUT_S)
-    cleaner = CacheCleaner(worker_id, client, storage.eraser, engine.purge, worker.machine.assignments)
+    cleaner = CacheCleaner(worker_id, client, storage.eraser, engine.purge, worker.machine.tenant_salts)
     await _catch_up(cleaner, settings)
     service.spawn(cleaner.run(), "purges and retention")
+    registration.before_return = cleaner.refresh
     await service.start()
     await engine.warm_up()
     export_metrics(service.metrics, worker)

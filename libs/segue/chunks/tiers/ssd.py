@@ -18,6 +18,7 @@ import logging
 import os
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
@@ -99,6 +100,7 @@ class SsdTier:
         self.counts = TierCounts()
         self._lock = threading.Lock()
         self._busy: set[ObjectKey] = set()  # Keys outside the index whose file one thread is writing or deleting.
+        self._hidden: deque[ObjectKey] = deque()  # Busy keys whose files wait for `delete_hidden`.
         self._key_freed = threading.Condition(self._lock)
         self._recovering = threading.Lock()
         self._cooldown_until = 0.0
@@ -335,6 +337,18 @@ class SsdTier:
                 return
             self._hide(entry)
         self._delete(key)
+
+    def hide(self, matches: Callable[[ObjectKey], bool]) -> None:
+        """Make objects unreadable without touching the disk. Their files stay until `delete_hidden` is called."""
+        for entry in self.entries():
+            if matches(entry.key) and self._take(entry):
+                self._hidden.append(entry.key)
+
+    def delete_hidden(self) -> None:
+        """Delete the files of the hidden objects, on one thread at a time. Disk errors are only counted."""
+        while self._hidden and not self._closed:
+            with suppress(DirectoryError):
+                self._delete(self._hidden.popleft())
 
     def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
         """Set a corrupt file aside."""

@@ -205,6 +205,10 @@ class WorkerMachine:
         """Return the current assignments, oldest first."""
         return tuple(self._assignments)
 
+    def tenant_salts(self) -> dict[AssignmentId, str]:
+        """Return the tenant salt of each current assignment."""
+        return {assignment: state.offer.request.tenant_salt for assignment, state in self._assignments.items()}
+
     def load(self, queue_ms: float, pages: Pages) -> Load:
         """Combine the engine's queue time and page counts with the machine's assignment counts."""
         phases = [state.phase for state in self._assignments.values()]

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import cast
@@ -28,6 +28,7 @@ from segue.models.bundle import Bundle, pieces_of
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.version import checked_response
+from segue_worker.kv_transfer.catalog.client import CatalogError
 
 log = get_logger(__name__)
 
@@ -89,7 +90,11 @@ class _Lease:
 
 
 class Registration:
-    """One worker process's entry in the catalog. Call `register` once, then keep `run` and `keep_bundle` running."""
+    """One worker process's entry in the catalog. Call `register` once, then keep `run` and `keep_bundle` running.
+
+    Attributes:
+        before_return: Awaited before the worker registers again after losing its lease. May raise `CatalogError`.
+    """
 
     def __init__(
         self, channel: grpc.aio.Channel, catalog_address: str, worker_id: str, bundle: Bundle | None = None
@@ -97,6 +102,7 @@ class Registration:
         self.worker_id = worker_id
         self.bundle = bundle
         self.reregistrations = 0
+        self.before_return: Callable[[], Awaitable[None]] | None = None
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._catalog_address = catalog_address
         self._request = registration_pb2.RegisterRequest()
@@ -161,11 +167,11 @@ class Registration:
                     await self._renew(lease)
                 failures = 0
                 delay_s = started + lease.ttl_s / 3 * random.uniform(0.8, 1.0) - time.monotonic()  # noqa: S311 - jitter
-            except grpc.aio.AioRpcError as error:
+            except (grpc.aio.AioRpcError, CatalogError) as error:
                 log.warning(
                     "catalog unavailable; retrying",
                     target=self._catalog_address,
-                    error=_status(error),
+                    error=str(error) if isinstance(error, CatalogError) else _status(error),
                     registered=self.registered,
                 )
                 failures += 1
@@ -235,6 +241,8 @@ class Registration:
         return _CALL_TIMEOUT_S if self._lease is None else max(_CALL_TIMEOUT_S, self._lease.ttl_s)
 
     async def _reregister(self, epoch: int) -> None:
+        if self.before_return is not None:
+            await self.before_return()
         if self._deregistered:  # A drain removed the lease while a renewal was in flight.
             return
         try:

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter, OrderedDict, deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from contextlib import ExitStack, contextmanager, suppress
@@ -110,7 +110,7 @@ class ChunkCheckpointer:
         self._capture_executor = background_executor(settings.capture_threads, "capture")
         self._upload_executor = background_executor(settings.upload_concurrency, "upload")
         self._pacer = UploadPacer(settings.upload_bytes_per_s)
-        self._copying: Counter[str] = Counter()  # Captures and uploads in progress, by owner.
+        self._copying: list[Checkpoint] = []  # Captures and uploads in progress.
         self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()  # By checkpoint key.
         self._dropped_during_drain: set[str] | None = None
         self._changed = asyncio.Event()
@@ -195,7 +195,7 @@ class ChunkCheckpointer:
         return any(other.stage in (Stage.AWAITING_CAPTURE, Stage.CAPTURING) for other in self._queue.pending())
 
     async def drop_owner(self, owner_id: str) -> None:
-        """Drop a tenant's checkpoints, and wait until none of its chunks is being captured or uploaded."""
+        """Drop a tenant's checkpoints, and wait for their captures and uploads, but not for those of later ones."""
         # Children go first, so that none is kept for a retry as an orphan.
         for checkpoint in sorted(self._queue.pending(), key=lambda other: (-other.range.start, not other.is_state)):
             if checkpoint.range.owner == owner_id:
@@ -203,7 +203,8 @@ class ChunkCheckpointer:
         for key in [key for key, token_range in self._retryable.items() if token_range.owner == owner_id]:
             del self._retryable[key]
         self._queue.forget_history()
-        while self._copying[owner_id]:
+        dropped = {checkpoint for checkpoint in self._copying if checkpoint.range.owner == owner_id}
+        while not dropped.isdisjoint(self._copying):
             await self._wait_for_change()
 
     async def drain(self, timeout_s: float) -> int:
@@ -256,8 +257,7 @@ class ChunkCheckpointer:
     @contextmanager
     def _copy_of(self, checkpoint: Checkpoint) -> Iterator[ExitStack]:
         """Track a capture or an upload, release the objects that it has borrowed, and drop the chunk after an error."""
-        owners = Counter([checkpoint.range.owner])
-        self._copying += owners
+        self._copying.append(checkpoint)
         try:
             with ExitStack() as held:
                 yield held
@@ -265,7 +265,7 @@ class ChunkCheckpointer:
             log.error("checkpoint failed", chunk=checkpoint.range.hash, stage=checkpoint.stage.value, exc_info=error)
             self._settle(checkpoint, Outcome.FAILED)
         finally:
-            self._copying -= owners
+            self._copying.remove(checkpoint)
             self._changed.set()
 
     async def _gather(

@@ -13,15 +13,23 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
+from segue.continuation import tenancy
+from segue.continuation.errors import IdentityError
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import cleanup_pb2, maintenance_pb2
 from segue.controller.protocol import AssignmentId
 from segue.service.logs import get_logger
-from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError, CatalogRefusedError, ChunkSet
+from segue_worker.kv_transfer.catalog.client import (
+    CatalogClient,
+    CatalogError,
+    CatalogRefusedError,
+    CatalogUnavailableError,
+    ChunkSet,
+)
 from segue_worker.kv_transfer.retry import RetryDelay
 
 if TYPE_CHECKING:  # Engines without storage run without the S3 client.
@@ -34,13 +42,15 @@ T = TypeVar("T")
 POLL_INTERVAL_S = 1.0
 _REFRESH_INTERVAL_S = 3_600.0
 _RELEASE_POLL_S = 0.1
+_HIDE_TIMEOUT_S = 10.0
 
 
 @dataclass(slots=True)
 class _RunningPurge:
     serial: int
-    task: asyncio.Task[None]
+    task: asyncio.Task[None] = field(init=False)
     waiting_for: maintenance_pb2.PendingReason = maintenance_pb2.PENDING_REASON_IN_USE
+    hidden: asyncio.Event = field(default_factory=asyncio.Event)  # No tier offers the tenant's chunks any more.
 
 
 class CacheCleaner:
@@ -51,7 +61,7 @@ class CacheCleaner:
         catalog: The source of the rules.
         eraser: The worker's storage, or None if it has none.
         purge_device: The engine's `purge`.
-        assignments: Returns the assignments that the worker has not released yet.
+        tenant_salts: Returns the salt of each assignment that the worker has not released yet.
     """
 
     def __init__(
@@ -60,19 +70,23 @@ class CacheCleaner:
         catalog: CatalogClient,
         eraser: Eraser | None,
         purge_device: Callable[[str], Collection[AssignmentId]],
-        assignments: Callable[[], Collection[AssignmentId]],
+        tenant_salts: Callable[[], Mapping[AssignmentId, str]],
     ) -> None:
         self._worker_id = worker_id
         self._catalog = catalog
         self._eraser = eraser
         self._purge_device = purge_device
-        self._assignments = assignments
+        self._tenant_salts = tenant_salts
         self._rules = cleanup_pb2.CleanupRules()
         self._applied: dict[str, int] = {}  # The serial of the last finished purge, by owner id.
         self._running: dict[str, _RunningPurge] = {}
         self._confirmed: cleanup_pb2.ConfirmPurgesRequest | None = None
+        self._tasks = asyncio.TaskGroup()
+        self._polling = asyncio.Lock()
+        self._refresh_at = 0.0
         self._progressed = asyncio.Event()
         self._sweep_due = asyncio.Event()
+        self._files_due = asyncio.Event()
 
     async def catch_up(self) -> None:
         """Apply the purges that the SSD has missed. If the disk fails, their chunks are hidden and `run` tries again.
@@ -103,18 +117,15 @@ class CacheCleaner:
 
     async def run(self) -> None:
         """Work until cancelled, through catalog outages of any length."""
-        async with asyncio.TaskGroup() as tasks:
+        async with self._tasks:
             if self._eraser is not None:
-                tasks.create_task(self._sweep_loop(self._eraser), name="retention")
-            retry, refresh_at = RetryDelay(), 0.0
+                self._tasks.create_task(self._sweep_loop(self._eraser), name="retention")
+                self._tasks.create_task(self._delete_loop(self._eraser), name="file deletion")
+            retry = RetryDelay()
             while True:
                 self._progressed.clear()
                 try:
-                    known_version = self._rules.version if time.monotonic() < refresh_at else ""
-                    rules = await self._catalog.cleanup_rules(known_version)
-                    if rules.HasField("retentions"):
-                        refresh_at = time.monotonic() + _REFRESH_INTERVAL_S
-                        self._adopt(rules, tasks)
+                    await self._poll()
                     await self._confirm()
                 except CatalogError as error:
                     log.debug("cannot follow the catalog's purges; retrying", error=str(error))
@@ -125,17 +136,41 @@ class CacheCleaner:
                     async with asyncio.timeout(POLL_INTERVAL_S):
                         await self._progressed.wait()
 
-    def _adopt(self, rules: cleanup_pb2.CleanupRules, tasks: asyncio.TaskGroup) -> None:
+    async def refresh(self) -> None:
+        """Put the chunks of all purges so far out of reach, without waiting for the disk. `run` must be running.
+
+        Raises:
+            CatalogUnavailableError: If that cannot be done now. The call may be repeated.
+        """
+        with suppress(CatalogRefusedError):
+            await self._poll()
+        try:
+            async with asyncio.timeout(_HIDE_TIMEOUT_S):
+                while shown := [running for running in self._running.values() if not running.hidden.is_set()]:
+                    await shown[0].hidden.wait()
+        except TimeoutError:
+            raise CatalogUnavailableError("a purge is waiting for the list of pinned chunks", None) from None
+
+    async def _poll(self) -> None:
+        async with self._polling:  # An older answer must not replace a newer one.
+            known_version = self._rules.version if time.monotonic() < self._refresh_at else ""
+            rules = await self._catalog.cleanup_rules(known_version)
+            if rules.HasField("retentions"):
+                self._refresh_at = time.monotonic() + _REFRESH_INTERVAL_S
+                self._adopt(rules)
+
+    def _adopt(self, rules: cleanup_pb2.CleanupRules) -> None:
         self._rules = rules
         self._confirmed = None  # The catalog forgets a worker that does not renew its confirmation.
         self._sweep_due.set()
         for purge in rules.purges:
-            running = self._running.get(purge.owner)
-            if purge.serial != (running.serial if running else self._applied.get(purge.owner)):
-                if running:
-                    running.task.cancel()
-                task = tasks.create_task(self._purge(purge), name=f"purge {purge.owner}")
-                self._running[purge.owner] = _RunningPurge(purge.serial, task)
+            older = self._running.get(purge.owner)
+            if purge.serial != (older.serial if older else self._applied.get(purge.owner)):
+                if older:
+                    older.task.cancel()
+                    older.hidden.set()  # `refresh` goes on to wait for its successor.
+                running = self._running[purge.owner] = _RunningPurge(purge.serial)
+                running.task = self._tasks.create_task(self._purge(purge, running), name=f"purge {purge.owner}")
 
     async def _confirm(self) -> None:
         progress = cleanup_pb2.ConfirmPurgesRequest(
@@ -150,40 +185,61 @@ class CacheCleaner:
 
     # --- Purges ---
 
-    async def _purge(self, purge: cleanup_pb2.PurgeRecord) -> None:
+    async def _purge(self, purge: cleanup_pb2.PurgeRecord, running: _RunningPurge) -> None:
         owner, eraser = purge.owner, self._eraser
-        requests = set(self._purge_device(owner))
+        requests = {request for request, salt in self._tenant_salts().items() if _owner_of(salt) == owner}
+        reserved = set(self._purge_device(owner))
+
+        async def wait_for_requests() -> None:
+            while not (requests | reserved).isdisjoint(self._tenant_salts()):  # noqa: ASYNC110 - too rare for an event
+                await asyncio.sleep(_RELEASE_POLL_S)
+            if requests - reserved:  # These were waiting for pages, so the engine has cached them as later requests.
+                self._purge_device(owner)
+
         if eraser is None:
-            await self._wait_for_release(requests)
+            running.hidden.set()
+            await wait_for_requests()
         else:
-            await self._purge_storage(eraser, purge, requests)
+            await self._purge_storage(eraser, purge, running, wait_for_requests)
         self._applied[owner] = purge.serial
         del self._running[owner]
         self._progressed.set()
         log.info("purged a tenant's cache", owner=owner)
 
-    async def _purge_storage(self, eraser: Eraser, purge: cleanup_pb2.PurgeRecord, requests: set[AssignmentId]) -> None:
+    async def _purge_storage(
+        self,
+        eraser: Eraser,
+        purge: cleanup_pb2.PurgeRecord,
+        running: _RunningPurge,
+        wait_for_requests: Callable[[], Awaitable[None]],
+    ) -> None:
         owner = purge.owner
         async with asyncio.TaskGroup() as tasks:
             # An upload to a store that hangs can take long to end, and must not delay the first removal.
-            stopped = tasks.create_task(eraser.stop_transfers(owner))
+            tasks.create_task(eraser.stop_transfers(owner))
             kept = ChunkSet() if purge.include_pinned else await _retried(partial(self._catalog.pinned_chunks, owner))
 
             def is_purged(key: ObjectKey) -> bool:
                 return key.owner == owner and key.hash not in kept
 
-            await eraser.remove_from_ram(is_purged)
-            tasks.create_task(eraser.remove_from_ssd(is_purged))
-            await stopped
-            await self._wait_for_release(requests)
-            await eraser.stop_transfers(owner)
-            await eraser.remove_from_ram(is_purged)
-            self._running[owner].waiting_for = maintenance_pb2.PENDING_REASON_DISK
+            await self._remove(eraser, is_purged)
+            running.hidden.set()
+        await wait_for_requests()
+        await eraser.stop_transfers(owner)
+        await self._remove(eraser, is_purged)
+        running.waiting_for = maintenance_pb2.PENDING_REASON_DISK
         await _erase_ssd(eraser, {owner: purge.serial}, kept)
 
-    async def _wait_for_release(self, requests: set[AssignmentId]) -> None:
-        while requests := requests.intersection(self._assignments()):  # noqa: ASYNC110 - too rare for an event
-            await asyncio.sleep(_RELEASE_POLL_S)
+    async def _remove(self, eraser: Eraser, matches: Callable[[ObjectKey], bool]) -> None:
+        await eraser.remove(matches)
+        self._files_due.set()
+
+    async def _delete_loop(self, eraser: Eraser) -> None:
+        """Delete the removed files. A disk that hangs holds up this task, and not the removals."""
+        while True:
+            await self._files_due.wait()
+            self._files_due.clear()
+            await eraser.delete_files()
 
     # --- Retention ---
 
@@ -203,9 +259,15 @@ class CacheCleaner:
             return key.hash in collected or (key.hash in expired and key.hash not in pinned)
 
         if expired or collected:
-            await eraser.remove_from_ram(is_due)
-            await eraser.remove_from_ssd(is_due)
-        await eraser.erase_old_corrupt_files()
+            await eraser.remove(is_due)
+        self._files_due.set()
+
+
+def _owner_of(salt: str) -> str:
+    try:
+        return tenancy.owner(salt)
+    except IdentityError:  # The engine will refuse the request.
+        return ""
 
 
 async def _erase_ssd(eraser: Eraser, serials: Mapping[str, int], kept: ChunkSet) -> None:

@@ -58,13 +58,18 @@ class Eraser:
         await self._checkpointer.drop_owner(owner)
         await self._reads.wait_for_owner(owner)
 
-    async def remove_from_ram(self, matches: Callable[[ObjectKey], bool]) -> None:
-        """Remove objects from RAM, which also cancels their writes to the SSD."""
-        await asyncio.to_thread(self._cache.remove_from_ram, matches)
+    async def remove(self, matches: Callable[[ObjectKey], bool]) -> None:
+        """Put objects out of reach in RAM and on the SSD, even if the disk hangs. `delete_files` must follow."""
+        await asyncio.to_thread(self._cache.remove, matches)
 
-    async def remove_from_ssd(self, matches: Callable[[ObjectKey], bool]) -> None:
-        """Remove the objects that the SSD tier has indexed. Disk errors are ignored."""
-        await self._on_disk(partial(self._cache.remove_from_ssd, matches))
+    async def delete_files(self) -> None:
+        """Delete the files of removed objects, and old corrupt files. Disk errors are ignored."""
+        if (ssd := self._cache.ssd) is not None and self._ssd_path is not None:
+            await self._on_disk(ssd.delete_hidden)
+            # The owner of a corrupt file is uncertain, so the shortest possible limit applies.
+            midnight = time.time() // _DAY_S * _DAY_S
+            with suppress(OSError):
+                await self._on_disk(partial(ssd_erasure.erase_corrupt_files, self._ssd_path, midnight))
 
     async def erase_ssd(self, serials: Mapping[str, int], kept: ChunkSet) -> None:
         """Delete every file of some owners, except for the `kept` chunks, and record their purges' serials.
@@ -72,12 +77,13 @@ class Eraser:
         Raises:
             OSError: If a file may be left.
         """
-        if (root := self._ssd_path) is None:
+        if (ssd := self._cache.ssd) is None or (root := self._ssd_path) is None:
             return
         writes = {key for key in self._cache.keys_being_written() if key.owner in serials}
         while writes := writes.intersection(self._cache.keys_being_written()):  # noqa: ASYNC110 - threads write
             await asyncio.sleep(_POLL_S)
-        await self.remove_from_ssd(lambda key: key.owner in serials and key.hash not in kept)
+        await self.remove(lambda key: key.owner in serials and key.hash not in kept)
+        await self._on_disk(ssd.delete_hidden)
         await self._on_disk(partial(ssd_erasure.erase_owners, root, serials, kept.__contains__))
         self._applied = {**self._applied, **serials}
         try:
@@ -105,13 +111,6 @@ class Eraser:
                 is_idle = 0 < limits.idle_days <= today - entry.used_at // _DAY_S
                 (idle if is_idle else in_use).add(entry.key.hash)
         return old | (idle - in_use)
-
-    async def erase_old_corrupt_files(self) -> None:
-        """Delete the corrupt files from before today. Their owner is uncertain, so the shortest limit applies."""
-        if self._ssd_path is not None:
-            with suppress(OSError):
-                midnight = time.time() // _DAY_S * _DAY_S
-                await self._on_disk(partial(ssd_erasure.erase_corrupt_files, self._ssd_path, midnight))
 
     async def _on_disk(self, work: Callable[[], T]) -> T:
         """Run one piece of disk work at a time, on a daemon thread, which cannot keep the process from exiting."""

@@ -171,7 +171,7 @@ class LocalCache:
             write.cancel()
 
     def _is_wanted(self, key: ObjectKey) -> bool:
-        """Return whether a borrowed object has escaped `remove_from_ram`, which is the only way for it to leave RAM."""
+        """Return whether a borrowed object has escaped `remove`, which is the only way for it to leave RAM."""
         return key in self.ram.find(key.fingerprint, key.owner, key.hash, key.group)
 
     def keys_being_written(self) -> set[ObjectKey]:
@@ -179,17 +179,15 @@ class LocalCache:
         with self._lock:
             return set(self._writes)
 
-    def remove_from_ram(self, matches: Callable[[ObjectKey], bool]) -> None:
-        """Delete objects from RAM. A write of one that is under way deletes its file when it ends."""
+    def remove(self, matches: Callable[[ObjectKey], bool]) -> None:
+        """Take objects out of both tiers without waiting for the disk, whose files stay until `ssd.delete_hidden`.
+
+        A write that is under way deletes its file when it ends.
+        """
         for key in filter(matches, self.ram.objects()):
             self.ram.remove(key)
-
-    def remove_from_ssd(self, matches: Callable[[ObjectKey], bool]) -> None:
-        """Delete objects from the SSD. This blocks, and ignores disk errors."""
         if self.ssd is not None:
-            for key in filter(matches, self.ssd.objects()):
-                with suppress(TierError):
-                    self.ssd.remove(key, timeout_s=_IO_TIMEOUT_S)
+            self.ssd.hide(matches)
 
     def close(self) -> None:
         """Give the queued writes a few seconds, and close both tiers."""
