@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import signal
 import struct
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
@@ -25,6 +25,7 @@ from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import ServiceAddress
 from tests.e2e.support import TIMEOUT_S, random_prompt, run_segue
 from tests.support.deployment import Deployment
+from tests.support.processes import CommandResult
 from tests.support.router_client import Tenant, generate, generate_request
 
 pytestmark = pytest.mark.slow
@@ -69,10 +70,12 @@ def on_disk(worker: WorkerHandle, *prompts: Prompt) -> list[Path]:
     return found
 
 
-async def wait_until_on_disk(worker: WorkerHandle, prompt: Prompt) -> None:
+async def wait_until_on_disk(worker: WorkerHandle, prompt: Prompt) -> Path:
     async for _ in poll(f"{worker.name} has written a prompt to its SSD"):
-        if any("tmp" not in path.relative_to(worker.chunk_dir).parts for path in on_disk(worker, prompt)):
-            return
+        for path in on_disk(worker, prompt):
+            if path.is_relative_to(worker.chunk_dir / "v1"):
+                return path
+    raise AssertionError("polling ends only with an error")
 
 
 async def in_bucket(deployment: Deployment, *prompts: Prompt) -> list[str]:
@@ -92,10 +95,16 @@ async def ram_bytes(deployment: Deployment, worker: WorkerHandle) -> float:
     return await read_metric(deployment.http, worker.metrics_url, "segue_worker_tier_used_bytes", tier="ram")
 
 
-async def purge(deployment: Deployment, owner: str, *options: str, code: int) -> Any:
-    result = await run_segue(deployment, "cache", "purge", owner, "--yes", "--json", "--wait", "100", *options)
-    assert result.code == code, result.output
-    return json.loads(result.stdout or "{}")
+async def purge(deployment: Deployment, owner: str, *options: str) -> CommandResult:
+    return await run_segue(deployment, "cache", "purge", owner, "--yes", "--json", "--wait", "100", *options)
+
+
+def plant_copies(worker: WorkerHandle, source: Path) -> None:
+    """Leave an object where an earlier model and a failed verification would."""
+    other_model = worker.chunk_dir / "v1" / ("cd" * 32) / source.relative_to(source.parents[3])
+    other_model.parent.mkdir(parents=True)
+    for copy in (other_model, worker.chunk_dir / "quarantine" / "corrupt"):
+        shutil.copy(source, copy)
 
 
 async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) -> None:
@@ -103,13 +112,14 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
     tenant, bystander = Tenant("purged", cluster.tenant_secret), Tenant("bystander", cluster.tenant_secret)
     owner = tenancy.owner(tenant.salt)
     live, down = cluster.workers.values()
-    pinned, others, *unsaved = (random_prompt(290, seed) for seed in range(6_100, 6_105))
+    pinned, others, others_live, *unsaved = (random_prompt(290, seed) for seed in range(6_100, 6_106))
     prompts = (pinned, *unsaved)
     endpoint = (await describe(down.target)).endpoint
 
     async with worker_without_ssd(deployment) as ram_only:
         await run_on(deployment, live, tenant, pinned)
         await run_on(deployment, down, bystander, others)
+        await run_on(deployment, live, bystander, others_live)
         lookup = chunks_pb2.LookupRequest(fingerprint=endpoint.models[0], tenant_salt=tenant.salt, tokens=pinned)
         async for _ in poll("the prompt is published"):
             if tail := (await admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)).tail.chunk.hash:
@@ -118,13 +128,17 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
         await admin.catalog.Pin(chunks_pb2.PinRequest(chunks=[chunk]), timeout=TIMEOUT_S)
         await wait_until_on_disk(live, pinned)
         await wait_until_on_disk(down, others)
+        await wait_until_on_disk(live, others_live)
+        async for _ in poll("the other tenant's prompt is uploaded"):
+            if await in_bucket(deployment, others_live):
+                break
 
         cluster.s3.kill(signal.SIGSTOP)
         try:
             for worker, prompt in zip((live, down, ram_only), unsaved, strict=True):
                 await run_on(deployment, worker, tenant, prompt)
-            await wait_until_on_disk(live, unsaved[0])
-            await wait_until_on_disk(down, unsaved[1])
+            plant_copies(live, await wait_until_on_disk(live, unsaved[0]))
+            plant_copies(down, await wait_until_on_disk(down, unsaved[1]))
             async for _ in poll("the worker without an SSD has a chunk in RAM"):
                 if await ram_bytes(deployment, ram_only):
                     break
@@ -133,9 +147,12 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
             await asyncio.sleep(0)
             down.child.kill()
             await stopping
+            await admin.catalog.Deregister(
+                registration_pb2.DeregisterRequest(worker=down.name, epoch=endpoint.epoch), timeout=TIMEOUT_S
+            )  # This saves the wait for the lease to expire.
 
             # The bucket cannot be purged now, but the workers drop their uploads and delete all that is not pinned.
-            await purge(deployment, owner, code=1)
+            first_purge = asyncio.create_task(purge(deployment, owner))
             async for _ in poll("the SSD has lost the chunks that were never uploaded"):
                 if not on_disk(live, unsaved[0]):
                     break
@@ -144,15 +161,15 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
             cluster.s3.kill(signal.SIGCONT)
 
         try:
-            assert await in_bucket(deployment, pinned)
-            await admin.catalog.Deregister(
-                registration_pb2.DeregisterRequest(worker=down.name, epoch=endpoint.epoch), timeout=TIMEOUT_S
-            )  # This saves the wait for the lease to expire.
-            result = await purge(deployment, owner, "--include-pinned", code=3)
-            assert result["pending"] == [
+            assert (await first_purge).code in (1, 3), "it may have given up on the store, but cannot be complete"
+            assert await in_bucket(deployment, pinned) and on_disk(live, pinned)
+            result = await purge(deployment, owner, "--include-pinned")
+            assert result.code == 3, result.output
+            assert json.loads(result.stdout)["pending"] == [
                 {"worker": down.name, "volume_id": endpoint.volume_id, "reason": "worker_down"}
             ]
             assert not on_disk(live, *prompts) and not await in_bucket(deployment, *prompts)
+            assert on_disk(live, others_live) and await in_bucket(deployment, others_live)
             assert not await ram_bytes(deployment, ram_only)
             assert on_disk(down, unsaved[1])
         finally:
@@ -163,7 +180,12 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
             if not [message async for message in admin.catalog.Purge(request, timeout=TIMEOUT_S)][-1].pending:
                 break
 
+        assert not on_disk(live, *prompts) and not on_disk(down, *prompts) and not await in_bucket(deployment, *prompts)
+
         await admin.wait_for_worker(down.name, newer_than=endpoint.epoch)
+        assert (await run_on(deployment, live, bystander, others_live)).cached_tokens
+        usage = (await generate(admin.router, deployment.model, bystander, others_live)).usage
+        assert usage.computed_tokens < len(others_live)
         assert not (await run_on(deployment, ram_only, tenant, unsaved[2])).cached_tokens
         assert not (await run_on(deployment, live, tenant, unsaved[0])).cached_tokens
         for prompt in (pinned, unsaved[1]):

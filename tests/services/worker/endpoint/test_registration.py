@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from segue.contracts.v1 import registration_pb2
 from segue.controller.catalog_facts import Endpoint
 from segue.models.bundle import pack
 from segue.s3.async_client import AsyncS3Client
@@ -21,6 +22,7 @@ from segue_worker.endpoint.registration import (
     RegistrationRefusedError,
 )
 from segue_worker.engines.echo.model import echo_model
+from segue_worker.kv_transfer.catalog.client import CatalogUnavailableError
 from tests.services.worker.harness import (
     TIMEOUT_S,
     until,
@@ -102,3 +104,26 @@ async def test_an_unreachable_catalog_fails_startup_with_its_address() -> None:
     async with open_channel("127.0.0.1:1", Transport()) as channel:
         with pytest.raises(CatalogUnreachableError, match=r"127\.0\.0\.1:1"):
             await register(Registration(channel, "127.0.0.1:1", "w"), timeout_s=0.3)
+
+
+async def test_a_worker_that_lost_its_lease_returns_only_after_applying_purges(
+    catalog: Process, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("segue_worker.endpoint.registration._FIRST_RETRY_S", 0.001)
+    async with open_channel(catalog.target, Transport()) as channel, asyncio.TaskGroup() as tasks:
+        registration = Registration(channel, catalog.target, "cut-off")
+        epoch = await register(registration)
+        await registration._stub.Deregister(registration_pb2.DeregisterRequest(worker="cut-off", epoch=epoch))
+        returns_so_far = []
+
+        async def apply_purges() -> None:
+            returns_so_far.append(registration.reregistrations)
+            if len(returns_so_far) == 1:
+                raise CatalogUnavailableError("connection refused", None)
+
+        registration.before_return = apply_purges
+        renewing = tasks.create_task(registration.run())
+        await until(lambda: registration.reregistrations)
+        assert returns_so_far == [0, 0]
+        renewing.cancel()
+        await registration.deregister()

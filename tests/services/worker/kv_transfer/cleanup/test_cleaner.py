@@ -1,0 +1,299 @@
+"""Purges and retention reach a worker's real storage, whatever it is doing at the time."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import shutil
+import struct
+import time
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from segue.chunks.tiers import ssd_erasure
+from segue.chunks.tiers.ssd_files import DirectoryFiles
+from segue.contracts.v1 import chunks_pb2, cleanup_pb2, maintenance_pb2
+from segue.contracts.v1.maintenance_pb2 import PENDING_REASON_DISK, PENDING_REASON_IN_USE
+from segue.controller.protocol import AssignmentId
+from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError, ChunkSet
+from segue_worker.kv_transfer.cleanup import cleaner as cleaner_module
+from segue_worker.kv_transfer.cleanup.cleaner import CacheCleaner
+from tests.services.catalog.support.server import RunningCatalog, until
+from tests.services.worker.kv_transfer.support.fake_engine import random_tokens
+from tests.services.worker.kv_transfer.support.faults import stalled
+from tests.services.worker.kv_transfer.support.harness import (
+    RAM_BYTES,
+    TIMEOUT_S,
+    StorageWorker,
+    expire_all,
+    failing_uploads,
+    until_equal,
+)
+
+SECRET, KEPT, NEWER = (random_tokens(256, seed) for seed in range(3))
+REQUEST = AssignmentId("request", 1)
+DAY_S = 86_400
+
+
+class Cleaned:
+    """A worker's storage with its cleaner. The test plays the engine and the state machine."""
+
+    def __init__(self, worker: StorageWorker, catalog: RunningCatalog) -> None:
+        self.worker, self.catalog, self.owner = worker, catalog, worker.model.owner
+        self.salts: dict[AssignmentId, str] = {}
+        self.reserved: list[AssignmentId] = []
+        self.device_purges: list[str] = []
+        self.client = CatalogClient(worker._channel, TIMEOUT_S)
+        eraser = worker.storage.eraser
+        self.cleaner = CacheCleaner(worker.folder.name, self.client, eraser, self._purge_device, self.salts.copy)
+        self.task: asyncio.Task[None] | None = None
+
+    def _purge_device(self, owner: str) -> list[AssignmentId]:
+        self.device_purges.append(owner)
+        return self.reserved
+
+    async def run(self) -> None:
+        await self.worker.register()
+        self.task = asyncio.create_task(self.cleaner.run())
+
+    async def aclose(self) -> None:
+        if self.task is not None:
+            self.task.cancel()
+            await asyncio.wait([self.task])
+            assert self.task.cancelled()
+        await self.worker.aclose()
+
+    async def cache(self, tokens: tuple[int, ...], *, salt: str = "") -> None:
+        """Put a chunk into RAM and on the SSD, and give up its upload."""
+        ranges = replace(self.worker.model, salt=salt or self.worker.model.salt).ranges(tokens)
+        with failing_uploads(self.worker):
+            self.worker.engine.compute(ranges)
+            self.worker.enqueue(ranges)
+            await until(lambda: len(self.worker.files(ranges[0].hash)) == 2)
+            await expire_all(self.worker)
+            await self.worker.wait_idle()
+
+    async def pin(self, tokens: tuple[int, ...]) -> None:
+        chunk = chunks_pb2.ChunkId(fingerprint=self.worker.model.fingerprint, hash=self._hash(tokens))
+        await self.catalog.stub.Pin(chunks_pb2.PinRequest(chunks=[chunk]))
+
+    async def order_purge(self, *, include_pinned: bool = True) -> None:
+        writes = await self.catalog.servicer.cleanup.purge_writes(self.owner, include_pinned)
+        await self.catalog.etcd.transact(success=writes)
+
+    async def until_pending(self, *reasons: int) -> None:
+        async def read() -> tuple[int, ...]:
+            pending = await self.catalog.servicer.cleanup.pending(self.owner)
+            return tuple(item.reason for item in pending if item.worker == self.worker.folder.name)
+
+        await until_equal(read, reasons)
+
+    def places(self, tokens: tuple[int, ...]) -> set[str]:
+        """Name the indexes that list a chunk, and "files" if any file contains its tokens."""
+        tiers = {"ram": self.worker.ram, "ssd": self.worker.ssd}
+        chunk_hash, packed = self._hash(tokens), struct.pack("<16I", *tokens[:16])
+        found = {name for name, tier in tiers.items() if tier and any(key.hash == chunk_hash for key in tier.objects())}
+        for folder, _, names in os.walk(self.worker.folder):
+            found |= {"files" for name in names if packed in _read(Path(folder, name))}
+        return found
+
+    def _hash(self, tokens: tuple[int, ...]) -> str:
+        return self.worker.model.ranges(tokens)[-1].hash
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
+
+
+EVERYWHERE = {"ram", "ssd", "files"}
+
+
+@pytest.fixture
+async def start(start_worker, catalog, monkeypatch):
+    monkeypatch.setattr(cleaner_module, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(cleaner_module, "_RELEASE_POLL_S", 0.01)
+    monkeypatch.setattr(ssd_erasure, "_WRITE_WAIT_S", 0.0)
+    async with AsyncExitStack() as stack:
+
+        async def start(*, run: bool = True, **options) -> Cleaned:
+            cleaned = Cleaned(await start_worker(ram_bytes=RAM_BYTES, **options), catalog)
+            stack.push_async_callback(cleaned.aclose)
+            if run:
+                await cleaned.cleaner.catch_up()
+                await cleaned.run()
+            return cleaned
+
+        yield start
+
+
+async def test_a_purge_erases_files_that_the_index_lacks_and_spares_pins_unless_told_otherwise(start):
+    node = await start()
+    worker, other_tenant = node.worker, "ab" * 32
+    await worker.save(KEPT)
+    await node.pin(KEPT)
+    await node.cache(SECRET)
+    await node.cache(NEWER, salt=other_tenant)
+    source = worker.files(worker.model.ranges(SECRET)[0].hash)[0]
+    other_model = worker.folder / "v1" / ("cd" * 32) / source.relative_to(source.parents[3])
+    other_model.parent.mkdir(parents=True)
+    for stray in (other_model, worker.folder / "tmp" / "left", worker.folder / "quarantine" / "corrupt"):
+        shutil.copy(source, stray)
+    assert node.places(SECRET) == EVERYWHERE
+
+    await node.order_purge(include_pinned=False)
+    await node.until_pending()
+    assert (node.places(SECRET), node.places(KEPT), node.device_purges) == (set(), EVERYWHERE, [node.owner])
+
+    await node.order_purge()
+    await node.until_pending()
+    assert not node.places(KEPT)
+    assert len(worker.ram.objects()) == len(worker.ssd.objects()) == len(worker.files()) == 2, "the other tenant's"
+
+
+@pytest.mark.parametrize("has_pages", [True, False])
+async def test_a_purge_erases_what_an_earlier_request_brings_back(start, has_pages):
+    node = await start()
+    await node.cache(KEPT)
+    node.salts |= {REQUEST: node.worker.model.salt, AssignmentId("other", 1): "ab" * 32, AssignmentId("bad", 1): ""}
+    node.reserved += [REQUEST] * has_pages
+    await node.order_purge()
+    await node.until_pending(PENDING_REASON_IN_USE)
+    await until(lambda: not node.places(KEPT))
+    await node.cache(SECRET)
+    del node.salts[REQUEST]
+    await node.until_pending()
+    assert not node.places(SECRET)
+    assert len(node.device_purges) == (1 if has_pages else 2)
+
+
+@pytest.mark.parametrize("step", ["capture", "upload", "read", "write"])
+async def test_a_purge_is_pending_until_a_transfer_has_ended(start, start_worker, step):
+    node = await start()
+    worker = node.worker
+    blocked, reason = {
+        "capture": ((worker.engine, "capture"), PENDING_REASON_IN_USE),
+        "upload": ((worker.store, "put"), PENDING_REASON_IN_USE),
+        "read": ((worker.ram, "_commit"), PENDING_REASON_IN_USE),
+        "write": ((DirectoryFiles, "publish"), PENDING_REASON_DISK),
+    }[step]
+    entries = await (await start_worker("origin", ssd_bytes=0)).save(SECRET) if step == "read" else []
+    with stalled(*blocked) as entered, patch.object(worker.engine, "settle_checkpoint"):
+        if step == "read":
+            restore = asyncio.create_task(worker.run(worker.plan(entries, SECRET)))
+            await until(entered.is_set)
+            restore.cancel()  # Its threads go on.
+            await asyncio.wait([restore])
+        else:
+            worker.prefill(SECRET)
+            await until(entered.is_set)
+        await node.order_purge()
+        await node.until_pending(reason)
+        await node.cleaner.refresh()
+        await node.until_pending(reason)
+    await node.until_pending()
+    await worker.wait_idle()
+    assert not node.places(SECRET)
+
+
+async def test_a_tenant_that_keeps_uploading_does_not_keep_a_purge_waiting(start):
+    worker = (await start(run=False)).worker
+    first, second = (worker.model.ranges(tokens)[0].hash for tokens in (SECRET, NEWER))
+    with stalled(worker.store, "put", lambda key, _: key.hash == second) as later:
+        with stalled(worker.store, "put", lambda key, _: key.hash == first) as earlier:
+            worker.prefill(SECRET)
+            await until(earlier.is_set)
+            stopping = asyncio.create_task(worker.storage.eraser.stop_transfers(worker.model.owner))
+            await until(lambda: worker.counts.checkpoint.dropped["purged"])
+            worker.prefill(NEWER)
+            await until(later.is_set)
+            assert not stopping.done()
+        await asyncio.wait_for(stopping, TIMEOUT_S)
+
+
+@pytest.mark.parametrize("fault", ["hangs", "fails"])
+async def test_a_bad_disk_delays_only_the_deletion_of_files(start, fault):
+    node = await start()
+    await node.cache(SECRET)
+    failure = patch.object(Path, "unlink", side_effect=OSError(errno.EIO, "I/O error"))
+    with stalled(Path, "unlink") if fault == "hangs" else failure:
+        await node.order_purge()
+        await node.until_pending(PENDING_REASON_DISK)
+        assert (node.places(SECRET), node.device_purges) == ({"files"}, [node.owner])
+    await node.until_pending()
+    assert not node.places(SECRET)
+
+
+async def test_a_volume_applies_a_missed_purge_before_serving_and_only_once(start):
+    node = await start()
+    await node.worker.save(KEPT)
+    await node.pin(KEPT)
+    await node.cache(SECRET)
+    await node.aclose()
+    await node.order_purge(include_pinned=False)
+
+    node = await start(run=False)
+    assert node.places(SECRET) == {"ssd", "files"}
+    await node.cleaner.catch_up()
+    assert (node.places(SECRET), node.places(KEPT)) == (set(), {"ssd", "files"})
+    await node.cache(NEWER)
+    await node.aclose()
+
+    node = await start()
+    await node.until_pending()
+    assert (node.places(NEWER), node.device_purges) == ({"ssd", "files"}, [])
+
+
+async def test_a_refresh_hides_what_was_purged_while_the_worker_was_cut_off(start, monkeypatch):
+    node = await start(run=False)
+    await node.cache(SECRET)
+    monkeypatch.setattr(cleaner_module.RetryDelay, "wait", lambda *_: asyncio.Event().wait())
+    with patch.object(node.client, "cleanup_rules", side_effect=CatalogUnavailableError("cut off", None)) as poll:
+        await node.run()
+        await until(lambda: poll.called)
+        await node.order_purge()
+        with pytest.raises(CatalogUnavailableError):
+            await node.cleaner.refresh()
+    assert node.places(SECRET) == EVERYWHERE
+    await node.cleaner.refresh()
+    assert node.places(SECRET) <= {"files"} and node.device_purges == [node.owner]
+
+
+@pytest.mark.parametrize("limit", ["idle_days", "max_age_days"])
+async def test_retention_removes_chunks_that_were_never_uploaded_but_not_pinned_ones(start, catalog, limit):
+    node = await start()
+    await node.worker.save(KEPT)
+    await node.pin(KEPT)
+    await node.cache(SECRET)
+    await node.aclose()
+    corrupt = Path(shutil.copy(node.worker.files()[0], node.worker.folder / "quarantine"))
+    for path in (*node.worker.files(), corrupt):
+        os.utime(path, (time.time() - 5 * DAY_S,) * 2)
+
+    node = await start()
+    await node.cache(NEWER)
+    await until(lambda: not corrupt.exists())
+    assert node.places(SECRET) == {"ssd", "files"}, "it is within the default limits"
+    retention = maintenance_pb2.Retention(owner=node.owner, **{limit: 3})
+    await catalog.stub.SetRetention(maintenance_pb2.SetRetentionRequest(retention=retention))
+    await until(lambda: not node.places(SECRET))
+    assert (node.places(KEPT), node.places(NEWER)) == ({"ssd", "files"}, EVERYWHERE)
+
+
+async def test_chunks_that_the_catalog_has_collected_leave_ram_and_ssd(start):
+    node = await start(run=False)
+    await node.cache(SECRET)
+    await node.cache(KEPT)
+    collected = ChunkSet()
+    collected.add(cleanup_pb2.ShortHashes(hashes=bytes.fromhex(node._hash(SECRET))[:8]))
+    with patch.object(node.client, "collected_chunks", return_value=collected):
+        await node.run()
+        await until(lambda: not node.places(SECRET))
+    assert node.places(KEPT) == EVERYWHERE
