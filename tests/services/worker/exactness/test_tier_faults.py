@@ -173,7 +173,7 @@ async def test_an_object_store_outage(fault: str, folder, stores, conversations,
 
 async def test_a_full_disk_leaves_the_object_store_usable(folder, stores, conversations, tmp_path) -> None:
     async with run_worker(folder, stores, chunk_dir=tmp_path) as worker:
-        with patch.object(os, "writev", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))):
+        with patch.object(os, "pwritev", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))):
             await conversations.store_and_evict(worker)
             assert await conversations.resume(worker) == {Tier.OBJECT}
         assert worker.storage.tiers.local.ssd.counts.errors["disk_full"] > 0

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import math
 import mmap
-import os
 import threading
 import weakref
 from collections.abc import Iterator, Sequence
@@ -29,6 +28,7 @@ from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.objects import ObjectView
 from segue.paging.tables import GroupPages
+from segue.service import machine
 from segue.service.errors import StartError
 from segue.supervision import run_to_completion
 from segue_worker.engines.native.attention.kv_cache import KVCache
@@ -59,7 +59,9 @@ class PageCopier:
             self._reader, self._writer = (CudaLink(kv, CUDA_SCRATCH_BYTES // 2) for _ in range(2))
         else:
             self._reader = self._writer = _CpuLink(kv)
-        self._executor = ThreadPoolExecutor(min(_MAX_LOAD_THREADS, os.cpu_count() or 1), thread_name_prefix="transfer")
+        self._executor = ThreadPoolExecutor(
+            min(_MAX_LOAD_THREADS, machine.usable_cores()), thread_name_prefix="transfer"
+        )
 
     def capture(self, source: GroupPages, target: ObjectView) -> None:
         """Fill an object from the pages that hold all its tokens, on the calling thread.

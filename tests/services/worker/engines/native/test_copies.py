@@ -119,7 +119,7 @@ def test_a_failed_copy_raises_and_leaves_nothing_queued(monkeypatch: pytest.Monk
 
 
 async def test_loads_overlap_and_a_cancelled_one_waits_for_its_current_object(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("os.cpu_count", lambda: 2)
+    monkeypatch.setattr("segue.service.machine.usable_cores", lambda: 2)
     view, proceed, writes = stored_object(), threading.Event(), []
 
     def blocked_write(*args: object) -> None:
