@@ -25,6 +25,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from segue.chunks.cost import CostMeter, ReadCost
+from segue.chunks.daemon_executor import DaemonExecutor
 from segue.chunks.errors import (
     AbortedError,
     DirectoryError,
@@ -40,7 +41,7 @@ from segue.chunks.tiers.direct_io import PIECE_BYTES, DirectFile, aligned_buffer
 from segue.chunks.tiers.eviction import EvictionOrder
 from segue.chunks.tiers.extents import ALIGNMENT
 from segue.chunks.tiers.metrics import Occupancy, TierCounts
-from segue.chunks.tiers.ssd_files import DirectoryFiles
+from segue.chunks.tiers.ssd_files import DirectoryFiles, ScannedFile
 from segue.chunks.tiers.stall_watch import StallWatch
 from segue.continuation.errors import ContentMismatchError, ObjectError
 from segue.continuation.hashing import content_id_of
@@ -57,6 +58,8 @@ _REPORT_BATCH = 512
 _UNLOCK_TIMEOUT_S = 2.0
 FULL_COOLDOWN_S = 10.0
 STALL_S = 5.0
+START_STALL_S = 15.0
+"""Listing the folder of a tenant that fills the disk is one watched call, which may take seconds after a reboot."""
 
 
 class SsdTier:
@@ -69,12 +72,13 @@ class SsdTier:
         reload_ms: Predicts the time to fetch an evicted object of a given size again. It sets the eviction order.
         on_changed: Told whether a file can be read: for each file at the start, after one has come or gone, and for
             each file when a stall begins or ends. It runs under the tier's lock.
-        on_stalled: Called on another thread when a stall begins.
+        on_stalled: Told on another thread whether the tier is stalled, when a stall begins or ends.
         full_cooldown_s: How long writes are refused after one fails on a full disk.
         stall_s: How long a system call may take before the tier counts as stalled.
 
     Raises:
         DirectoryError: If the directory is not writable or another process is using it.
+        TierTimeoutError: If a system call hangs for `START_STALL_S` while the directory is opened and indexed.
     """
 
     kind = TierKind.SSD
@@ -87,12 +91,11 @@ class SsdTier:
         keep_free: int = 0,
         reload_ms: Callable[[int], float] = _DEFAULT_RELOAD_COST.predict_ms,
         on_changed: Callable[[ObjectKey, bool], None] = lambda key, present: None,
-        on_stalled: Callable[[], None] = lambda: None,
+        on_stalled: Callable[[bool], None] = lambda stalled: None,
         full_cooldown_s: float = FULL_COOLDOWN_S,
         stall_s: float = STALL_S,
     ) -> None:
         self._watch = StallWatch(stall_s)
-        self._files = DirectoryFiles(root, self._watch)
         self._index = CacheIndex(cap, EvictionOrder(reload_ms, _SHARE_HALF_LIFE_S))
         self._keep_free, self._full_cooldown_s = keep_free, full_cooldown_s
         self._on_changed, self._on_stalled = on_changed, on_stalled
@@ -106,7 +109,11 @@ class SsdTier:
         self._cooldown_until = 0.0
         self._next_warning = 0.0
         self._closed = False
-        self._index_existing_files()
+        self._files, found = _open_directory(root, self._watch)
+        self._index_existing_files(found)
+        if self.used > self.cap:
+            with DaemonExecutor(1, "ssd-shrink") as thread:  # If the disk hangs now, the tier starts as stalled.
+                self._watch.wait_for(thread.submit(self._evict_down_to, self.cap), stall_s)
         self._watch.start(self._on_stall_changed)
 
     @property
@@ -144,16 +151,13 @@ class SsdTier:
         with self._lock:
             return () if self.stalled else self._index.find(fingerprint, owner, chunk_hash, group)
 
-    def _index_existing_files(self) -> None:
-        files = self._files.scan()
+    def _index_existing_files(self, files: list[ScannedFile]) -> None:
         files.sort(key=lambda file: file.used_at, reverse=True)
         now = time.time()
         while files:
             key, size, used_at, written_at = files.pop()
             self._index.add(key, size, max(0.0, now - used_at), max(0.0, now - written_at))
             self._on_changed(key, True)
-        while self.used > self.cap and self._evict_one():
-            pass
 
     def probe(self, size: int = PIECE_BYTES) -> None:
         """Measure disk read speed on a temporary file. May raise `OSError`."""
@@ -318,9 +322,7 @@ class SsdTier:
         self.counts.errors["disk_full"] += 1
         self._cooldown_until = time.monotonic() + self._full_cooldown_s
         # Free about as much as this write needed, so that other users of the disk can continue.
-        limit = self.used - size
-        while self.used > limit and self._evict_one():
-            pass
+        self._evict_down_to(self.used - size)
         return self._full_error(key, size, f"{error.strerror}")
 
     # --- Deleting ---
@@ -358,6 +360,10 @@ class SsdTier:
                 self._files.set_aside(self._files.path(key), error.reason)
             finally:
                 self._free_key(key)
+
+    def _evict_down_to(self, limit: int) -> None:
+        while self.used > limit and self._evict_one():
+            pass
 
     def _evict_one(self) -> bool:
         with self._lock:
@@ -448,11 +454,11 @@ class SsdTier:
         if self.stalled:
             self.counts.errors["stalled"] += 1
             _LOG.warning("chunk directory %s does not respond; working without it; check the disk", self._files.root)
-            self._on_stalled()
         else:
             _LOG.warning("chunk directory %s responds again", self._files.root)
             with self._lock:
                 self._key_freed.notify_all()
+        self._on_stalled(self.stalled)
         entries = self.entries()
         for start in range(0, len(entries), _REPORT_BATCH):
             with self._lock:
@@ -479,3 +485,18 @@ class SsdTier:
         unlocking = threading.Thread(target=self._files.close, name="ssd-unlock", daemon=True)
         unlocking.start()
         unlocking.join(0.0 if self.stalled else _UNLOCK_TIMEOUT_S)
+
+
+def _open_directory(root: Path, watch: StallWatch) -> tuple[DirectoryFiles, list[ScannedFile]]:
+    """Lock and scan a directory on another thread, which is left behind if the disk hangs."""
+
+    def open_and_scan() -> tuple[DirectoryFiles, list[ScannedFile]]:
+        files = DirectoryFiles(root, watch)
+        return files, files.scan()
+
+    with DaemonExecutor(1, "ssd-open") as thread:
+        opening = thread.submit(open_and_scan)
+        if watch.wait_for(opening, START_STALL_S):
+            return opening.result()
+        thread.submit(lambda: opening.result()[0].close())
+    raise TierTimeoutError(f"chunk directory {root} does not respond", remedy="check the disk")

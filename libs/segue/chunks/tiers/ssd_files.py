@@ -19,11 +19,12 @@ import sys
 import time
 import uuid
 from collections import deque
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from segue.chunks.daemon_executor import DaemonExecutor
 from segue.chunks.errors import DirectoryError, DirectoryInUseError
 from segue.chunks.tiers.base import Parts
 from segue.chunks.tiers.direct_io import DirectFile
@@ -49,7 +50,7 @@ class ScannedFile(NamedTuple):
 class DirectoryFiles:
     """An exclusively locked chunk directory, created if necessary.
 
-    Operations on different keys may overlap. Those that run after startup are watched by `watch`.
+    Operations on different keys may overlap. All are watched by `watch`.
 
     Raises:
         DirectoryInUseError: If another process holds the lock.
@@ -62,10 +63,12 @@ class DirectoryFiles:
         self._tmp, self._corrupt = root / "tmp", root / "quarantine"
         self._lock_fd = -1
         try:
-            self._create_and_lock()
-            self.volume_id = self._load_volume_id()
-            for leftover in self._tmp.iterdir():
-                leftover.unlink(missing_ok=True)
+            with watch.call():
+                self._create_and_lock()
+                self.volume_id = self._load_volume_id()
+                leftovers = list(self._tmp.iterdir())
+            for leftover in leftovers:
+                self.discard(leftover)
         except OSError as error:
             self.close()
             raise DirectoryError(
@@ -115,7 +118,7 @@ class DirectoryFiles:
         """Release the directory lock. Idempotent."""
         lock, self._lock_fd = self._lock_fd, -1
         if lock >= 0:
-            with suppress(OSError):
+            with self._watch.call(), suppress(OSError):
                 os.close(lock)
 
     def _load_volume_id(self) -> str:
@@ -147,7 +150,7 @@ class DirectoryFiles:
         files: list[ScannedFile] = []
         batches: deque[Future[list[ScannedFile]]] = deque()
         # After a reboot each object costs several reads from the disk, which threads overlap.
-        with ThreadPoolExecutor(_SCAN_THREADS, thread_name_prefix="ssd-scan") as threads:
+        with DaemonExecutor(_SCAN_THREADS, "ssd-scan") as threads:
             for model in self._folders(f"{self.root}/{KEY_VERSION}"):
                 for owner in self._folders(model):
                     chunks = self._folders(owner)
@@ -162,10 +165,12 @@ class DirectoryFiles:
         for group_folder in (folder for chunk in chunks for folder in self._folders(chunk)):
             fingerprint, owner, chunk_hash, group = group_folder.rsplit("/", 4)[1:]
             fingerprint, owner, group = map(sys.intern, (fingerprint, owner, group))  # Most keys share these.
-            for file in _list(group_folder):
+            for file in self._list(group_folder):
                 try:
                     content_id = file.name.removesuffix(SUFFIX) if file.name.endswith(SUFFIX) else ""
-                    key, stat = ObjectKey(fingerprint, owner, chunk_hash, group, content_id), file.stat()
+                    key = ObjectKey(fingerprint, owner, chunk_hash, group, content_id)
+                    with self._watch.call():
+                        stat = file.stat()
                 except (IdentityError, OSError):
                     self.set_aside(Path(file.path), "unknown")
                 else:
@@ -175,12 +180,21 @@ class DirectoryFiles:
     def _folders(self, parent: str) -> list[str]:
         """List a folder that should contain only folders, in the order of their inodes on the disk."""
         folders = []
-        for entry in sorted(_list(parent), key=os.DirEntry.inode):
-            if entry.is_dir(follow_symlinks=False):
+        for entry in sorted(self._list(parent), key=os.DirEntry.inode):
+            with self._watch.call():  # Some file systems do not list the types of entries.
+                is_folder = entry.is_dir(follow_symlinks=False)
+            if is_folder:
                 folders.append(entry.path)
             else:
                 self.set_aside(Path(entry.path), "unknown")
         return folders
+
+    def _list(self, folder: str) -> list[os.DirEntry[str]]:
+        with self._watch.call():
+            try:
+                return list(os.scandir(folder))
+            except OSError:
+                return []
 
     def write_temporary(self, parts: Parts) -> Path:
         """Write a new file in tmp/ and return its path. On failure, delete it and raise `OSError`."""
@@ -258,13 +272,6 @@ class DirectoryFiles:
         with self._watch.call():
             stat = os.statvfs(self.root)
         return stat.f_bavail * stat.f_frsize
-
-
-def _list(folder: str) -> list[os.DirEntry[str]]:
-    try:
-        return list(os.scandir(folder))
-    except OSError:
-        return []
 
 
 def sync_folder(folder: Path) -> None:

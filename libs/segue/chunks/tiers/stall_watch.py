@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
 from contextlib import contextmanager
+from typing import Any
 
 _TICKS = 5
 
@@ -21,6 +23,13 @@ class StallWatch:
         self._tick = 0
         self._start_ticks: dict[object, int] = {}
         self._closed = threading.Event()
+
+    def wait_for(self, work: Future[Any], stall_s: float) -> bool:
+        """Watch from this thread, before `start`. Return True when `work` is done, or False at a stall this long."""
+        while not wait([work], stall_s / _TICKS).done:
+            if self._advance():
+                return False
+        return True
 
     def start(self, on_change: Callable[[], None]) -> None:
         """Start the watching thread, which calls `on_change` after each change of `stalled`."""
@@ -42,11 +51,13 @@ class StallWatch:
 
     def tick(self, on_change: Callable[[], None]) -> None:
         """Advance the time by one tick."""
-        self._tick += 1
-        stalled = self._tick - min(self._start_ticks.copy().values(), default=self._tick) > _TICKS
-        if stalled != self.stalled:
+        if (stalled := self._advance()) != self.stalled:
             self.stalled = stalled
             on_change()
+
+    def _advance(self) -> bool:
+        self._tick += 1
+        return self._tick - min(self._start_ticks.copy().values(), default=self._tick) > _TICKS
 
     def close(self) -> None:
         self._closed.set()

@@ -19,6 +19,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
+from segue.chunks.daemon_executor import DaemonExecutor
 from segue.chunks.errors import (
     AbortedError,
     BusyPeerError,
@@ -37,7 +38,6 @@ from segue.continuation.errors import ObjectError
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.metrics import RestoreCounts
 from segue_worker.kv_transfer.settings import RestoreSettings
-from segue_worker.kv_transfer.threads import DaemonExecutor
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate, is_remote
 
 # How often an overdue hedge checks whether the limit on hedges lets it start.

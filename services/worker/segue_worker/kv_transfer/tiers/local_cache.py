@@ -10,22 +10,23 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
 
 from cachetools import LRUCache
 
 from segue.chunks.cost import CostMeter
-from segue.chunks.errors import TierError
+from segue.chunks.daemon_executor import DaemonExecutor
+from segue.chunks.errors import TierError, TierTimeoutError
 from segue.chunks.tiers.base import TierKind
 from segue.chunks.tiers.ram import BorrowedObject, RamTier
-from segue.chunks.tiers.ssd import SsdTier
+from segue.chunks.tiers.ssd import STALL_S, SsdTier
 from segue.continuation.keys import ObjectKey
 from segue.service.logs import get_logger
 from segue_worker.kv_transfer.metrics import LocalCacheCounts
 from segue_worker.kv_transfer.settings import SsdSettings, StorageSettings
-from segue_worker.kv_transfer.threads import DaemonExecutor
+from segue_worker.kv_transfer.threads import lower_priority
 from segue_worker.kv_transfer.tiers.journal import TierJournal
 
 log = get_logger(__name__)
@@ -50,6 +51,7 @@ class LocalCache:
         counts: The metrics to update.
 
     Attributes:
+        ssd: None if no directory is configured, or if its disk hung at startup.
         tiers: The tiers that restores and peers may use, fastest first.
 
     Raises:
@@ -66,7 +68,7 @@ class LocalCache:
     ) -> None:
         self.counts = counts
         self.journal = journal
-        self._writers = DaemonExecutor(_WRITE_THREADS, "ssd-write", low_priority=True)
+        self._writers = DaemonExecutor(_WRITE_THREADS, "ssd-write", initializer=lower_priority)
         self._lock = threading.Lock()
         self._write_ended = threading.Condition(self._lock)
         self._writes: dict[ObjectKey, Future[None]] = {}
@@ -83,18 +85,28 @@ class LocalCache:
         self._free_write_bytes = max(settings.write_buffer_bytes, settings.ram_bytes // 2)
         self._gaps: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_GAPS)  # Chunks that the SSD had no time for.
 
-    def _open_ssd(self, settings: SsdSettings, reload_meter: CostMeter) -> SsdTier:
-        ssd = SsdTier(
-            settings.path,
-            cap=settings.cap_bytes,
-            keep_free=settings.keep_free_bytes,
-            reload_ms=partial(_predict_ms, reload_meter),
-            on_changed=partial(self.journal.record, TierKind.SSD),
-            on_stalled=self._drop_queued_writes,
-        )
-        with suppress(OSError):  # On a full disk, the tier starts with its default cost estimate.
-            ssd.probe()
+    def _open_ssd(self, settings: SsdSettings, reload_meter: CostMeter) -> SsdTier | None:
+        try:
+            ssd = SsdTier(
+                settings.path,
+                cap=settings.cap_bytes,
+                keep_free=settings.keep_free_bytes,
+                reload_ms=partial(_predict_ms, reload_meter),
+                on_changed=partial(self.journal.record, TierKind.SSD),
+                on_stalled=self._on_ssd_stalled,
+            )
+        except TierTimeoutError as error:
+            log.error("running without the SSD tier until the next restart", error=str(error))
+            self.counts.ssd_stalled = 1
+            return None
+        with DaemonExecutor(1, "ssd-probe") as thread:  # On a full or hung disk, the default cost estimate stays.
+            wait([thread.submit(ssd.probe)], STALL_S)
         return ssd
+
+    def _on_ssd_stalled(self, stalled: bool) -> None:
+        self.counts.ssd_stalled = int(stalled)
+        if stalled:
+            self._drop_queued_writes()
 
     def _on_ram_changed(self, key: ObjectKey, present: bool) -> None:
         if self._caches_in_ram:

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 
+from segue.chunks.daemon_executor import DaemonExecutor
 from segue.chunks.errors import TierError
 from segue.chunks.tiers.direct_io import aligned_buffer
 from segue.chunks.tiers.peer_pieces import PIECE_BYTES, encode_piece
@@ -20,7 +21,6 @@ from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import worker_pb2 as pb
 from segue_worker.kv_transfer.base import StreamLimitError
 from segue_worker.kv_transfer.metrics import PeerServerCounts
-from segue_worker.kv_transfer.threads import DaemonExecutor
 
 _MAX_STREAMS = 64
 """Lets four peers restore at the highest default `fetch_concurrency`."""

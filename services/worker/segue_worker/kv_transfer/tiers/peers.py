@@ -2,13 +2,17 @@
 
 An offer names the workers that hold each object. This module follows the catalog's list of workers to map each id to
 its current process. During a catalog outage the last list stays in use. That is safe, since a restarted worker refuses
-requests that name its old epoch.
+requests that name its old epoch. For the same reason a worker can stay known for a while after it has left the list,
+which is briefly empty when etcd returns from an outage and the workers' leases have expired.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import random
+import time
+from collections.abc import Callable
 
 from segue.chunks.errors import TierError
 from segue.chunks.tiers.peer import Peer, PeerClient
@@ -18,6 +22,7 @@ from segue_worker.kv_transfer.catalog.client import CatalogClient
 
 log = get_logger(__name__)
 
+KEEP_VANISHED_S = 30.0
 _PROBES_PER_ROUND = 4
 _PROBE_RETRY_S = 1.0
 
@@ -25,15 +30,17 @@ _PROBE_RETRY_S = 1.0
 class PeerDirectory:
     """Maps the ids of other workers to readable sources."""
 
-    def __init__(self, client: PeerClient, own_id: str) -> None:
+    def __init__(self, client: PeerClient, own_id: str, clock: Callable[[], float] = time.monotonic) -> None:
         self.client = client
         self._own_id = own_id
+        self._clock = clock
         self._peers: dict[str, Peer] = {}
+        self._forget_at: dict[str, float] = {}  # For the peers that are not in the latest list.
         self._peer_found = asyncio.Event()
 
     def find(self, worker: str) -> Peer | None:
         """Return a worker by its id, or None if it is unknown or is this worker."""
-        return self._peers.get(worker)
+        return self._peers.get(worker) if self._clock() < self._forget_at.get(worker, math.inf) else None
 
     async def run(self, catalog: CatalogClient) -> None:
         """Follow the catalog's list of workers, and measure the latency to one of them, until cancelled."""
@@ -50,7 +57,9 @@ class PeerDirectory:
             if peer is None or (peer.address, peer.epoch) != (endpoint.address, endpoint.epoch):
                 peer = self.client.peer(endpoint.address, endpoint.epoch)
             peers[endpoint.worker] = peer
-        self._peers = peers
+        vanished = {worker: peer for worker, peer in self._peers.items() if worker not in peers and self.find(worker)}
+        self._forget_at = {worker: self._forget_at.get(worker, self._clock() + KEEP_VANISHED_S) for worker in vanished}
+        self._peers = peers | vanished
         if peers:
             self._peer_found.set()
 

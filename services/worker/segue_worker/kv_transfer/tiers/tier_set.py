@@ -19,6 +19,7 @@ from typing import NamedTuple
 import grpc
 
 from segue.chunks.cost import CostMeter
+from segue.chunks.daemon_executor import DaemonExecutor
 from segue.chunks.errors import TierError
 from segue.chunks.tiers.base import ANY_CONTENT, ExpectedObject, Source, TierKind
 from segue.chunks.tiers.metrics import Occupancy, TierCounts
@@ -160,7 +161,9 @@ async def open_tiers(
         if await asyncio.to_thread(store.check):
             with suppress(TierError):  # `TierSet.measure_store` tries again.
                 await asyncio.to_thread(store.probe)
-        local = await asyncio.to_thread(LocalCache, settings, memory, journal, store.meter, cache_counts)
+        with DaemonExecutor(1, "open-cache") as thread:  # A worker that is stopped must not wait for the SSD's scan.
+            opening = thread.submit(LocalCache, settings, memory, journal, store.meter, cache_counts)
+            local = await asyncio.wrap_future(opening)
     except TierError:
         await asyncio.to_thread(store.close)
         raise
