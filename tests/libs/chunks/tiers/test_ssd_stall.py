@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from segue.chunks.errors import MissingObjectError, TierError, TierTimeoutError
+from segue.chunks.tiers import ssd as ssd_module
 from segue.chunks.tiers.ssd import SsdTier
 from segue.continuation.errors import ContentMismatchError
 from segue.continuation.keys import ObjectKey
@@ -102,3 +103,27 @@ def test_the_stall_is_noticed_by_itself_and_closing_does_not_wait(tmp_path: Path
         executor.submit(put, ssd, 0)
         wait_until(lambda: hung.is_set() and ssd.stalled)
         ssd.close()
+
+
+@pytest.mark.parametrize("call", ["mkdir", "open", "scandir"])
+def test_a_disk_that_hangs_at_startup_is_given_up_and_unlocked_once_it_responds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    with closing(SsdTier(tmp_path, cap=1 << 30, stall_s=NEVER_S)) as ssd:
+        put(ssd, 0)
+    reported: dict[ObjectKey, bool] = {}
+    with monkeypatch.context() as patches, stalled(os, call, lambda path, *_: str(tmp_path) in str(path)) as hung:
+        patches.setattr(ssd_module, "START_STALL_S", 0.01)
+        with pytest.raises(TierTimeoutError, match="does not respond"):
+            SsdTier(tmp_path, cap=1 << 30, on_changed=reported.__setitem__)
+        assert hung.wait(TIMEOUT_S)
+    wait_until(lambda: not any(thread.name.startswith("ssd-open") for thread in threading.enumerate()))
+    with closing(SsdTier(tmp_path, cap=1 << 30)) as ssd:
+        assert ssd.objects() == (KEYS[0],) and not reported
+
+
+def test_a_disk_that_hangs_while_it_shrinks_to_a_lower_cap_starts_as_stalled(tmp_path: Path) -> None:
+    with closing(SsdTier(tmp_path, cap=1 << 30, stall_s=NEVER_S)) as ssd:
+        put(ssd, 0)
+    with stalled(os, "unlink") as hung, closing(SsdTier(tmp_path, cap=1, stall_s=0.01)) as ssd:
+        wait_until(lambda: hung.is_set() and ssd.stalled)

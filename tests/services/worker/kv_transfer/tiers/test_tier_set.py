@@ -1,0 +1,33 @@
+"""The tier set lists the sources that have an object, and prefers a remote one only if it is much faster."""
+
+from dataclasses import replace
+
+from segue.chunks.tiers.base import ANY_CONTENT
+from segue.contracts.v1 import registration_pb2
+from segue.controller.protocol import Tier
+from segue_worker.kv_transfer.checkpoint.capture import object_metadata
+from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest
+from tests.services.catalog.support.server import until
+from tests.services.worker.kv_transfer.support.fake_engine import PROMPT
+from tests.services.worker.kv_transfer.support.harness import TIMEOUT_S, fix_latency
+
+
+async def test_sources_are_listed_by_their_penalized_cost(start_worker, catalog, model):
+    worker = await start_worker()
+    endpoint = registration_pb2.Endpoint(worker="other", address="127.0.0.1:1", family="ipv4")
+    await catalog.stub.Register(model.registration(endpoint), timeout=TIMEOUT_S)
+    await until(lambda: worker.peers.find("other"))
+    tiers, first, group = worker.storage.tiers, model.ranges(PROMPT)[0], model.layout.groups[0]
+    local = ObjectRequest(object_metadata(first, group), group, first.tokens)
+    assert tiers.candidates(local) == []
+    await worker.save()
+    (key,) = worker.ssd.find(*local.id)
+    request = replace(local, s3_content_id="ab" * 32, holders=("worker", "unknown", "other"))
+
+    def order(ssd_ms: float) -> list[tuple[str, str]]:
+        fix_latency(tiers.meters()[Tier.SSD], ssd_ms)
+        return [(source.kind.value, expected.key.content_id) for source, expected in tiers.candidates(request)]
+
+    # A peer takes 2 ms, and S3 takes 5 ms.
+    ssd, peer, s3 = ("ssd", key.content_id), ("peer", ANY_CONTENT), ("object", "ab" * 32)
+    assert [order(3), order(15), order(25)] == [[ssd, peer, s3], [peer, ssd, s3], [peer, s3, ssd]]
