@@ -72,7 +72,7 @@ class SsdTier:
         reload_ms: Predicts the time to fetch an evicted object of a given size again. It sets the eviction order.
         on_changed: Told whether a file can be read: for each file at the start, after one has come or gone, and for
             each file when a stall begins or ends. It runs under the tier's lock.
-        on_stalled: Told on another thread whether the tier is stalled, when a stall begins or ends.
+        on_stalled: Called on another thread when a stall begins.
         full_cooldown_s: How long writes are refused after one fails on a full disk.
         stall_s: How long a system call may take before the tier counts as stalled.
 
@@ -91,7 +91,7 @@ class SsdTier:
         keep_free: int = 0,
         reload_ms: Callable[[int], float] = _DEFAULT_RELOAD_COST.predict_ms,
         on_changed: Callable[[ObjectKey, bool], None] = lambda key, present: None,
-        on_stalled: Callable[[bool], None] = lambda stalled: None,
+        on_stalled: Callable[[], None] = lambda: None,
         full_cooldown_s: float = FULL_COOLDOWN_S,
         stall_s: float = STALL_S,
     ) -> None:
@@ -454,11 +454,11 @@ class SsdTier:
         if self.stalled:
             self.counts.errors["stalled"] += 1
             _LOG.warning("chunk directory %s does not respond; working without it; check the disk", self._files.root)
+            self._on_stalled()
         else:
             _LOG.warning("chunk directory %s responds again", self._files.root)
             with self._lock:
                 self._key_freed.notify_all()
-        self._on_stalled(self.stalled)
         entries = self.entries()
         for start in range(0, len(entries), _REPORT_BATCH):
             with self._lock:

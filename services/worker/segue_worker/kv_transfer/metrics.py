@@ -45,7 +45,6 @@ class LocalCacheCounts:
     """Metrics of writing to the SSD tier."""
 
     ssd_writes_dropped: int = counter("Objects that were not written to the SSD because it was behind, full or failing")
-    ssd_stalled: int = gauge("1 while the worker does without its SSD tier because the disk does not respond")
 
 
 @dataclass

@@ -20,6 +20,7 @@ from segue.chunks.cost import CostMeter
 from segue.chunks.daemon_executor import DaemonExecutor
 from segue.chunks.errors import TierError, TierTimeoutError
 from segue.chunks.tiers.base import TierKind
+from segue.chunks.tiers.metrics import Occupancy
 from segue.chunks.tiers.ram import BorrowedObject, RamTier
 from segue.chunks.tiers.ssd import STALL_S, SsdTier
 from segue.continuation.keys import ObjectKey
@@ -73,6 +74,7 @@ class LocalCache:
         self._write_ended = threading.Condition(self._lock)
         self._writes: dict[ObjectKey, Future[None]] = {}
         self.ssd = None if settings.ssd is None else self._open_ssd(settings.ssd, s3_meter)
+        self._ssd_given_up = settings.ssd is not None and self.ssd is None
         self._caches_in_ram = settings.ram_bytes > 0
         self.ram = RamTier(
             memory,
@@ -93,20 +95,14 @@ class LocalCache:
                 keep_free=settings.keep_free_bytes,
                 reload_ms=partial(_predict_ms, reload_meter),
                 on_changed=partial(self.journal.record, TierKind.SSD),
-                on_stalled=self._on_ssd_stalled,
+                on_stalled=self._drop_queued_writes,
             )
         except TierTimeoutError as error:
             log.error("running without the SSD tier until the next restart", error=str(error))
-            self.counts.ssd_stalled = 1
             return None
         with DaemonExecutor(1, "ssd-probe") as thread:  # On a full or hung disk, the default cost estimate stays.
             wait([thread.submit(ssd.probe)], STALL_S)
         return ssd
-
-    def _on_ssd_stalled(self, stalled: bool) -> None:
-        self.counts.ssd_stalled = int(stalled)
-        if stalled:
-            self._drop_queued_writes()
 
     def _on_ram_changed(self, key: ObjectKey, present: bool) -> None:
         if self._caches_in_ram:
@@ -121,6 +117,11 @@ class LocalCache:
     def pending_writes(self) -> int:
         """The number of objects that are waiting for the SSD, or being written to it."""
         return len(self._writes)
+
+    def occupancy(self) -> dict[TierKind, Occupancy]:
+        """Return the state of each tier. An SSD that hung at startup counts as stalled."""
+        given_up = {TierKind.SSD: Occupancy(stalled=1)} if self._ssd_given_up else {}
+        return given_up | {tier.kind: tier.occupancy() for tier in self.tiers}
 
     def in_ram(self, object_id: ObjectId) -> bool:
         """Return whether a restore would find an object in RAM."""

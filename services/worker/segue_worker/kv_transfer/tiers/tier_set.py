@@ -130,7 +130,10 @@ class TierSet:
         counts |= {TierKind.PEER: self.peers.client.counts, TierKind.OBJECT: self.store.counts}
         metrics.export_each("tier", TierCounts, lambda: [((kind.value,), counts[kind]) for kind in counts], ("tier",))
         metrics.export_each(
-            "tier", Occupancy, lambda: [((tier.kind.value,), tier.occupancy()) for tier in self.local.tiers], ("tier",)
+            "tier",
+            Occupancy,
+            lambda: [((kind.value,), state) for kind, state in self.local.occupancy().items()],
+            ("tier",),
         )
 
     async def aclose(self) -> None:

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from segue.chunks.tiers import ssd as ssd_module
+from segue.chunks.tiers.base import TierKind
 from segue.chunks.tiers.ssd import SsdTier
 from segue.controller.protocol import Tier, short_hash
 from segue_worker.kv_transfer.tiers import local_cache
@@ -31,6 +32,10 @@ def advertised(worker, tier: Tier) -> set[tuple[int, str]]:
 
 def names(keys) -> set[tuple[int, str]]:
     return {(short_hash(key.hash), key.group) for key in keys}
+
+
+def reports_stall(worker) -> bool:
+    return worker.storage.tiers.local.occupancy()[TierKind.SSD].stalled == 1
 
 
 def let_time_pass(ssd: SsdTier) -> None:
@@ -132,12 +137,12 @@ async def test_a_hung_disk_is_withdrawn_while_ram_and_s3_go_on(start_worker):
         await until(lambda: hung.is_set() and counts.checkpoint.durable["published"] == 5 + 4)
         assert set(await worker.restore(await worker.lookup(prompt), tokens=prompt)) == {Tier.RAM}
         let_time_pass(worker.ssd)
-        assert counts.local_cache.ssd_stalled and not advertised(worker, Tier.SSD)
+        assert reports_stall(worker) and not advertised(worker, Tier.SSD)
         # Only the writes that are stuck in the disk keep their RAM.
         assert worker.ram.occupancy().readers <= local_cache._WRITE_THREADS <= counts.local_cache.ssd_writes_dropped
     await worker.wait_idle()
     let_time_pass(worker.ssd)
-    assert not counts.local_cache.ssd_stalled and advertised(worker, Tier.SSD) > before
+    assert not reports_stall(worker) and advertised(worker, Tier.SSD) > before
 
 
 async def test_a_read_from_a_hung_disk_loses_to_s3_and_does_not_hold_up_closing(start_worker):
@@ -161,7 +166,7 @@ async def test_a_worker_starts_although_its_disk_hangs(start_worker, monkeypatch
         await until(lambda: worker.counts.checkpoint.durable["published"] == 5)
         assert set(await worker.restore(await worker.lookup())) == {Tier.RAM}
         if call == "scandir":
-            assert worker.counts.local_cache.ssd_stalled and (worker.ssd, worker.storage.volume_id) == (None, "")
+            assert reports_stall(worker) and (worker.ssd, worker.storage.volume_id) == (None, "")
     await worker.wait_idle()
 
 
