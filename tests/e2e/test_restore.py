@@ -21,11 +21,10 @@ from tests.e2e.support import (
     assert_history_reused,
     deploy_tiny,
     next_turn,
-    print_log,
     random_prompt,
     run_segue,
 )
-from tests.support.deployment import Deployment, deploy
+from tests.support.deployment import Deployment
 from tests.support.router_client import Tenant, generate_request
 
 CHUNK_TOKENS = 256
@@ -106,17 +105,20 @@ async def test_bucket_written_by_an_earlier_version_restores(deployment: Deploym
 
 
 @pytest.mark.slow
-async def test_a_worker_starts_and_serves_while_minio_is_frozen() -> None:
-    async with deploy(engine="echo", workers=1, sink=print_log) as deployment:
-        admin, store = deployment.admin, deployment.cluster.s3
-        (worker,) = deployment.cluster.workers.values()
-        before = await deployment.api.complete(random_prompt(20, seed=1), 2)
-        store.kill(signal.SIGSTOP)
-        try:
-            await admin.kill_worker(worker)
-            await admin.wait_for_worker(worker.name, newer_than=before.served.epoch)
-            answer = await deployment.api.complete(random_prompt(300, seed=2), 2)
-            assert answer.served.epoch > before.served.epoch
-        finally:
-            store.kill(signal.SIGCONT)
-        await admin.wait_until_durable(answer.processed)
+async def test_a_worker_starts_and_serves_while_minio_is_frozen(deployment: Deployment) -> None:
+    admin, cluster = deployment.admin, deployment.cluster
+    worker, prompt = cluster.workers["worker-0"], random_prompt(290, seed=7_310)
+    epoch = (await describe(worker.target)).endpoint.epoch
+    tenant = Tenant(DEFAULT_TENANT, cluster.tenant_secret)
+    request = generate_request(deployment.model, tenant, prompt, deadline_ms=600_000).request
+    cluster.s3.kill(signal.SIGSTOP)
+    try:
+        await admin.kill_worker(worker)
+        await admin.wait_for_worker(worker.name, newer_than=epoch)
+        async with grpc.aio.insecure_channel(worker.target) as channel:
+            stub = worker_pb2_grpc.WorkerStub(channel)
+            call = stub.Generate(worker_pb2.WorkerGenerateRequest(request=request), timeout=TIMEOUT_S)
+            assert [event async for event in call][-1].result.usage.computed_tokens == len(prompt)
+    finally:
+        cluster.s3.kill(signal.SIGCONT)
+    await admin.wait_until_durable(prompt)
