@@ -43,6 +43,7 @@ POLL_INTERVAL_S = 1.0
 _REFRESH_INTERVAL_S = 3_600.0
 _RELEASE_POLL_S = 0.1
 _HIDE_TIMEOUT_S = 10.0
+_CATCH_UP_STEP_S = 15.0
 
 
 @dataclass(slots=True)
@@ -89,7 +90,7 @@ class CacheCleaner:
         self._files_due = asyncio.Event()
 
     async def catch_up(self) -> None:
-        """Apply the purges that the SSD has missed. If the disk fails, their chunks are hidden and `run` tries again.
+        """Apply the purges that the SSD has missed. If it fails or hangs, their chunks are hidden, and `run` goes on.
 
         Raises:
             CatalogError: If the catalog is unavailable. The call may be repeated.
@@ -101,7 +102,8 @@ class CacheCleaner:
         if self._eraser is None or not self._eraser.volume_id:
             self._applied = {purge.owner: purge.serial for purge in purges}  # A new process holds nothing.
             return
-        self._applied = dict(await self._eraser.load_applied_purges())
+        with suppress(TimeoutError):  # All purges then count as missed.
+            self._applied = dict(await asyncio.wait_for(self._eraser.load_applied_purges(), _CATCH_UP_STEP_S))
         for include_pinned in (True, False):
             missed = {
                 purge.owner: purge.serial
@@ -110,8 +112,9 @@ class CacheCleaner:
             }
             if missed:
                 kept = ChunkSet() if include_pinned else await self._catalog.pinned_chunks()
-                with suppress(OSError):
-                    await self._eraser.erase_ssd(missed, kept)
+                await self._eraser.hide(missed, kept)
+                with suppress(OSError, TimeoutError):
+                    await asyncio.wait_for(self._eraser.erase_ssd(missed, kept), _CATCH_UP_STEP_S)
                     self._applied |= missed
                     log.info("applied the purges that the SSD had missed", owners=len(missed))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -62,6 +62,10 @@ class Eraser:
         """Put objects out of reach in RAM and on the SSD, even if the disk hangs. `delete_files` must follow."""
         await asyncio.to_thread(self._cache.remove, matches)
 
+    async def hide(self, owners: Container[str], kept: ChunkSet) -> None:
+        """`remove` all objects of some owners, except for the `kept` chunks."""
+        await self.remove(lambda key: key.owner in owners and key.hash not in kept)
+
     async def delete_files(self) -> None:
         """Delete the files of removed objects, and old corrupt files. Disk errors are ignored."""
         if (ssd := self._cache.ssd) is not None and self._ssd_path is not None:
@@ -82,7 +86,7 @@ class Eraser:
         writes = {key for key in self._cache.keys_being_written() if key.owner in serials}
         while writes := writes.intersection(self._cache.keys_being_written()):  # noqa: ASYNC110 - threads write
             await asyncio.sleep(_POLL_S)
-        await self.remove(lambda key: key.owner in serials and key.hash not in kept)
+        await self.hide(serials, kept)
         await self._on_disk(ssd.delete_hidden)
         await self._on_disk(partial(ssd_erasure.erase_owners, root, serials, kept.__contains__))
         self._applied = {**self._applied, **serials}

@@ -120,6 +120,7 @@ EVERYWHERE = {"ram", "ssd", "files"}
 async def start(start_worker, catalog, monkeypatch):
     monkeypatch.setattr(cleaner_module, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(cleaner_module, "_RELEASE_POLL_S", 0.01)
+    monkeypatch.setattr(cleaner_module, "_CATCH_UP_STEP_S", TIMEOUT_S)
     monkeypatch.setattr(ssd_erasure, "_WRITE_WAIT_S", 0.0)
     async with AsyncExitStack() as stack:
 
@@ -249,6 +250,24 @@ async def test_a_volume_applies_a_missed_purge_before_serving_and_only_once(star
     node = await start()
     await node.until_pending()
     assert (node.places(NEWER), node.device_purges) == ({"ssd", "files"}, [])
+
+
+@pytest.mark.parametrize(("owner", "call"), [(ssd_erasure, "read_applied_purges"), (Path, "unlink")])
+async def test_a_disk_that_hangs_in_a_missed_purge_does_not_block_the_start(start, monkeypatch, owner, call):
+    node = await start()
+    await node.cache(SECRET)
+    await node.aclose()
+    await node.order_purge()
+
+    node = await start(run=False)
+    monkeypatch.setattr(cleaner_module, "_CATCH_UP_STEP_S", 0.05)
+    with stalled(owner, call):
+        await asyncio.wait_for(node.cleaner.catch_up(), TIMEOUT_S)
+        assert node.places(SECRET) == {"files"}
+        await node.run()
+        await node.until_pending(PENDING_REASON_DISK)
+    await node.until_pending()
+    assert not node.places(SECRET)
 
 
 async def test_a_refresh_hides_what_was_purged_while_the_worker_was_cut_off(start, monkeypatch):
