@@ -310,11 +310,14 @@ async def test_copies_that_fail_in_the_ranks_are_counted_and_leave_nothing_behin
     chain, counts = await worker.wait_until_stored(first), worker.storage.counts
     await worker.evict_all()
     failed_restores, failed_checkpoints = counts.restore.attempts["failed"], counts.checkpoint.dropped["failed"]
-    # The ranks refuse an offset outside the shared memory.
-    with patch.object(Copier, "_offsets", lambda _, keys, pages: dict.fromkeys(pages, -1)):
-        again = await worker.submit(prompt, 4, chain, tenant_salt=first.request.tenant_salt, sampling=GREEDY)
-        of_another_tenant = await worker.submit(prompt, 4, sampling=GREEDY)
-        await worker.wait_idle()
+    # A hybrid's chunks and states are enough failures in a row to stop the worker, which other tests share.
+    with patch("segue_worker.engines.vllm.connection.MAX_FAILED_COPIES", 100):
+        # The ranks refuse an offset outside the shared memory.
+        with patch.object(Copier, "_offsets", lambda _, keys, pages: dict.fromkeys(pages, -1)):
+            again = await worker.submit(prompt, 4, chain, tenant_salt=first.request.tenant_salt, sampling=GREEDY)
+            of_another_tenant = await worker.submit(prompt, 4, sampling=GREEDY)
+            await worker.wait_idle()
+        await worker.wait_until_stored(await worker.submit(prompt, 4, sampling=GREEDY))
     assert_exact(again, (first.output, [entry.logprob for entry in first.logprobs]))
     assert (again.usage.restored_tokens, again.usage.computed_tokens) == (0, len(prompt))
     assert counts.restore.attempts["failed"] == failed_restores + 1
