@@ -27,7 +27,7 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -65,6 +65,7 @@ from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestorePlan
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.settings import StorageSettings, storage_settings
 from segue_worker.kv_transfer.storage import Storage, open_storage
+from segue_worker.malloc import keep_freed_memory
 from segue_worker.settings import WorkerSettings
 from tests.support.engines import vllm_settings
 from tests.support.paths import REPO_ROOT
@@ -141,7 +142,23 @@ def peak_resident_bytes() -> int:
 async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(TIMEOUT_S):
         while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(0.05)
+
+
+@contextmanager
+def after_calls(target: object, method: str, count: int) -> Iterator[Awaitable[None]]:
+    """Yield an awaitable for the end of `count` calls of a method, on any thread. Polling would cost CPU time."""
+    original, ended, done = getattr(target, method), itertools.count(1), Future[None]()
+
+    def counted(*args: object, **options: object) -> object:
+        try:
+            return original(*args, **options)
+        finally:
+            if next(ended) == count:
+                done.set_result(None)
+
+    with patch.object(target, method, counted):
+        yield asyncio.wait_for(asyncio.wrap_future(done), TIMEOUT_S)
 
 
 class SilentCatalog:
@@ -185,10 +202,10 @@ class Rig:
             checkpointer = ChunkCheckpointer(
                 self.engine, layout, tiers, Mock(), SilentCatalog(), self.settings.checkpoint, counts
             )
-            with self.meter.timed("capture"):
+            with after_calls(tiers.local, "write_behind", self.chunks) as captured, self.meter.timed("capture"):
                 for token_range in self._ranges:
                     checkpointer.enqueue(token_range)
-                await until(lambda: not checkpointer.is_capturing)
+                await captured
             await checkpointer.aclose()
         assert len(tiers.local.ram.objects()) == self.chunks
         await self.meter.baseline("capture", self.baselines.copy_and_hash)
@@ -207,10 +224,15 @@ class Rig:
         assert local.ssd is not None
         for key in local.ssd.objects():
             local.ssd.remove(key, timeout_s=TIMEOUT_S)
-        with self.objects() as objects, self.meter.timed("ssd_store"):
+        with (
+            self.objects() as objects,
+            after_calls(local.ssd, "put", self.chunks) as written,
+            self.meter.timed("ssd_store"),
+        ):
             for cached in objects:
                 local.write_behind(cached)
-            await until(lambda: not local.pending_writes)
+            await written
+        await until(lambda: not local.pending_writes)
         assert len(local.ssd.objects()) == self.chunks
         self.baselines.delete_files()
         await self.meter.baseline("ssd_store", self.baselines.write_files)
@@ -253,7 +275,7 @@ class Rig:
         if tier is not Tier.RAM:
             self._empty_ram()
         loaded: list[LoadedChunk] = []
-        with patch.object(self.storage.checkpointer, "enqueue_restored"), self.meter.timed(row):
+        with patch.object(self.storage.checkpointer, "enqueue_restored", lambda *_: None), self.meter.timed(row):
             wanted = engine.reserve(assignment, self._request, chain=chain).chunks_to_restore
             plan = RestorePlan(assignment, last.fingerprint, last.owner, last.end, engine.plan_load(assignment, wanted))
             outcome = await self.storage.restorer.restore(plan, loaded.append, asyncio.Event())
@@ -458,6 +480,7 @@ def main() -> None:
     args = parser.parse_args()
     if args.lmcache and not LMCACHE.exists():
         parser.error(f"{LMCACHE} is missing: run make bench NAME=kv_data_path, or pass --no-lmcache")
+    keep_freed_memory()  # As a worker does.
     with tempfile.TemporaryDirectory(prefix="segue-kv-") as scratch, asyncio.Runner(loop_factory=EventLoop) as runner:
         results = runner.run(measure(args, Path(scratch)))
     save_report("kv_data_path", {"settings": vars(args), **results})

@@ -33,6 +33,7 @@ from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError
 from segue_worker.kv_transfer.cleanup.cleaner import CacheCleaner
 from segue_worker.kv_transfer.null import NullStorage
 from segue_worker.kv_transfer.retry import RetryDelay
+from segue_worker.malloc import keep_freed_memory
 from segue_worker.metrics import export_metrics
 from segue_worker.models.tiny import write_tiny_without_weights
 from segue_worker.settings import WorkerSettings
@@ -176,6 +177,7 @@ async def _open_storage(
     from segue_worker.kv_transfer.settings import storage_settings
     from segue_worker.kv_transfer.storage import open_storage
 
+    keep_freed_memory()
     storage = await open_storage(
         storage_settings(settings, engine.describe().layout, worker_id),
         engine=engine,

@@ -38,7 +38,8 @@ class RestoreSettings:
 
     Attributes:
         read_threads: Threads for reading each of the SSD, peers and S3.
-        concurrent_loads: Chunks of one restore that are being copied to the device at once.
+        concurrent_loads: Chunks of one restore that are being copied to the device at once. Each of a vLLM rank's two
+            copy threads then has its next chunk waiting.
         fetch_bytes: Maximum bytes being fetched or, once fetched, waiting to be copied to the device.
         read_timeout_s: Time limit for a read of no bytes from one source, counted from when a thread starts it.
         min_read_bytes_per_s: The time limit grows with the object's size at this rate.
@@ -49,7 +50,7 @@ class RestoreSettings:
     """
 
     read_threads: int = 4
-    concurrent_loads: int = 3
+    concurrent_loads: int = 4
     fetch_bytes: int = _MIN_BUFFER_BYTES
     read_timeout_s: float = 3.0
     min_read_bytes_per_s: float = 2 << 20

@@ -16,9 +16,9 @@ from segue_worker.engines.grammar import load_grammar_tokenizer
 from segue_worker.engines.native.attention.kv_cache import KVCache, split_budget
 from segue_worker.engines.native.device import choose_kv_cache_bytes, explain_cuda_errors
 from segue_worker.engines.native.engine import NativeEngine
-from segue_worker.engines.native.malloc import limit_arenas
 from segue_worker.engines.native.model.families import require_family
 from segue_worker.engines.native.model.load import LoadedModel, load, resolve_device
+from segue_worker.malloc import limit_arenas
 from segue_worker.models.source import progress_logger, resolve
 from segue_worker.settings import WorkerSettings
 
