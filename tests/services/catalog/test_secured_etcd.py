@@ -84,7 +84,7 @@ async def test_client_without_a_certificate_cannot_read(secured: SecuredEtcd) ->
 
 async def test_missing_permission_is_an_internal_error(secured: SecuredEtcd, s3_server: MinioServer) -> None:
     async with running_catalog(restricted_settings(secured, s3_server, "forbidden/")) as catalog:
-        error = await expect_error(catalog.stub.ListModels(registration_pb2.ListModelsRequest()), "INTERNAL")
+        error = await expect_error(catalog.stub.ListRetentions(maintenance_pb2.ListRetentionsRequest()), "INTERNAL")
     assert "role" in error.message
 
 
