@@ -40,7 +40,9 @@ class RestoreSettings:
         read_threads: Threads for reading each of the SSD, peers and S3.
         concurrent_loads: Chunks of one restore that are being copied to the device at once. Each of a vLLM rank's two
             copy threads then has its next chunk waiting.
-        fetch_bytes: Maximum bytes being fetched or, once fetched, waiting to be copied to the device.
+        fetch_bytes: Maximum bytes being fetched or, once fetched, waiting to be copied to the device, by the restores
+            from each of the SSD, peers and S3. Host memory has room for one such limit besides the RAM tier, which
+            makes room for the others.
         read_timeout_s: Time limit for a read of no bytes from one source, counted from when a thread starts it.
         min_read_bytes_per_s: The time limit grows with the object's size at this rate.
         cooldown_s: How long a source is skipped after it failed or stalled.

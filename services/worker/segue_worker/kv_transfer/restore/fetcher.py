@@ -1,9 +1,12 @@
-"""Brings KV cache objects into RAM for all restores, within one byte limit.
+"""Brings KV cache objects into RAM for all restores, within byte limits.
 
-An object that is in RAM already is borrowed at once. Concurrent restores of the same prefix share each other fetch,
-which counts against the limit until its last user releases it.
+An object that is in RAM already is borrowed at once. Any other needs a fetch, which concurrent restores of the same
+prefix share, and which counts against a limit until its last user releases it.
 
-Restores cannot deadlock on the limit. Each reserves all objects of a chunk at once, in prompt order, so the memory it
+Each kind of source has its own limit, and a whole restore counts against that of its farthest source. With a single
+limit, slow reads from S3 would soon hold all of it, and restores from the SSD would advance at their pace.
+
+Restores cannot deadlock on a limit. Each reserves all objects of a chunk at once, in prompt order, so the memory it
 holds always belongs to chunks that it can load and release without reserving more.
 """
 
@@ -14,6 +17,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from segue.chunks.cost import ReadCost
 from segue.chunks.gate import ByteGate
@@ -31,13 +35,23 @@ from segue_worker.kv_transfer.tiers.hedged_read import (
 from segue_worker.kv_transfer.tiers.local_cache import ObjectId
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
+_NEAREST_FIRST = (TierKind.SSD, TierKind.PEER, TierKind.OBJECT)
+
+
+class FetchEstimate(NamedTuple):
+    """The time to fetch objects from their best sources, or 0 if one is unmeasured, and the farthest of those."""
+
+    predicted_ms: float
+    farthest: TierKind
+
 
 @dataclass(eq=False, slots=True)
 class SharedFetch:
-    """A running or finished fetch, with its share of the byte limit and a count of the restores that use it."""
+    """A running or finished fetch, with its share of a byte limit and a count of the restores that use it."""
 
     id: ObjectId
     future: asyncio.Future[FetchResult]
+    gate: ByteGate | None = None
     reserved_bytes: int = 0
     users: int = 0
 
@@ -59,12 +73,12 @@ class ObjectFetcher:
         self._tiers = tiers
         self._counts = pool.counts
         self._pool = pool
-        self._gate = ByteGate(pool.settings.fetch_bytes)
+        self._gates = {kind: ByteGate(pool.settings.fetch_bytes) for kind in _NEAREST_FIRST}
         self._joinable: dict[ObjectId, SharedFetch] = {}
         self._running: set[SharedFetch] = set()
 
-    def predict_ms(self, requests: Iterable[ObjectRequest]) -> float:
-        """Predict the time to fetch objects from their best sources, or return 0 if one of those is unmeasured."""
+    def estimate(self, requests: Iterable[ObjectRequest]) -> FetchEstimate:
+        """Predict how the objects of one restore will be fetched."""
         sizes: Counter[TierKind] = Counter()
         costs: dict[TierKind, ReadCost] = {}
         for request in requests:
@@ -72,14 +86,16 @@ class ObjectFetcher:
                 source = candidates[0].source
                 sizes[source.kind] += request.size
                 costs[source.kind] = source.meter.estimate()
+        farthest = max(sizes, key=_NEAREST_FIRST.index, default=TierKind.SSD)
         if not all(cost.samples for cost in costs.values()):
-            return 0.0
+            return FetchEstimate(0.0, farthest)
         # Tiers are read in parallel, so the slowest one decides.
-        return max((costs[kind].predict_ms(size) for kind, size in sizes.items()), default=0.0)
+        predicted_ms = max((costs[kind].predict_ms(size) for kind, size in sizes.items()), default=0.0)
+        return FetchEstimate(predicted_ms, farthest)
 
-    async def acquire(self, requests: Sequence[ObjectRequest]) -> list[SharedFetch]:
+    async def acquire(self, requests: Sequence[ObjectRequest], farthest: TierKind) -> list[SharedFetch]:
         """Wait for memory for one chunk's objects, then start or join their fetches. `release` each exactly once."""
-        local = self._tiers.local
+        local, gate = self._tiers.local, self._gates[farthest]
         if all(request.id in self._joinable or local.in_ram(request.id) for request in requests):
             fetches = list(filter(None, map(self._join, requests)))
             if len(fetches) == len(requests):
@@ -89,15 +105,15 @@ class ObjectFetcher:
         # Fetches start and end during the wait, so reserve for all objects and return the surplus afterwards.
         self._counts.waiting += 1
         try:
-            await self._gate.acquire(sum(request.size for request in requests))
+            await gate.acquire(sum(request.size for request in requests))
         finally:
             self._counts.waiting -= 1
         acquired = []
         for request in requests:
             if (joined := self._join(request)) is not None:
-                self._gate.release(request.size)
-            acquired.append(joined or self._start(request))
-        self._counts.fetch_bytes = self._gate.used
+                gate.release(request.size)
+            acquired.append(joined or self._start(request, gate))
+        self._count_bytes()
         return acquired
 
     def release(self, fetch: SharedFetch) -> None:
@@ -126,11 +142,11 @@ class ObjectFetcher:
             fetch.users += 1
         return fetch
 
-    def _start(self, request: ObjectRequest) -> SharedFetch:
+    def _start(self, request: ObjectRequest, gate: ByteGate) -> SharedFetch:
         read = HedgedRead(self._pool, request, self._tiers.candidates(request))
         # An error in this task reaches the restores that await it, which fall back to prefill.
         task = asyncio.create_task(read.run(), name=f"fetch {request.metadata.hash[:12]}")
-        fetch = self._joinable[request.id] = SharedFetch(request.id, task, request.size, users=1)
+        fetch = self._joinable[request.id] = SharedFetch(request.id, task, gate, request.size, users=1)
         self._running.add(fetch)
         task.add_done_callback(partial(self._on_done, fetch))
         return fetch
@@ -150,8 +166,12 @@ class ObjectFetcher:
         result = _result_or_none(fetch.future)
         if isinstance(result, FetchedObject):
             result.cached.release()
-        self._gate.release(fetch.reserved_bytes)
-        self._counts.fetch_bytes = self._gate.used
+        if fetch.gate is not None:
+            fetch.gate.release(fetch.reserved_bytes)
+            self._count_bytes()
+
+    def _count_bytes(self) -> None:
+        self._counts.fetch_bytes = sum(gate.used for gate in self._gates.values())
 
 
 def _result_or_none(task: asyncio.Future[FetchResult]) -> FetchResult | None:

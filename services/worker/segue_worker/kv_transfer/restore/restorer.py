@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Self
 
+from segue.chunks.tiers.base import TierKind
 from segue.continuation.errors import IdentityError
 from segue.continuation.layout import Layout
 from segue.continuation.object_format import ObjectMetadata
@@ -90,8 +91,8 @@ class ChunkRestorer:
     ) -> RestoreOutcome:
         started = time.monotonic()
         requests, invalid_entry = _plan_requests(plan, self._layout)
-        predicted_ms = self._fetcher.predict_ms(request for chunk_requests in requests for request in chunk_requests)
-        budget = RestoreBudget(plan, predicted_ms, self._costs.prefill(), self._settings)
+        estimate = self._fetcher.estimate(request for chunk_requests in requests for request in chunk_requests)
+        budget = RestoreBudget(plan, estimate.predicted_ms, self._costs.prefill(), self._settings)
         if not budget.allows():
             return RestoreOutcome(RestoreEnd.UNAVAILABLE, plan.start, _SKIPPED)
 
@@ -105,7 +106,7 @@ class ChunkRestorer:
             on_loaded(self._account(plan, chunk, objects))
 
         async with (
-            _Prefetcher(self._fetcher, requests, (stop, self._closing)) as prefetcher,
+            _Prefetcher(self._fetcher, requests, estimate.farthest, (stop, self._closing)) as prefetcher,
             _Loader(partial(self._load, plan), report, self._settings.concurrent_loads) as loader,
         ):
             for chunk in plan.chunks[: len(requests)]:
@@ -228,14 +229,20 @@ class _Prefetcher:
     Args:
         fetcher: The worker's shared fetcher.
         requests: The objects of each chunk, in prompt order.
+        farthest: The farthest kind of source that the plan reads from.
         stops: Events that end the restore.
     """
 
     def __init__(
-        self, fetcher: ObjectFetcher, requests: Sequence[Sequence[ObjectRequest]], stops: Sequence[asyncio.Event]
+        self,
+        fetcher: ObjectFetcher,
+        requests: Sequence[Sequence[ObjectRequest]],
+        farthest: TierKind,
+        stops: Sequence[asyncio.Event],
     ) -> None:
         self._fetcher = fetcher
         self._requests = requests
+        self._farthest = farthest
         self._stops = stops
         # The chunks that are acquired and not yet taken. The first is the current chunk.
         self._held: deque[list[tuple[ObjectRequest, SharedFetch]]] = deque()
@@ -287,7 +294,7 @@ class _Prefetcher:
             if any(stop.is_set() for stop in self._stops):
                 return
             try:
-                fetches = await self._fetcher.acquire(requests)
+                fetches = await self._fetcher.acquire(requests, self._farthest)
                 self._held.append(list(zip(requests, fetches, strict=True)))
             finally:
                 self._acquired.release()

@@ -139,6 +139,17 @@ async def test_a_restore_from_ram_neither_hashes_nor_waits_behind_stalled_reads(
     assert await from_s3 == COMPLETE
 
 
+async def test_a_restore_from_the_ssd_does_not_wait_behind_stalled_reads_from_s3(start_worker, stored):
+    worker = await start_worker(restore=replace(RESTORE, fetch_bytes=1))
+    tokens = random_tokens(512)
+    entries = await worker.save(tokens)
+    with stalled(worker.store, "read_into"):
+        from_s3 = asyncio.create_task(worker.try_restore(stored))
+        await until(lambda: worker.counts.restore.waiting)
+        assert await worker.restore(entries, "worker", tokens) == [Tier.SSD] * 2
+    assert await from_s3 == COMPLETE
+
+
 async def test_loads_overlap_each_other_and_reads_and_are_reported_in_order(start_worker, stored):
     worker = await start_worker()
     finish = []
