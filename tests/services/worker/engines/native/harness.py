@@ -150,9 +150,6 @@ class Harness:
     def finish(self, *keys: Hashable) -> None:
         self.wait(lambda: all(self.ended(key) is not None for key in keys))
 
-    def wait_for_events(self, key: Hashable, kind: type[EngineEvent], count: int = 1) -> None:
-        self.wait(lambda: sum(isinstance(event, kind) for event in self.events(key)) >= count)
-
     def tables(self, tokens: int) -> dict[str, list[int]]:
         """Allocate page tables for `tokens` tokens, by layer group name."""
         count = -(-tokens // PAGE)

@@ -69,7 +69,7 @@ class StorageWorker:
         assert all(tier.occupancy().readers == 0 for tier in (self.ram, self.ssd) if tier)
 
     async def register(self, address: str = "127.0.0.1:1") -> int:
-        """Register the worker and return its epoch. Lookups list only the replicas of registered workers."""
+        """Register the worker and return its epoch."""
         endpoint = registration_pb2.Endpoint(
             worker=self.folder.name, address=address, family="ipv4", volume_id=self.storage.volume_id
         )
@@ -115,10 +115,6 @@ class StorageWorker:
         reply = await self.catalog.Lookup(request, timeout=TIMEOUT_S)
         entries = [*reply.entries, reply.tail] if reply.HasField("tail") else reply.entries
         return [from_proto(ChunkEntry, entry) for entry in entries]
-
-    async def replica_counts(self) -> list[int]:
-        """Return the number of ready replicas of each chunk of `PROMPT`."""
-        return [len(entry.replicas) for entry in await self.lookup()]
 
     def files(self, chunk_hash: str = "*", group: str = "*") -> list[Path]:
         return sorted((self.folder / "v1").rglob(f"{chunk_hash}/{group}/*.safetensors"))
