@@ -78,7 +78,7 @@ def show(
     fingerprint: Fingerprint = "",
     as_json: Json = False,
 ) -> None:
-    """Show one chunk with its ancestors, objects, SSD copies, pin and usage."""
+    """Show one chunk with its ancestors, objects, pin and usage."""
 
     async def command(stub: Any) -> tuple[chunks_pb2.ListedChunk, list[chunks_pb2.Chunk]]:
         listed = await find_chunk(stub, hash_prefix, fingerprint)

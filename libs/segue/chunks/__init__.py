@@ -8,5 +8,5 @@ A chunk is the KV cache of a run of tokens, stored as one object per layer group
 - `gate` limits the bytes in flight, and `errors` lists the ways a tier can fail.
 - `daemon_executor` runs calls that may hang.
 
-Tier methods block, so call them from worker threads and never on an event loop.
+Reads, writes and allocations block, so call them from worker threads and never on an event loop.
 """

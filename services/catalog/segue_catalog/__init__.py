@@ -1,4 +1,4 @@
-"""The catalog service records which KV cache chunks exist, where they are stored and which workers are running.
+"""The catalog service records which KV cache chunks are in the object store, and which workers are running.
 
 It keeps its records in etcd and is the only service that talks to etcd. `server.py` assembles five layers, each of
 which uses only those below it:

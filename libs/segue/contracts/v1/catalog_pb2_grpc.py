@@ -32,7 +32,7 @@ if _version_not_supported:
 
 
 class CatalogStub:
-    """Catalog records which KV cache chunks exist, where they are stored and which workers are running.
+    """Catalog records which KV cache chunks are in the object store, and which workers are running.
 
     All state is in etcd, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
     UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
@@ -218,7 +218,7 @@ class CatalogStub:
 
 
 class CatalogServicer:
-    """Catalog records which KV cache chunks exist, where they are stored and which workers are running.
+    """Catalog records which KV cache chunks are in the object store, and which workers are running.
 
     All state is in etcd, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
     UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
@@ -677,7 +677,7 @@ def add_CatalogServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Catalog:
-    """Catalog records which KV cache chunks exist, where they are stored and which workers are running.
+    """Catalog records which KV cache chunks are in the object store, and which workers are running.
 
     All state is in etcd, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
     UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.

@@ -9,6 +9,8 @@
 5. `bursts` holds or spreads requests that share a new prefix.
 6. `demand` estimates the request's device time, from which the router predicts queue waits.
 
+`handover` chooses the requests of a draining worker for which other workers have room.
+
 The steps read a `fleet.Fleet`, the router's view of its workers. It contains the `prefix_index` of their devices, the
 `tier_index` of their RAM and SSDs, and the `calibration` state. `fact_cache` caches catalog lookups and `knobs` lists
 the parameters. Nothing here does I/O or reads a clock, so the router and both simulators run the same code. See

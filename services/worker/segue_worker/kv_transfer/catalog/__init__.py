@@ -1,5 +1,4 @@
-"""Access to the catalog, the service that records which KV cache chunks are stored where.
+"""Access to the catalog, the service that records which KV cache chunks are in S3.
 
-`client` makes the calls. `replicas` reports the SSD tier's contents and `usage` reports restored chunks, both in
-background batches, so that no request waits for the catalog.
+`client` makes the calls. `usage` reports restored chunks in background batches, so that no request waits for them.
 """
