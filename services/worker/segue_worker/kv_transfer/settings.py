@@ -45,7 +45,7 @@ class RestoreSettings:
             makes room for the others.
         read_timeout_s: Time limit for a read of no bytes from one source, counted from when a thread starts it.
         min_read_bytes_per_s: The time limit grows with the object's size at this rate.
-        cooldown_s: How long a source is skipped after it failed or stalled.
+        cooldown_s: How long a source is avoided after it failed or stalled.
         max_hedges: Maximum reads beyond one per object, including cancelled remote reads that are still running.
         min_hedge_delay_ms: Minimum time before a slow read is also sent to the next source.
         slack_ms: How far a restore may always fall behind both its prediction and prefill without being abandoned.

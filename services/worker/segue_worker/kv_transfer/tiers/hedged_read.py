@@ -5,6 +5,8 @@ is only unusually slow, the read is *hedged*: the next source starts as well, th
 is cancelled.
 
 A source that failed or lost to a hedge is skipped for a cooldown period, so an outage delays one request and not all.
+The SSD is only tried last then. It often has the only copy, loses hedges when it is merely busy, and offers no objects
+once it has stalled.
 
 Each read has its own time limit, which starts when a thread begins it and grows with the object's size. A read that is
 waiting for a thread has not failed, unless the reads ahead of it have overrun their limits.
@@ -173,7 +175,7 @@ class HedgedRead:
         self._pool = pool
         self._counts = pool.counts
         self._request = request
-        self._untried = deque(candidates)
+        self._untried = deque(sorted(candidates, key=lambda candidate: pool.in_cooldown(candidate.source)))
         self._attempts: dict[asyncio.Future[BorrowedObject], _Attempt] = {}
         self._hedge_slots = 0
         self._failures: list[FetchFailure] = []
@@ -196,10 +198,10 @@ class HedgedRead:
             self._hold_hedge_slots(0)
 
     def _start_next(self) -> bool:
-        """Start reading from the next source that is not in cooldown, and return whether there was one."""
+        """Start reading from the next source that is not skipped, and return whether there was one."""
         while self._untried:
             candidate = self._untried.popleft()
-            if self._pool.in_cooldown(candidate.source):
+            if is_remote(candidate.source.kind) and self._pool.in_cooldown(candidate.source):
                 self._record_failure(RestoreEnd.UNAVAILABLE, candidate.source, "skipped after a recent failure")
                 continue
             is_hedge = bool(self._attempts)

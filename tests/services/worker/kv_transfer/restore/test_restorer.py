@@ -203,6 +203,15 @@ async def test_a_failing_s3_is_skipped_until_its_cooldown_ends(start_worker, sto
         await worker.restore(stored)
 
 
+async def test_an_ssd_in_cooldown_is_read_only_for_objects_that_no_other_source_has(start_worker):
+    worker = await start_worker("origin")
+    entries = await worker.save()
+    entries[1] = replace(entries[1], chunk=replace(entries[1].chunk, receipts=()))
+    worker.storage.restorer._fetcher._pool.start_cooldown(worker.ssd)
+    with patch.object(hedged_read.ReadPool, "end_cooldown"):
+        assert await worker.restore(entries) == [Tier.OBJECT, Tier.SSD, Tier.OBJECT, Tier.OBJECT, Tier.OBJECT]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", LINK_FAULTS)
 async def test_a_restore_is_abandoned_when_it_falls_behind_prefill(start_worker, stored, s3_proxy, fault):
