@@ -54,9 +54,9 @@ class Eraser:
         return self._applied
 
     async def stop_transfers(self, owner: str) -> None:
-        """Drop a tenant's checkpoints, and wait for its captures, uploads and reads, which could bring chunks back."""
+        """Drop a tenant's checkpoints, and wait for its captures, uploads and downloads, which can bring chunks back."""
         await self._checkpointer.drop_owner(owner)
-        await self._reads.wait_for_owner(owner)
+        await self._reads.wait_for_owners({owner}, remote=True)
 
     async def remove(self, matches: Callable[[ObjectKey], bool]) -> None:
         """Put objects out of reach in RAM and on the SSD, even if the disk hangs. `delete_files` must follow."""
@@ -83,6 +83,7 @@ class Eraser:
         """
         if (ssd := self._cache.ssd) is None or (root := self._ssd_path) is None:
             return
+        await self._reads.wait_for_owners(serials, remote=False)
         writes = {key for key in self._cache.keys_being_written() if key.owner in serials}
         while writes := writes.intersection(self._cache.keys_being_written()):  # noqa: ASYNC110 - threads write
             await asyncio.sleep(_POLL_S)

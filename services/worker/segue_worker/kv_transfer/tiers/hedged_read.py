@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -123,7 +123,7 @@ class ReadPool:
         kinds = (TierKind.SSD, TierKind.PEER, TierKind.OBJECT)
         self._readers = {kind: _Readers(settings.read_threads, kind.value) for kind in kinds}
         self._hedge_readers = _Readers(max(1, settings.max_hedges), "hedge")
-        self._running: dict[asyncio.Future[BorrowedObject], str] = {}  # The owner of each read's object.
+        self._running: dict[asyncio.Future[BorrowedObject], ReadCandidate] = {}
 
     def submit(
         self, candidate: ReadCandidate, size: int, *, is_hedge: bool
@@ -134,7 +134,7 @@ class ReadPool:
         timeout_s = self.settings.read_timeout_s + size / self.settings.min_read_bytes_per_s
         attempt = _Attempt(candidate, readers, timeout_s, source.meter.estimate().predict_ms(size), time.monotonic())
         future = asyncio.get_running_loop().run_in_executor(readers.executor, attempt.read, self._ram)
-        self._running[future] = candidate.expected.metadata.owner
+        self._running[future] = candidate
         future.add_done_callback(self._running.pop)
         return future, attempt
 
@@ -155,9 +155,13 @@ class ReadPool:
     def end_cooldown(self, source: Source) -> None:
         self._cooldown_until.pop(_source_name(source), None)
 
-    async def wait_for_owner(self, owner: str) -> None:
-        """Wait for a tenant's current reads. Even one that was cancelled can still put its object into RAM."""
-        if reads := [future for future, read_owner in self._running.items() if read_owner == owner]:
+    async def wait_for_owners(self, owners: Container[str], *, remote: bool) -> None:
+        """Wait for some tenants' current remote reads, or SSD reads. Even a cancelled one can still fill RAM."""
+        if reads := [
+            future
+            for future, (source, expected) in self._running.items()
+            if expected.metadata.owner in owners and is_remote(source.kind) == remote
+        ]:
             await asyncio.wait(reads)
 
     async def aclose(self) -> None:

@@ -15,6 +15,7 @@ from unittest.mock import patch
 
 import pytest
 
+from segue.chunks.errors import MissingObjectError
 from segue.chunks.tiers import ssd_erasure
 from segue.chunks.tiers.ssd_files import DirectoryFiles
 from segue.contracts.v1 import chunks_pb2, cleanup_pb2, maintenance_pb2
@@ -230,6 +231,31 @@ async def test_a_bad_disk_delays_only_the_deletion_of_files(start, fault):
         assert (node.places(SECRET), node.device_purges) == ({"files"}, [node.owner])
     await node.until_pending()
     assert not node.places(SECRET)
+
+
+async def test_a_hung_read_is_blamed_on_the_disk_and_does_not_keep_other_chunks_in_ram(start):
+    node = await start()
+    worker = node.worker
+    entries = await worker.save(SECRET)
+    await until(lambda: len(worker.ssd.objects()) == 2)
+    for key in worker.ram.objects():
+        worker.ram.remove(key)
+    node.salts[REQUEST] = worker.model.salt
+    with stalled(worker.ram, "_commit", lambda _, key, *__: key.hash == entries[0].chunk.hash) as entered:
+        with patch.object(worker.store, "read_into", side_effect=MissingObjectError("gone")):
+            restore = asyncio.create_task(worker.run(worker.plan(entries, SECRET)))
+            await until(entered.is_set)
+        restore.cancel()
+        await asyncio.wait([restore])
+        await node.order_purge()
+        await node.until_pending(PENDING_REASON_IN_USE)
+        await node.cleaner.refresh()
+        await node.cache(NEWER)
+        del node.salts[REQUEST]
+        await node.until_pending(PENDING_REASON_DISK)
+        assert node.places(NEWER) <= {"files"}
+    await node.until_pending()
+    assert not node.places(SECRET) | node.places(NEWER)
 
 
 async def test_a_volume_applies_a_missed_purge_before_serving_and_only_once(start):
