@@ -47,8 +47,11 @@ async def worker_without_ssd(deployment: Deployment) -> AsyncIterator[WorkerHand
         await supervisor.stop(child)
 
 
-async def run_on(deployment: Deployment, worker: WorkerHandle, tenant: Tenant, prompt: Prompt) -> common_pb2.Usage:
+async def run_on(
+    deployment: Deployment, worker: WorkerHandle, tenant: Tenant, prompt: Prompt, arrived_ms: int = 0
+) -> common_pb2.Usage:
     request = generate_request(deployment.model, tenant, prompt, deadline_ms=120_000).request
+    request.arrived_ms = arrived_ms
     async with grpc.aio.insecure_channel(worker.target) as channel:
         stub = worker_pb2_grpc.WorkerStub(channel)
         call = stub.Generate(worker_pb2.WorkerGenerateRequest(request=request), timeout=TIMEOUT_S)
@@ -186,6 +189,8 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
         assert (await run_on(deployment, live, bystander, others_live)).cached_tokens
         usage = (await generate(admin.router, deployment.model, bystander, others_live)).usage
         assert usage.computed_tokens < len(others_live)
+        # The later slice of a request from before the purge leaves nothing for the next request.
+        assert not (await run_on(deployment, ram_only, tenant, unsaved[2], arrived_ms=1)).cached_tokens
         assert not (await run_on(deployment, ram_only, tenant, unsaved[2])).cached_tokens
         assert not (await run_on(deployment, live, tenant, unsaved[0])).cached_tokens
         for prompt in (pinned, unsaved[1]):

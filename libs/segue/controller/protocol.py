@@ -150,6 +150,7 @@ class GenerationRequest:
     interrupted: bool = False
     tokenizer: str = ""
     unresumable: bool = False
+    arrived_ms: int = 0  # Unix time at the ingress; 0 if unknown.
 
     def suits_tokenizer(self, tokenizer: str) -> bool:
         """Return whether a worker whose tokenizer has this digest may run the request."""

@@ -10,7 +10,7 @@ Memory safety rests on one rule: the machine releases a reservation only after `
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from segue.controller.inbox import Inbox
@@ -18,6 +18,7 @@ from segue.controller.protocol import (
     AssignmentId,
     Cancel,
     DeclineReason,
+    GenerationRequest,
     HandOver,
     Offer,
     OfferReply,
@@ -97,6 +98,7 @@ class Interpreter:
         accepted: Offers accepted since startup.
         results: Results since startup, by status.
         handovers: The results of the assignments that were paused in a drain, until `finish_handovers` sends them.
+        on_reserved: Called with each request for which the engine has reserved pages.
     """
 
     def __init__(
@@ -112,6 +114,7 @@ class Interpreter:
         self.machine = machine
         self.results = {status.name.lower(): 0 for status in ResultStatus if status}
         self.handovers: dict[AssignmentId, tuple[ResponseSink, Result]] = {}
+        self.on_reserved: Callable[[GenerationRequest], None] = lambda request: None
         self._engine = engine
         self._restores = restores
         self._checkpointer = checkpointer
@@ -303,6 +306,7 @@ class Interpreter:
             return ReservationRefused(assignment, error.reason, str(error), queue_ms, self._page_counts())
         self._admitted[assignment] = _Admitted(offer, reservation, trace)
         request = offer.request
+        self.on_reserved(request)
         # Otherwise every long answer would count as a reused prefix, and compete with those in a drain.
         if not (request.resumed or request.interrupted or request.choice_index):
             self._checkpointer.note_prompt(offer.fingerprint, request.tenant_salt, request.tokens)

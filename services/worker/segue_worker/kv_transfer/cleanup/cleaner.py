@@ -4,6 +4,9 @@ A purge takes effect at once on the device, in the checkpoint queue, in RAM and 
 requests and transfers can still bring chunks back, so the tiers are cleared again when those have ended. Only then is
 the purge recorded on the SSD and confirmed. Requests that arrive later are cached as usual.
 
+A request is many assignments: its slices, and its attempts on other workers. Each one that belongs to a request from
+before the purge starts the purge again on its worker.
+
 Serials are compared for equality, so neither a clock nor a loss of etcd's data can make a new purge look applied.
 """
 
@@ -21,7 +24,7 @@ from segue.continuation import tenancy
 from segue.continuation.errors import IdentityError
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import cleanup_pb2, maintenance_pb2
-from segue.controller.protocol import AssignmentId
+from segue.controller.protocol import AssignmentId, GenerationRequest
 from segue.service.logs import get_logger
 from segue_worker.kv_transfer.catalog.client import (
     CatalogClient,
@@ -42,6 +45,8 @@ T = TypeVar("T")
 POLL_INTERVAL_S = 1.0
 _REFRESH_INTERVAL_S = 3_600.0
 _RELEASE_POLL_S = 0.1
+_NEXT_SLICE_S = 2.0
+"""How long a purge stays pending after an assignment, so that the request's next one keeps it pending without a gap."""
 _HIDE_TIMEOUT_S = 10.0
 _CATCH_UP_STEP_S = 15.0
 
@@ -79,6 +84,7 @@ class CacheCleaner:
         self._purge_device = purge_device
         self._tenant_salts = tenant_salts
         self._rules = cleanup_pb2.CleanupRules()
+        self._purges: dict[str, cleanup_pb2.PurgeRecord] = {}  # Those of the rules, by owner id.
         self._applied: dict[str, int] = {}  # The serial of the last finished purge, by owner id.
         self._running: dict[str, _RunningPurge] = {}
         self._confirmed: cleanup_pb2.ConfirmPurgesRequest | None = None
@@ -154,6 +160,13 @@ class CacheCleaner:
         except TimeoutError:
             raise CatalogUnavailableError("a purge is waiting for the list of pinned chunks", None) from None
 
+    def note_request(self, request: GenerationRequest) -> None:
+        """Repeat a tenant's purge if a request from before it has just been given pages. `run` must be running."""
+        purge = self._purges.get(_owner_of(request.tenant_salt)) if self._purges and request.arrived_ms else None
+        if purge is not None and request.arrived_ms < purge.serial:  # A serial is the time of its purge.
+            self._start_purge(purge)
+            self._progressed.set()
+
     async def _poll(self) -> None:
         async with self._polling:  # An older answer must not replace a newer one.
             known_version = self._rules.version if time.monotonic() < self._refresh_at else ""
@@ -164,16 +177,20 @@ class CacheCleaner:
 
     def _adopt(self, rules: cleanup_pb2.CleanupRules) -> None:
         self._rules = rules
+        self._purges = {purge.owner: purge for purge in rules.purges}
         self._confirmed = None  # The catalog forgets a worker that does not renew its confirmation.
         self._sweep_due.set()
         for purge in rules.purges:
             older = self._running.get(purge.owner)
             if purge.serial != (older.serial if older else self._applied.get(purge.owner)):
-                if older:
-                    older.task.cancel()
-                    older.hidden.set()  # `refresh` goes on to wait for its successor.
-                running = self._running[purge.owner] = _RunningPurge(purge.serial)
-                running.task = self._tasks.create_task(self._purge(purge, running), name=f"purge {purge.owner}")
+                self._start_purge(purge)
+
+    def _start_purge(self, purge: cleanup_pb2.PurgeRecord) -> None:
+        if older := self._running.get(purge.owner):
+            older.task.cancel()
+            older.hidden.set()  # `refresh` goes on to wait for its successor.
+        running = self._running[purge.owner] = _RunningPurge(purge.serial)
+        running.task = self._tasks.create_task(self._purge(purge, running), name=f"purge {purge.owner}")
 
     async def _confirm(self) -> None:
         progress = cleanup_pb2.ConfirmPurgesRequest(
@@ -198,6 +215,8 @@ class CacheCleaner:
                 await asyncio.sleep(_RELEASE_POLL_S)
             if requests - reserved:  # These were waiting for pages, so the engine has cached them as later requests.
                 self._purge_device(owner)
+            if requests:
+                await asyncio.sleep(_NEXT_SLICE_S)
 
         if eraser is None:
             running.hidden.set()

@@ -54,7 +54,7 @@ class Eraser:
         return self._applied
 
     async def stop_transfers(self, owner: str) -> None:
-        """Drop a tenant's checkpoints, and wait for its captures, uploads and downloads, which can bring chunks back."""
+        """Drop a tenant's checkpoints, and wait for its captures, uploads and downloads, which can undo a removal."""
         await self._checkpointer.drop_owner(owner)
         await self._reads.wait_for_owners({owner}, remote=True)
 

@@ -20,7 +20,7 @@ from segue.chunks.tiers import ssd_erasure
 from segue.chunks.tiers.ssd_files import DirectoryFiles
 from segue.contracts.v1 import chunks_pb2, cleanup_pb2, maintenance_pb2
 from segue.contracts.v1.maintenance_pb2 import PENDING_REASON_DISK, PENDING_REASON_IN_USE
-from segue.controller.protocol import AssignmentId
+from segue.controller.protocol import AssignmentId, GenerationRequest
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError, ChunkSet
 from segue_worker.kv_transfer.cleanup import cleaner as cleaner_module
 from segue_worker.kv_transfer.cleanup.cleaner import CacheCleaner
@@ -121,6 +121,7 @@ EVERYWHERE = {"ram", "ssd", "files"}
 async def start(start_worker, catalog, monkeypatch):
     monkeypatch.setattr(cleaner_module, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(cleaner_module, "_RELEASE_POLL_S", 0.01)
+    monkeypatch.setattr(cleaner_module, "_NEXT_SLICE_S", 0.0)
     monkeypatch.setattr(cleaner_module, "_CATCH_UP_STEP_S", TIMEOUT_S)
     monkeypatch.setattr(ssd_erasure, "_WRITE_WAIT_S", 0.0)
     async with AsyncExitStack() as stack:
@@ -174,6 +175,26 @@ async def test_a_purge_erases_what_an_earlier_request_brings_back(start, has_pag
     await node.until_pending()
     assert not node.places(SECRET)
     assert len(node.device_purges) == (1 if has_pages else 2)
+
+
+async def test_a_later_slice_of_an_earlier_request_starts_the_purge_again(start):
+    node = await start()
+    await node.order_purge()
+    await node.until_pending()
+    (purge,) = (await node.client.cleanup_rules("")).purges
+    request = GenerationRequest("request", "model", SECRET, 200, 1, tenant_salt=node.worker.model.salt)
+    node.salts[REQUEST] = request.tenant_salt
+    node.reserved.append(REQUEST)
+    for unaffected in (request, replace(request, arrived_ms=purge.serial + 1)):
+        node.cleaner.note_request(unaffected)
+    await node.cache(SECRET)
+    assert (node.places(SECRET), len(node.device_purges)) == (EVERYWHERE, 1)
+
+    node.cleaner.note_request(replace(request, arrived_ms=purge.serial - 1))
+    await node.until_pending(PENDING_REASON_IN_USE)
+    del node.salts[REQUEST]
+    await node.until_pending()
+    assert (node.places(SECRET), len(node.device_purges)) == (set(), 2)
 
 
 @pytest.mark.parametrize("step", ["capture", "upload", "read", "write"])
