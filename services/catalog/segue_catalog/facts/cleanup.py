@@ -120,7 +120,7 @@ class Cleanup:
         return _short_hashes(map(last_part, kept))
 
     async def collected(self) -> Iterator[cleanup_pb2.ShortHashes]:
-        """Return the chunks that have a garbage record and are not published."""
+        """Return the chunks that garbage collection has removed, and that have not been published again."""
         async with self._collected_lock:
             version, now_ms = await self._version(), self._now_ms()
             if version != self._collected_version or abs(now_ms - self._collected_ms) >= _COLLECTED_CACHE_MS:
@@ -136,7 +136,7 @@ class Cleanup:
             chunk_keys = [
                 keys.chunk(*keys.split(kv.key)[1:])
                 for kv in page
-                if any(entry.since_ms for entry in decode_garbage(kv).values())
+                if any(entry.since_ms and not entry.lost for entry in decode_garbage(kv).values())
             ]
             published = (await self._etcd.read([Get(key) for key in chunk_keys])).by_key()
             collected += [last_part(key) for key in chunk_keys if key not in published]

@@ -31,12 +31,14 @@ class GarbageObject:
         size: Size of the object in bytes.
         deleting: Whether deletion has begun. It stays set afterwards.
         deleted_ms: Unix time of the deletion, or 0 until the object store has confirmed it.
+        lost: Whether a repair removed the chunk. Workers then keep their copies, which may be the only intact ones.
     """
 
     since_ms: int
     size: int
     deleting: bool = False
     deleted_ms: int = 0
+    lost: bool = False
 
     def blocks_publish(self, now_ms: int) -> bool:
         return self.deleting and not self.tombstone_expired(now_ms)
@@ -65,4 +67,6 @@ def _stored_fields(entry: GarbageObject) -> dict[str, int]:
         fields["deleting"] = True
     if entry.deleted_ms:
         fields["deleted_ms"] = entry.deleted_ms
+    if entry.lost:
+        fields["lost"] = True
     return fields

@@ -147,7 +147,8 @@ class ChunkRemover:
         keys, chunk_id = self._run.keys, (self._fingerprint, marked.info.hash.hex())
         since_ms = 0 if self._skip_grace else self._run.now_ms
         garbage = decode_garbage(garbage_record)
-        garbage |= {receipt.key: GarbageObject(since_ms, receipt.size) for receipt in chunk.receipts}
+        lost = marked.reason == maintenance_pb2.COLLECT_REASON_OBJECT_MISSING
+        garbage |= {receipt.key: GarbageObject(since_ms, receipt.size, lost=lost) for receipt in chunk.receipts}
         compare: list[Comparison] = [
             Unchanged(keys.chunk(*chunk_id), marked.info.revision),
             # Publishing a child rewrites the parent's usage record, so this also detects new children.

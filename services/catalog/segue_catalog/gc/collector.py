@@ -199,7 +199,6 @@ class Collector:
                     yield maintenance_pb2.RepairResponse(
                         phase="chunks", collected=run.take_reported(), totals=run.totals
                     )
-            await _notify_workers(run)
         yield maintenance_pb2.RepairResponse(totals=run.totals, done=True, pinned=pinned)
 
     async def _require_ownership(self) -> None:

@@ -50,6 +50,7 @@ async def test_chunk_with_a_missing_object_is_removed_with_its_descendants_and_p
     assert set(await catalog.chunks()) == {chunks[0].hash, *hashes(unrelated)}
     await catalog.assert_consistent()
     assert catalog.metric("segue_catalog_collected_total", reason="object_missing") == 3
+    assert not list(await catalog.servicer.cleanup.collected()), "workers must keep their copies"
 
     await catalog.checkpoint(tenant, TOKENS)
     assert len(await catalog.chunks()) == 6 and not (await repair(catalog)).collected
