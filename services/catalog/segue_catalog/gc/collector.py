@@ -199,6 +199,7 @@ class Collector:
                     yield maintenance_pb2.RepairResponse(
                         phase="chunks", collected=run.take_reported(), totals=run.totals
                     )
+            await _notify_workers(run)
         yield maintenance_pb2.RepairResponse(totals=run.totals, done=True, pinned=pinned)
 
     async def _require_ownership(self) -> None:
@@ -224,7 +225,7 @@ async def _mark_in_thread(
 
 
 async def _notify_workers(run: Run) -> None:
-    """Make the workers delete their copies of the removed chunks, and their own chunks that have expired."""
+    """Make the workers check again which of their chunks are durable, collected or expired."""
     if not run.dry_run:
         await run.write([], [new_cleanup_version(run.keys)])
 

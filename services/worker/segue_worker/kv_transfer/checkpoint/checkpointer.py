@@ -163,6 +163,10 @@ class ChunkCheckpointer:
         """Note that S3 has lost an object of a chunk, so that `enqueue_restored` does not skip it."""
         self._queue.forget_durable(chunk_hash)
 
+    def forget_all_durable(self) -> None:
+        """Note that the catalog may have removed any chunk, so that `enqueue_restored` skips none."""
+        self._queue.forget_history()
+
     def _retry(self, key: str, reason: str) -> None:
         """Queue a dropped checkpoint again, if it is worth retrying."""
         if (token_range := self._retryable.pop(key, None)) is not None:

@@ -269,6 +269,7 @@ class CacheCleaner:
         while True:
             await self._sweep_due.wait()
             self._sweep_due.clear()
+            eraser.forget_durable()
             await _retried(partial(self._sweep, eraser))
 
     async def _sweep(self, eraser: Eraser) -> None:

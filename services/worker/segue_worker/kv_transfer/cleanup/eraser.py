@@ -53,6 +53,10 @@ class Eraser:
             self._applied = await self._on_disk(partial(ssd_erasure.read_applied_purges, self._ssd_path))
         return self._applied
 
+    def forget_durable(self) -> None:
+        """Have restored chunks without a receipt uploaded again, after the catalog has removed some."""
+        self._checkpointer.forget_all_durable()
+
     async def stop_transfers(self, owner: str) -> None:
         """Drop a tenant's checkpoints, and wait for its captures, uploads and downloads, which can undo a removal."""
         await self._checkpointer.drop_owner(owner)

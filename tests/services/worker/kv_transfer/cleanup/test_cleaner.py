@@ -21,10 +21,11 @@ from segue.chunks.tiers.ssd_files import DirectoryFiles
 from segue.contracts.v1 import chunks_pb2, cleanup_pb2, maintenance_pb2
 from segue.contracts.v1.maintenance_pb2 import PENDING_REASON_DISK, PENDING_REASON_IN_USE
 from segue.controller.protocol import AssignmentId, GenerationRequest
+from segue_catalog.gc.ownership import BucketOwnership
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError, ChunkSet
 from segue_worker.kv_transfer.cleanup import cleaner as cleaner_module
 from segue_worker.kv_transfer.cleanup.cleaner import CacheCleaner
-from tests.services.catalog.support.server import RunningCatalog, until
+from tests.services.catalog.support.server import RunningCatalog, job_result, until
 from tests.services.worker.kv_transfer.support.fake_engine import random_tokens
 from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.support.harness import (
@@ -363,3 +364,19 @@ async def test_chunks_that_the_catalog_has_collected_leave_ram_and_ssd(start):
         await node.run()
         await until(lambda: not node.places(SECRET))
     assert node.places(KEPT) == EVERYWHERE
+
+
+async def test_a_chunk_that_a_repair_has_removed_is_uploaded_from_ram_at_its_next_restore(start, catalog):
+    node = await start()
+    worker = node.worker
+    assert await BucketOwnership(catalog.etcd, catalog.keys, catalog.store).claim()
+    (entry,) = await worker.save(KEPT)
+    await catalog.store.remove(entry.chunk.receipts[0].key)
+    await job_result(catalog.stub.Repair(maintenance_pb2.RepairRequest()))
+    await node.cleaner.refresh()
+    await until(lambda: not node.cleaner._sweep_due.is_set())
+    assert not await catalog.chunks()
+
+    await worker.run(worker.plan([replace(entry, chunk=replace(entry.chunk, receipts=()))], KEPT))
+    await worker.wait_idle()
+    assert set(await catalog.chunks()) == {entry.chunk.hash}
