@@ -144,7 +144,7 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
     def threads(wanted: int, size: int) -> int:
         return max(2, min(wanted, _MAX_THREADS, _BYTES_PER_THREAD_POOL // size))
 
-    # Reads and uploads also wait for devices and the network, so even two cores keep four of them busy.
+    # All these threads also wait for devices or the network, so even two cores keep four of them busy.
     restore = RestoreSettings(
         read_threads=settings.fetch_concurrency or threads(max(4, cores), chunk_bytes),
         slack_ms=settings.restore_slack_ms,
@@ -152,7 +152,7 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
     )
     fetch_bytes = (restore.read_threads + restore.concurrent_loads) * chunk_bytes + state_bytes
     checkpoint = CheckpointSettings(
-        capture_threads=threads(cores // 2, checkpoint_bytes),
+        capture_threads=threads(max(4, cores // 2), checkpoint_bytes),
         upload_concurrency=settings.upload_concurrency or threads(max(4, cores // 2), checkpoint_bytes),
         upload_bytes_per_s=int(settings.upload_bytes_per_s),
     )
