@@ -14,7 +14,6 @@ import pytest
 from google.protobuf import descriptor_pool
 from grpc_health.v1 import health_pb2  # noqa: F401 - adds its descriptors to the pool
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from minio import Minio
 
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import (
@@ -153,15 +152,13 @@ async def chat_and_store_a_response(deployment: Deployment) -> None:
 
 
 async def restore_from_a_peer(secured: Secured, seed: int) -> None:
-    """Run a stored prompt on the other worker, after deleting it from the bucket."""
+    """Run a stored prompt on the other worker, with an offer that names its first worker as the only source."""
     cluster = secured.deployment.cluster
     prompt, home, chain = await secured.store_prompt(seed)
-    server = cluster.s3_server
-    s3 = Minio(server.endpoint, server.access_key, server.secret_key, secure=False)
-    keys = [str(stored.object_name) for stored in s3.list_objects(server.bucket, recursive=True)]
-    for key in keys:
-        if any(entry.chunk.hash in key for entry in chain):
-            s3.remove_object(server.bucket, key)
+    for entry in chain:
+        for receipt in entry.chunk.receipts:
+            entry.replicas.add(worker=home, group=receipt.group)
+        entry.chunk.ClearField("receipts")
     (other,) = set(cluster.workers) - {home}
     request = generate_request("tiny", secured.tenant, prompt, deadline_ms=120_000).request
     async with secured.channel(Role.OPERATOR, Role.WORKER, other) as channel:

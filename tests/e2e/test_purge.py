@@ -115,7 +115,7 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
     tenant, bystander = Tenant("purged", cluster.tenant_secret), Tenant("bystander", cluster.tenant_secret)
     owner = tenancy.owner(tenant.salt)
     live, down = cluster.workers.values()
-    pinned, others, others_live, *unsaved = (random_prompt(290, seed) for seed in range(6_100, 6_106))
+    pinned, others, others_live, *unsaved = (random_prompt(290, seed) for seed in range(26_100, 26_106))
     prompts = (pinned, *unsaved)
     endpoint = (await describe(down.target)).endpoint
 
