@@ -95,7 +95,7 @@ class Comparison:
         rounds, recomputed = [], []
         for number, history in enumerate(histories):
             if keep_ssd:
-                await self._segue.admin.wait_until_durable(history, self._worker)
+                await self._segue.admin.wait_until_durable(history, self._worker.target)
             before = await self._counter("prefilled_tokens")
             rounds.append(await self._round(number, [history + self._text.continuation(NEW_TURN_TOKENS)], 1))
             recomputed.append(await self._counter("prefilled_tokens") - before - NEW_TURN_TOKENS)

@@ -38,9 +38,7 @@ async def checkpoints(cluster: ChaosCluster, load: Load) -> list[str]:
             for worker in cluster.healthy("worker"):
                 subject = f"a new prompt on {worker.name}"
                 stream = await _new_prompt_on(worker.name, load)
-                await admin.wait_until_durable(
-                    stream.prompt, (await describe(worker.address.target)).endpoint.volume_id
-                )
+                await admin.wait_until_durable(stream.prompt, worker.address.target)
             for history in filter(None, load.conversations):
                 stream = await load.request(history + random_prompt(64, len(history))[1:], 1)
                 subject = f"the conversation of {stream.request_id}"

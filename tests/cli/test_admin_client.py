@@ -35,5 +35,5 @@ async def test_a_hybrid_is_durable_with_the_state_at_its_last_chunk_and_no_tail(
     catalog.Lookup.side_effect = [stored(FULL), stored(FULL, STATE), stored(FULL, STATE)]
     describe = AsyncMock(side_effect=[on_ssd(FULL), on_ssd(FULL), on_ssd(FULL, STATE)])
     monkeypatch.setattr("segue_cli.demo.admin_client.describe", describe)
-    await admin.wait_until_durable([1] * (CHUNK + PAGE), worker)
+    await admin.wait_until_durable([1] * (CHUNK + PAGE), worker.target)
     assert catalog.Lookup.await_count == lookups

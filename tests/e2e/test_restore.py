@@ -48,7 +48,7 @@ async def test_conversation_continues_from_the_object_store_and_from_ssd(referen
         home = workers[first.served.worker]
         (other,) = (worker for worker in workers.values() if worker is not home)
         volume_id = (await describe(home.target)).endpoint.volume_id
-        await admin.wait_until_durable(first.processed, home)
+        await admin.wait_until_durable(first.processed, home.target)
 
         await admin.kill_worker(home)
         second = await next_turn(deployment, first, seed=1, new_tokens=744)

@@ -78,14 +78,14 @@ class AdminClient:
             if any(candidate.tier == common_pb2.TIER_GPU for candidate in (await self.explain(tokens)).ranked):
                 return
 
-    async def wait_until_durable(self, tokens: Sequence[int], on_ssd_of: WorkerHandle | None = None) -> None:
+    async def wait_until_durable(self, tokens: Sequence[int], on_ssd_of: str | None = None) -> None:
         """Wait until the catalog lists the KV cache of `tokens`, rounded down to what the engine can checkpoint.
 
         A model with recurrent state must also have its state there, so `tokens` must be a whole prompt or turn.
 
         Args:
             tokens: Tokens that a worker has processed.
-            on_ssd_of: Also wait until every chunk is among the newest objects on this worker's SSD.
+            on_ssd_of: Also wait until every chunk is among the newest SSD objects of the worker at this HOST:PORT.
         """
         name = registration_pb2.ResolveNameRequest(name=self._model)
         model = from_proto(Model, (await self.catalog.ResolveName(name, timeout=_RPC_TIMEOUT_S)).models[0])
@@ -96,7 +96,7 @@ class AdminClient:
             entries = [*response.entries, response.tail] if response.HasField("tail") else list(response.entries)
             stored = {entry.chunk.hash: {receipt.group for receipt in entry.chunk.receipts} for entry in entries}
             if on_ssd_of is not None:
-                held = (await describe(on_ssd_of.target)).observation.held
+                held = (await describe(on_ssd_of)).observation.held
                 on_ssd = [objects for objects in held if objects.tier == common_pb2.TIER_SSD]
                 for chunk_hash, groups in stored.items():
                     groups &= {objects.group for objects in on_ssd if short_hash(chunk_hash) in objects.added}

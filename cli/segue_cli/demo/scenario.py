@@ -113,7 +113,7 @@ class Scenario:
         # Keep only the last tokens, to leave out any beginning-of-sequence token.
         suffix = (await self._api.tokenize(". The keeper closed the book and said"))[-7:]
         for label, cold in documents.items():
-            await self._admin.wait_until_durable(cold.answer.processed, home)
+            await self._admin.wait_until_durable(cold.answer.processed, home.target)
             _evict_from_os_cache(home.chunk_dir)
             answer = await self._api.complete(cold.answer.all_tokens + suffix, _REPLY_TOKENS)
             turn = self._report.add_turn(f"document {label}, after restart", answer, cold)

@@ -105,7 +105,6 @@ class MinioServer:
                 # The web console would listen on every interface.
                 "MINIO_BROWSER": "off",
                 "MINIO_UPDATE": "off",
-                "MINIO_API_DELETE_CLEANUP_INTERVAL": "1s",  # Purged tokens would stay in its trash for minutes.
                 # Some S3 clients put the bucket in the host name: BUCKET.localhost.
                 "MINIO_DOMAIN": "localhost",
             },
