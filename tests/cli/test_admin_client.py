@@ -24,7 +24,7 @@ def on_ssd(*groups: OpaqueGroup) -> worker_pb2.DescribeResponse:
     return worker_pb2.DescribeResponse(observation=worker_pb2.Heartbeat(held=held))
 
 
-@pytest.mark.parametrize(("worker", "lookups"), [(None, 2), (Mock(), 3)])
+@pytest.mark.parametrize(("worker", "lookups"), [(None, 2), ("worker:7000", 3)])
 async def test_a_hybrid_is_durable_with_the_state_at_its_last_chunk_and_no_tail(worker, lookups, monkeypatch) -> None:
     model = registration_pb2.Model(chunk_tokens=CHUNK)
     for group in (FULL, STATE):
@@ -35,5 +35,5 @@ async def test_a_hybrid_is_durable_with_the_state_at_its_last_chunk_and_no_tail(
     catalog.Lookup.side_effect = [stored(FULL), stored(FULL, STATE), stored(FULL, STATE)]
     describe = AsyncMock(side_effect=[on_ssd(FULL), on_ssd(FULL), on_ssd(FULL, STATE)])
     monkeypatch.setattr("segue_cli.demo.admin_client.describe", describe)
-    await admin.wait_until_durable([1] * (CHUNK + PAGE), worker.target)
+    await admin.wait_until_durable([1] * (CHUNK + PAGE), worker)
     assert catalog.Lookup.await_count == lookups
