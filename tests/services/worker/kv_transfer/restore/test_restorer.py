@@ -160,7 +160,9 @@ async def test_loads_overlap_each_other_and_reads_and_are_reported_in_order(star
 
     worker.engine.load = load
     restore = asyncio.create_task(worker.try_restore(stored))
-    await until(lambda: len(finish) == 3 and worker.store.counts.transfers["read"] == RESTORED_OBJECTS)
+    await until(lambda: len(finish) >= RESTORE.concurrent_loads)
+    await until(lambda: worker.store.counts.transfers["read"] == RESTORED_OBJECTS)
+    assert len(finish) == RESTORE.concurrent_loads
     for event in finish[::-1]:
         event.set()
     await until(lambda: len(finish) == 5)
