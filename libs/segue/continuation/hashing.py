@@ -10,8 +10,6 @@ Frozen (stored caches depend on it): the context prefix, the domain names and th
 
 import hashlib
 import re
-import sys
-from array import array
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Literal
 
@@ -20,6 +18,7 @@ import numpy.typing as npt
 from blake3 import blake3
 
 from segue.continuation.errors import IdentityError
+from segue.token_ids import TokenIds
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -87,14 +86,9 @@ def pack_tokens(tokens: Tokens) -> bytes:
     if isinstance(tokens, np.ndarray):
         return _pack_array(tokens)
     try:
-        packed = array("I", tokens)
+        encoded = TokenIds(tokens).data
     except (TypeError, OverflowError) as error:
         raise IdentityError(f"token ids must be integers in [0, 2^31): {error}") from error
-    if packed.itemsize != 4:  # pragma: no cover - C's unsigned int is 4 bytes wherever torch and etcd run
-        return _pack_array(np.array(packed, dtype=np.uint64))
-    if sys.byteorder == "big":  # pragma: no cover - the encoding is little-endian on every host
-        packed.byteswap()
-    encoded = packed.tobytes()
     # Test the top bit of each id without numpy. numpy releases the GIL, and regaining it from a busy compute thread
     # takes longer than the rest of this function.
     if not encoded[3::4].isascii():

@@ -15,6 +15,7 @@ from enum import IntEnum, StrEnum
 from hashlib import blake2b
 
 from segue.controller.catalog_facts import ChunkEntry
+from segue.token_ids import TokenIds
 
 MAX_PROMPT_LOGPROBS = 1 << 19
 """Limit on prompt tokens times `Sampling.prompt_logprobs`. At up to 7 bytes each, the values fit one tunnel frame."""
@@ -135,7 +136,7 @@ class GenerationRequest:
 
     request_id: str
     model: str
-    tokens: tuple[int, ...]
+    tokens: TokenIds  # Any other sequence is packed.
     output_start: int
     max_new_tokens: int
     tenant: str = "default"
@@ -151,6 +152,10 @@ class GenerationRequest:
     tokenizer: str = ""
     unresumable: bool = False
     arrived_ms: int = 0  # Unix time at the ingress; 0 if unknown.
+
+    def __post_init__(self) -> None:
+        if type(self.tokens) is not TokenIds:
+            object.__setattr__(self, "tokens", TokenIds(self.tokens))
 
     def suits_tokenizer(self, tokenizer: str) -> bool:
         """Return whether a worker whose tokenizer has this digest may run the request."""

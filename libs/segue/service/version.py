@@ -21,7 +21,7 @@ from segue.service.errors import ServiceError
 from segue.service.interceptors import Behavior, wrap_handler
 from segue.service.logs import get_logger
 
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4
 """Raise this when a release cannot work with the previous one. A new request field needs no new version, because a
 router or worker that does not know the field refuses the request."""
 

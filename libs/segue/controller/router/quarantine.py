@@ -18,7 +18,6 @@ Three rules keep retries from killing more workers than that, and from striking 
 from __future__ import annotations
 
 import math
-import struct
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -52,7 +51,7 @@ def prompt_key(request: GenerationRequest) -> int:
     for text in (request.tenant, request.tenant_salt, request.model):
         encoded = text.encode()
         hasher.update(len(encoded).to_bytes(4, "little") + encoded)
-    hasher.update(struct.pack(f"<{len(prompt)}I", *prompt))
+    hasher.update(prompt.data)
     return int.from_bytes(hasher.digest(8), "little") or 1
 
 

@@ -156,7 +156,7 @@ class RequestState:
         """Build the request for a new attempt: delivered tokens are appended, and budget and deadline reduced."""
         return replace(
             self.request,
-            tokens=self.request.tokens + tuple(self.generated),
+            tokens=self.request.tokens + self.generated,
             max_new_tokens=self.budget,
             deadline_ms=max(1, math.ceil(self.deadline_at_ms - now_ms)),
             interrupted=self.interrupted,

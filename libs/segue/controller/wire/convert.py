@@ -21,6 +21,8 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from segue.contracts.v1 import chunks_pb2, common_pb2, crashes_pb2, registration_pb2, router_pb2, worker_pb2
 from segue.controller import catalog_facts, protocol
 from segue.controller.errors import EncodingError, LocalOnlyError
+from segue.controller.wire.packed import append_tokens, read_tokens
+from segue.token_ids import TokenIds
 
 T = TypeVar("T")
 
@@ -72,7 +74,7 @@ PROTOS: dict[type, type[Message]] = {
     catalog_facts.ChunkEntry: chunks_pb2.ChunkEntry,
 }
 
-_Layout = Literal["scalar", "enum", "message", "scalars", "messages", "map"]
+_Layout = Literal["scalar", "enum", "message", "scalars", "messages", "map", "packed"]
 
 
 def to_proto(value: object) -> Message:
@@ -106,6 +108,8 @@ def from_proto(kind: type[T], message: Message, **envelope: Any) -> T:
             values[name] = from_proto(item_type, value)
         elif layout == "scalars":
             values[name] = tuple(value[:])  # Slicing is faster than iterating.
+        elif layout == "packed":
+            values[name] = read_tokens(value)
         elif layout == "enum":
             values[name] = _enum_member(item_type, value)
         elif layout == "messages":
@@ -159,6 +163,8 @@ def _fill(message: Message, source: object, kind: type, path: str) -> None:
                     setattr(message, name, value)
             elif layout == "message":
                 _fill(getattr(message, name), value, item_type, f"{path}.{name}")
+            elif layout == "packed":
+                append_tokens(message, value)
             elif type(value) is not tuple:
                 raise LocalOnlyError(f"{path}.{name}", value)
             elif value:
@@ -174,7 +180,7 @@ def _fill_repeated(target: Any, items: tuple[Any, ...], layout: _Layout, item_ty
         for index, item in enumerate(items):
             _fill(target.add(), item, item_type, f"{path}[{index}]")
     elif layout == "scalars":
-        # Prompts can have 100,000 tokens, so avoid a Python-level loop unless a type is wrong.
+        # Prompt logprobs can have 500,000 values, so avoid a Python-level loop unless a type is wrong.
         if wrong_types := set(map(type, items)).difference(_ACCEPTED_TYPES.get(item_type, (item_type,))):
             index = next(index for index, item in enumerate(items) if type(item) in wrong_types)
             raise LocalOnlyError(f"{path}[{index}]", items[index])
@@ -202,6 +208,8 @@ def _layout(hint: Any) -> tuple[_Layout, Any]:
         if typing.get_origin(item_type) is tuple:
             return "map", tuple  # Sorted (int, float) pairs, as in `logit_bias`.
         return ("messages" if is_dataclass(item_type) else "scalars"), item_type
+    if hint is TokenIds:
+        return "packed", hint
     if is_dataclass(hint):
         return "message", hint
     return ("enum" if issubclass(hint, IntEnum) else "scalar"), hint
@@ -218,7 +226,7 @@ def _unset_values(kind: type) -> dict[str, Any]:
         elif layout == "enum":
             values[name] = _enum_member(item_type, 0)
         else:
-            values[name] = item_type() if layout == "scalar" else ()
+            values[name] = item_type() if layout in ("scalar", "packed") else ()
     return values
 
 

@@ -64,7 +64,7 @@ class AssignmentState:
         """A key for each full chunk of the input. Inputs with a common prefix have the same keys for it."""
         tokens, key, keys = self.offer.request.tokens, 0, []
         for end in range(ACCOUNTING_TOKENS, len(tokens) + 1, ACCOUNTING_TOKENS):
-            key = hash((key, tokens[end - ACCOUNTING_TOKENS : end]))
+            key = hash((key, tokens[end - ACCOUNTING_TOKENS : end].data))
             keys.append(key)
         return tuple(keys)
 

@@ -14,6 +14,7 @@ from segue.continuation.chunking import CHUNK_TOKENS, NATIVE_CHUNKING
 from segue.controller.catalog_facts import LayerGroup, Model
 from segue.controller.protocol import FinishReason, GenerationRequest
 from segue.simulation.core.schedule import RequestSpec
+from segue.token_ids import TokenIds
 
 FINGERPRINT = "f0" * 32
 SALT = "cd" * 32
@@ -63,7 +64,7 @@ def build_request(spec: RequestSpec, delivered: tuple[int, ...], deadline_ms: in
     return GenerationRequest(
         request_id=spec.name,
         model=spec.model,
-        tokens=prompt + delivered,
+        tokens=TokenIds(prompt + delivered),
         output_start=len(prompt),
         max_new_tokens=spec.max_new_tokens - len(delivered),
         tenant=spec.tenant,

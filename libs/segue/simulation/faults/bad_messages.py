@@ -34,6 +34,7 @@ from segue.simulation.core import workload
 from segue.simulation.nodes.process import SimulatedProcess
 from segue.simulation.nodes.router import RouterNode
 from segue.simulation.nodes.worker import WorkerNode
+from segue.token_ids import TokenIds
 
 UNUSED_ID = 1_000_000
 """Larger than any epoch, sequence number, origin or tunnel id that occurs in a run."""
@@ -160,12 +161,12 @@ def _bad_bytes(node: SimulatedProcess, selector: int) -> bool:
 def _bad_router_message(worker: WorkerNode, selector: int) -> bool:
     """Send an offer that cannot run, a cancel that matches nothing, or a message meant for a router."""
     epoch = worker.machine.epoch
-    request = GenerationRequest("injected", workload.MODEL_NAME, (1, 2, 3), 1, 4, deadline_ms=1_000)
+    request = GenerationRequest("injected", workload.MODEL_NAME, TokenIds((1, 2, 3)), 1, 4, deadline_ms=1_000)
     candidate = Candidate(worker.name, epoch, workload.FINGERPRINT, Tier.NONE)
     offer = Offer(AssignmentId("injected", 1), epoch, request, workload.FINGERPRINT, candidate)
     choices: list[TunnelValue] = [
         replace(offer, request=replace(request, deadline_ms=0)),
-        replace(offer, request=replace(request, tokens=(7,) * (worker.spec.context + 1))),
+        replace(offer, request=replace(request, tokens=TokenIds((7,) * (worker.spec.context + 1)))),
         replace(offer, fingerprint="0" * 64),
         Cancel(AssignmentId("unknown", 1), epoch),
         Heartbeat("unknown", 1, 1),

@@ -115,7 +115,9 @@ class Engine:
         """Count a reservation towards the queue time."""
         request = offer.request
         spec = self._env.requests[request.request_id]
-        self._jobs[offer.assignment] = _Job(offer.assignment, request, spec, request.tokens, cached=cached_tokens)
+        self._jobs[offer.assignment] = _Job(
+            offer.assignment, request, spec, tuple(request.tokens), cached=cached_tokens
+        )
 
     def release(self, assignment: AssignmentId) -> None:
         """Forget a reservation that was never run."""

@@ -48,7 +48,7 @@ class KVCache:
             required = min(offer.candidate.cached_tokens, request.processed)
         elif offer.chain:
             required = offer.chain[0].chunk.start
-        allocation = AllocationRequest(_NAMESPACE, request.tokens, request.max_new_tokens, required, offer.chain)
+        allocation = AllocationRequest(_NAMESPACE, tuple(request.tokens), request.max_new_tokens, required, offer.chain)
         reserved = self._pool.reserve(offer.assignment, allocation, self._now_s())
         self._restorable[offer.assignment] = reserved.chunks_to_restore
         cached_pages = -(-reserved.cached_tokens // self._page_tokens)

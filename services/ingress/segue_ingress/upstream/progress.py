@@ -11,7 +11,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import overload
 
-from segue.contracts.v1.common_pb2 import FinishReason, GenerationRequest, PromptLogprobs, TokenLogprobs, Usage
+from segue.contracts.v1.common_pb2 import (
+    FinishReason,
+    GenerationRequest,
+    PromptLogprobs,
+    TokenLogprobs,
+    TokenRun,
+    Usage,
+)
 from segue.contracts.v1.router_pb2 import AttemptReport, GenerateRequest, TokensDelivery
 
 
@@ -137,6 +144,16 @@ class Progress:
         scores_prompt = not overlap and delivery.HasField("prompt_logprobs")
         prompt_logprobs = _PromptEntries(delivery.prompt_logprobs) if scores_prompt else ()
         return TokenBatch(new_tokens, delivery.logprobs[overlap:], prompt_logprobs or (), self.usage)
+
+    def add_run(self, run: TokenRun) -> TokenBatch:
+        """Record the tokens that follow a delivery. Raises `DeliveryGapError` unless they are exactly the next ones."""
+        if run.index != len(self.delivered):
+            raise DeliveryGapError(f"expected token index {len(self.delivered)}, received {run.index}")
+        tokens = run.tokens[:]
+        self.delivered += tokens
+        if self.usage is not None:
+            self.usage.generated_tokens = len(self.delivered)
+        return TokenBatch(tokens, run.logprobs, (), self.usage)
 
     def update_usage(self, usage: Usage) -> None:
         """Record a router's usage, except for cache hits that describe a resumed input rather than the prompt."""

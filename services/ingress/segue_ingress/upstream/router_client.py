@@ -307,7 +307,10 @@ class RouterClient:
         delivered_before = len(progress.delivered)
         try:
             while True:
-                delivery = AttachMessage.FromString(await route.receive()).delivery
+                message = AttachMessage.FromString(await route.receive())
+                if message.HasField("run") and not await on_tokens(progress.add_run(message.run)):
+                    return False
+                delivery = message.delivery
                 match delivery.WhichOneof("event"):  # Unknown message types from a newer router are ignored.
                     case "tokens":
                         batch = progress.add_delivery(delivery.tokens)

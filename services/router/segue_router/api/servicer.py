@@ -32,6 +32,7 @@ from segue.controller.wire.codec import delivery_to_proto
 from segue.controller.wire.convert import from_proto, unknown_field
 from segue.controller.wire.merging import merge_token_deliveries
 from segue.service.errors import ServiceError
+from segue.token_ids import TokenIds
 from segue_router.api import views
 from segue_router.api.requests import DEFAULT_TENANT_SALT, ActiveRequests
 from segue_router.catalog.model_resolver import ModelUnresolvedError
@@ -151,7 +152,7 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
         hypothetical = GenerationRequest(
             request_id="explain",
             model=request.model,
-            tokens=tokens,
+            tokens=TokenIds(tokens),
             output_start=len(tokens),
             max_new_tokens=request.max_new_tokens,
             tenant_salt=request.tenant_salt or DEFAULT_TENANT_SALT,

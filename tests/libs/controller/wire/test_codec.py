@@ -21,6 +21,7 @@ from segue.controller.protocol import AssignmentId, Delta, Heartbeat, Offer, Tie
 from segue.controller.router.effects import TimerId, TimerKind
 from segue.controller.wire.codec import AttachCodec, TunnelCodec
 from segue.controller.wire.convert import PROTOS, from_proto, to_proto
+from segue.token_ids import TokenIds
 from tests.libs.controller.builders import make_offer
 
 TEXT = st.text(alphabet=st.characters(codec="utf-8", exclude_categories=["Cs"]), max_size=8)
@@ -46,6 +47,8 @@ def values(kind: type) -> st.SearchStrategy[Any]:
 def _value(hint: Any, field: Any) -> st.SearchStrategy[Any]:
     if typing.get_origin(hint) is tuple:
         return st.lists(_value(typing.get_args(hint)[0], field), max_size=3).map(tuple)
+    if hint is TokenIds:
+        return st.lists(st.integers(0, 2**32 - 1), max_size=3).map(TokenIds)
     if is_dataclass(hint):
         return values(typing.cast(type, hint))
     if issubclass(hint, IntEnum):
@@ -148,8 +151,14 @@ class Handle(int):
         (replace(make_offer(), epoch=Handle(7)), "Offer.epoch"),
         (replace(make_offer(), epoch=True), "Offer.epoch"),
         (replace(make_offer(), request=TimerId(TimerKind.OFFER, "r", 1)), "Offer.request"),
-        (replace(make_offer(), request=replace(make_offer().request, tokens=[1, 2])), "Offer.request.tokens"),
-        (replace(make_offer(), request=replace(make_offer().request, tokens=(1, b"KV"))), "Offer.request.tokens[1]"),
+        (
+            replace(make_offer(), request=replace(make_offer().request, stop_token_ids=[1, 2])),
+            "Offer.request.stop_token_ids",
+        ),
+        (
+            replace(make_offer(), request=replace(make_offer().request, stop_token_ids=(1, b"KV"))),
+            "Offer.request.stop_token_ids[1]",
+        ),
         (replace(make_offer(), request=replace(make_offer().request, model=b"m")), "Offer.request.model"),
         (replace(make_offer(), candidate=replace(make_offer().candidate, tier=3)), "Offer.candidate.tier"),
         (replace(make_offer(), chain=(memoryview(b"x"),)), "Offer.chain[0]"),

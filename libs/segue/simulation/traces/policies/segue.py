@@ -38,6 +38,7 @@ from segue.simulation.traces.costs import Costs, TierSet, Transfer
 from segue.simulation.traces.policies.base import Policy, WorkerReport
 from segue.simulation.traces.trace_file import BLOCK_TOKENS, TraceRequest
 from segue.simulation.traces.worker import Job
+from segue.token_ids import TOKEN_BYTES, TokenIds
 
 _ROOT_HASH = "f" * 64
 _GROUP = LayerGroup("full", layers=(0,), window=0, kv_heads=1, head_dim=1, dtype="float32")
@@ -75,7 +76,7 @@ class SeguePolicy(Policy):
     def plan(self, index: int, request: TraceRequest, now_ms: float, held: HeldPrefix | None = None) -> Plan:
         """Rank the workers for the request at this position in the trace."""
         # Routing needs only the number of tokens, because the hashes come from the trace.
-        tokens = (0,) * request.input_tokens
+        tokens = TokenIds.from_bytes(bytes(request.input_tokens * TOKEN_BYTES))
         generation = GenerationRequest(self._request_id(index), "m", tokens, len(tokens), max(1, request.output_tokens))
         chain = chains.Chain(_ROOT_HASH, 0, tuple(_chunks(request)))
         variant = Variant(_MODEL, chain, tuple(self._catalog_entries(request, chain, now_ms)))

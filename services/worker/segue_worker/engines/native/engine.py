@@ -13,6 +13,7 @@ from segue.chunks.cost import CostMeter
 from segue.continuation.objects import ObjectView
 from segue.controller.protocol import AssignmentId, DecodeCost, GenerationRequest, PrefillCost
 from segue.paging.tables import GroupPages
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import EngineEvent, EngineInfo, EngineStats, JobEnded, RangeCompleted
 from segue_worker.engines.costs import WARMUP_NEW_TOKENS, measure_steps
 from segue_worker.engines.native.attention.kv_cache import KVCache
@@ -142,7 +143,7 @@ class NativeEngine(PagedEngine):
             salt = secrets.token_hex(32)  # Separate tenants cannot share a prefix.
             self.reserve(
                 assignment,
-                GenerationRequest("warm-up", "", prompt, prompt_tokens, WARMUP_NEW_TOKENS, tenant_salt=salt),
+                GenerationRequest("warm-up", "", TokenIds(prompt), prompt_tokens, WARMUP_NEW_TOKENS, tenant_salt=salt),
             )
         for assignment in assignments:
             self.submit(assignment)

@@ -168,7 +168,12 @@ class PagedEngine(Engine):
         fingerprint, salt = self._info.model.fingerprint, request.tenant_salt
         namespace = Namespace(fingerprint, root(fingerprint, salt, NATIVE_CHUNKING), owner(salt))
         allocation = AllocationRequest(
-            namespace, request.tokens, request.max_new_tokens, min_cached_tokens, tuple(chain), request.scores_prompt
+            namespace,
+            tuple(request.tokens),
+            request.max_new_tokens,
+            min_cached_tokens,
+            tuple(chain),
+            request.scores_prompt,
         )
         try:
             reserved = self.pool.reserve(assignment, allocation, time.monotonic())

@@ -62,7 +62,7 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
     sampling, earlier_tokens = request.sampling, len(request.tokens) - request.output_start
     stop_token_ids = [token for token in request.stop_token_ids if token < vocab]
     body: Json = {
-        "prompt": request.tokens,
+        "prompt": request.tokens.tolist(),
         "max_tokens": request.max_new_tokens,
         "min_tokens": min(max(0, sampling.min_tokens - earlier_tokens), request.max_new_tokens),
         "temperature": 0.0

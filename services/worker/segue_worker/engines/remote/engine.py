@@ -38,6 +38,7 @@ from segue.controller.protocol import (
 )
 from segue.service.errors import StartError
 from segue.supervision import report_crash, spawn
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import (
     CheckpointRange,
     ChunkLoad,
@@ -153,7 +154,9 @@ class RemoteEngine:
         tokens = (self._info.model.vocab_size // 2,) * length
         self._costs.warming_up = True
         for _ in range(_WARMUP_RUNS):
-            request = GenerationRequest("warm-up", "", tokens, length, WARMUP_NEW_TOKENS, "", secrets.token_hex(32))
+            request = GenerationRequest(
+                "warm-up", "", TokenIds(tokens), length, WARMUP_NEW_TOKENS, "", secrets.token_hex(32)
+            )
             started = time.monotonic()
             try:
                 async with asyncio.timeout(self._warmup_timeout_s):
@@ -371,7 +374,7 @@ class RemoteEngine:
         """Replay the answer, because a reasoning parser can suspend a grammar for prompts that no probe foresees."""
         assert self._grammar_tokenizer is not None
         stopped = reason is FinishReason.STOP
-        replayed = replace(job.request, tokens=(*job.request.tokens, *(job.output[:-1] if stopped else job.output)))
+        replayed = replace(job.request, tokens=job.request.tokens + (job.output[:-1] if stopped else job.output))
         grammar = Grammar(replayed, self._grammar_tokenizer, self._info.model.vocab_size, self._grammar_threads)
         try:
             allowed = await asyncio.wrap_future(grammar.mask)

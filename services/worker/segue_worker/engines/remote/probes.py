@@ -17,6 +17,7 @@ from tokenizers import Tokenizer
 from segue.controller.protocol import GenerationRequest, Sampling
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.completions import ServerError, Step, read_event, request_body
@@ -164,7 +165,7 @@ class Prober:
         # After random tokens, many continuations are likely.
         tokens = tuple(random.Random(0).choices(range(self._vocab // 4, self._vocab // 2), k=_PROMPT_TOKENS))  # noqa: S311
         return GenerationRequest(
-            "probe", "", tokens, len(tokens), new_tokens, tenant_salt=self._salt, sampling=sampling
+            "probe", "", TokenIds(tokens), len(tokens), new_tokens, tenant_salt=self._salt, sampling=sampling
         )
 
     async def _run(self, request: GenerationRequest) -> list[Step]:

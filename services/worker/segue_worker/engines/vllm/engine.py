@@ -37,6 +37,7 @@ from segue.paging.admission import chain_matches
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.supervision import report_crash, run_to_completion
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import (
     AdmissionError,
     CheckpointRange,
@@ -137,7 +138,13 @@ class VllmEngine(Engine):
                 assignment, salt = AssignmentId(f"warm-up {index}", 1), secrets.token_hex(32)
                 sampling = Sampling(temperature=0.7 if index == 1 else 0.0)  # vLLM warms up only unseeded sampling.
                 request = GenerationRequest(
-                    "warm-up", "", prompt, prompt_tokens, WARMUP_NEW_TOKENS, sampling=sampling, tenant_salt=salt
+                    "warm-up",
+                    "",
+                    TokenIds(prompt),
+                    prompt_tokens,
+                    WARMUP_NEW_TOKENS,
+                    sampling=sampling,
+                    tenant_salt=salt,
                 )
                 self.reserve(assignment, request)
                 self.submit(assignment)
@@ -352,7 +359,7 @@ class VllmEngine(Engine):
                 for group, indices in missing.items()
                 if (pages := indices.intersection(range(start // size, end // size)))
             )
-            plan.append(ChunkLoad(entry, job.request.tokens[start:end], ranges))
+            plan.append(ChunkLoad(entry, tuple(job.request.tokens[start:end]), ranges))
         return tuple(plan)
 
     async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:

@@ -85,7 +85,7 @@ class Job:
         self.chunk_hashes = [
             chunk.hash for chunk in chunks_after(self.root_hash, self.request.tokens, 0, self.chunking)
         ]
-        self.append(self.request.tokens)
+        self.append(tuple(self.request.tokens))
 
     @property
     def owner(self) -> str:
@@ -150,7 +150,7 @@ class Job:
         return protocol.Submit(
             self.id,
             self.root_key,
-            request.tokens,
+            tuple(request.tokens),
             request.output_start,
             request.max_new_tokens,
             request.sampling,
