@@ -15,15 +15,15 @@ Frozen (stored caches depend on it): both formulas.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking
-from segue.continuation.hashing import Tokens, derive, pack_tokens, to_raw
+from segue.continuation.hashing import Tokens, chunk_digests, derive, pack_tokens, to_raw
 
 _TOKEN_BYTES = 4
 
 
-@dataclass(frozen=True, slots=True)
-class Node:
+class Node(NamedTuple):
     """A chunk or tail that covers token positions [start, end). `hash` and `parent` are hex digests.
 
     A tail is shorter than a full chunk and never has children.
@@ -48,7 +48,13 @@ def node_hash(parent: str, tokens: Tokens, chunking: Chunking = NATIVE_CHUNKING)
         IdentityError: If neither a chunk nor a tail has that many tokens.
     """
     chunking.check_length(len(tokens))
-    return derive("chunk", to_raw(parent, "parent"), pack_tokens(tokens)).hex()
+    return _hash(to_raw(parent, "parent"), pack_tokens(tokens))
+
+
+def chunk_hashes(parent: str, tokens: Tokens, chunking: Chunking = NATIVE_CHUNKING) -> list[str]:
+    """Return the hashes of `chunks_after`, which is quicker than building its nodes."""
+    size = chunking.chunk_tokens * _TOKEN_BYTES
+    return [digest.hex() for digest in chunk_digests(to_raw(parent, "parent"), pack_tokens(tokens), size)]
 
 
 def chunks_after(parent: str, tokens: Tokens, start: int = 0, chunking: Chunking = NATIVE_CHUNKING) -> Iterator[Node]:
@@ -65,7 +71,7 @@ def chunks_after(parent: str, tokens: Tokens, start: int = 0, chunking: Chunking
     """
     chunking.check_start(start)
     to_raw(parent, "parent")
-    return _chunks(parent, memoryview(pack_tokens(tokens)), start, chunking)
+    return _chunks(parent, pack_tokens(tokens), start, chunking)
 
 
 def tails_after(parent: str, tokens: Tokens, start: int = 0, chunking: Chunking = NATIVE_CHUNKING) -> tuple[Node, ...]:
@@ -75,26 +81,29 @@ def tails_after(parent: str, tokens: Tokens, start: int = 0, chunking: Chunking 
     """
     chunking.check_start(start)
     to_raw(parent, "parent")
-    return _tails(parent, memoryview(pack_tokens(tokens[: chunking.chunk_tokens])), start, chunking)
+    return _tails(parent, pack_tokens(tokens[: chunking.chunk_tokens]), start, chunking)
 
 
-def _chunks(parent: str, packed: memoryview, start: int, chunking: Chunking) -> Iterator[Node]:
-    size = chunking.chunk_tokens * _TOKEN_BYTES
-    for offset in range(0, len(packed) - size + 1, size):
-        node = _node(parent, packed[offset : offset + size], start, is_tail=False)
-        yield node
-        parent, start = node.hash, node.end
+def _chunks(parent: str, packed: bytes, start: int, chunking: Chunking) -> Iterator[Node]:
+    length = chunking.chunk_tokens
+    for digest in chunk_digests(bytes.fromhex(parent), packed, length * _TOKEN_BYTES):
+        chunk_hash = digest.hex()
+        yield Node(chunk_hash, parent, start, start + length)
+        parent, start = chunk_hash, start + length
 
 
-def _tails(parent: str, packed: memoryview, start: int, chunking: Chunking) -> tuple[Node, ...]:
+def _tails(parent: str, packed: bytes, start: int, chunking: Chunking) -> tuple[Node, ...]:
     longest = min(len(packed) // _TOKEN_BYTES, chunking.chunk_tokens - 1)
     counts = range(chunking.tail_tokens, longest + 1, chunking.tail_tokens)
-    return tuple(_node(parent, packed[: count * _TOKEN_BYTES], start, is_tail=True) for count in counts)
+    return tuple(_tail(parent, packed[: count * _TOKEN_BYTES], start) for count in counts)
 
 
-def _node(parent: str, packed: memoryview, start: int, *, is_tail: bool) -> Node:
-    digest = derive("chunk", bytes.fromhex(parent), packed)
-    return Node(digest.hex(), parent, start, start + len(packed) // _TOKEN_BYTES, is_tail)
+def _tail(parent: str, packed: bytes, start: int) -> Node:
+    return Node(_hash(bytes.fromhex(parent), packed), parent, start, start + len(packed) // _TOKEN_BYTES, is_tail=True)
+
+
+def _hash(parent: bytes, packed: bytes) -> str:
+    return next(chunk_digests(parent, packed, len(packed))).hex()
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +131,7 @@ class Chain:
     def extend(self, tokens: Tokens) -> "Chain":
         """Return a new chain with `tokens` appended."""
         packed = self.remainder + pack_tokens(tokens)
-        new_chunks = tuple(_chunks(self.head, memoryview(packed), self.full_end, self.chunking))
+        new_chunks = tuple(_chunks(self.head, packed, self.full_end, self.chunking))
         chunks = self.chunks + new_chunks if new_chunks else self.chunks
         remainder = packed[len(new_chunks) * self.chunking.chunk_tokens * _TOKEN_BYTES :]
         return Chain(self.base, self.start, chunks, remainder, self.chunking)
@@ -144,14 +153,14 @@ class Chain:
 
     def tails(self) -> tuple[Node, ...]:
         """Every possible tail after the last full chunk, shortest first."""
-        return _tails(self.head, memoryview(self.remainder), self.full_end, self.chunking)
+        return _tails(self.head, self.remainder, self.full_end, self.chunking)
 
     @property
     def tail(self) -> Node | None:
         """The longest possible tail, which is the one to store, or None if too few tokens remain."""
         step = self.chunking.tail_tokens * _TOKEN_BYTES
-        packed = memoryview(self.remainder)[: len(self.remainder) // step * step]
-        return _node(self.head, packed, self.full_end, is_tail=True) if packed else None
+        packed = self.remainder[: len(self.remainder) // step * step]
+        return _tail(self.head, packed, self.full_end) if packed else None
 
     @property
     def nodes(self) -> tuple[Node, ...]:

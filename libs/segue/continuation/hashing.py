@@ -10,7 +10,7 @@ Frozen (stored caches depend on it): the context prefix, the domain names and th
 
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Literal
 
 import numpy as np
@@ -31,6 +31,9 @@ Domain = Literal["weights", "fingerprint", "root", "chunk", "owner"]
 Field = str | int | bytes | memoryview
 Tokens = Sequence[int] | npt.NDArray[np.integer]
 
+# It has absorbed the length of the first field, which is the parent's hash.
+_CHUNK_HASHER = blake3(HASH_BYTES.to_bytes(4, "little"), derive_key_context=CONTEXT_PREFIX + "chunk")
+
 
 def derive(domain: Domain, *fields: Field) -> bytes:
     """Return H(domain, fields...) as 32 raw bytes.
@@ -44,6 +47,17 @@ def derive(domain: Domain, *fields: Field) -> bytes:
         hasher.update(len(encoded).to_bytes(4, "little"))
         hasher.update(encoded)
     return hasher.digest()
+
+
+def chunk_digests(parent: bytes, packed: bytes, size: int) -> Iterator[bytes]:
+    """Yield H("chunk", previous digest, piece) for each whole piece of `size` bytes, beginning with `parent`.
+
+    This equals repeated calls of `derive` and takes half as long. Every hop runs it over the whole prompt.
+    """
+    length = size.to_bytes(4, "little")
+    for offset in range(0, len(packed) - size + 1, size):
+        parent = _CHUNK_HASHER.copy().update(parent + length + packed[offset : offset + size]).digest()
+        yield parent
 
 
 def _encode(field: Field) -> bytes | memoryview:
