@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -24,7 +24,7 @@ from segue_worker.engines.base import (
     PrefillProgress,
     TokensGenerated,
 )
-from segue_worker.engines.echo.model import LAYOUT, echo_logprobs, echo_model, echo_prompt_logprobs, echo_token
+from segue_worker.engines.echo.model import LAYOUT, echo_logprobs, echo_model, echo_prompt_logprobs, echo_tokens
 from segue_worker.engines.paged.engine import PagedEngine
 from segue_worker.engines.paged.job import Job
 from segue_worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule, steps_until_free_lane
@@ -35,19 +35,14 @@ _VOCAB_SIZE = 262_144  # Large enough for the token ids of common tokenizers.
 
 
 @dataclass(slots=True)
-class _Lane:
+class _Lane(LaneView):
     """A running job. Prefill began at position `start`, and positions below `computed` are done."""
 
     job: Job
-    admission_order: int
+    output: Iterator[int]
     start: int
     computed: int
     generated: int = 0
-
-    @property
-    def pending(self) -> int:
-        """Tokens to compute before the next one can be generated."""
-        return len(self.job.request.tokens) + self.generated - self.computed
 
 
 class EchoEngine(PagedEngine):
@@ -141,15 +136,15 @@ class EchoEngine(PagedEngine):
     async def _run(self) -> None:
         limits = BatchLimits(self._info.lanes, self._info.max_num_batched_tokens)
         while True:
-            self._end_aborted_jobs()
+            if self._aborted or self._closing:
+                self._end_aborted_jobs()
             if self._closing:
                 return
             if not self._lanes and not self._waiting:
                 self._wakeup.clear()
                 await self._wakeup.wait()
                 continue
-            views = [LaneView(index, lane.pending, lane.admission_order) for index, lane in self._lanes.items()]
-            batch = schedule(views, [len(job.request.tokens) for job in self._waiting], limits)
+            batch = schedule(self._lanes.values(), [len(job.request.tokens) for job in self._waiting], limits)
             self._emit([self._fill_lane(index) for index in batch.refills])
             self._emit(await self._step(batch))
 
@@ -164,7 +159,8 @@ class EchoEngine(PagedEngine):
     def _fill_lane(self, index: int) -> JobStarted:
         job = self._waiting.popleft()
         start = job.pages.begin().start
-        self._lanes[index] = _Lane(job, next(self._admission_order), start, computed=start)
+        output, pending = echo_tokens(job.request), len(job.request.tokens) - start
+        self._lanes[index] = _Lane(index, pending, next(self._admission_order), job, output, start, computed=start)
         return JobStarted(job.assignment, start)
 
     async def _step(self, batch: Batch) -> list[EngineEvent]:
@@ -191,17 +187,18 @@ class EchoEngine(PagedEngine):
         lane = self._lanes[index]
         assignment, request = lane.job.assignment, lane.job.request
         lane.computed += tokens
+        lane.pending -= tokens
         lane.job.pages.computed(lane.computed)
         if lane.pending:
             return [PrefillProgress(assignment, lane.computed)]
         events: list[EngineEvent] = []
         if not lane.generated:
             events.append(PrefillFinished(assignment, lane.computed - lane.start))
-        token = echo_token(request, lane.computed - request.output_start)
+        token, lane.pending = next(lane.output), 1
         lane.generated += 1
         vocab, width = self._info.model.vocab_size, request.sampling.logprobs
         logprobs = (echo_logprobs(token, width - 1, vocab),) if width else ()
-        scored = request.scores_prompt and lane.generated == 1
+        scored = lane.generated == 1 and request.scores_prompt
         prompt_logprobs = echo_prompt_logprobs(request, vocab) if scored else NO_PROMPT_LOGPROBS
         events.append(TokensGenerated(assignment, (token,), logprobs, prompt_logprobs))
         stopped = token in request.stop_token_ids

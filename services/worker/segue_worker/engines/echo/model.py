@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import count
+
+import numpy as np
+
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.fingerprint import NumericVariant, fingerprint
 from segue.continuation.hashing import derive
 from segue.continuation.layout import LayerSpec, Layout
 from segue.controller.catalog_facts import Model
 from segue.controller.protocol import GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import catalog_groups
 
 WINDOW = 512
@@ -30,16 +36,16 @@ def echo_model(name: str, max_context: int, vocab_size: int) -> Model:
     )
 
 
-def echo_token(request: GenerationRequest, index: int) -> int:
-    """Return output token `index`, counted over all attempts of the request.
+def echo_tokens(request: GenerationRequest) -> Iterator[int]:
+    """Return the endless output that follows `request.tokens`.
 
     The output cycles through the prompt, skipping stop tokens. With a temperature above 0, the seed shifts the start.
     Nothing else matters, so a stream that resumes on another worker continues identically.
     """
-    stop_tokens = frozenset(request.stop_token_ids)
-    cycle = [token for token in request.tokens[: request.output_start] if token not in stop_tokens] or [0]
+    prompt = np.frombuffer(TokenIds(request.tokens).data, np.uint32)[: request.output_start]
+    cycle = prompt[np.isin(prompt, request.stop_token_ids, invert=True, kind="sort")].data or [0]
     offset = request.sampling.seed if request.sampling.temperature > 0 else 0
-    return cycle[(index + offset) % len(cycle)]
+    return (cycle[index % len(cycle)] for index in count(len(request.tokens) - request.output_start + offset))
 
 
 def echo_logprobs(token: int, alternatives: int, vocab_size: int) -> TokenLogprobs:

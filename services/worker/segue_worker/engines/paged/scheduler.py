@@ -13,7 +13,7 @@ Orca (Yu et al., OSDI 2022) and the chunked prefill of Sarathi-Serve (Agrawal et
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from heapq import heapify, heapreplace
 
@@ -33,7 +33,7 @@ class BatchLimits:
             )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LaneView:
     """An occupied lane. Its job must compute `pending` tokens before it can sample; 1 means that it is decoding."""
 
@@ -58,7 +58,7 @@ class Batch:
 
 
 def schedule(
-    lanes: Sequence[LaneView], waiting: Sequence[int], limits: BatchLimits, prefill_beside_decode: int | None = None
+    lanes: Collection[LaneView], waiting: Sequence[int], limits: BatchLimits, prefill_beside_decode: int | None = None
 ) -> Batch:
     """Plan the next step.
 

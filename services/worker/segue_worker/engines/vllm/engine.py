@@ -290,8 +290,8 @@ class VllmEngine(Engine):
 
     def _on_event(self, event: protocol.Event, new_pages: set[bytes]) -> Iterator[EngineEvent]:
         match event:
-            case protocol.Output():
-                yield from self._on_output(self._jobs[event.job], event)
+            case protocol.Sampled():
+                yield from self._on_sampled(event.outputs)
             case protocol.Prefilled():
                 yield from self._on_prefilled(self._jobs[event.job], event.end, new_pages)
             case protocol.Started():
@@ -330,12 +330,15 @@ class VllmEngine(Engine):
             yield PrefillFinished(job.assignment, end - job.start, first_token_ms, queued_ms)
         yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
 
-    def _on_output(self, job: Job, output: protocol.Output) -> Iterator[EngineEvent]:
-        job.append(output.tokens)
-        job.computed = len(job.tokens) - 1
-        self._ledger.decoded(job.id)
-        yield TokensGenerated(job.assignment, output.tokens, output.logprobs, output.prompt_logprobs)
-        yield from (RangeCompleted(job.assignment, chunk) for chunk in self._prefixes.extend(job))
+    def _on_sampled(self, outputs: Sequence[protocol.Output]) -> Iterator[EngineEvent]:
+        for job_id, tokens, logprobs, prompt_logprobs in outputs:
+            job = self._jobs[job_id]
+            job.append(tokens)
+            job.computed = len(job.tokens) - 1
+            self._ledger.decoded(job_id)
+            yield TokensGenerated(job.assignment, tokens, logprobs, prompt_logprobs)
+            for chunk in self._prefixes.extend(job):
+                yield RangeCompleted(job.assignment, chunk)
 
     def _on_released(self, job: Job) -> list[EngineEvent]:
         job.advance(JobStage.ENDED)

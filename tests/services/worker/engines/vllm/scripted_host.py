@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 from segue.continuation.layout import STATE_WINDOW, Layout, OpaqueGroup
 from segue.controller.catalog_facts import Model
+from segue.controller.protocol import NO_PROMPT_LOGPROBS
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
@@ -50,6 +51,10 @@ def make_ready(
 def make_info(ready: protocol.Ready) -> EngineInfo:
     model = Model("ef" * 32, catalog_groups(ready.model.layout), ready.model.layout.chunking.chunk_tokens)
     return EngineInfo(model, "model", ready.model.layout, ready.block_size, ready.max_num_seqs, STEP_TOKENS)
+
+
+def sampled(job: int, *tokens: int) -> protocol.Sampled:
+    return protocol.Sampled([(job, tokens, (), NO_PROMPT_LOGPROBS)])
 
 
 class ScriptedHost:

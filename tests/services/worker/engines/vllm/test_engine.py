@@ -14,7 +14,7 @@ from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import AdmissionError, JobEnded, PrefillFinished
 from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.driver import Driver, Run, StoredObjects, prompt
-from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost, scripted
+from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost, sampled, scripted
 from tests.services.worker.harness import assert_no_pages_in_use, stored_chain, until
 
 
@@ -26,7 +26,7 @@ async def prefill(driver: Driver, host: ScriptedHost, tokens, step_ms: float = 1
         protocol.Started(submit.job, 0),
         protocol.Prefilled(submit.job, len(tokens), len(tokens)),
         protocol.Stepped(step_ms, len(tokens), 0),
-        protocol.Output(submit.job, (7,)),
+        sampled(submit.job, 7),
         cached=protocol.page_keys(submit.root, tokens, PAGE),
     )
     return run, submit.job
@@ -142,7 +142,7 @@ async def test_a_preemption_is_counted_and_logged_and_the_job_continues() -> Non
         run, job = await prefill(driver, host, prompt(40))
         with patch("segue_worker.engines.vllm.engine.log") as log:
             await host.report(protocol.Prefilled(job, 41, 41), preemptions=1)
-            await host.report(protocol.Output(job, (8,)), preemptions=1)
+            await host.report(sampled(job, 8), preemptions=1)
         assert log.error.call_count == driver.engine.stats().preemptions == 1
         assert (run.tokens, len(run.events_of(PrefillFinished))) == ((7, 8), 1)
 

@@ -12,7 +12,7 @@ from segue.controller.protocol import FinishReason
 from segue_worker.engines.base import AdmissionError, CheckpointRange
 from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.driver import Driver, prompt
-from tests.services.worker.engines.vllm.scripted_host import ScriptedHost, make_ready, scripted
+from tests.services.worker.engines.vllm.scripted_host import ScriptedHost, make_ready, sampled, scripted
 from tests.services.worker.harness import stored_chain
 
 PAGE = 400
@@ -36,7 +36,7 @@ class Hybrid:
         prefilled = protocol.Prefilled(job, len(tokens), len(tokens) - cached)
         await self._host.report(protocol.Started(job, cached, shared), prefilled, cached=self.keys)
         ended = protocol.Ended(job, FinishReason.LENGTH)
-        await self._host.report(protocol.Output(job, (7,) * output), ended, protocol.Released(job))
+        await self._host.report(sampled(job, *(7,) * output), ended, protocol.Released(job))
         await self.driver.finish(run)
         return run.ranges
 

@@ -269,6 +269,8 @@ class DeviceLoop:
         """Move waiting jobs into free lanes, and return the events of those that failed to start."""
         with self._lock:
             waiting = list(self._waiting.values())
+        if not waiting:
+            return []
         failures = []
         views = [lane.view() for lane in self._lanes.values()]
         refills = schedule(views, [job.prefill_tokens for job, _ in waiting], self._limits).refills
@@ -313,8 +315,9 @@ class DeviceLoop:
                 spans.append(self._prepare_span(lane, token_counts[lane.index]))
             except Exception as error:
                 events.append(self._fail(lane.job, error))
-        decodes = sorted((span for span in spans if span.lane in batch.decodes), key=lambda span: -span.start)
-        prefills = [span for span in spans if span.lane not in batch.decodes]
+        decoding = set(batch.decodes)
+        decodes = sorted((span for span in spans if span.lane in decoding), key=lambda span: -span.start)
+        prefills = [span for span in spans if span.lane not in decoding]
         if spans:
             events += self._execute(decodes, prefills)
         self._record_step(decodes, prefills)

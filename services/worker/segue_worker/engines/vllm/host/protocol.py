@@ -12,14 +12,14 @@ The memfd becomes the worker's RAM tier. The worker sizes it and sends `MapMemor
 command, and receives `MemoryMapped` or `StartFailed`. A copy gives the offset of each layer group's pages in that
 memory, where they lie as in a stored object.
 
-    command    answer                                   takes effect
-    Pin        none                                     at once, also during a step
-    Load       Copied                                   after earlier copies have begun, also during a step
-    Capture    Copied                                   likewise
-    Release    Released                                 when the holder's job and loads have ended
-    Submit     Started, Prefilled..., Output..., Ended  before the next step
-    Cancel     the job's Ended                          before the next step
-    Ping       Pong                                     before the next step
+    command    answer                                    takes effect
+    Pin        none                                      at once, also during a step
+    Load       Copied                                    after earlier copies have begun, also during a step
+    Capture    Copied                                    likewise
+    Release    Released                                  when the holder's job and loads have ended
+    Submit     Started, Prefilled..., Sampled..., Ended  before the next step
+    Cancel     the job's Ended                           before the next step
+    Ping       Pong                                      before the next step
 
 Messages are pickled, which is safe because only a process and its own child can reach the socket.
 """
@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import segue
 import segue_worker
-from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason, PromptLogprobs, Sampling, TokenLogprobs
+from segue.controller.protocol import FinishReason, PromptLogprobs, Sampling, TokenLogprobs
 
 if TYPE_CHECKING:  # They need numpy, and the host must be able to report an interpreter that has no packages.
     from segue.continuation.fingerprint import NumericVariant
@@ -286,21 +286,22 @@ class Started:
 
 @dataclass(frozen=True, slots=True)
 class Prefilled:
-    """A step has computed `rows` of the job's input, up to position `end`. The last one precedes the first `Output`."""
+    """A step has computed `rows` of the job's input, up to position `end`. The last one precedes its first tokens."""
 
     job: int
     end: int
     rows: int
 
 
-@dataclass(frozen=True)  # With slots, pickling would run Python code for every token.
-class Output:
-    """One step's tokens, including a stop token. The KV cache of all tokens before the last one is now written."""
+Output = tuple[int, tuple[int, ...], tuple[TokenLogprobs, ...], PromptLogprobs]
+"""A job and the other fields of `TokensGenerated`. Only a plain tuple is pickled without running Python code."""
 
-    job: int
-    tokens: tuple[int, ...]
-    logprobs: tuple[TokenLogprobs, ...] = ()
-    prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
+
+@dataclass(frozen=True, slots=True)
+class Sampled:
+    """One step's tokens, including stop tokens. The KV cache of all but each job's last token is now written."""
+
+    outputs: Sequence[Output]
 
 
 @dataclass(frozen=True, slots=True)
@@ -352,7 +353,7 @@ class Pong:
     """The answer to a `Ping`."""
 
 
-Event = Started | Prefilled | Output | Ended | Copied | Released | Stepped | Pong
+Event = Started | Prefilled | Sampled | Ended | Copied | Released | Stepped | Pong
 
 
 @dataclass(frozen=True, slots=True)

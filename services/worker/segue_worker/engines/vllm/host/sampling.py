@@ -101,7 +101,7 @@ class Translator:
         if prompt_scores is not None:
             parts = _split(prompt_scores, submit.sampling.prompt_logprobs)
             prompt_logprobs = PromptLogprobs(*(tuple(part.ravel().tolist()) for part in parts))
-        return Output(submit.job, tuple(tokens), logprobs, prompt_logprobs)
+        return submit.job, tuple(tokens), logprobs, prompt_logprobs
 
     def ended(self, submit: Submit, request: JobRequest) -> Ended:
         """Return the last event of a job that vLLM has finished."""

@@ -27,7 +27,7 @@ from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
 from segue_worker.engines.vllm.host.connector import Ranks
 from segue_worker.engines.vllm.host.internals.cache import model_facts
 from segue_worker.engines.vllm.host.internals.config import create_config, parse_arguments, prepare_process
-from segue_worker.engines.vllm.host.internals.core import Core, Rows, StepOutput, start_engine, watch_ranks
+from segue_worker.engines.vllm.host.internals.core import Core, Rows, start_engine, watch_ranks
 from segue_worker.engines.vllm.host.model import check_model
 from segue_worker.engines.vllm.host.pages import BlockName, Copy, PageCache
 from segue_worker.engines.vllm.host.sampling import ENGINE_ARGUMENTS, Translator
@@ -211,18 +211,15 @@ class Server:
     def _on_preempted(self, job_id: int) -> None:
         self._pages.release(job_id)  # Otherwise the preemption would free nothing.
 
-    def _on_step_done(self, outputs: Sequence[StepOutput]) -> None:
+    def _on_step_done(self, sampled: Mapping[int, Any], finished: Sequence[int]) -> None:
         step = self._steps.popleft()
         # What vLLM has cached while it handled this step's output is already computed.
         self._pages.on_written({**step.blocks, **self._pages.take_unwritten()})
         if step.rows:
             self._count_rows(step)
-        for output in outputs:
-            job = self._jobs[output.job]
-            if output.has_tokens:
-                self._events.append(self._translator.output(job.submit, output.raw))
-            if output.finished:
-                self._ending.append(job)
+        if outputs := [self._translator.output(self._jobs[job].submit, output) for job, output in sampled.items()]:
+            self._events.append(protocol.Sampled(outputs))
+        self._ending += (self._jobs[job] for job in finished)
         self._report()
 
     def _count_rows(self, step: _Step) -> None:

@@ -10,11 +10,21 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from segue.controller.protocol import PromptLogprobs, TokenLogprobs
 from segue_worker.engines.vllm.host import protocol
 
 T = TypeVar("T")
+
+
+class Output(NamedTuple):
+    """One job's part of `protocol.Sampled`, which `Host` lists as an event of its own."""
+
+    job: int
+    tokens: tuple[int, ...]
+    logprobs: tuple[TokenLogprobs, ...]
+    prompt_logprobs: PromptLogprobs
 
 
 class Host:
@@ -40,7 +50,9 @@ class Host:
         assert self.channel.receive() == protocol.MemoryMapped()
 
     def events(self, kind: type[T], **fields: object) -> list[T]:
-        of_kind = (event for update in self.updates for event in update.events if isinstance(event, kind))
+        events: list[Any] = [event for update in self.updates for event in update.events]
+        events += [Output(*output) for step in events if isinstance(step, protocol.Sampled) for output in step.outputs]
+        of_kind = (event for event in events if isinstance(event, kind))
         return [event for event in of_kind if all(getattr(event, name) == value for name, value in fields.items())]
 
     def wait(self, kind: type[T], count: int = 1, **fields: object) -> T:

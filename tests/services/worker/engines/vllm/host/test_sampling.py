@@ -23,7 +23,7 @@ from segue_worker.engines.vllm.factory import host_environment, vllm_arguments
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.models.tiny import VOCAB
 from segue_worker.settings import WorkerSettings
-from tests.services.worker.engines.vllm.host.driver import Host, running_host
+from tests.services.worker.engines.vllm.host.driver import Host, Output, running_host
 from tests.support.engines import VLLM_035, VLLM_BLOCK_SIZE, VLLM_BUILDS, vllm_settings
 from tests.support.random_models import write_random_model
 
@@ -50,9 +50,9 @@ class Job:
         return self.host.wait(protocol.Ended, job=self.id)
 
     @property
-    def outputs(self) -> list[protocol.Output]:
+    def outputs(self) -> list[Output]:
         assert self.ended
-        return self.host.events(protocol.Output, job=self.id)
+        return self.host.events(Output, job=self.id)
 
     @property
     def tokens(self) -> tuple[int, ...]:

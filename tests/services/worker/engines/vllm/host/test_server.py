@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from segue_worker.engines.vllm.host import protocol
-from tests.services.worker.engines.vllm.host.driver import Host, is_running, running_host, wait_until
+from tests.services.worker.engines.vllm.host.driver import Host, Output, is_running, running_host, wait_until
 from tests.support.engines import DEVICE, VLLM_PYTHON
 from tests.support.random_models import write_random_model
 
@@ -115,7 +115,7 @@ def submit(host: Host, tokens: tuple[int, ...], new_tokens: int, root: bytes = R
 def answer(host: Host, job: int) -> tuple[int, ...]:
     host.wait(protocol.Released, holder=job)
     assert [ended.error for ended in host.events(protocol.Ended, job=job)] == [""]
-    return tuple(token for output in host.events(protocol.Output, job=job) for token in output.tokens)
+    return tuple(token for output in host.events(Output, job=job) for token in output.tokens)
 
 
 def test_chunks_captured_at_the_first_chance_restore_the_same_answer(host: Host) -> None:
@@ -166,14 +166,14 @@ def test_generated_pages_are_cached_for_their_own_tenant_only(host: Host) -> Non
 @pytest.mark.parametrize(("length", "blocks"), [(400, 13 + 13), (1200, 38 + 17)])
 def test_a_short_window_keeps_two_chunks_and_no_more(host: Host, length: int, blocks: int) -> None:
     job = submit(host, prompt(length), 8)
-    host.wait(protocol.Output, 4, job=job)
+    host.wait(Output, 4, job=job)
     assert 120 - host.updates[-1].free_blocks == blocks
     answer(host, job)
 
 
 def test_a_cancelled_job_ends_with_the_step_that_was_in_flight(host: Host) -> None:
     job = submit(host, prompt(20), 2000)
-    host.wait(protocol.Output, job=job)
+    host.wait(Output, job=job)
     host.send(protocol.Cancel(job))
     host.wait(protocol.Released, holder=job)
     stepped, ended, _ = host.updates[-1].events
@@ -197,7 +197,7 @@ def test_loads_share_equal_pages_and_fail_when_the_cache_is_full(host: Host) -> 
 
 def test_loads_get_exactly_the_blocks_that_a_decoding_job_will_not_need(host: Host) -> None:
     job = submit(host, prompt(20), 1700)  # It grows to 54 full-attention blocks and 18 for the window.
-    host.wait(protocol.Output, job=job)
+    host.wait(Output, job=job)
     for length in (256, 257, 258, PAGE):
         host.ask(load(host, prompt(length)), protocol.Copied)
     host.ask(protocol.Cancel(job), protocol.Released)

@@ -21,7 +21,7 @@ from segue_worker.engines.grammar import load_grammar_tokenizer
 from segue_worker.engines.vllm.factory import host_environment, vllm_arguments
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.settings import WorkerSettings
-from tests.services.worker.engines.vllm.host.driver import Host, running_host
+from tests.services.worker.engines.vllm.host.driver import Host, Output, running_host
 from tests.services.worker.engines.vllm.host.test_sampling import BUILDS, EOS, PROMPT, Job, submit
 from tests.support.engines import (
     VLLM_032_V1,
@@ -186,7 +186,7 @@ def test_a_job_whose_input_is_cached_but_for_one_token_joins_a_batch(host: Host,
     cut = 2 * VLLM_BLOCK_SIZE + 1 - len(PROMPT)
     assert submit(host, CYCLE, 40, **STOP).tokens == expected
     other = submit(host, Sampling(), CONTEXT - len(PROMPT))
-    host.wait(protocol.Output, job=other.id)
+    host.wait(Output, job=other.id)
     job = submit(host, CYCLE, 40, expected[:cut], **STOP)
     assert job.tokens == expected[cut:]
     assert host.wait(protocol.Started, job=job.id).cached_tokens == len(PROMPT) + cut - 1

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import multiprocessing.connection
 import threading
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, NoReturn
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NoReturn
 
 from vllm.config import KVTransferConfig as KVTransferConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorMetadata, SupportsHMA
@@ -52,21 +52,8 @@ def watch_ranks() -> NoReturn:
     raise ChildProcessError("a vLLM rank has exited")
 
 
-class Rows(NamedTuple):
-    """The token positions [start, end) that a step computes for a job."""
-
-    job: int
-    start: int
-    end: int
-
-
-class StepOutput(NamedTuple):
-    """What a step did for a job. `raw` is vLLM's `EngineCoreOutput`."""
-
-    job: int
-    has_tokens: bool
-    finished: bool
-    raw: Any
+Rows = tuple[int, int, int]
+"""A job, and the token positions [start, end) that a step computes for it."""
 
 
 def start_engine(config: Any) -> Any:
@@ -127,9 +114,12 @@ class Core:
         lock: threading.Lock,
         on_scheduled: Callable[[Sequence[Rows]], None],
         on_preempted: Callable[[int], None],
-        on_done: Callable[[Sequence[StepOutput]], None],
+        on_done: Callable[[Mapping[int, Any], Sequence[int]], None],
     ) -> None:
-        """Make the scheduler work under `lock` and report each step. The next may be scheduled before one is done."""
+        """Make the scheduler work under `lock` and report each step. The next may be scheduled before one is done.
+
+        `on_done` receives vLLM's `EngineCoreOutput` for each job that has new tokens, and the jobs that have finished.
+        """
         scheduler = self._scheduler
         schedule, preempt, update = scheduler.schedule, scheduler._preempt_request, scheduler.update_from_output
 
@@ -149,8 +139,9 @@ class Core:
             with lock:
                 self.budget.invalidate()
                 by_client = update(*args)
-                outputs = (output for batch in by_client.values() for output in batch.outputs)
-                on_done([StepOutput(int(raw.request_id), has_tokens(raw), raw.finished, raw) for raw in outputs])
+                outputs = [output for batch in by_client.values() for output in batch.outputs]
+                sampled = {int(output.request_id): output for output in outputs if has_tokens(output)}
+                on_done(sampled, [int(output.request_id) for output in outputs if output.finished])
                 return by_client
 
         scheduler.schedule = observed_schedule
@@ -226,4 +217,4 @@ class Core:
 
     def _rows(self, request_id: str, count: int) -> Rows:
         end = self._scheduler.requests[request_id].num_computed_tokens
-        return Rows(int(request_id), end - count, end)
+        return int(request_id), end - count, end
