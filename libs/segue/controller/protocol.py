@@ -387,6 +387,15 @@ class Delta:
 
 
 @dataclass(frozen=True, slots=True)
+class TokenRun:
+    """The tokens that follow an attempt's `Delta` on its route. A router forwards them to the ingress as they are."""
+
+    index: int
+    tokens: tuple[int, ...]
+    logprobs: tuple[TokenLogprobs, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class Result:
     """A worker's final message for an assignment."""
 
@@ -522,7 +531,17 @@ class UnknownMessage:
 
 
 TunnelValue = (
-    Offer | Cancel | HandOver | OfferReply | Delta | Result | Heartbeat | SnapshotRequest | ElectTunnel | UnknownMessage
+    Offer
+    | Cancel
+    | HandOver
+    | OfferReply
+    | Delta
+    | TokenRun
+    | Result
+    | Heartbeat
+    | SnapshotRequest
+    | ElectTunnel
+    | UnknownMessage
 )
 
 
@@ -646,7 +665,7 @@ class CancelledDelivery:
 
 
 Delivery = TokensDelivery | CompletedDelivery | ErrorDelivery | CancelledDelivery
-AttachValue = Submission | CancelRequest | Delivery | UnknownMessage
+AttachValue = Submission | CancelRequest | Delivery | TokenRun | UnknownMessage
 
 Process = tuple[str, int]
 """A worker process, identified by worker id and epoch."""

@@ -102,9 +102,9 @@ class Interpreter:
             case PlanRequested():
                 self._planner.plan(effect)
             case SendOffer():
-                if self._requests.is_resume(effect.offer.request):
+                if effect.output.tokens:
                     self._metrics.record_resume()
-                self._assignments.offer(effect)
+                self._assignments.offer(effect, self._requests.sink(effect.output.origin).forward)
             case SendCancel():
                 self._assignments.cancel(effect)
             case SendHandOver():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 
 from segue.controller.catalog_facts import CrashReport
@@ -20,6 +20,7 @@ from segue.controller.protocol import (
     Timings,
     Usage,
 )
+from segue.controller.router.output import Output
 from segue.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix, TieBreak
 
 
@@ -124,10 +125,14 @@ class PlanRequested:
 
 @dataclass(frozen=True, slots=True)
 class SendOffer:
-    """Open a route to the worker and send the offer. If that cannot be done, feed `RouteDropped`."""
+    """Open a route to the worker and send the offer. If that cannot be done, feed `RouteDropped`.
+
+    Token runs that arrive on the route go to `output.relay` and from there to the submitter, bypassing the machine.
+    """
 
     worker: str
     offer: Offer
+    output: Output = field(repr=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

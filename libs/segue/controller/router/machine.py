@@ -55,7 +55,6 @@ from segue.controller.protocol import (
     Candidate,
     CompletedDelivery,
     DeclineReason,
-    Delta,
     ErrorDelivery,
     FinishReason,
     HandOver,
@@ -108,6 +107,7 @@ from segue.controller.router.events import (
 )
 from segue.controller.router.fair_queue import FairQueue, Waiter
 from segue.controller.router.offer_windows import OfferWindows
+from segue.controller.router.output import UNBOUND, Output
 from segue.controller.router.quarantine import CrashHistory, Quarantine, Verdict, prompt_key
 from segue.controller.router.state import Attempt, Phase, RequestState
 from segue.controller.routing.bursts import PrefixHolds
@@ -336,11 +336,10 @@ class RouterMachine:
         budget_ms = request.deadline_ms or self.knobs.default_deadline_ms
         state = RequestState(
             request=request,
-            origin=event.origin,
+            output=Output(self.fence, event.origin, delivered_elsewhere, request.max_new_tokens),
             arrival=self._arrivals,
             deadline_at_ms=self._now + budget_ms,
             crashes=crashes,
-            delivered_elsewhere=delivered_elsewhere,
             fingerprint=event.submission.fingerprint,
             has_alternative=event.submission.has_alternative,
             sliced=event.submission.sliced,
@@ -443,7 +442,7 @@ class RouterMachine:
         state = self._find_by_attempt(event, delta.assignment, event.worker, delta.epoch)
         if (
             state is None
-            or self._reject_delta(state, delta, event)
+            or not state.output.append(delta, event)
             or not self._begin_or_fence(state, Trigger.DELTA, event)
         ):
             return
@@ -453,9 +452,10 @@ class RouterMachine:
         started: tuple[AttemptReport, ...] = ()
         if attempt.first_delta_ms is None:
             attempt.first_delta_ms = self._now - attempt.offered_ms
-            attempt.timings = delta.timings
+            attempt.usage, attempt.timings = delta.usage, delta.timings
+            state.output.bound_attempt = attempt.assignment.attempt
             self._backlog.discard(state.request)
-            started = (attempt.report(delta.index, delta.usage, attempt.first_delta_ms),)
+            started = (attempt.report(attempt.first_delta_ms),)
             state.failed_attempts, state.avoid = 0, ()  # Progress resets the retry limit.
             self._share(self._quarantine.advanced(state.crashes, self._now))
         if state.first_usage is None:
@@ -464,9 +464,6 @@ class RouterMachine:
             state.first = attempt
         if not state.workers or state.workers[-1] != attempt.candidate.worker:
             state.workers += (attempt.candidate.worker,)
-        attempt.usage = delta.usage
-        attempt.delivered += len(delta.tokens)
-        state.generated.extend(delta.tokens)
         state.phase = Phase.STREAMING
         self._effects.append(
             Deliver(
@@ -485,26 +482,13 @@ class RouterMachine:
             )
         )
 
-    def _reject_delta(self, state: RequestState, delta: Delta, event: DeltaReceived) -> bool:
-        """Return whether the delta must be ignored because it is not exactly the next tokens of the stream."""
-        count, expected = len(delta.tokens), state.delivered
-        malformed = count == 0 or (bool(delta.logprobs) and len(delta.logprobs) != count)
-        stops = self.fence.stops
-        return (
-            stops(RouterFence.MALFORMED_DELTA, malformed, event)
-            or stops(RouterFence.DUPLICATE_DELTA, delta.index < expected and delta.index + count <= expected, event)
-            or stops(RouterFence.OVERLAPPING_DELTA, delta.index < expected < delta.index + count, event)
-            or stops(RouterFence.DELTA_GAP, delta.index > expected, event)
-            or stops(RouterFence.OVER_BUDGET, count > state.budget, event)
-        )
-
     def _on_result(self, event: ResultReceived) -> None:
         result = event.result
         state = self._find_by_attempt(event, result.assignment, event.worker, result.epoch)
         if state is None:
             return
         attempt = _active_attempt(state)
-        reported, delivered = result.usage.generated_tokens, attempt.delivered
+        reported, delivered = result.usage.generated_tokens, state.delivered - attempt.resumed_at
         if result.status is ResultStatus.INVALID:
             if self._begin_or_fence(state, Trigger.RESULT_FAILED, event):
                 self._end_attempt(state, Outcome.FAILED, result.error)
@@ -761,7 +745,7 @@ class RouterMachine:
         state.attempt_number += 1
         request = state.attempt_request(self._now)
         assignment = AssignmentId(request.request_id, state.attempt_number)
-        state.active = state.last = Attempt(assignment, choice, candidate, self._now)
+        state.active = state.last = Attempt(assignment, choice, candidate, self._now, state.delivered)
         state.phase = Phase.OFFERED
         self._by_process.setdefault(process, {})[request.request_id] = None
         self._windows.release_slot(request.request_id)
@@ -783,7 +767,7 @@ class RouterMachine:
         self._effects += [
             LoadAssumed(assignment, candidate, state.plan.prompt),
             SetTimer(timer, self.knobs.offer_timeout_ms * state.offer_timeout_factor),
-            SendOffer(candidate.worker, offer),
+            SendOffer(candidate.worker, offer, state.output),
         ]
 
     def _hold_for_offer_slot(self, state: RequestState, process: Process) -> None:
@@ -872,7 +856,10 @@ class RouterMachine:
         """
         attempt = _active_attempt(state)
         assignment, candidate = attempt.assignment, attempt.candidate
-        state.active = None
+        state.active, state.output.bound_attempt = None, UNBOUND
+        delivered = state.delivered - attempt.resumed_at
+        if attempt.usage.generated_tokens < delivered:  # Token runs carry no usage, and no result has arrived.
+            attempt.usage = replace(attempt.usage, generated_tokens=delivered)
         if outcome is not Outcome.PAUSED and state.way_back and state.way_back.candidate.worker == candidate.worker:
             state.way_back = None
         self._quarantine.attempt_ended(state.crashes)
@@ -900,7 +887,7 @@ class RouterMachine:
                 attempt.timings,
             )
         )
-        if state.plan.is_leader and not attempt.delivered:
+        if state.plan.is_leader and not delivered:
             self._failed_leaders.append((candidate.worker, candidate.epoch))
         if state.phase is Phase.OFFERED:
             self._windows.answered((candidate.worker, candidate.epoch))
@@ -908,7 +895,7 @@ class RouterMachine:
         if cancel:
             self._effects.append(SendCancel(candidate.worker, Cancel(assignment, candidate.epoch)))
         self._effects += [CloseRoute(candidate.worker, assignment), LoadReleased(assignment)]
-        if attempt.delivered:
+        if delivered:
             # The input has grown since the plan was made, so a resume needs a new plan.
             state.remaining = []
             state.out_of_capacity = False
@@ -1016,8 +1003,8 @@ class RouterMachine:
         request_id = state.request.request_id
         self._record_decision(state)
         self._backlog.discard(state.request)
-        if state.generated:
-            self._backlog.learn(state.request, len(state.generated))
+        if state.output.tokens:
+            self._backlog.learn(state.request, len(state.output.tokens))
         self._windows.discard(request_id)
         self._remove_hold(state)
         state.phase = Phase.DONE
@@ -1053,7 +1040,7 @@ def _may_hand_over(state: RequestState, now_ms: float) -> bool:
 
 def _fatal_status(state: RequestState, obstacle: ObstacleKind) -> StatusCode | None:
     """Return the status with which a request fails when it has no candidate, or None if it should wait."""
-    if obstacle is ObstacleKind.TOO_LONG and state.sliced and not state.generated:
+    if obstacle is ObstacleKind.TOO_LONG and state.sliced and not state.output.tokens:
         return StatusCode.OUT_OF_RANGE
     if obstacle in (ObstacleKind.REFUSED, ObstacleKind.REPLACED):
         return obstacle.code

@@ -20,6 +20,7 @@ from segue.controller.protocol import (
 )
 from segue.controller.router.effects import AttemptRecord, Decision
 from segue.controller.router.fair_queue import Waiter
+from segue.controller.router.output import Output
 from segue.controller.router.quarantine import CrashHistory
 from segue.controller.routing.plan import HeldPrefix, Obstacle, Plan
 
@@ -46,20 +47,20 @@ class Attempt:
     choice: int  # Index into the plan's ranked candidates.
     candidate: Candidate
     offered_ms: float
-    delivered: int = 0  # Tokens delivered by this attempt.
+    resumed_at: int  # The index of its first token.
     first_delta_ms: float | None = None  # Time from the offer to the first token.
     usage: Usage = NO_USAGE
     timings: Timings = NO_TIMINGS
 
-    def report(self, resumed_at: int, usage: Usage, ttft_ms: float) -> AttemptReport:
-        """Describe the attempt, given the index, usage and delay of its first delta."""
+    def report(self, ttft_ms: float) -> AttemptReport:
+        """Describe the attempt, given the delay of its first delta."""
         return AttemptReport(
             attempt=self.assignment.attempt,
             worker=self.candidate.worker,
             epoch=self.candidate.epoch,
-            resumed_at=resumed_at,
-            tier=_tier_used(self.candidate.tier, usage),
-            usage=usage,
+            resumed_at=self.resumed_at,
+            tier=_tier_used(self.candidate.tier, self.usage),
+            usage=self.usage,
             timings=self.timings,
             predicted_ttft_ms=self.candidate.ttft_ms,
             ttft_ms=ttft_ms,
@@ -79,17 +80,15 @@ class RequestState:
     """The state of a request between its submission and its final delivery."""
 
     request: GenerationRequest  # As submitted; see `attempt_request`.
-    origin: int  # The interpreter's id of the submission.
+    output: Output
     arrival: int  # Sequence number for queue ordering.
     deadline_at_ms: float
     crashes: CrashHistory
-    delivered_elsewhere: int  # Output tokens at the end of `request.tokens` from earlier submissions.
     fingerprint: str = ""  # The model variant, fixed by the first token. Empty allows any.
     sliced: bool = False  # Whether the submission is one slice of a longer output.
     has_alternative: bool = False  # Whether the ingress can try another router.
     admitted: bool = False  # A worker accepted it or another part of the client's request, so it is never shed.
     phase: Phase = Phase.PLANNING
-    generated: list[int] = field(default_factory=list)  # Tokens delivered by this router, across attempts.
     attempt_number: int = 0
     failed_attempts: int = 0  # Since the last attempt that produced tokens; excludes capacity declines.
     offer_timeout_factor: int = 1  # Doubles with each offer that times out.
@@ -128,7 +127,7 @@ class RequestState:
     @property
     def interrupted(self) -> bool:
         """Whether the stream was paused or lost its worker or router. The end of a slice is no interruption."""
-        return self.request.interrupted or bool(self.generated)
+        return self.request.interrupted or bool(self.output.tokens)
 
     @property
     def resumable(self) -> bool:
@@ -138,26 +137,25 @@ class RequestState:
     @property
     def delivered(self) -> int:
         """The number of output tokens the client has, which is also the index of the next token."""
-        return self.delivered_elsewhere + len(self.generated)
+        return self.output.next_index
 
     @property
-    def budget(self) -> int:
-        """Tokens that may still be generated."""
-        return self.request.max_new_tokens - len(self.generated)
+    def origin(self) -> int:
+        """The interpreter's id of the submission."""
+        return self.output.origin
 
     def finished_early(self) -> FinishReason | None:
         """Return the finish reason if all tokens were delivered and only the worker's result was lost."""
-        last = self.generated[-1] if self.generated else self.request.tokens[-1] if self.delivered_elsewhere else None
-        if last is not None and last in self.request.stop_token_ids:
+        if self.delivered and (self.output.tokens or self.request.tokens)[-1] in self.request.stop_token_ids:
             return FinishReason.STOP
-        return FinishReason.LENGTH if self.budget <= 0 else None
+        return FinishReason.LENGTH if self.output.budget <= 0 else None
 
     def attempt_request(self, now_ms: float) -> GenerationRequest:
         """Build the request for a new attempt: delivered tokens are appended, and budget and deadline reduced."""
         return replace(
             self.request,
-            tokens=self.request.tokens + self.generated,
-            max_new_tokens=self.budget,
+            tokens=self.request.tokens + self.output.tokens,
+            max_new_tokens=self.output.budget,
             deadline_ms=max(1, math.ceil(self.deadline_at_ms - now_ms)),
             interrupted=self.interrupted,
         )

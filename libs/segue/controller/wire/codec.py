@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from google.protobuf.message import DecodeError, Message
 
-from segue.contracts.v1 import router_pb2, worker_pb2
+from segue.contracts.v1 import common_pb2, router_pb2, worker_pb2
 from segue.controller import protocol
 from segue.controller.errors import LocalOnlyError, UnknownFieldError, WireError
 from segue.controller.protocol import AttachValue, Delivery, TunnelValue
@@ -25,6 +25,7 @@ _TUNNEL_FIELDS: dict[type, str] = {
     protocol.HandOver: "hand_over",
     protocol.OfferReply: "offer_reply",
     protocol.Delta: "delta",
+    protocol.TokenRun: "run",
     protocol.Result: "result",
     protocol.Heartbeat: "heartbeat",
     protocol.SnapshotRequest: "snapshot_request",
@@ -38,6 +39,21 @@ _DELIVERY_FIELDS: dict[type, str] = {
 }
 _TUNNEL_TYPES = {name: kind for kind, name in _TUNNEL_FIELDS.items()}
 _DELIVERY_TYPES = {name: kind for kind, name in _DELIVERY_FIELDS.items()}
+_RUN_TAG = bytes([router_pb2.AttachMessage.RUN_FIELD_NUMBER << 3 | 2])  # A length-delimited field.
+
+
+def read_run(data: bytes) -> common_pb2.TokenRun | None:
+    """Return the `TokenRun` in a payload of either tunnel, or None if the payload is another message or invalid.
+
+    The bytes are parsed as the ingress parses them, so a router checks exactly the tokens that it forwards. Fields from
+    a newer release stay in the payload, and a receiver that does not know them ignores them.
+    """
+    if not data.startswith(_RUN_TAG):
+        return None
+    try:
+        return router_pb2.AttachMessage.FromString(data).run
+    except DecodeError:
+        return None
 
 
 def delivery_to_proto(delivery: Delivery) -> router_pb2.Delivery:
@@ -74,6 +90,8 @@ class TunnelCodec:
 
     def encode(self, value: TunnelValue) -> bytes:
         """Serialize `value` as a `TunnelMessage`. Raises `EncodingError` with the path of the offending field."""
+        if type(value) is protocol.TokenRun and not value.logprobs:  # Nearly every message, so skip the generic loop.
+            return worker_pb2.TunnelMessage(run={"index": value.index, "tokens": value.tokens}).SerializeToString()
         if type(value) is protocol.UnknownMessage:
             return value.data
         name = _TUNNEL_FIELDS.get(type(value))
@@ -131,6 +149,8 @@ class AttachCodec:
                 fill_proto(message.submit, value)
             case protocol.CancelRequest():
                 fill_proto(message.cancel, value)
+            case protocol.TokenRun():
+                fill_proto(message.run, value)
             case _:
                 _fill_delivery(message.delivery, value)
         return message.SerializeToString(deterministic=True)
@@ -156,6 +176,8 @@ class AttachCodec:
                 return submission
             case "cancel":
                 return from_proto(protocol.CancelRequest, message.cancel)
+            case "run":
+                return from_proto(protocol.TokenRun, message.run)
             case "delivery":
                 return delivery_from_proto(message.delivery)
             case _:

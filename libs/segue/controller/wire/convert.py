@@ -45,6 +45,7 @@ PROTOS: dict[type, type[Message]] = {
     protocol.Load: worker_pb2.Load,
     protocol.OfferReply: worker_pb2.OfferReply,
     protocol.Delta: worker_pb2.Delta,
+    protocol.TokenRun: common_pb2.TokenRun,
     protocol.Result: worker_pb2.Result,
     protocol.Resident: worker_pb2.Resident,
     protocol.Gone: worker_pb2.Gone,

@@ -10,8 +10,26 @@ from dataclasses import replace
 
 from google.protobuf.message import DecodeError
 
-from segue.contracts.v1 import router_pb2, worker_pb2
+from segue.contracts.v1 import common_pb2, router_pb2, worker_pb2
 from segue.controller.protocol import Delivery, TokensDelivery
+from segue.controller.wire.codec import read_run
+
+
+def merge_runs(first: bytes, second: bytes) -> bytes | None:
+    """Merge two payloads of one route, on either tunnel. Return None unless they are consecutive token runs."""
+    merged, later = read_run(first), read_run(second)
+    if merged is None or later is None or not extend_run(merged, later):
+        return None
+    return router_pb2.AttachMessage(run=merged).SerializeToString()
+
+
+def extend_run(into: common_pb2.TokenRun | router_pb2.TokensDelivery, later: common_pb2.TokenRun) -> bool:
+    """Append `later` to `into` if it starts where `into` ends and both or neither have logprobs. Return whether so."""
+    if into.index + len(into.tokens) != later.index or bool(into.logprobs) != bool(later.logprobs):
+        return False
+    into.tokens.extend(later.tokens)
+    into.logprobs.extend(later.logprobs)
+    return True
 
 
 def merge_deltas(first: bytes, second: bytes) -> bytes | None:
@@ -21,7 +39,7 @@ def merge_deltas(first: bytes, second: bytes) -> bytes | None:
     except DecodeError:
         return None
     if merged.WhichOneof("message") != "delta" or later.WhichOneof("message") != "delta":
-        return None
+        return merge_runs(first, second)
     return merged.SerializeToString() if extend_delta(merged.delta, later.delta) else None
 
 
@@ -37,7 +55,7 @@ def merge_deliveries(first: bytes, second: bytes) -> bytes | None:
     except DecodeError:
         return None
     if merged.WhichOneof("message") != "delivery" or later.WhichOneof("message") != "delivery":
-        return None
+        return merge_runs(first, second)
     left, right = merged.delivery, later.delivery
     if left.WhichOneof("event") != "tokens" or right.WhichOneof("event") != "tokens":
         return None

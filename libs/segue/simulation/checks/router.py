@@ -12,7 +12,15 @@ from enum import Enum, auto
 
 from segue.controller.discovery import WorkerUnavailable
 from segue.controller.feedback import LoadReleased, OfferAccepted
-from segue.controller.protocol import AssignmentId, ErrorDelivery, Process, ResultStatus, TokensDelivery
+from segue.controller.protocol import (
+    AssignmentId,
+    Delta,
+    ErrorDelivery,
+    Process,
+    ResultStatus,
+    TokenRun,
+    TokensDelivery,
+)
 from segue.controller.router import events
 from segue.controller.router.effects import (
     CancelTimer,
@@ -51,6 +59,7 @@ class ActiveAttempt:
     worker: str
     epoch: int
     accepted: bool = False
+    bound: bool = False  # Its delta was delivered, so its token runs must be relayed.
 
 
 @dataclass(slots=True)
@@ -117,6 +126,16 @@ class RouterChecker:
             if request_id in self.requests and (reason := self._stall_reason(request_id)):
                 raise Invariant.TERMINATION.violated(f"{request_id} is {self._machine.phase(request_id)} but {reason}")
 
+    def check_run(self, origin: int, assignment: AssignmentId, run: TokenRun, relayed: bool) -> None:
+        """Check that a run was relayed exactly if it continues the bound attempt. Raises `ViolationError`."""
+        request, attempt = self.requests.get(assignment.request_id), self.active.get(assignment.request_id)
+        is_bound = attempt is not None and attempt.bound and attempt.assignment == assignment
+        if relayed != (is_bound and request is not None and request.origin == origin and _continues(request, run)):
+            raise Invariant.FENCING.violated(f"{run} of {assignment} was {'relayed' if relayed else 'ignored'}")
+        if relayed and request is not None:
+            check_delivery(request.spec, run, request.delivered)
+            request.delivered += len(run.tokens)
+
     def _expected_reaction(self, event: events.RouterEvent) -> _Expected:
         request_id = _request_id(event)
         request, attempt = self.requests.get(request_id), self.active.get(request_id)
@@ -136,9 +155,7 @@ class RouterChecker:
                 applies = (
                     request is not None
                     and sender == (delta.assignment, worker, delta.epoch)
-                    and delta.index == request.delivered
-                    and 0 < len(delta.tokens) <= request.spec.max_new_tokens - request.delivered
-                    and len(delta.logprobs) in (0, len(delta.tokens))
+                    and _continues(request, delta)
                 )
             case events.ResultReceived(worker, result):
                 applies = sender == (result.assignment, worker, result.epoch)
@@ -241,7 +258,7 @@ class RouterChecker:
         check_delivery(request.spec, delivery, request.delivered)
         if isinstance(delivery, TokensDelivery):
             request.delivered += len(delivery.tokens)
-            request.streaming = True
+            request.streaming = self.active[delivery.request_id].bound = True
         else:
             del self._by_origin[effect.origin]
             if self.requests.get(delivery.request_id) is request:
@@ -292,6 +309,14 @@ class RouterChecker:
 
     def _is_awaited(self, process: Process) -> bool:
         return any(process in hold.leaders for hold in self._holds.values())
+
+
+def _continues(request: TrackedRequest, new: Delta | TokenRun) -> bool:
+    return (
+        new.index == request.delivered
+        and 0 < len(new.tokens) <= request.spec.max_new_tokens - request.delivered
+        and len(new.logprobs) in (0, len(new.tokens))
+    )
 
 
 def _reaction_matches(expected: _Expected, event: events.RouterEvent, effects: list[RouterEffect]) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from segue.controller.protocol import CompletedDelivery, Delivery, ErrorDelivery, StatusCode, TokensDelivery
+from segue.controller.protocol import CompletedDelivery, Delivery, ErrorDelivery, StatusCode, TokenRun, TokensDelivery
 from segue.simulation.checks.invariants import Invariant
 from segue.simulation.core import workload
 from segue.simulation.core.schedule import RequestSpec
@@ -11,11 +11,11 @@ from segue.simulation.core.schedule import RequestSpec
 _ADMISSION_ERRORS = (StatusCode.RESOURCE_EXHAUSTED, StatusCode.INVALID_ARGUMENT, StatusCode.NOT_FOUND)
 
 
-def check_delivery(spec: RequestSpec, delivery: Delivery, delivered: int) -> None:
+def check_delivery(spec: RequestSpec, delivery: Delivery | TokenRun, delivered: int) -> None:
     """Raise `ViolationError` unless `delivery` may follow the first `delivered` output tokens."""
     violated = Invariant.EXACT_TOKENS.violated
     match delivery:
-        case TokensDelivery():
+        case TokensDelivery() | TokenRun():
             if delivery.index != delivered:
                 raise violated(f"{spec.name}: got token index {delivery.index}, expected {delivered}")
             delivered += len(delivery.tokens)
@@ -23,6 +23,8 @@ def check_delivery(spec: RequestSpec, delivery: Delivery, delivered: int) -> Non
                 raise violated(f"{spec.name}: wrong tokens {delivery.tokens} at index {delivery.index}")
             if delivered > spec.max_new_tokens:
                 raise violated(f"{spec.name}: {delivered} tokens exceed the limit of {spec.max_new_tokens}")
+            if isinstance(delivery, TokenRun):
+                return
         case CompletedDelivery():
             if (delivered, delivery.finish_reason) != (workload.output_length(spec), workload.finish_reason(spec)):
                 raise violated(f"{spec.name} completed with {delivery.finish_reason.name} after {delivered} tokens")

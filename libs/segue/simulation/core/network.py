@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Protocol
 
-from segue.controller.protocol import Heartbeat, TunnelValue
+from segue.controller.protocol import AssignmentId, Heartbeat, TunnelValue
 from segue.controller.wire.codec import TunnelCodec
 from segue.simulation.core.event_queue import Action, EventQueue
 from segue.simulation.core.schedule import Settings
@@ -58,7 +58,7 @@ class Endpoint(Protocol):
 
     def tunnel_closed(self, tunnel: Tunnel, orderly: bool = False) -> None: ...
 
-    def receive(self, tunnel: Tunnel, data: bytes) -> None: ...
+    def receive(self, tunnel: Tunnel, data: bytes, route: AssignmentId | None = None) -> None: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -107,11 +107,11 @@ class Network:
         receiver = tunnel.worker if sender is tunnel.router else tunnel.router
         self.link(sender.name, receiver.name).send(receiver.tunnel_closed, tunnel, orderly, once=True)
 
-    def send(self, tunnel: Tunnel, sender: Endpoint, message: TunnelValue) -> None:
-        """Send a message to the other end of the tunnel. It is lost if the tunnel is broken."""
+    def send(self, tunnel: Tunnel, sender: Endpoint, message: TunnelValue, route: AssignmentId | None = None) -> None:
+        """Send a message, which is lost if the tunnel is broken. A `TokenRun` names no attempt, so it needs `route`."""
         if not tunnel.broken:
             receiver = tunnel.worker if sender is tunnel.router else tunnel.router
-            self.link(sender.name, receiver.name).send(receiver.receive, tunnel, self.codec.encode(message))
+            self.link(sender.name, receiver.name).send(receiver.receive, tunnel, self.codec.encode(message), route)
 
     def send_heartbeat(self, tunnel: Tunnel, heartbeat: Heartbeat) -> None:
         """Send a heartbeat to the router, subject to the link's heartbeat faults."""

@@ -17,6 +17,7 @@ from segue.controller.protocol import (
     ErrorDelivery,
     Served,
     Submission,
+    TokenRun,
     TokensDelivery,
 )
 from segue.controller.router.events import RequestCancelled, Submitted
@@ -134,11 +135,13 @@ class Ingress:
     def _remaining_ms(self, call: Call) -> int:
         return int(call.spec.at_ms + call.spec.deadline_ms - self._env.queue.now)
 
-    def _on_delivery(self, call: Call, stream: _Stream, delivery: Delivery) -> None:
+    def _on_delivery(self, call: Call, stream: _Stream, delivery: Delivery | TokenRun) -> None:
         if stream is not call.stream:
             return  # The stream has broken, or belongs to a duplicate submission.
         check_delivery(call.spec, delivery, len(call.delivered))
         match delivery:
+            case TokenRun():
+                call.delivered.extend(delivery.tokens)
             case TokensDelivery():
                 call.delivered.extend(delivery.tokens)
                 call.fingerprint, call.lost_workers = delivery.fingerprint, delivery.lost_workers

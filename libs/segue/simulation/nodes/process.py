@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 
 from segue.controller.errors import WireError
-from segue.controller.protocol import TunnelValue
+from segue.controller.protocol import AssignmentId, TunnelValue
 from segue.simulation.core.event_queue import Action
 from segue.simulation.core.network import Tunnel
 from segue.simulation.nodes.environment import Environment
@@ -43,12 +43,12 @@ class SimulatedProcess(ABC):
         if self.alive and incarnation == self.incarnation:
             action(*arguments)
 
-    def send(self, tunnel_id: int, message: TunnelValue) -> None:
-        """Send a message, or drop it if the tunnel has closed."""
+    def send(self, tunnel_id: int, message: TunnelValue, route: AssignmentId | None = None) -> None:
+        """Send a message, or drop it if the tunnel has closed. A `TokenRun` needs its assignment as `route`."""
         if tunnel_id in self.tunnels:
-            self.env.network.send(self.tunnels[tunnel_id], self, message)
+            self.env.network.send(self.tunnels[tunnel_id], self, message, route)
 
-    def receive(self, tunnel: Tunnel, data: bytes) -> None:
+    def receive(self, tunnel: Tunnel, data: bytes, route: AssignmentId | None = None) -> None:
         """Decode and handle a message, unless it is invalid or the tunnel has closed."""
         if tunnel.id not in self.tunnels:
             return

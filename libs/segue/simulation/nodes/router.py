@@ -23,6 +23,7 @@ from segue.controller.protocol import (
     Result,
     ResultStatus,
     SnapshotRequest,
+    TokenRun,
     TunnelValue,
 )
 from segue.controller.router import events
@@ -41,10 +42,13 @@ from segue.controller.router.effects import (
     TimerKind,
 )
 from segue.controller.router.machine import RouterMachine
+from segue.controller.router.output import Output
 from segue.controller.routing.bursts import updated_prefixes
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.handover import fitting_elsewhere
 from segue.controller.routing.knobs import RoutingKnobs
+from segue.controller.wire.codec import read_run
+from segue.controller.wire.convert import from_proto
 from segue.simulation.checks.crashes import CrashChecker
 from segue.simulation.checks.heartbeats import HeartbeatChecker
 from segue.simulation.checks.invariants import Invariant
@@ -82,9 +86,10 @@ class RouterNode(SimulatedProcess):
         self._heartbeat_checker = HeartbeatChecker()
         self._inbox = Inbox(self._handle)
         self._timers: dict[TimerId, SetTimer] = {}
-        self._submitters: dict[int, Callable[[Delivery], None]] = {}  # By origin.
+        self._submitters: dict[int, Callable[[Delivery | TokenRun], None]] = {}  # By origin.
         self._routes: dict[AssignmentId, tuple[int, Candidate]] = {}  # The tunnel id and candidate of each open route.
         self._cancel_tunnels: dict[AssignmentId, int] = {}  # Outlives the route, until the worker's result arrives.
+        self._outputs: dict[tuple[int, AssignmentId], Output] = {}  # By tunnel id. Kept, so that late runs are fenced.
 
         # Used by fault injection.
         self.last_plan: events.Planned | None = None
@@ -112,10 +117,29 @@ class RouterNode(SimulatedProcess):
 
     # --- Messages ---
 
-    def submit(self, event: events.Submitted, on_delivery: Callable[[Delivery], None]) -> None:
+    def submit(self, event: events.Submitted, on_delivery: Callable[[Delivery | TokenRun], None]) -> None:
         """Accept a submission from ingress. `on_delivery` is called as each delivery arrives there."""
         self._submitters[event.origin] = on_delivery
         self.feed(event)
+
+    def receive(self, tunnel: Tunnel, data: bytes, route: AssignmentId | None = None) -> None:
+        if route is None or (run := read_run(data)) is None:
+            super().receive(tunnel, data)
+        elif tunnel.id in self.tunnels:
+            self._relay(self._outputs[tunnel.id, route], route, from_proto(TokenRun, run))
+
+    def inject_run(self, assignment: AssignmentId, run: TokenRun) -> None:
+        """Handle a run as if it had arrived on every route that the assignment has had."""
+        for (_, route), output in self._outputs.items():
+            if route == assignment:
+                self._relay(output, route, run)
+
+    def _relay(self, output: Output, assignment: AssignmentId, run: TokenRun) -> None:
+        relayed = output.relay(assignment.attempt, run)
+        self.env.log.append((self.env.queue.now, self.name, (assignment, run, "relayed" if relayed else "fenced"), ()))
+        self.checker.check_run(output.origin, assignment, run, relayed)
+        if relayed:
+            self.env.network.link(self.name, "ingress").send(self._submitters[output.origin], run)
 
     def handle_message(self, tunnel: Tunnel, message: TunnelValue) -> None:
         worker, now = tunnel.worker.name, self.env.queue.now
@@ -258,6 +282,7 @@ class RouterNode(SimulatedProcess):
             return
         self._routes[offer.assignment] = (tunnel_id, offer.candidate)
         self._cancel_tunnels[offer.assignment] = tunnel_id
+        self._outputs[tunnel_id, offer.assignment] = effect.output
         self.send(tunnel_id, offer)
 
     def _deliver_plan(self, effect: PlanRequested) -> None:

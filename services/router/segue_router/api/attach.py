@@ -39,15 +39,18 @@ class _RouteSink:
         self._route, self._codec = route, codec
 
     def deliver(self, delivery: Delivery) -> None:
-        """Queue a delivery. If the queue overflows, the tunnel closes the route, which cancels the request."""
+        self.forward(self._codec.encode(delivery))
+        if not isinstance(delivery, TokensDelivery):
+            self._route.close(CloseReason.DONE)
+
+    def forward(self, payload: bytes, /) -> None:
+        """Queue a payload. If the queue overflows, the tunnel closes the route, which cancels the request."""
         try:
-            self._route.post(self._codec.encode(delivery))
+            self._route.post(payload)
         except RouteClosedError:
             return
         except PayloadTooLargeError:
             self._route.close(CloseReason.PROTOCOL, "a delivery exceeds the tunnel's frame size")
-        if not isinstance(delivery, TokensDelivery):
-            self._route.close(CloseReason.DONE)
 
 
 class AttachServer:

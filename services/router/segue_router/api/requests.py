@@ -19,7 +19,6 @@ from segue.controller.protocol import (
     CompletedDelivery,
     Delivery,
     ErrorDelivery,
-    GenerationRequest,
     StatusCode,
     Submission,
     TokensDelivery,
@@ -46,6 +45,10 @@ class DeliverySink(Protocol):
         """Accept a delivery without blocking or raising. Discard it if the requester has disconnected."""
         ...
 
+    def forward(self, run: bytes, /) -> None:
+        """Accept an encoded `TokenRun` that continues the latest `TokensDelivery`, likewise."""
+        ...
+
 
 @dataclass(frozen=True, slots=True)
 class _Requester:
@@ -53,7 +56,6 @@ class _Requester:
     request_id: str
     tenant: str
     tunnel_id: int  # 0 for a `Generate` call
-    input_tokens: int
 
 
 class ActiveRequests:
@@ -94,7 +96,7 @@ class ActiveRequests:
         previous = self._requesters.get(self._origin_by_request_id.get(request.request_id, 0))
         if previous is not None and tunnel_id not in (0, previous.tunnel_id) and previous.tenant == request.tenant:
             self.cancel(self._origin_by_request_id[request.request_id])
-        self._requesters[origin] = _Requester(sink, request.request_id, request.tenant, tunnel_id, len(request.tokens))
+        self._requesters[origin] = _Requester(sink, request.request_id, request.tenant, tunnel_id)
         self._origin_by_request_id.setdefault(request.request_id, origin)
         self._idle.clear()
         self._spans.start_request(origin, request, submission.delivered)
@@ -117,10 +119,9 @@ class ActiveRequests:
             if requester.tunnel_id:
                 self.cancel(origin)
 
-    def is_resume(self, offered: GenerationRequest) -> bool:
-        """Return whether the input offered to a worker includes tokens generated since the submission."""
-        requester = self._requesters.get(self._origin_by_request_id.get(offered.request_id, 0))
-        return requester is not None and len(offered.tokens) > requester.input_tokens
+    def sink(self, origin: int) -> DeliverySink:
+        """Return the sink of a submission that has not finished."""
+        return self._requesters[origin].sink
 
     def deliver(self, effect: Deliver) -> None:
         """Pass a delivery to its sink, and remove the request if the delivery is final."""

@@ -18,19 +18,13 @@ import grpc
 
 from segue.continuation.errors import IdentityError
 from segue.contracts.v1 import router_pb2, router_pb2_grpc
-from segue.controller.protocol import (
-    Delivery,
-    ErrorDelivery,
-    GenerationRequest,
-    Submission,
-    TokensDelivery,
-)
+from segue.controller.protocol import Delivery, GenerationRequest, Submission
 from segue.controller.router.events import RequestCancelled, RouterEvent
 from segue.controller.router.machine import RouterMachine
 from segue.controller.router.state import Phase
 from segue.controller.wire.codec import delivery_to_proto
 from segue.controller.wire.convert import from_proto, unknown_field
-from segue.controller.wire.merging import merge_token_deliveries
+from segue.controller.wire.merging import extend_run
 from segue.service.errors import ServiceError
 from segue.token_ids import TokenIds
 from segue_router.api import views
@@ -74,21 +68,33 @@ class StoppingError(ServiceError):
 
 
 class _BufferedSink:
-    """A `DeliverySink` that buffers for a `Generate` call. Unread token batches merge, which bounds the queue."""
+    """A `DeliverySink` for a `Generate` call, which gets token runs as deliveries. Unread runs merge."""
 
     def __init__(self) -> None:
-        self._pending: deque[Delivery] = deque()
+        self._pending: deque[router_pb2.Delivery] = deque()
+        self._latest = router_pb2.Delivery()
         self._available = asyncio.Event()
 
     def deliver(self, delivery: Delivery) -> None:
-        merged = merge_token_deliveries(self._pending[-1], delivery) if self._pending else None
-        if merged is not None:
-            self._pending[-1] = merged
-        else:
-            self._pending.append(delivery)
+        self._append(delivery_to_proto(delivery))
+
+    def forward(self, payload: bytes, /) -> None:
+        run, latest = router_pb2.AttachMessage.FromString(payload).run, self._latest.tokens
+        if not (self._pending and extend_run(latest, run)):
+            tokens = router_pb2.TokensDelivery(
+                index=run.index, usage=latest.usage, fingerprint=latest.fingerprint, lost_workers=latest.lost_workers
+            )
+            tokens.tokens.extend(run.tokens)
+            tokens.logprobs.extend(run.logprobs)
+            self._append(router_pb2.Delivery(request_id=self._latest.request_id, tokens=tokens))
+        self._latest.tokens.usage.generated_tokens = run.index + len(run.tokens)
+
+    def _append(self, delivery: router_pb2.Delivery) -> None:
+        self._latest = delivery
+        self._pending.append(delivery)
         self._available.set()
 
-    async def receive(self) -> Delivery:
+    async def receive(self) -> router_pb2.Delivery:
         """Wait for the next delivery. The request's deadline bounds the wait."""
         while not self._pending:
             self._available.clear()
@@ -126,10 +132,10 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
         try:
             while True:
                 delivery = await sink.receive()
-                yield delivery_to_proto(delivery)
-                if isinstance(delivery, ErrorDelivery):
-                    await context.abort(_STATUS_CODES[delivery.code.value], delivery.message)
-                if not isinstance(delivery, TokensDelivery):
+                yield delivery
+                if delivery.HasField("error"):
+                    await context.abort(_STATUS_CODES[delivery.error.code], delivery.error.message)
+                if not delivery.HasField("tokens"):
                     return
         finally:
             self._requests.cancel(origin)

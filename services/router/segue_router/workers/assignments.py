@@ -27,8 +27,9 @@ from segue.controller.protocol import (
 )
 from segue.controller.router.effects import CloseRoute, SendCancel, SendHandOver, SendOffer
 from segue.controller.router.events import DeltaReceived, ReplyReceived, ResultReceived, RouteDropped, RouterEvent
+from segue.controller.router.output import Output
 from segue.controller.routing.fleet import Fleet
-from segue.controller.wire.codec import TunnelCodec
+from segue.controller.wire.codec import TunnelCodec, read_run
 from segue.pool.model import WorkerTarget
 from segue.pool.policy import NoCoverage
 from segue.pool.pool import PoolClosingError, TunnelPool
@@ -60,6 +61,8 @@ class _Assignment:
     id: AssignmentId
     candidate: Candidate
     epoch: int
+    output: Output
+    forward: Callable[[bytes], None]  # Sends a token run to the requester.
     route: Route | None = None  # None while the route is opening, and for a direct call.
     task: asyncio.Task[None] | None = None  # Set once the assignment's task has started.
     closed: asyncio.Event = field(default_factory=asyncio.Event)  # The state machine expects no more messages.
@@ -69,6 +72,13 @@ class _Assignment:
     @property
     def worker(self) -> str:
         return self.candidate.worker
+
+    def relay(self, payload: bytes) -> bool:
+        """Return whether the payload is a token run. If so, forward it unless the output fences it."""
+        run = read_run(payload)
+        if run is not None and self.output.relay(self.id.attempt, run):
+            self.forward(payload)
+        return run is not None
 
 
 class Assignments:
@@ -103,12 +113,12 @@ class Assignments:
         self._heartbeat_order = heartbeat_order
         self._active: dict[AssignmentId, _Assignment] = {}
 
-    def offer(self, effect: SendOffer) -> None:
+    def offer(self, effect: SendOffer, forward: Callable[[bytes], None]) -> None:
         """Start sending an offer. A failure to send it is reported as `RouteDropped`."""
         offer = effect.offer
         headers = self._spans.start_offer(offer)
         request = replace(offer.request, trace=TraceContext(headers.traceparent, headers.tracestate))
-        assignment = _Assignment(offer.assignment, offer.candidate, offer.epoch)
+        assignment = _Assignment(offer.assignment, offer.candidate, offer.epoch, effect.output, forward)
         self._active[assignment.id] = assignment
         self._spawn(self._run(assignment, replace(offer, request=request)), "assignment")
 
@@ -184,7 +194,9 @@ class Assignments:
         try:
             async with aclosing(self._direct_calls.run(offer)) as messages:
                 async for message in messages:
-                    if not self._dispatch(assignment, message):
+                    if isinstance(message, bytes):
+                        assignment.relay(message)
+                    elif not self._dispatch(assignment, message):
                         return
         except DirectCallError as error:
             self._report_dropped(assignment, f"direct call: {error}")
@@ -217,7 +229,10 @@ class Assignments:
 
         def process_backlog() -> None:
             while backlog and not outcome.done():
-                message = self._decode(assignment, backlog.popleft())
+                payload = backlog.popleft()
+                if assignment.relay(payload):
+                    continue
+                message = self._decode(assignment, payload)
                 if isinstance(message, Result):
                     outcome.set_result(message)
                 elif message is None or not self._dispatch(assignment, message):

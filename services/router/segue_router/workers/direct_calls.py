@@ -36,7 +36,7 @@ class DirectCalls:
         self._transport = transport
         self._addresses = addresses
 
-    async def run(self, offer: Offer) -> AsyncGenerator[WorkerMessage, None]:
+    async def run(self, offer: Offer) -> AsyncGenerator[WorkerMessage | bytes, None]:
         """Yield the same messages that a tunnel would carry. Closing the generator cancels the work on the worker.
 
         Raises:
@@ -54,7 +54,9 @@ class DirectCalls:
             call = stub.Generate(_generate_request(offer), timeout=offer.request.deadline_ms / 1_000)
             async for event in checked_stream(call, address):
                 kind = event.WhichOneof("event")
-                if kind in _MESSAGE_TYPES:
+                if kind == "run":
+                    yield event.SerializeToString()
+                elif kind in _MESSAGE_TYPES:
                     yield from_proto(_MESSAGE_TYPES[kind], getattr(event, kind))
         except grpc.aio.AioRpcError as error:
             declined = _decline_reply(offer, error)

@@ -7,6 +7,7 @@ import math
 from dataclasses import replace
 
 from segue.contracts.v1 import router_pb2
+from segue.controller.fences import Fence
 from segue.controller.protocol import (
     AssignmentId,
     Candidate,
@@ -20,6 +21,7 @@ from segue.controller.protocol import (
     Tier,
 )
 from segue.controller.router.effects import CloseRoute, Outcome, SendOffer
+from segue.controller.router.output import Output
 from segue.tunnel import CloseReason
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
@@ -241,7 +243,7 @@ async def test_offer_closed_before_sending_is_never_sent() -> None:
         offer = Offer(
             AssignmentId("early", 1), 1, request(request_id="early"), FINGERPRINT, Candidate("w0", 1, "", Tier.NONE)
         )
-        assignments.offer(SendOffer("w0", offer))
+        assignments.offer(SendOffer("w0", offer, Output(Fence(), 0, 0, 4)), pytest.fail)
         assignments.close(CloseRoute("w0", offer.assignment))
         await (await harness.ingress.submit()).completed(4)
         assert len(harness.worker.jobs) == 1 and not assignments._active

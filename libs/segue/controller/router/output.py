@@ -1,0 +1,73 @@
+"""The router's data plane: the tokens that a request has delivered, and the fence that every further token passes.
+
+`RouterMachine` binds an attempt to the request's `Output` at the attempt's first delta, and unbinds it when it ends the
+attempt. In between, the interpreter calls `relay` for each `TokenRun` and forwards the accepted ones, without an event.
+Both run on one thread and neither waits. An attempt that has ended therefore adds no token, and a resume starts from
+exactly the tokens that were forwarded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence, Sized
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from segue.controller.fences import Fence, RouterFence
+
+UNBOUND = 0
+"""No attempt has this number."""
+
+
+class Tokens(Protocol):
+    """A `Delta` or a `TokenRun`, as a dataclass or as a protobuf message."""
+
+    @property
+    def index(self) -> int: ...
+
+    @property
+    def tokens(self) -> Sequence[int]: ...
+
+    @property
+    def logprobs(self) -> Sized: ...
+
+
+@dataclass(slots=True, eq=False)
+class Output:
+    """The output of one submission, across its attempts."""
+
+    fence: Fence
+    origin: int  # The interpreter's id of the submission.
+    start: int  # The number of tokens that earlier submissions delivered.
+    max_new_tokens: int
+    tokens: list[int] = field(default_factory=list)  # Delivered by this router.
+    bound_attempt: int = UNBOUND  # Set only by the machine.
+
+    @property
+    def next_index(self) -> int:
+        """The number of output tokens that the client has."""
+        return self.start + len(self.tokens)
+
+    @property
+    def budget(self) -> int:
+        """Tokens that may still be generated."""
+        return self.max_new_tokens - len(self.tokens)
+
+    def relay(self, attempt: int, run: Tokens) -> bool:
+        """Append a run from the route of `attempt`. If this returns True, the caller must forward the run at once."""
+        is_stale = self.fence.stops(RouterFence.STALE_ATTEMPT, attempt != self.bound_attempt, run)
+        return not is_stale and self.append(run, run)
+
+    def append(self, new: Tokens, event: object) -> bool:
+        """Append `new` if it is exactly the next tokens. Otherwise count `event` as fenced and return False."""
+        tokens, logprobs, stops = new.tokens[:], len(new.logprobs), self.fence.stops
+        count, overlap = len(tokens), self.next_index - new.index
+        if (
+            stops(RouterFence.MALFORMED_DELTA, count == 0 or logprobs not in (0, count), event)
+            or stops(RouterFence.DUPLICATE_DELTA, overlap >= count > 0, event)
+            or stops(RouterFence.OVERLAPPING_DELTA, 0 < overlap < count, event)
+            or stops(RouterFence.DELTA_GAP, overlap < 0, event)
+            or stops(RouterFence.OVER_BUDGET, count > self.budget, event)
+        ):
+            return False
+        self.tokens += tokens
+        return True
