@@ -23,8 +23,15 @@ BENCHMARKS := $(filter-out __init__,$(basename $(notdir $(wildcard benchmarks/*.
 	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --requirement $<
 	@touch $@
 
+.venv-dynamo/.installed: benchmarks/support/dynamo.lock
+	@echo "installing Dynamo into $(@D)"
+	@$(PYTHON) -m venv --clear $(@D)
+	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --requirement $<
+	@touch $@
+
 # What each benchmark compares Segue with. `engines` installs llama.cpp itself, from conda-forge.
 PEERS_headline := $(VLLM_CPU) .venv-vllm-router/.installed .venv-vllm-lmcache/.installed
+PEERS_agent_overhead := .venv-dynamo/.installed
 PEERS_engines := $(VLLM_CPU)
 PEERS_kv_data_path := $(VLLM_CPU) $(if $(filter --no-lmcache,$(ARGS)),,.venv-lmcache/.installed)
 PEERS_vllm_engine := $(VLLM_CPU)

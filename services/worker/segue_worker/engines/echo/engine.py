@@ -30,7 +30,7 @@ from segue_worker.engines.paged.job import Job
 from segue_worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule, steps_until_free_lane
 from segue_worker.settings import WorkerSettings
 
-_MAX_CONTEXT = 32_768
+_DEFAULT_CONTEXT = 32_768
 _VOCAB_SIZE = 262_144  # Large enough for the token ids of common tokenizers.
 
 
@@ -49,12 +49,12 @@ class EchoEngine(PagedEngine):
     """Repeats each prompt, taking the time given by the `echo_*` settings. Its step loop is an asyncio task.
 
     Pages are reserved, shared and evicted as for a real model, but hold no data: captures return zeros. Each layer
-    group has `num_pages` of them.
+    group has `num_pages` of them, or by default enough for four contexts and at least 8,192.
     """
 
-    def __init__(self, settings: WorkerSettings, num_pages: int = 8_192) -> None:
+    def __init__(self, settings: WorkerSettings, num_pages: int | None = None) -> None:
         name = settings.served_model_name or "echo"
-        max_context = min(settings.max_context or _MAX_CONTEXT, _MAX_CONTEXT)
+        max_context = settings.max_context or _DEFAULT_CONTEXT
         model = echo_model(name, max_context, _VOCAB_SIZE)
         folder = Path(settings.model).expanduser()  # Only its tokenizer and chat template are used.
         info = EngineInfo(
@@ -66,6 +66,7 @@ class EchoEngine(PagedEngine):
             settings.max_num_batched_tokens,
             folder if folder.is_dir() else None,
         )
+        num_pages = num_pages or max(8_192, 4 * max_context // settings.page_size)
         super().__init__(info, {group.name: num_pages for group in LAYOUT.groups})
         self._prefill_ms_per_token = settings.echo_prefill_ms
         self._decode_step_ms = settings.echo_decode_ms

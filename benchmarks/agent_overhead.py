@@ -1,0 +1,328 @@
+"""Measure what an agent's step and a streamed token cost around the model, beside NVIDIA Dynamo.
+
+Both systems have two simulated workers whose steps take 20 ms, for prefill and decode alike. They get the same
+requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
+
+- `step` resends a history of about 95,000 tokens with 16 tools and 140 tool calls. It adds the last answer and a tool
+  result of about 400 tokens, and asks for 16 tokens.
+- `rewritten_step` does the same, but sends the last answer back in another form.
+- `short_step` is a step after a history of 2,000 tokens without tools, which shows the fixed cost of a request.
+- `token` streams 128 answers of 400 tokens at once. Its cost includes that of starting the requests.
+
+CPU time is that of whole processes, including their children and the work that they put off, less what they use in the
+same time while idle. Reading it needs Linux.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import random
+import re
+import shutil
+import statistics
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
+from dataclasses import dataclass, field, replace
+from importlib.metadata import distribution
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import uvloop
+from huggingface_hub import hf_hub_download
+
+from benchmarks.support.cpu import cpu_seconds
+from benchmarks.support.dynamo import run_dynamo
+from benchmarks.support.report import progress, save_report, spread
+from benchmarks.support.servers import log_file
+from segue.service.access import Role
+from segue_cli.certificates import Authority
+from segue_cli.demo.scenario import demo_text
+from segue_cli.embedded.children import Child
+from segue_cli.embedded.cluster import ClusterSpec, run_cluster
+from segue_cli.embedded.models import DEMO_MODEL
+from tests.support.otlp import otlp_receiver
+from tests.support.processes import descendants
+
+SYSTEMS = ("segue", "dynamo", "segue-tls", "segue-traced")
+STEP_MS, LANES, MAX_CONTEXT = 20, 128, 131_072
+TOOLS, EARLIER_CALLS, STEPS, STEP_TOKENS = 16, 140, 5, 16
+STREAMS, STREAM_TOKENS = 128, 400
+PAUSE_S = 0.3
+SETTLE_S = 1.5  # Long enough for checkpoints and batched records to be written.
+TIMEOUT_S = 120.0
+WORDS = [word for word in demo_text().split() if word.isascii() and word.isalpha()]
+
+Json = dict[str, Any]
+
+
+@dataclass
+class System:
+    """A running system: the HOST:PORT of its API, its processes by service, and their idle CPU ms per second."""
+
+    address: str
+    services: dict[str, list[Child]]
+    idle_ms_per_s: dict[str, float] = field(default_factory=dict)
+
+    @contextmanager
+    def cpu_ms(self) -> Iterator[dict[str, float]]:
+        """Yield a dictionary that afterwards holds each service's CPU time beyond its idle use."""
+        used: dict[str, float] = {}
+        before, started = self._total_ms(), time.perf_counter()
+        yield used
+        elapsed_s = time.perf_counter() - started
+        for name, total in self._total_ms().items():
+            used[name] = total - before[name] - self.idle_ms_per_s.get(name, 0.0) * elapsed_s
+        used["front"] = sum(ms for name, ms in used.items() if name not in ("workers", "minio"))
+
+    def _total_ms(self) -> dict[str, float]:
+        return {
+            name: 1_000 * sum(cpu_seconds(pid) for child in children for pid in (child.pid, *descendants(child.pid)))
+            for name, children in self.services.items()
+        }
+
+
+@dataclass(frozen=True)
+class Answer:
+    """The bytes of a streamed response, and the time until its first text."""
+
+    stream: bytes
+    ttft_ms: float
+
+    @property
+    def text(self) -> str:
+        return "".join(json.loads(text) for text in re.findall(rb'"content":("(?:[^"\\]|\\.)*")', self.stream))
+
+    def count(self, name: str) -> int:
+        """Return a number from the usage, such as `prompt_tokens`."""
+        return int(re.findall(rb'"%b":(\d+)' % name.encode(), self.stream)[-1])
+
+
+def write_model(folder: Path) -> Path:
+    """Write a model folder without weights."""
+    folder.mkdir()
+    for name in ("config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json"):
+        shutil.copyfile(hf_hub_download(DEMO_MODEL, name), folder / name)
+    template = distribution("trl").locate_file("trl/chat_templates/qwen3_coder.jinja").read_text()
+    changes = {
+        "config.json": {"max_position_embeddings": MAX_CONTEXT},
+        "tokenizer_config.json": {"model_max_length": MAX_CONTEXT, "chat_template": template},
+    }
+    for name, values in changes.items():
+        (folder / name).write_text(json.dumps(json.loads((folder / name).read_text()) | values))
+    return folder
+
+
+@asynccontextmanager
+async def start(name: str, model: Path, state: Path) -> AsyncIterator[System]:
+    """Run one of `SYSTEMS`."""
+    async with AsyncExitStack() as stack:
+        sink = stack.enter_context(log_file(f"agent_overhead-{name}"))
+        if name == "dynamo":
+            running = run_dynamo(model, state, sink, workers=2, lanes=LANES, step_ms=STEP_MS, max_context=MAX_CONTEXT)
+            dynamo = await stack.enter_async_context(running)
+            yield System(dynamo.address, {"front": [dynamo.front_end], "workers": [dynamo.workers]})
+            return
+        settings = {
+            "model": model,
+            "echo_prefill_ms": 0,
+            "echo_decode_ms": STEP_MS,
+            "lanes": LANES,
+            "max_context": MAX_CONTEXT,
+            "max_num_batched_tokens": 16_384,
+        }
+        spec = ClusterSpec(
+            state, engine="echo", restart=False, worker_settings={k: str(v) for k, v in settings.items()}
+        )
+        if name == "segue-tls":
+            spec, authority = replace(spec, tls_dir=state.with_name("tls")), Authority.create()
+            for role in Role:
+                authority.issue_role(role).write(spec.tls_dir / role)
+        if name == "segue-traced":
+            collector = await stack.enter_async_context(otlp_receiver())
+            spec = replace(spec, otlp_endpoint=collector.endpoint)
+        cluster = await stack.enter_async_context(run_cluster(spec, sink))
+        services = {
+            "ingress": [cluster.ingress],
+            "router": cluster.routers,
+            "catalog": [cluster.catalog, cluster.etcd],
+            "workers": [worker.child for worker in cluster.workers.values()],
+            "minio": [cluster.s3],
+        }
+        yield System(urlsplit(cluster.base_url).netloc, services)
+        if name == "segue-traced" and not collector.spans:
+            raise RuntimeError("the traced cluster exported no span")
+
+
+def prose(rng: random.Random, words: int) -> str:
+    """Return lines of random words, which take about 1.2 tokens each."""
+    return "\n".join(" ".join(rng.choices(WORDS, k=10)) for _ in range(words // 10))
+
+
+def make_tool(rng: random.Random, index: int) -> Json:
+    properties = {name: {"type": "string", "description": prose(rng, 10)} for name in ("path", "pattern")}
+    parameters = {"type": "object", "properties": properties, "required": ["path"]}
+    function = {"name": f"tool_{index}", "description": prose(rng, 60), "parameters": parameters}
+    return {"type": "function", "function": function}
+
+
+def tool_turn(rng: random.Random, text: str, result_words: int, *, calls: bool = True) -> list[Json]:
+    """Return an assistant's message and the tool result that follows it."""
+    call_id, arguments = f"call_{rng.getrandbits(48):x}", json.dumps({"path": "/".join(rng.choices(WORDS, k=3))})
+    call = {"id": call_id, "type": "function", "function": {"name": "tool_0", "arguments": arguments}}
+    return [
+        {"role": "assistant", "content": text, **({"tool_calls": [call]} if calls else {})},
+        {"role": "tool", "tool_call_id": call_id, "content": prose(rng, result_words)},
+    ]
+
+
+def make_history(rng: random.Random) -> Json:
+    """Return the tools and messages from which each round's steps start."""
+    messages = [{"role": "system", "content": prose(rng, 8_000)}, {"role": "user", "content": prose(rng, 100)}]
+    for _ in range(EARLIER_CALLS):
+        messages += tool_turn(rng, prose(rng, 20), 430)
+    # An echo worker repeats the prompt from this position on, where the system prompt has no control tokens.
+    return {"tools": [make_tool(rng, index) for index in range(TOOLS)], "messages": messages, "seed": 2_000}
+
+
+async def chat(address: str, fields: Json, tokens: int) -> Answer:
+    """Stream a chat completion. An HTTP library would take as much CPU as the systems, so this reads the socket."""
+    options = {"stream": True, "stream_options": {"include_usage": True}, "temperature": 1, "ignore_eos": True}
+    body = json.dumps({"model": "echo", "max_tokens": tokens, **options, **fields}).encode()
+    head = b"POST /v1/chat/completions HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
+    host, _, port = address.rpartition(":")
+    async with asyncio.timeout(TIMEOUT_S):
+        reader, writer = await asyncio.open_connection(host, int(port), limit=1 << 22)
+        with closing(writer):
+            started = time.perf_counter()
+            writer.write(head + b"content-length: %d\r\n\r\n" % len(body) + body)
+            stream = await reader.readuntil(b"\r\n\r\n")
+            if not stream.startswith(b"HTTP/1.1 200"):
+                raise RuntimeError(f"a request failed: {stream + await reader.read(1_000)!r}")
+            while not re.search(rb'"content":"[^"]', stream):
+                stream += await reader.readuntil(b"\n\n")
+            ttft_ms = 1_000 * (time.perf_counter() - started)
+            answer = Answer(stream + await reader.readuntil(b"data: [DONE]"), ttft_ms)
+            await reader.readuntil(b"\r\n0\r\n\r\n")
+    if answer.count("completion_tokens") != tokens:
+        raise RuntimeError(f"a stream did not deliver {tokens} tokens; it ended with {answer.stream[-1_000:]!r}")
+    return answer
+
+
+async def measure_steps(system: System, history: Json, rng: random.Random, *, rewrite: bool) -> dict[str, float]:
+    """Branch off the history with one step that is not measured, and return the cost of each further step."""
+    messages = history["messages"] + tool_turn(rng, prose(rng, 20), 300)
+    answers = [await chat(system.address, history | {"messages": messages}, STEP_TOKENS)]
+    await asyncio.sleep(SETTLE_S)
+    with system.cpu_ms() as cpu_ms:
+        for _ in range(STEPS):
+            text = answers[-1].text
+            messages += tool_turn(rng, text.upper() if rewrite else text, 300, calls=rewrite)
+            answers.append(await chat(system.address, history | {"messages": messages}, STEP_TOKENS))
+            if answers[-1].count("cached_tokens") < answers[-2].count("prompt_tokens") - 256:
+                raise RuntimeError(f"a step missed the prefix cache: {answers[-1].stream[-1_000:]!r}")
+            await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(SETTLE_S)
+    return {
+        "prompt_tokens": statistics.median(answer.count("prompt_tokens") for answer in answers[1:]),
+        "ttft_ms": statistics.median(answer.ttft_ms for answer in answers[1:]),
+        **{f"{name}_cpu_ms": used / STEPS for name, used in cpu_ms.items()},
+    }
+
+
+async def measure_tokens(system: System, rng: random.Random) -> dict[str, float]:
+    """Return the cost of a token. The requests offer a tool, so their text is scanned for calls."""
+    shared = {"tools": [make_tool(rng, 0)], "seed": 500}
+    requests = [shared | {"messages": [{"role": "user", "content": prose(rng, 500)}]} for _ in range(STREAMS)]
+    with system.cpu_ms() as cpu_ms:
+        started = time.perf_counter()
+        answers = await asyncio.gather(*(chat(system.address, fields, STREAM_TOKENS) for fields in requests))
+        elapsed_s = time.perf_counter() - started
+        await asyncio.sleep(SETTLE_S)
+    tokens = STREAMS * STREAM_TOKENS
+    return {
+        "ms_per_token": 1_000 * elapsed_s / STREAM_TOKENS,
+        # A system that falls behind sends several tokens in one event, which flatters its cost.
+        "tokens_per_event": tokens / sum(answer.stream.count(b"data: ") for answer in answers),
+        **{f"{name}_cpu_us": 1_000 * used / tokens for name, used in cpu_ms.items()},
+    }
+
+
+async def measure(system: System, history: Json, cases: list[str], seed: int) -> dict[str, float]:
+    """Run one round on a system. Equal seeds give equal requests, apart from the system's own answers."""
+    rng, results, idle_s = random.Random(seed), {}, 2 * SETTLE_S
+    system.idle_ms_per_s = {}
+    with system.cpu_ms() as idle_ms:
+        await asyncio.sleep(idle_s)
+    system.idle_ms_per_s = {name: used / idle_s for name, used in idle_ms.items()}
+    for case in cases:
+        if case == "token":
+            figures = await measure_tokens(system, rng)
+        elif case == "short_step":
+            short = {"messages": [{"role": "system", "content": prose(rng, 800)}], "seed": 100}
+            figures = await measure_steps(system, short, rng, rewrite=False)
+        else:
+            figures = await measure_steps(system, history, rng, rewrite=case == "rewritten_step")
+        results |= {f"{case}.{name}": value for name, value in figures.items()}
+    return results
+
+
+def summarize(rounds: dict[str, list[dict[str, float]]]) -> dict[str, Json]:
+    """Return the spread of each figure by system, and of Segue's ratio to Dynamo within a round."""
+    if "segue" in rounds and "dynamo" in rounds:
+        pairs = zip(rounds["segue"], rounds["dynamo"], strict=True)
+        ratios = [{key: ours[key] / theirs[key] for key in ours if key in theirs} for ours, theirs in pairs]
+        if any(abs(value - 1) > 0.01 for row in ratios for key, value in row.items() if key.endswith("prompt_tokens")):
+            raise RuntimeError(f"the systems' prompts differ in length by more than 1 %: {rounds}")
+        rounds = rounds | {"segue/dynamo": ratios}
+    return {name: {key: spread(row[key] for row in rows) for key in rows[0]} for name, rows in rounds.items()}
+
+
+def table(results: dict[str, Json]) -> str:
+    """Format the results in Markdown, with a column for each system."""
+    lines = [f"| | {' | '.join(results)} |", "|---" * (len(results) + 1) + "|"]
+    for key in sorted({key for figures in results.values() for key in figures}):
+        cells = ("{median:g} ({min:g}–{max:g})".format(**row[key]) if key in row else "" for row in results.values())
+        lines.append(f"| {key} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+async def run(names: list[str], cases: list[str], rounds: int) -> None:
+    """Start the systems, warm them up, and let them take turns."""
+    history = make_history(random.Random(0))
+    samples: dict[str, list[dict[str, float]]] = defaultdict(list)
+    async with AsyncExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="segue-bench-")))
+        model, systems = write_model(folder / "model"), {}
+        for name in names:
+            progress(f"starting {name}")
+            systems[name] = await stack.enter_async_context(start(name, model, folder / name))
+            await chat(systems[name].address, history, STEP_TOKENS)
+        await asyncio.sleep(10)  # The history's chunks are being stored.
+        for index in range(rounds):
+            progress(f"round {index + 1} of {rounds}")
+            for name in names[::-1] if index % 2 else names:
+                samples[name].append(await measure(systems[name], history, cases, seed=index + 1))
+    results = summarize(samples)
+    save_report("agent_overhead", results)
+    print(table(results))
+
+
+def main() -> None:
+    """Run the benchmark."""
+    cases = ["step", "rewritten_step", "short_step", "token"]
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rounds", type=int, default=3, help="Rounds, of about 35 s for each system.")
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="The systems to run.")
+    parser.add_argument("--cases", nargs="+", choices=cases, default=cases, help="The cases to run.")
+    args = parser.parse_args()
+    uvloop.run(run(args.systems, args.cases, args.rounds))
+
+
+if __name__ == "__main__":
+    main()
