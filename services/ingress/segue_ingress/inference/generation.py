@@ -234,7 +234,7 @@ class Generation:
             total_s=time.monotonic() - choice.submitted_at,
         )
         if self._exchange.request.headers.get("x-segue-token-ids") == "1":
-            details |= {"prompt_token_ids": prompt.ids, "token_ids": output.ids}
+            details |= {"prompt_token_ids": prompt.ids.tolist(), "token_ids": output.ids}
         return Finished(
             message=output.message,
             finish_reason=output.finish_reason,

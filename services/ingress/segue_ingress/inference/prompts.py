@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from segue.token_ids import TokenIds
 from segue_ingress.errors import bad_request
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.request import InferenceRequest
@@ -24,7 +25,7 @@ MAX_TOKENIZED = 1 << 20
 class Prompt:
     """The token ids that a worker receives, and the chat that they came from, if any."""
 
-    ids: list[int]
+    ids: TokenIds
     chat: ChatPrompt | None = None
 
     @property
@@ -58,7 +59,7 @@ async def tokenize_input(
             chat = await build_chat_prompt(tokenizer, api.token_cache, scope, request.input, meter)
         except (NoChatTemplateError, TemplateRenderError) as error:
             raise bad_request(f"Invalid '{param}': {error}.", param, "invalid_value") from None
-        ids = await tokenizer.encode_prompt("") + chat.ids if request.add_special_tokens else chat.ids
+        ids = TokenIds(tokenizer.bos_ids) + chat.ids if request.add_special_tokens else chat.ids
         return [Prompt(_truncate(ids, request, model.max_context), chat)]
 
     encode = tokenizer.encode if request.add_special_tokens is False else tokenizer.encode_prompt
@@ -67,11 +68,11 @@ async def tokenize_input(
         if prompts:
             await asyncio.sleep(0)  # Token ids are checked on the event loop, so yield to other streams.
         if isinstance(prompt, str):
-            ids = await encode(prompt, PromptMeter(limit, param, memory))
+            ids = TokenIds(await encode(prompt, PromptMeter(limit, param, memory)))
         else:
-            ids = prompt
-            check_context(len(ids), limit, param)
-            check_token_ids(ids, model, param)
+            check_context(len(prompt), limit, param)
+            check_token_ids(prompt, model, param)
+            ids = TokenIds(prompt)
         prompts.append(Prompt(_truncate(ids, request, model.max_context)))
     return prompts
 
@@ -83,7 +84,7 @@ def check_token_ids(ids: Iterable[int], model: ServedModel, param: str) -> None:
         raise bad_request(message, param, "invalid_value")
 
 
-def _truncate(ids: list[int], request: InferenceRequest, max_context: int) -> list[int]:
+def _truncate(ids: TokenIds, request: InferenceRequest, max_context: int) -> TokenIds:
     keep = request.truncate_prompt_tokens
     if keep == -1:
         budget = request.max_tokens or 1

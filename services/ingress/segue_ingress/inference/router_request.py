@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Sequence
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
 from segue.controller.protocol import SamplingFeature
+from segue.controller.wire.packed import append_tokens
+from segue.token_ids import TokenIds
 from segue_ingress.errors import bad_request, context_exceeded
 from segue_ingress.inference.prompts import check_token_ids
 from segue_ingress.inference.request import InferenceRequest
@@ -23,7 +24,7 @@ _MAX_INT32 = 2**31 - 1
 
 def build_router_request(
     request: InferenceRequest,
-    prompt_ids: Sequence[int],
+    prompt_ids: TokenIds,
     grammar: str,
     model: ServedModel,
     tenant: Tenant,
@@ -40,12 +41,11 @@ def build_router_request(
     check_token_ids(request.stop_token_ids, model, "stop_token_ids")
     max_new_tokens = _max_new_tokens(request, len(prompt_ids), model)  # It also checks `min_tokens`.
     sampling = _sampling(request, grammar, model)
-    return GenerationRequest(
+    routed = GenerationRequest(
         tenant=tenant.id,
         tenant_salt=tenant.salt,
         model=model.name,
         tokenizer=model.tokenizer.digest.hex(),
-        tokens=prompt_ids,
         output_start=len(prompt_ids),
         max_new_tokens=max_new_tokens,
         sampling=sampling,
@@ -55,6 +55,8 @@ def build_router_request(
         unresumable=_is_unresumable(request, sampling, model),
         arrived_ms=time.time_ns() // 1_000_000,
     )
+    append_tokens(routed, prompt_ids)
+    return routed
 
 
 def _is_unresumable(request: InferenceRequest, sampling: Sampling, model: ServedModel) -> bool:

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
+from segue.token_ids import TokenIds
 from segue_ingress.errors import ApiError
 from segue_ingress.limits import PromptMeter
 from segue_ingress.text.control_tokens import MARK
@@ -45,7 +46,7 @@ class ChatPrompt:
     text: str
     """The rendered text. It may contain `control_tokens.MARK`, so it must not be sent to a client as it is."""
     key_text: str
-    ids: list[int]
+    ids: TokenIds
     cache_entry: CacheEntry | None
     """The cached turn that supplied the leading ids, if any."""
     spliced_tokens: int
@@ -75,11 +76,11 @@ async def build_chat_prompt(
     hit = _prefer_stored_turn(tokenizer, key_text, conversation.previous_turn, hit)
     start = None if hit is None else _position_in_text(tokenizer, text, key_text, hit.length)
     if hit is None or start is None:
-        return ChatPrompt(conversation, text, key_text, await tokenizer.encode(text, meter), None, 0)
+        return ChatPrompt(conversation, text, key_text, TokenIds(await tokenizer.encode(text, meter)), None, 0)
     if meter is not None:
         meter.add(len(hit.ids))
     ids = hit.ids + await tokenizer.encode(text[start:], meter)
-    return ChatPrompt(conversation, text, key_text, ids, hit.entry, len(hit.ids))
+    return ChatPrompt(conversation, text, key_text, TokenIds(ids), hit.entry, len(hit.ids))
 
 
 async def cache_turn(
