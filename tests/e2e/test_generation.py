@@ -79,7 +79,8 @@ async def test_a_seed_gives_the_same_tokens_on_every_worker(deployment: Deployme
             call = stub.Generate(worker_pb2.WorkerGenerateRequest(request=request), timeout=TIMEOUT_S)
             events = [event async for event in call]
         assert events[0].HasField("accepted") and events[-1].HasField("result")
-        assert [token for event in events for token in event.delta.tokens] == answer.served.token_ids
+        tokens = [token for event in events for token in (*event.delta.tokens, *event.run.tokens)]
+        assert tokens == answer.served.token_ids
 
 
 async def test_requests_without_a_seed_differ(deployment: Deployment) -> None:

@@ -100,7 +100,7 @@ async def test_bucket_written_by_an_earlier_version_restores(deployment: Deploym
         call = stub.Generate(worker_pb2.WorkerGenerateRequest(request=request, chain=chain), timeout=TIMEOUT_S)
         events = [event async for event in call]
     assert events[-1].result.usage.restored_tokens == len(stored_tokens)
-    output = [token for event in events for token in event.delta.tokens]
+    output = [token for event in events for token in (*event.delta.tokens, *event.run.tokens)]
     assert not await reference.errors([Generation("restored", prompt, output)])
 
 

@@ -25,10 +25,11 @@ from segue.controller.protocol import (
     Result,
     SnapshotRequest,
     Tier,
+    TokenRun,
     TraceContext,
 )
 from segue.controller.wire.codec import TunnelCodec
-from segue.controller.wire.merging import merge_deltas
+from segue.controller.wire.merging import merge_runs
 from segue.controller.worker.state import Phase
 from segue.service.channel import open_channel
 from segue.service.grpc_server import GrpcServer
@@ -144,15 +145,15 @@ class Exchange:
     route: Route
     offer: Offer
     reply: OfferReply
-    deltas: list[Delta] = field(default_factory=list)
+    deltas: list[Delta | TokenRun] = field(default_factory=list)
 
     @property
     def tokens(self) -> list[int]:
         return [token for delta in self.deltas for token in delta.tokens]
 
     async def finish(self) -> Result:
-        """Collect deltas until the result arrives."""
-        while isinstance(message := CODEC.decode(await self.route.receive(TIMEOUT_S)), Delta):
+        """Collect the delta and the token runs until the result arrives."""
+        while isinstance(message := CODEC.decode(await self.route.receive(TIMEOUT_S)), Delta | TokenRun):
             self.deltas.append(message)
         assert isinstance(message, Result)
         return message
@@ -310,7 +311,7 @@ async def connect(worker: RunningWorker, router_id: str = "") -> AsyncIterator[F
     router = FakeRouter(worker.model.fingerprint)
     async with open_channel(worker.target, Transport()) as channel, Registry() as registry:
         carrier = dial(channel, worker.target, SERVICE, metadata=[(ROUTER_KEY, router_id)] if router_id else [])
-        handlers = Handlers(merge=merge_deltas, on_control=router.on_control)
+        handlers = Handlers(merge=merge_runs, on_control=router.on_control)
         config = TunnelConfig(route=ChannelLimits(congested_s=TIMEOUT_S))  # Tests may read their routes late.
         router.tunnel = Tunnel(carrier, registry, Side.DIALING, handlers, config)
         task = asyncio.create_task(router.tunnel.run())

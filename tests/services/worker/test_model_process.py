@@ -33,7 +33,8 @@ async def generate(
     request.chain.extend(chain)
     async with grpc.aio.insecure_channel(worker.target) as channel:
         responses = [response async for response in worker_pb2_grpc.WorkerStub(channel).Generate(request)]
-    return [token for response in responses for token in response.delta.tokens], responses[-1].result.usage
+    tokens = [token for response in responses for token in (*response.delta.tokens, *response.run.tokens)]
+    return tokens, responses[-1].result.usage
 
 
 async def wait_until_stored(catalog: Process, fingerprint: str, tokens: list[int]) -> list[chunks_pb2.ChunkEntry]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from segue.controller.protocol import AssignmentId, Delta, GenerationRequest, Offer, OfferReply, Result
+from segue.controller.protocol import AssignmentId, Delta, GenerationRequest, Offer, OfferReply, Result, TokenRun
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,10 +59,19 @@ class Stop:
 
 @dataclass(frozen=True, slots=True)
 class EmitDelta:
-    """Send generated tokens to the router."""
+    """Send an attempt's first tokens to the router, with its usage and timings."""
 
     tunnel: int
     delta: Delta
+
+
+@dataclass(frozen=True, slots=True)
+class EmitRun:
+    """Send later tokens on the assignment's route. Most runs come from `WorkerMachine.next_run` instead."""
+
+    tunnel: int
+    assignment: AssignmentId
+    run: TokenRun
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,4 +89,4 @@ class Release:
     assignment: AssignmentId
 
 
-WorkerEffect = Reserve | Reply | StartRestore | StartRun | Stop | EmitDelta | EmitResult | Release
+WorkerEffect = Reserve | Reply | StartRestore | StartRun | Stop | EmitDelta | EmitRun | EmitResult | Release

@@ -128,7 +128,7 @@ class PrefillDone:
 
 @dataclass(frozen=True, slots=True)
 class TokensSampled:
-    """One engine step generated these tokens."""
+    """One engine step generated these tokens, and `WorkerMachine.next_run` did not take them."""
 
     assignment: AssignmentId
     tokens: tuple[int, ...]

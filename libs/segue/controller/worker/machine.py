@@ -21,6 +21,8 @@ they are released.
 A draining worker declines offers. While it is `handing_over`, it pauses each assignment for which a router has found
 room elsewhere, and accepts that request again if the other workers decline it after all.
 
+Most tokens change nothing but a count, so the interpreter first tries `next_run`, which needs no event or effect.
+
 `TABLE` lists the legal transitions. A local event without a row is a bug and raises, unless the assignment has already
 ended or been cancelled. Late events are normal then, and are ignored and counted (fenced).
 
@@ -52,11 +54,13 @@ from segue.controller.protocol import (
     Pages,
     Result,
     ResultStatus,
-    Timings,
+    TokenLogprobs,
+    TokenRun,
 )
 from segue.controller.worker.effects import (
     EmitDelta,
     EmitResult,
+    EmitRun,
     Release,
     Reply,
     Reserve,
@@ -219,6 +223,23 @@ class WorkerMachine:
 
     # --- Events ---
 
+    def next_run(
+        self, assignment: AssignmentId, tokens: tuple[int, ...], logprobs: tuple[TokenLogprobs, ...] = ()
+    ) -> TokenRun | None:
+        """Count a step's tokens and return the message to send, if they only continue an open stream.
+
+        Otherwise nothing changes, and the caller must pass them to `handle` as `TokensSampled`. That is so for an
+        attempt's first tokens, for late or impossible ones, and for those after which the shares may pause it.
+        """
+        state = self._assignments.get(assignment)
+        if state is None or state.phase is not Phase.DECODING:
+            return None
+        before, after = state.generated_tokens, state.generated_tokens + len(tokens)
+        if not 0 < before < after <= state.offer.request.max_new_tokens or before < MIN_RUN_TOKENS <= after:
+            return None
+        state.generated_tokens = after
+        return TokenRun(state.first_index + before, tokens, logprobs)
+
     def handle(self, event: WorkerEvent, now_ms: float) -> list[WorkerEffect]:
         """Apply one event at monotonic time `now_ms` and return the effects in order.
 
@@ -257,9 +278,8 @@ class WorkerMachine:
                 self._shares, self._claims = TenantShares(self.knobs), []
             case _:
                 self._on_local_event(event)
-        if not isinstance(event, TokensSampled):  # Most events are tokens, and they free nothing.
-            self._fill_lanes()
-            self._retry_claims()
+        self._fill_lanes()
+        self._retry_claims()
         return self._effects
 
     def _on_local_event(self, event: WorkerEvent) -> None:
@@ -544,26 +564,16 @@ class WorkerMachine:
         left = state.offer.request.max_new_tokens - state.generated_tokens
         if len(event.tokens) > left:
             raise ControllerBugError(state.phase.value, "TokensSampled", f"{len(event.tokens)} tokens, {left} are left")
-        timings = Timings()
+        assignment, index = state.offer.assignment, state.first_index + state.generated_tokens
+        state.generated_tokens += len(event.tokens)
         if state.first_token_at_ms is None:
             state.first_token_at_ms = self._now
-            timings = state.timings()
-        index = state.next_index
-        state.generated_tokens += len(event.tokens)
-        delta = Delta(
-            state.offer.assignment,
-            self.epoch,
-            index,
-            event.tokens,
-            event.logprobs,
-            state.usage(),
-            timings,
-            event.prompt_logprobs,
-        )
-        self._effects.append(EmitDelta(state.tunnel, delta))
+            report = state.usage(), state.timings(), event.prompt_logprobs
+            delta = Delta(assignment, self.epoch, index, event.tokens, event.logprobs, *report)
+            self._effects.append(EmitDelta(state.tunnel, delta))
+        else:
+            self._effects.append(EmitRun(state.tunnel, assignment, TokenRun(index, event.tokens, event.logprobs)))
         self._transition(state, Trigger.TOKENS, Phase.DECODING)
-        if state.generated_tokens - len(event.tokens) < MIN_RUN_TOKENS <= state.generated_tokens:
-            self._fill_lanes()  # The assignment may be paused from now on.
 
     def _emit_result(
         self,

@@ -48,11 +48,10 @@ class AssignmentState:
     prefilled_at_ms: float | None = None
     first_token_at_ms: float | None = None
 
-    @property
-    def next_index(self) -> int:
-        """The position of the next token in the request's output, across attempts."""
-        request = self.offer.request
-        return len(request.tokens) - request.output_start + self.generated_tokens
+    @cached_property
+    def first_index(self) -> int:
+        """The position of this attempt's first token in the request's output."""
+        return len(self.offer.request.tokens) - self.offer.request.output_start
 
     @property
     def pausable(self) -> bool:

@@ -1,7 +1,8 @@
 """Checks the worker machine against an independent model that is built only from its events and effects.
 
 Every offer must get one justified answer, and every cancel must stop its assignment. An assignment that has ended or
-been cancelled must not send or start anything. Lanes must be shared evenly, since simulated tenants have equal weights.
+been cancelled must not send or start anything. An attempt sends one delta and then token runs, and its result
+counts them. Lanes must be shared evenly, since simulated tenants have equal weights.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from segue.controller.worker import events
 from segue.controller.worker.effects import (
     EmitDelta,
     EmitResult,
+    EmitRun,
     Release,
     Reply,
     Reserve,
@@ -35,7 +37,7 @@ class _TrackedAssignment:
     tenant: str
     suspect: int = 0  # Reset by the first token.
     unresumable: bool = False
-    has_tokens: bool = False
+    generated: int = 0
     reserving: bool = False
     accepted: bool = False
     restoring: bool = False
@@ -44,7 +46,7 @@ class _TrackedAssignment:
 
     @property
     def pausable(self) -> bool:
-        return not (self.unresumable and self.has_tokens)
+        return not (self.unresumable and self.generated)
 
 
 class WorkerChecker:
@@ -190,19 +192,29 @@ class WorkerChecker:
             case StartRun():
                 self._open_assignment(effect.assignment, effect).submitted = True
             case EmitDelta(delta=delta):
-                if not self._open_assignment(delta.assignment, effect).accepted:
-                    raise self._violation(f"{delta.assignment} sent tokens before it was accepted")
-                self.assignments[delta.assignment].suspect = 0
-                self.assignments[delta.assignment].has_tokens = True
+                self._record_tokens(delta.assignment, effect, len(delta.tokens))
+            case EmitRun():
+                self._record_tokens(effect.assignment, effect, len(effect.run.tokens))
             case EmitResult(result=result):
                 state = self._open_assignment(result.assignment, effect)
                 if not state.accepted and result.status is not ResultStatus.CANCELLED:
                     raise self._violation(f"{result.assignment} sent a result before it was accepted")
+                if result.usage.generated_tokens != state.generated:
+                    raise self._violation(f"{result} follows {state.generated} tokens")
                 state.closed = True
             case Release():
                 released = self.assignments.pop(effect.assignment, None)
                 if released is None or not released.closed:
                     raise self._violation(f"{effect.assignment} was released twice or before it ended")
+
+    def _record_tokens(self, key: AssignmentId, effect: EmitDelta | EmitRun, count: int) -> None:
+        state = self._open_assignment(key, effect)
+        if not state.accepted:
+            raise self._violation(f"{key} sent tokens before it was accepted")
+        if isinstance(effect, EmitRun) != bool(state.generated):
+            raise self._violation(f"{effect} follows {state.generated} tokens")
+        state.suspect = 0
+        state.generated += count
 
     def _open_assignment(self, key: AssignmentId, effect: WorkerEffect) -> _TrackedAssignment:
         state = self.assignments.get(key)

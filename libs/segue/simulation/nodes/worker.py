@@ -24,6 +24,7 @@ from segue.controller.worker import events
 from segue.controller.worker.effects import (
     EmitDelta,
     EmitResult,
+    EmitRun,
     Release,
     Reply,
     Reserve,
@@ -79,6 +80,7 @@ class WorkerNode(SimulatedProcess):
         self._ram: dict[str, int] = self.env.storage.ram.setdefault(self.name, {})
         self._streams: dict[tuple[str, int], HeartbeatStream] = {}  # By router name and incarnation.
         self._stream_by_tunnel: dict[int, HeartbeatStream] = {}
+        self._routes: dict[AssignmentId, int] = {}  # The tunnel id of each assignment that has sent tokens.
         self._early_heartbeat_pending = False
         self._checkpoint_queue: deque[CheckpointRange] = deque()
         self._capturing = False
@@ -165,7 +167,11 @@ class WorkerNode(SimulatedProcess):
         self._inbox.feed(event)
 
     def _handle(self, event: events.WorkerEvent) -> None:
-        effects = self.machine.handle(event, self.env.queue.now)
+        effects: list[WorkerEffect]
+        if isinstance(event, events.TokensSampled) and (run := self.machine.next_run(event.assignment, event.tokens)):
+            effects = [EmitRun(self._routes[event.assignment], event.assignment, run)]
+        else:
+            effects = self.machine.handle(event, self.env.queue.now)
         self.env.record("worker", self.name, event, effects)
         self._checker.check(event, effects)
         for effect in effects:
@@ -174,7 +180,10 @@ class WorkerNode(SimulatedProcess):
     def _apply(self, effect: WorkerEffect) -> None:
         match effect:
             case EmitDelta():
+                self._routes[effect.delta.assignment] = effect.tunnel
                 self.send(effect.tunnel, effect.delta)
+            case EmitRun():
+                self.send(effect.tunnel, effect.run, effect.assignment)
             case Reply():
                 self.send(effect.tunnel, effect.reply)
             case EmitResult():

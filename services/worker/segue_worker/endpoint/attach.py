@@ -15,7 +15,7 @@ from typing import Any, Self, cast
 from segue.controller.errors import UnknownFieldError, WireError
 from segue.controller.protocol import AssignmentId, Cancel, ElectTunnel, HandOver, Offer, SnapshotRequest
 from segue.controller.wire.codec import TunnelCodec
-from segue.controller.wire.merging import merge_deltas
+from segue.controller.wire.merging import merge_runs
 from segue.service.logs import get_logger
 from segue.supervision import spawn
 from segue.tunnel import (
@@ -91,7 +91,7 @@ class AttachServer:
     async def serve(self, carrier: Carrier, context: Any) -> None:
         """Handle one Attach call until its tunnel closes."""
         handlers = Handlers(
-            merge=merge_deltas, accept=self._on_route, on_control=self._on_control, on_tunnel_lost=self._on_tunnel_lost
+            merge=merge_runs, accept=self._on_route, on_control=self._on_control, on_tunnel_lost=self._on_tunnel_lost
         )
         tunnel = Tunnel(carrier, self.registry, Side.ACCEPTING, handlers, self._config)
         self._tunnels[tunnel.tunnel_id] = tunnel

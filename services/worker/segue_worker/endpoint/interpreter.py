@@ -30,6 +30,7 @@ from segue.controller.protocol import (
 from segue.controller.worker.effects import (
     EmitDelta,
     EmitResult,
+    EmitRun,
     Release,
     Reply,
     Reserve,
@@ -224,6 +225,12 @@ class Interpreter:
 
     def _on_engine_event(self, event: EngineEvent) -> None:
         assignment = event.assignment
+        if isinstance(event, TokensGenerated):
+            if run := self.machine.next_run(assignment, event.tokens, event.logprobs):
+                self._sinks[assignment].send(run)
+            else:
+                self._inbox.feed(TokensSampled(assignment, event.tokens, event.logprobs, event.prompt_logprobs))
+            return
         admitted = self._admitted[assignment]
         if isinstance(event, PrefillProgress | PrefillFinished):
             crash_if_triggered(admitted.offer.request, self._crash_on)
@@ -236,8 +243,6 @@ class Interpreter:
                 # Advertise the prompt now: a client that stops the answer early does not wait for the result.
                 self._heartbeats.send_soon()
                 self._inbox.feed(PrefillDone(assignment, event.computed_tokens, event.first_token_ms, event.queued_ms))
-            case TokensGenerated():
-                self._inbox.feed(TokensSampled(assignment, event.tokens, event.logprobs, event.prompt_logprobs))
             case RangeCompleted():
                 self._checkpoint(admitted.offer, event.range)
             case JobEnded():
@@ -285,6 +290,8 @@ class Interpreter:
                     self._engine.cancel(effect.assignment)
             case EmitDelta():
                 self._sinks[effect.delta.assignment].send(effect.delta)
+            case EmitRun():
+                self._sinks[effect.assignment].send(effect.run)
             case EmitResult():
                 self._send_result(effect.result)
             case Release():

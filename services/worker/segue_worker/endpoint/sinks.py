@@ -1,6 +1,6 @@
-"""Response sinks carry an assignment's offer reply, token deltas and result back to its caller.
+"""Response sinks carry an assignment's offer reply, tokens and result back to its caller.
 
-A sink never blocks or raises, so one caller cannot stall the others. A slow caller receives merged deltas, and
+A sink never blocks or raises, so one caller cannot stall the others. A slow caller receives merged token runs, and
 messages for a disconnected caller are dropped.
 """
 
@@ -11,19 +11,22 @@ from collections import deque
 from dataclasses import replace
 from typing import Protocol, cast
 
+from segue.contracts.v1 import common_pb2
 from segue.contracts.v1 import worker_pb2 as pb
-from segue.controller.protocol import Delta, OfferReply, Result
+from segue.controller.protocol import Delta, OfferReply, Result, TokenRun
 from segue.controller.wire.codec import TunnelCodec
 from segue.controller.wire.convert import to_proto
-from segue.controller.wire.merging import extend_delta
+from segue.controller.wire.merging import extend_run
 from segue.tunnel import CloseReason, PayloadTooLargeError, Route, RouteClosedError
 from segue_worker.endpoint.heartbeats import HeartbeatSender
+
+Response = OfferReply | Delta | TokenRun | Result
 
 
 class ResponseSink(Protocol):
     """The destination of one assignment's responses."""
 
-    def send(self, response: OfferReply | Delta | Result) -> None:
+    def send(self, response: Response) -> None:
         """Queue a response."""
         ...
 
@@ -43,7 +46,7 @@ class TunnelSink:
         self._codec = codec
         self._heartbeats = heartbeats
 
-    def send(self, response: OfferReply | Delta | Result) -> None:
+    def send(self, response: Response) -> None:
         if isinstance(response, Result):
             # The result may overtake a heartbeat on another tunnel. This number lets the router wait for it.
             response = replace(response, heartbeat=self._heartbeats.last_sequence(self._route.tunnel_id))
@@ -71,14 +74,18 @@ class StreamSink:
         self._changed = asyncio.Event()
         self._closed = False
 
-    def send(self, response: OfferReply | Delta | Result) -> None:
+    def send(self, response: Response) -> None:
         match response:
             case OfferReply(accepted=False):
                 self.declined = response
             case OfferReply():
                 self._buffer.append(pb.WorkerGenerateResponse(accepted=cast(pb.OfferReply, to_proto(response))))
             case Delta():
-                self._append_delta(cast(pb.Delta, to_proto(response)))
+                self._buffer.append(pb.WorkerGenerateResponse(delta=cast(pb.Delta, to_proto(response))))
+            case TokenRun():
+                run = cast(common_pb2.TokenRun, to_proto(response))
+                if not (self._buffer and self._buffer[-1].HasField("run") and extend_run(self._buffer[-1].run, run)):
+                    self._buffer.append(pb.WorkerGenerateResponse(run=run))
             case Result():
                 self._buffer.append(pb.WorkerGenerateResponse(result=cast(pb.Result, to_proto(response))))
         self._changed.set()
@@ -95,8 +102,3 @@ class StreamSink:
             self._changed.clear()
             await self._changed.wait()
         return self._buffer.popleft()
-
-    def _append_delta(self, delta: pb.Delta) -> None:
-        merged = self._buffer and self._buffer[-1].HasField("delta") and extend_delta(self._buffer[-1].delta, delta)
-        if not merged:
-            self._buffer.append(pb.WorkerGenerateResponse(delta=delta))

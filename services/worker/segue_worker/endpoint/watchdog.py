@@ -52,8 +52,8 @@ class EngineWatchdog:
             if isinstance(event, JobEnded):
                 self._jobs.discard(event.assignment)
                 self._waiting_since_s.pop(event.assignment, None)
-            elif isinstance(event, TokensGenerated | PrefillProgress | PrefillFinished):
-                self._stepped = True
+            elif not self._stepped:
+                self._stepped = isinstance(event, TokensGenerated | PrefillProgress | PrefillFinished)
 
     async def wait_for_hang(self) -> str:
         """Return a description of the hang, with a remedy. While the engine is healthy, this does not return."""

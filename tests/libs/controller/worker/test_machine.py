@@ -15,6 +15,7 @@ from segue.controller.protocol import (
     Cancel,
     DeclineReason,
     FinishReason,
+    HandOver,
     Offer,
     OfferReply,
     Pages,
@@ -22,7 +23,7 @@ from segue.controller.protocol import (
     ResultStatus,
     Tier,
     TierTokens,
-    Timings,
+    TokenRun,
     Usage,
 )
 from segue.controller.worker import effects, events
@@ -133,10 +134,10 @@ def test_restore_prefill_and_decode_report_usage_and_timings() -> None:
     assert (delta.delta.index, delta.delta.tokens) == (0, (11, 12))
     assert delta.delta.usage == Usage(5, 4, 4, 1, 2, (TierTokens(Tier.SSD, 4, 400),))
     first = delta.delta.timings
-    delta = driver.feed(events.TokensSampled(ASSIGNMENT, (13,)))[0]
-    assert isinstance(delta, effects.EmitDelta) and delta.delta.index == 2 and delta.delta.usage.generated_tokens == 3
-    assert delta.delta.timings == Timings()  # Only the first delta has timings.
+    assert driver.machine.next_run(ASSIGNMENT, (13,)) == TokenRun(2, (13,))
+    assert driver.feed(events.TokensSampled(ASSIGNMENT, (14,))) == [effects.EmitRun(1, ASSIGNMENT, TokenRun(3, (14,)))]
     driver.feed(events.Finished(ASSIGNMENT, FinishReason.STOP))
+    assert driver.result.usage.generated_tokens == 4
     timings = driver.result.timings
     assert timings == first
     assert (timings.queue_ms, timings.restore_ms, timings.prefill_ms, timings.first_token_ms) == (5, 10, 7, 4)
@@ -204,6 +205,7 @@ def test_resumed_attempt_continues_the_token_index() -> None:
     delta = driver.feed(events.TokensSampled(second, (82,)))[0]
     assert isinstance(delta, effects.EmitDelta)
     assert delta.delta.index == 2 and delta.delta.usage == Usage(3, 0, 0, 5, 1)
+    assert driver.machine.next_run(second, (83, 84)) == TokenRun(3, (83, 84))
 
 
 STAGES = ["reserving", "restoring", "queued", "prefilling", "decoding"]
@@ -267,6 +269,29 @@ def test_cancel_stops_output_at_once_and_releases_after_quiescence(stage: str, c
     assert [type(effect) for effect in driver.log[before:]] == [effects.Release]
     assert driver.machine.phase(ASSIGNMENT) is Phase.GONE
     assert driver.feed(events.Quiesced(ASSIGNMENT)) == []
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        [events.CancelReceived(Cancel(ASSIGNMENT, 7))],
+        [events.TunnelLost(1)],
+        [events.DrainRequested(), events.HandOverReceived(HandOver(ASSIGNMENT, 7))],
+        [events.Finished(ASSIGNMENT, FinishReason.STOP)],
+        [events.RunFailed(ASSIGNMENT, "out of memory")],
+        [events.Restarted(8)],
+    ],
+)
+def test_runs_lie_between_the_delta_and_the_end_and_within_the_budget(end: list[events.WorkerEvent]) -> None:
+    driver = driver_in_phase("decoding")
+    assert driver.machine.next_run(ASSIGNMENT, (1,)) is None
+    driver.feed(events.TokensSampled(ASSIGNMENT, (1,)))
+    assert driver.machine.next_run(ASSIGNMENT, ()) is None
+    assert driver.machine.next_run(ASSIGNMENT, (2, 3, 4, 5)) is None
+    assert driver.machine.next_run(ASSIGNMENT, (2,)) == TokenRun(1, (2,))
+    for event in end:
+        driver.feed(event)
+    assert driver.machine.next_run(ASSIGNMENT, (3,)) is None
 
 
 def test_offer_overtaken_by_its_cancel_is_declined() -> None:

@@ -55,7 +55,8 @@ class Device:
     def decode(self, assignment: AssignmentId, tokens: int = 1) -> None:
         if self.machine.phase(assignment) is Phase.QUEUED:
             self.feed(events.PrefillDone(assignment, 1))
-        self.feed(events.TokensSampled(assignment, (0,) * tokens))
+        if not self.machine.next_run(assignment, (0,) * tokens):
+            self.feed(events.TokensSampled(assignment, (0,) * tokens))
 
     def finish(self, assignment: AssignmentId) -> None:
         self.decode(assignment)

@@ -30,7 +30,8 @@ async def test_generate_streams_acceptance_tokens_and_result() -> None:
     async with running() as worker:
         responses = [response async for response in worker.stub.Generate(generate_request(PROMPT, max_new_tokens=80))]
         assert responses[0].WhichOneof("event") == "accepted"
-        assert [token for response in responses for token in response.delta.tokens] == list(PROMPT * 2)
+        assert responses[1].delta.tokens == [PROMPT[0]]
+        assert [token for response in responses[2:] for token in response.run.tokens] == list(PROMPT * 2)[1:]
         assert responses[-1].result.status == common_pb2.RESULT_STATUS_COMPLETED
         await worker.wait_idle()
 

@@ -26,6 +26,7 @@ from segue.controller.protocol import (
     ResultStatus,
     Tier,
     TokenLogprobs,
+    TokenRun,
     Usage,
 )
 from segue.controller.wire.convert import from_proto
@@ -88,8 +89,8 @@ class Turn:
     def usage(self) -> Usage:
         return self.result.usage
 
-    def send(self, message: OfferReply | Delta | Result) -> None:
-        if isinstance(message, Delta):
+    def send(self, message: OfferReply | Delta | TokenRun | Result) -> None:
+        if isinstance(message, Delta | TokenRun):
             self.output += message.tokens
             self.logprobs += message.logprobs
             self.token_times_s += [time.perf_counter()] * len(message.tokens)

@@ -147,7 +147,7 @@ async def test_a_request_whose_restore_falls_short_becomes_a_follower(cached_tok
         follower = await offer_restore(worker, router, branch(), start=cached_tokens, end=1_280)
         await until(lambda: waiting(worker))
         assert await computed_tokens(worker, leader, follower) == [1_500, 9]
-        assert follower.deltas[-1].usage.restored_tokens == 256 * loaded_chunks
+        assert follower.deltas[0].usage.restored_tokens == 256 * loaded_chunks
         await worker.wait_idle()
 
 
