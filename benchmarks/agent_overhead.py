@@ -1,6 +1,6 @@
 """Measure what an agent's step and a streamed token cost around the model, beside NVIDIA Dynamo.
 
-Both systems have two simulated workers whose steps take 20 ms, for prefill and decode alike. They get the same
+Both systems have two simulated workers whose steps take 20 ms, plus 2 ms for 1,000 prefilled tokens. They get the same
 requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
 
 - `step` resends a history of about 95,000 tokens with 16 tools and 140 tool calls. It adds the last answer and a tool
@@ -50,6 +50,7 @@ from tests.support.otlp import otlp_receiver
 from tests.support.processes import descendants
 
 SYSTEMS = ("segue", "dynamo", "segue-tls", "segue-traced")
+PREFILL_MS = 0.002  # For each token. If prefill were free, a router would have no reason to prefer a cached prefix.
 STEP_MS, LANES, MAX_CONTEXT = 20, 128, 131_072
 TOOLS, EARLIER_CALLS, STEPS, STEP_TOKENS = 16, 140, 5, 16
 STREAMS, STREAM_TOKENS = 128, 400
@@ -124,13 +125,22 @@ async def start(name: str, model: Path, state: Path) -> AsyncIterator[System]:
     async with AsyncExitStack() as stack:
         sink = stack.enter_context(log_file(f"agent_overhead-{name}"))
         if name == "dynamo":
-            running = run_dynamo(model, state, sink, workers=2, lanes=LANES, step_ms=STEP_MS, max_context=MAX_CONTEXT)
+            running = run_dynamo(
+                model,
+                state,
+                sink,
+                workers=2,
+                lanes=LANES,
+                step_ms=STEP_MS,
+                prefill_ms=PREFILL_MS,
+                max_context=MAX_CONTEXT,
+            )
             dynamo = await stack.enter_async_context(running)
             yield System(dynamo.address, {"front": [dynamo.front_end], "workers": [dynamo.workers]})
             return
         settings = {
             "model": model,
-            "echo_prefill_ms": 0,
+            "echo_prefill_ms": PREFILL_MS,
             "echo_decode_ms": STEP_MS,
             "lanes": LANES,
             "max_context": MAX_CONTEXT,

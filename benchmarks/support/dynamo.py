@@ -30,9 +30,20 @@ class Dynamo:
 
 @asynccontextmanager
 async def run_dynamo(
-    model: Path, state: Path, sink: Sink, *, workers: int, lanes: int, step_ms: float, max_context: int
+    model: Path,
+    state: Path,
+    sink: Sink,
+    *,
+    workers: int,
+    lanes: int,
+    step_ms: float,
+    prefill_ms: float,
+    max_context: int,
 ) -> AsyncIterator[Dynamo]:
-    """Serve the tokenizer and template in the folder `model` as "echo". Every step of a worker takes `step_ms`."""
+    """Serve the tokenizer and template in the folder `model` as "echo".
+
+    A worker's step takes `step_ms`, plus `prefill_ms` for each prompt token in it.
+    """
     address = ServiceAddress.allocate().target
     environment = {
         "HOME": str(state),
@@ -47,7 +58,12 @@ async def run_dynamo(
         *(_PYTHON, "-P", "-m", "dynamo.mocker", *_PLANES, "--model-path", str(model), "--model-name", "echo"),
         *("--num-workers", str(workers), "--max-num-seqs", str(lanes), "--max-model-len", str(max_context)),
         *("--block-size", "16", "--num-gpu-blocks-override", str(4 * max_context // 16)),
-        *("--max-num-batched-tokens", "16384", "--planner-profile-data", str(_write_profile(state, step_ms))),
+        *(
+            "--max-num-batched-tokens",
+            "16384",
+            "--planner-profile-data",
+            str(_write_profile(state, step_ms, prefill_ms)),
+        ),
     )
     front_end = (
         *(_PYTHON, "-P", "-m", "dynamo.frontend", *_PLANES, "--router-mode", "kv"),
@@ -68,14 +84,14 @@ async def run_dynamo(
         yield Dynamo(address, *children)
 
 
-def _write_profile(folder: Path, step_ms: float) -> Path:
-    """Write a timing table in which a step's duration depends neither on its batch nor on the prompts in it."""
+def _write_profile(folder: Path, step_ms: float, prefill_ms: float) -> Path:
+    """Write a timing table in which a step's duration does not depend on the sequences that it decodes."""
     folder.mkdir()
     path, sizes = folder / "profile.npz", np.array([0.0, 1e7])
     np.savez(
         path,
         prefill_isl=sizes,
-        prefill_ttft_ms=np.full(2, float(step_ms)),
+        prefill_ttft_ms=step_ms + prefill_ms * sizes,
         decode_active_kv_tokens=sizes,
         decode_context_length=sizes,
         decode_itl=np.full((2, 2), float(step_ms)),
