@@ -1,7 +1,8 @@
-"""CPU time of one routing decision among 8, 100 and 1,000 workers.
+"""CPU time of hashing and routing an agent's prompt among 8, 100 and 1,000 workers.
 
-Each prompt has 64 chunks (16k tokens) of a Llama-8B-sized model. All chunks are in the object store and on three SSDs,
-up to 20 workers have a random part in GPU pages, and every worker has different costs. Hashing is not included.
+Each prompt has 370 chunks (95k tokens) of a Llama-8B-sized model, of which the last three are new. Up to 100 workers
+have the shared system prompt in GPU pages, and every worker has different costs. The history is in the object store
+and on three SSDs. In a `step`, one worker also has it in GPU pages; in a `restore`, none does.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import argparse
 import random
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 
 from benchmarks.support.report import spread, write_report
 from segue.continuation import chain as chains
@@ -29,11 +31,13 @@ from segue.controller.protocol import (
     TierCost,
     short_hash,
 )
+from segue.controller.routing.fast_path import device_prefix, plan_on_device, rest_is_new
 from segue.controller.routing.fleet import Fleet
-from segue.controller.routing.match import Variant, make_variant
+from segue.controller.routing.match import make_variant
 from segue.controller.routing.planner import plan_request
+from segue.token_ids import TokenIds
 
-CHUNKS = 64
+CHUNKS, SHARED_CHUNKS, NEW_CHUNKS = 370, 80, 3
 GROUP = LayerGroup("full-kv8-d128-bfloat16", tuple(range(32)), 0, 8, 128, "bfloat16")
 MODEL = Model("ab" * 32, (GROUP,), CHUNK_TOKENS, max_context=131_072)
 BYTES_PER_TOKEN = 131_072
@@ -42,38 +46,47 @@ BYTES_PER_TOKEN = 131_072
 class Scenario:
     """A fleet and the prompts to route on it."""
 
-    def __init__(self, workers: int, prompts: int) -> None:
+    def __init__(self, workers: int, prompts: int, *, on_device: bool) -> None:
         rng = random.Random(64)
-        resident: dict[str, list[Resident]] = {f"w{index}": [] for index in range(workers)}
+        resident: dict[str, dict[chains.Node, None]] = {f"w{index}": {} for index in range(workers)}
         on_ssd: dict[str, list[int]] = {worker: [] for worker in resident}
+        self._on_device = on_device
         self._prompts = []
         for index in range(prompts):
-            tokens = tuple(range(index, index + CHUNKS * CHUNK_TOKENS + 3))
-            request = GenerationRequest(f"r{index}", "m", tokens, len(tokens), 64)
-            chain = make_variant(MODEL, request).chain
-            for worker in rng.sample(list(resident), min(20, workers)):
-                cached = chain.chunks[: rng.randint(1, CHUNKS)]
-                resident[worker] += [Resident(chunk.hash, chunk.end, Tier.GPU, MODEL.fingerprint) for chunk in cached]
-            for worker in rng.sample(list(resident), min(3, workers)):
-                on_ssd[worker] += [short_hash(chunk.hash) for chunk in chain.chunks]
-            self._prompts.append((request, Variant(MODEL, chain, _catalog_entries(chain))))
+            tokens = [*range(SHARED_CHUNKS * CHUNK_TOKENS), *[index] * ((CHUNKS - SHARED_CHUNKS) * CHUNK_TOKENS + 99)]
+            request = GenerationRequest(f"r{index}", "m", TokenIds(tokens), len(tokens), 64)
+            history = make_variant(MODEL, request).chain.chunks[:-NEW_CHUNKS]
+            for worker in list(resident)[:100]:
+                resident[worker] |= dict.fromkeys(history[:SHARED_CHUNKS])
+            holders = rng.sample(list(resident), min(3, workers))
+            if on_device:
+                resident[holders[0]] |= dict.fromkeys(history)
+            for worker in holders:
+                on_ssd[worker] += [short_hash(chunk.hash) for chunk in history]
+            self._prompts.append((request, _catalog_entries(history)))
         self._fleet = Fleet()
-        for worker, prefixes in resident.items():
+        for worker, chunks in resident.items():
+            prefixes = [Resident(chunk.hash, chunk.end, Tier.GPU, MODEL.fingerprint) for chunk in chunks]
             self._fleet.observe(HeartbeatAccepted(_heartbeat(worker, prefixes, on_ssd[worker], rng), True, True), 0.0)
 
     def mean_decision_ms(self) -> float:
         """Route every prompt once."""
         started_s = time.thread_time()
-        for request, variant in self._prompts:
-            plan = plan_request(request, [variant], self._fleet, 0.0)
-            assert plan.ranked
+        for request, entries in self._prompts:
+            variant = make_variant(MODEL, request)
+            tokens = device_prefix(request, variant, self._fleet, 0.0)
+            if self._on_device:
+                assert rest_is_new(request, variant, self._fleet, tokens)
+                assert plan_on_device(request, [variant], [tokens], self._fleet, 0.0)
+            else:
+                assert plan_request(request, [replace(variant, entries=entries)], self._fleet, 0.0).ranked
         return (time.thread_time() - started_s) * 1e3 / len(self._prompts)
 
 
-def _catalog_entries(chain: chains.Chain) -> tuple[ChunkEntry, ...]:
+def _catalog_entries(chunks: Sequence[chains.Node]) -> tuple[ChunkEntry, ...]:
     receipts = (Receipt(GROUP.name, "b", "k", "e", BYTES_PER_TOKEN * CHUNK_TOKENS, "c"),)
     return tuple(
-        ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts)) for chunk in chain.chunks
+        ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts)) for chunk in chunks
     )
 
 
@@ -104,10 +117,14 @@ def main() -> None:
     """Measure the fleet sizes in turns and write the report."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--workers", type=int, nargs="+", default=[8, 100, 1_000])
-    parser.add_argument("--prompts", type=int, default=20)
+    parser.add_argument("--prompts", type=int, default=8)
     parser.add_argument("--rounds", type=int, default=15)
     args = parser.parse_args()
-    scenarios = {f"{workers} workers": Scenario(workers, args.prompts) for workers in args.workers}
+    scenarios = {
+        f"{kind}, {workers} workers": Scenario(workers, args.prompts, on_device=kind == "step")
+        for kind in ("step", "restore")
+        for workers in args.workers
+    }
     rounds = [{name: scenario.mean_decision_ms() for name, scenario in scenarios.items()} for _ in range(args.rounds)]
     write_report("routing_decision", {"ms": {name: spread(times[name] for times in rounds) for name in scenarios}})
 

@@ -151,6 +151,11 @@ class Chain:
         """Position after the last token."""
         return self.full_end + len(self.remainder) // _TOKEN_BYTES
 
+    def hash_at(self, position: int) -> str:
+        """Return the hash of the full chunk that ends at `position`, or the base if the chain starts there."""
+        count = (position - self.start) // self.chunking.chunk_tokens
+        return self.chunks[count - 1].hash if count else self.base
+
     def tails(self) -> tuple[Node, ...]:
         """Every possible tail after the last full chunk, shortest first."""
         return _tails(self.head, self.remainder, self.full_end, self.chunking)

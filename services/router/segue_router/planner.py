@@ -15,10 +15,11 @@ from segue.controller.catalog_facts import Model
 from segue.controller.protocol import GenerationRequest
 from segue.controller.router.effects import PlanRequested
 from segue.controller.router.events import Planned, RouterEvent
+from segue.controller.routing.fast_path import device_prefix, plan_on_device, rest_is_new
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import Variant, make_variant
 from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
-from segue.controller.routing.planner import can_skip_lookup, gpu_only_plan, plan_request
+from segue.controller.routing.planner import plan_request
 from segue.service.logs import get_logger
 from segue_router.catalog.chunk_lookup import ChunkLookup
 from segue_router.catalog.crash_reports import CrashReports
@@ -124,33 +125,42 @@ class Planner:
                 )
 
         variants = _hash_prompt(models, request)
-        plan = self._plan_without_lookup(variants, effect)
+        lookup_deadline_ms = now_ms() + self._lookup_budget_s * 1_000
+        plan = await self._plan_on_device(variants, effect)
         if plan is None:
-            variants, revision = await self._look_up_chunks(variants, effect)
+            budget_s = max(0.0, lookup_deadline_ms - now_ms()) / 1_000
+            variants, revision = await self._look_up_chunks(variants, effect, budget_s)
             plan = plan_request(request, variants, self._fleet, now_ms(), effect.avoid, effect.held)
             plan = replace(plan, revision=revision)
         return self._no_coverage.apply(effect, plan, fingerprints)
 
-    async def _look_up_chunks(self, variants: Sequence[Variant], effect: PlanRequested) -> tuple[list[Variant], int]:
+    async def _look_up_chunks(
+        self, variants: Sequence[Variant], effect: PlanRequested, budget_s: float
+    ) -> tuple[list[Variant], int]:
         """Return the variants with their catalog entries, and the catalog's revision if it was asked."""
         if not effect.query_catalog:
             return [self._lookups.from_cache(variant, effect.request) for variant in variants], 0
-        lookups = (self._lookups.lookup(variant, effect.request, self._lookup_budget_s) for variant in variants)
+        lookups = (self._lookups.lookup(variant, effect.request, budget_s) for variant in variants)
         results = await asyncio.gather(*lookups)
         return [result.variant for result in results], max((result.revision for result in results), default=0)
 
-    def _plan_without_lookup(self, variants: Sequence[Variant], effect: PlanRequested) -> Plan | None:
-        """Return a plan of GPU hits, or None if a catalog lookup could lead to a better one."""
-        request = effect.request
+    async def _plan_on_device(self, variants: Sequence[Variant], effect: PlanRequested) -> Plan | None:
+        """Return a plan of GPU hits, or None if the stored copies of the whole prompt could lead to a better one."""
+        request, fleet = effect.request, self._fleet
         # A request that was held for a prefix must be spread over the workers that can fetch it.
         if effect.skip_fast_path or effect.held is not None:
             return None
-        if not any(can_skip_lookup(request, variant, self._fleet, now_ms(), effect.avoid) for variant in variants):
+        device_tokens = [device_prefix(request, variant, fleet, now_ms(), effect.avoid) for variant in variants]
+        if not any(device_tokens):
             return None
-        variants = [self._lookups.from_cache(variant, request) for variant in variants]
-        full_plan = plan_request(request, variants, self._fleet, now_ms(), effect.avoid)
-        plan = gpu_only_plan(request, full_plan, effect.avoid)
-        if plan is not None:
+        tokens, variant = max(zip(device_tokens, variants, strict=True), key=lambda pair: pair[0])
+        is_new = rest_is_new(request, variant, fleet, tokens)
+        if not is_new and (
+            not effect.query_catalog or await self._lookups.has_more(variant, request, tokens, self._lookup_budget_s)
+        ):
+            return None
+        plan = plan_on_device(request, variants, device_tokens, fleet, now_ms(), effect.avoid)
+        if plan is not None and is_new:
             self._metrics.record_lookup("covered")
         return plan
 

@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 from segue.continuation.chain import root
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.controller.protocol import Candidate, PrefillCost, Resident, Tier
+from segue.controller.routing.fast_path import device_prefix
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import make_variant
-from segue.controller.routing.planner import can_skip_lookup, plan_request
+from segue.controller.routing.planner import plan_request
 from segue.paging import prefix_cache
 from segue.paging.sequence import Namespace
 from tests.libs.controller.routing.support import MODEL, SALT, heartbeat, make_request, observe
@@ -94,6 +95,6 @@ def test_only_recently_used_pages_are_advertised_but_all_are_reused(monkeypatch:
 def test_a_shared_template_page_does_not_skip_the_catalog_lookup() -> None:
     worker, request = Worker(), make_request(208)
     worker.generate(ids(20) + ids(100, 5_000))
-    assert not can_skip_lookup(request, make_variant(MODEL, request), worker.fleet(), 0.0)
+    assert not device_prefix(request, make_variant(MODEL, request), worker.fleet(), 0.0)
     worker.generate(request.tokens)
-    assert can_skip_lookup(request, make_variant(MODEL, request), worker.fleet(), 0.0)
+    assert device_prefix(request, make_variant(MODEL, request), worker.fleet(), 0.0)

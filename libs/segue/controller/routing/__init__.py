@@ -9,6 +9,7 @@
 5. `bursts` holds or spreads requests that share a new prefix.
 6. `demand` estimates the request's device time, from which the router predicts queue waits.
 
+`fast_path` plans a prompt that is mostly on a device from its end alone, and without the catalog.
 `handover` chooses the requests of a draining worker for which other workers have room.
 
 The steps read a `fleet.Fleet`, the router's view of its workers. It contains the `prefix_index` of their devices, the

@@ -37,12 +37,14 @@ class Variant:
         chain: The hash chain over all input tokens but the last, which is always computed.
         entries: The catalog's entries for the leading chunks of the chain.
         tail: The catalog's entry for a partial chunk directly after `entries`.
+        stored_from: The start of a chunk. Before it, only device pages are matched, and `entries` must be empty.
     """
 
     model: Model
     chain: chains.Chain
     entries: tuple[ChunkEntry, ...] = ()
     tail: ChunkEntry | None = None
+    stored_from: int = 0
 
 
 def make_variant(
@@ -167,10 +169,13 @@ class PrefixMatch:
 
     def _match_device_pages(self, index: PrefixIndex) -> None:
         chain = self.variant.chain
-        for chunk in chain.chunks:
-            prefix = Prefix(chunk.end, chunk.hash)
-            self.gpu.update(dict.fromkeys(index.in_gpu(chunk.hash), prefix))
-            self._match_inflight(prefix, index)
+        previous: Collection[str] = ()
+        for chunk in reversed(chain.chunks):
+            if (holders := index.in_gpu(chunk.hash)) != previous:
+                previous = holders
+                self.gpu = dict.fromkeys(holders, Prefix(chunk.end, chunk.hash)) | self.gpu
+            if index.arrivals(chunk.hash):
+                self._match_inflight(Prefix(chunk.end, chunk.hash), index)
         # A match may continue for some pages into the next chunk.
         longest = sorted(set(self.gpu.values()), reverse=True)[:_MAX_TAIL_SEARCHES]
         for parent in dict.fromkeys([Prefix(chain.full_end, chain.head), *longest, Prefix(0, chain.base)]):
@@ -201,7 +206,7 @@ def page_prefixes(
 
 def _stored_chunks(request: GenerationRequest, variant: Variant, index: TierIndex) -> list[StoredChunk]:
     """Return the prompt's chunks up to the last one that the catalog or a worker has, and the longest tail after it."""
-    chunks = variant.chain.chunks
+    chunks = variant.chain.chunks[variant.stored_from // variant.chain.chunking.chunk_tokens :]
     entries = list(variant.entries[: len(chunks)])
     shelves = [index.find(chunk.hash) for chunk in chunks]
     while len(shelves) > len(entries) and not shelves[-1]:
@@ -226,8 +231,9 @@ def _stored_chunks(request: GenerationRequest, variant: Variant, index: TierInde
 def _longest_tail(
     request: GenerationRequest, variant: Variant, parent: Chunk | None, index: TierIndex
 ) -> ChunkEntry | None:
-    """Return the longest tail after `parent`, or at the prompt's start, that the catalog or a worker has."""
-    start, parent_hash = (parent.end, parent.hash) if parent else (0, variant.chain.base)
+    """Return the longest tail after `parent`, or else at `stored_from`, that the catalog or a worker has."""
+    start = parent.end if parent else variant.stored_from
+    parent_hash = parent.hash if parent else variant.chain.hash_at(start)
     listed = variant.tail if variant.tail is not None and variant.tail.chunk.start == start else None
     chunking = variant.chain.chunking
     if index and start % chunking.chunk_tokens == 0:

@@ -1,7 +1,6 @@
 """The routing pipeline: match the prompt, filter the workers, score a shortlist, and pick an order.
 
-`plan_request` is the entry point. `can_skip_lookup` and `gpu_only_plan` form a fast path that spares a continuing
-conversation the round trip to the catalog.
+`plan_request` is the entry point. A continuing conversation reaches it through `fast_path`.
 
 Planning only reads the fleet. A plan affects later ones once it leads to an offer (`feedback.LoadAssumed`).
 """
@@ -10,20 +9,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
-from dataclasses import replace
 
 from segue.controller.feedback import PlannedPrompt
-from segue.controller.protocol import Candidate, GenerationRequest, Pruned, Tier
+from segue.controller.protocol import Candidate, GenerationRequest, Pruned
 from segue.controller.routing.bursts import BurstPolicy, initial_tiebreak
 from segue.controller.routing.demand import estimate_demand
 from segue.controller.routing.filters import FILTERS, filter_workers
 from segue.controller.routing.fleet import Fleet
-from segue.controller.routing.match import Prefix, PrefixMatch, Variant, page_prefixes
+from segue.controller.routing.match import PrefixMatch, Variant
 from segue.controller.routing.pick import favor_least_used, rank
 from segue.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix, Obstacle, ObstacleKind, Plan
 from segue.controller.routing.score import Scorer, shortlist, worker_terms
-
-_IDLE_QUEUE_MS = 50.0  # Behind a longer queue, restoring on another worker may beat a GPU hit.
 
 
 def plan_request(
@@ -120,34 +116,6 @@ def _plan_on_all_workers(
         demand=estimate_demand(scorers[kept[0].fingerprint].match, fleet, None if hold else kept[0]),
         prompt=PlannedPrompt(chunks, burst, claimant=request.tenant_tag if claimable else None),
     )
-
-
-def can_skip_lookup(
-    request: GenerationRequest, variant: Variant, fleet: Fleet, now_ms: float, avoid: Collection[str] = ()
-) -> bool:
-    """Return whether an idle worker has all but part of a chunk in GPU pages, so the catalog could add little."""
-    chunking = variant.chain.chunking
-    # Every worker soon holds the chat template's first pages; that must not hide a short conversation's stored tail.
-    min_tokens = max(chunking.tail_tokens, request.processed - chunking.chunk_tokens + 1, request.processed // 2)
-    full_chunks = Prefix(variant.chain.full_end, variant.chain.head)
-    holders = (
-        fleet.views()[worker]
-        for prefix in (full_chunks, *page_prefixes(request, full_chunks, chunking, fleet.index))
-        if prefix.tokens >= min_tokens
-        for worker in fleet.index.in_gpu(prefix.hash)
-        if worker not in avoid
-    )
-    return any(not view.draining and view.queue_ms(now_ms) <= _IDLE_QUEUE_MS for view in holders)
-
-
-def gpu_only_plan(request: GenerationRequest, plan: Plan, avoid: Collection[str]) -> Plan | None:
-    """Reduce a plan made without a catalog lookup to its GPU hits. Return None if that would change its choice."""
-    hits = {option.candidate: option for option in plan.ranked if option.candidate.tier is Tier.GPU}
-    # Removing candidates can move the edge of the near tie, so the hits are ranked again.
-    ranked = rank(request.request_id, list(hits), avoid, plan.tiebreak)
-    if plan.hold is not None or not ranked or ranked[0] != plan.ranked[0].candidate:
-        return None
-    return replace(plan, ranked=tuple(hits[hit] for hit in ranked), is_fast_path=True, is_leader=False)
 
 
 def _plan_on_preferred_worker(

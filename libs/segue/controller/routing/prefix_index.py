@@ -10,7 +10,11 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from cachetools import LRUCache
+
 from segue.controller.protocol import Gone, Heartbeat, Resident, Tier
+
+_MAX_OFFERED_PROMPTS = 65_536
 
 
 class PrefixIndex:
@@ -29,6 +33,7 @@ class PrefixIndex:
         self._assumed: dict[str, dict[str, float]] = {}  # The same, as this router predicted it.
         self._tables: dict[Tier, dict[str, dict[str, Any]]] = {Tier.GPU: self._gpu, Tier.INFLIGHT: self._inflight}
         self._lengths: dict[str, dict[str, int]] = {}  # worker -> prefix hash -> tokens
+        self._offered: LRUCache[str, None] = LRUCache(_MAX_OFFERED_PROMPTS)
 
     def count(self, worker: str) -> int:
         """Return the number of prefixes that one worker advertises."""
@@ -41,6 +46,10 @@ class PrefixIndex:
     def arrivals(self, prefix: str) -> Mapping[str, float]:
         """Return the workers that are prefilling the prefix, each with the time at which it should be ready."""
         return self._assumed.get(prefix, {}) | self._inflight.get(prefix, {})
+
+    def was_offered(self, prefix: str) -> bool:
+        """Return whether this router has recently offered a prompt whose last uncached chunk ends the prefix."""
+        return prefix in self._offered
 
     def apply(self, heartbeat: Heartbeat, now_ms: float, reset: bool) -> None:
         """Apply a heartbeat's changes. With `reset`, they replace everything known about its worker."""
@@ -68,6 +77,8 @@ class PrefixIndex:
 
     def assume(self, worker: str, arrivals: Mapping[str, float]) -> list[str]:
         """Mark prefixes as in flight before a heartbeat confirms it. Return the newly marked ones, for `unassume`."""
+        if arrivals:
+            self._offered[list(arrivals)[-1]] = None
         added = [prefix for prefix in arrivals if worker not in self._assumed.get(prefix, ())]
         for prefix in added:
             self._assumed.setdefault(prefix, {})[worker] = arrivals[prefix]

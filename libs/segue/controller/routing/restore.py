@@ -44,6 +44,8 @@ class Restore:
 
 def possible_restores(match: PrefixMatch, view: WorkerView, resident_tokens: int) -> Iterator[Restore]:
     """Yield every prefix that the worker can restore on top of `resident_tokens` in its pages, shortest first."""
+    if resident_tokens < match.variant.stored_from:
+        return
     bytes_by_tier: dict[Tier, int] = {}
     windowed: list[tuple[int, Tier, int]] = []  # A heap of (prefix length that no longer needs the read, tier, bytes).
     groups: list[Copies] = []

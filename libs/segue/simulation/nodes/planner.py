@@ -1,6 +1,6 @@
 """The planner of a simulated router: production routing over the simulated catalog.
 
-Like the real planner, it skips the catalog lookup when an idle worker has the prefix on its GPU, and falls back to
+Like the real planner, it skips the catalog lookup when a worker has the prefix on its device, and falls back to
 cached chunk facts when the lookup times out.
 """
 
@@ -12,11 +12,12 @@ from enum import IntEnum
 from segue.controller.protocol import GenerationRequest, RankedCandidate, Tier
 from segue.controller.router.effects import PlanRequested
 from segue.controller.routing.fact_cache import FactCache
+from segue.controller.routing.fast_path import device_prefix, plan_on_device, rest_is_new
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.knobs import FactKnobs
 from segue.controller.routing.match import Variant
 from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
-from segue.controller.routing.planner import can_skip_lookup, gpu_only_plan, plan_request
+from segue.controller.routing.planner import plan_request
 from segue.simulation.core import workload
 from segue.simulation.nodes.environment import Environment
 
@@ -47,7 +48,7 @@ class Planner:
 
     def latency_ms(self, effect: PlanRequested) -> float:
         """Return how long planning takes, which depends on whether it waits for the catalog."""
-        if not effect.query_catalog or (self._model_resolved and self._can_skip_lookup(effect)):
+        if not effect.query_catalog or (self._model_resolved and self._device_tokens(effect)):
             return 0.1
         catalog_ms = 2 * self.env.settings.catalog_ms
         unavailable = self.env.storage.catalog.unavailable_until > self.env.queue.now + catalog_ms
@@ -63,15 +64,17 @@ class Planner:
             return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, "no catalog has answered yet"))
         if request.model != workload.MODEL_NAME:
             return plan_request(request, (), self.fleet, self.env.queue.now, effect.avoid)
-        fast_path = effect.query_catalog and self._can_skip_lookup(effect)
         variant = self._variant(request)
-        if effect.query_catalog and not fast_path and catalog_available:
+        on_device = self._device_tokens(effect) if effect.query_catalog else 0
+        if on_device and (
+            plan := plan_on_device(request, [variant], [on_device], self.fleet, self.env.queue.now, effect.avoid)
+        ):
+            return self._apply_defect(plan)
+        if effect.query_catalog and not on_device and catalog_available:
             variant = self._with_catalog_entries(variant)
         else:
             variant = self._with_cached_entries(variant)
         plan = plan_request(request, (variant,), self.fleet, self.env.queue.now, effect.avoid, held=effect.held)
-        if fast_path:
-            plan = gpu_only_plan(request, plan, effect.avoid) or plan
         return self._apply_defect(plan)
 
     def _with_catalog_entries(self, variant: Variant) -> Variant:
@@ -89,13 +92,14 @@ class Planner:
         tails = (self.facts.entry(workload.FINGERPRINT, link.hash) for link in reversed(variant.chain.tails()))
         return replace(variant, entries=entries, tail=next((tail for tail in tails if tail is not None), None))
 
-    def _can_skip_lookup(self, effect: PlanRequested) -> bool:
-        """Return whether to take the fast path. A held request does not, because it waits to fetch from a peer."""
-        if effect.skip_fast_path or effect.held is not None or effect.request.model != workload.MODEL_NAME:
-            return False
-        return can_skip_lookup(
-            effect.request, self._variant(effect.request), self.fleet, self.env.queue.now, effect.avoid
-        )
+    def _device_tokens(self, effect: PlanRequested) -> int:
+        """Return the prefix for the fast path, or 0. A held request has none, because it waits to fetch from a peer."""
+        request = effect.request
+        if effect.skip_fast_path or effect.held is not None or request.model != workload.MODEL_NAME:
+            return 0
+        variant = self._variant(request)
+        tokens = device_prefix(request, variant, self.fleet, self.env.queue.now, effect.avoid)
+        return tokens if tokens and rest_is_new(request, variant, self.fleet, tokens) else 0
 
     def _variant(self, request: GenerationRequest) -> Variant:
         return Variant(self._model, workload.hash_chain(request.tokens[: request.processed]))

@@ -24,6 +24,7 @@ from segue.controller.protocol import GenerationRequest
 from segue.controller.routing.fact_cache import FactCache, KnownPrefix
 from segue.controller.routing.match import Variant
 from segue.controller.wire.convert import from_proto
+from segue.controller.wire.packed import append_tokens
 from segue.service.logs import get_logger
 from segue_router.clock import Spawn, now_ms
 from segue_router.metrics import RouterMetrics
@@ -68,7 +69,22 @@ class ChunkLookup:
     def from_cache(self, variant: Variant, request: GenerationRequest) -> Variant:
         """Return `variant` with the prompt's cached chunk entries filled in."""
         entries = self._known(variant).entries
-        return replace(variant, entries=entries, tail=self._cached_tail(variant, entries, request))
+        return replace(variant, entries=entries, tail=self._cached_tail(variant, request, _end_of(entries)))
+
+    async def has_more(self, variant: Variant, request: GenerationRequest, tokens: int, budget_s: float) -> bool:
+        """Return whether the catalog is known to have more than `tokens` of the prompt. It is asked about one chunk."""
+        size = variant.chain.chunking.chunk_tokens
+        start = tokens - tokens % size
+        if not variant.model.groups:
+            return False
+        if self._is_hung(budget_s) or self._in_flight >= _MAX_IN_FLIGHT:
+            self._metrics.record_lookup("skipped")
+        else:
+            await self._wait(self._start_fetch(variant, request, start, start + size), budget_s)
+        if self.cache.entry(variant.model.fingerprint, variant.chain.hash_at(start + size)):
+            return True
+        tail = self._cached_tail(variant, request, start)
+        return tail is not None and tail.chunk.end > tokens
 
     async def lookup(
         self, variant: Variant, request: GenerationRequest, budget_s: float, *, force_refresh: bool = False
@@ -83,7 +99,7 @@ class ChunkLookup:
         """
         if not variant.model.groups:  # Its engine stores no KV cache.
             return LookupResult(variant)
-        if not force_refresh and self._unanswered_ms() > max(_HANG_MS, budget_s * 1_000):
+        if not force_refresh and self._is_hung(budget_s):
             self._metrics.record_lookup("skipped")
             return LookupResult(self.from_cache(variant, request))
         entries, stale = self._cached_chunks(variant)
@@ -103,22 +119,30 @@ class ChunkLookup:
         if self._in_flight >= _MAX_IN_FLIGHT:
             self._metrics.record_lookup("skipped")
             return LookupResult(self.from_cache(variant, request))
-        fetch = _Fetch()
-        self._in_flight += 1
-        fetch.task = self._spawn(self._fetch(variant, request, () if refresh_all else entries, fetch), "chunk lookup")
+        fetch = self._start_fetch(variant, request, 0 if refresh_all else _end_of(entries), request.processed)
         first_hash = _first_uncached_hash(variant, entries)
         if first_hash and first_hash not in self._fetches:
             self._fetches[first_hash] = fetch
             fetch.task.add_done_callback(lambda _: self._fetches.pop(first_hash))
+        await self._wait(fetch, budget_s)
+        return LookupResult(self.from_cache(variant, request), fetch.revision)
+
+    def _start_fetch(self, variant: Variant, request: GenerationRequest, start: int, end: int) -> _Fetch:
+        fetch = _Fetch()
+        self._in_flight += 1
+        fetch.task = self._spawn(self._fetch(variant, request, start, end, fetch), "chunk lookup")
+        return fetch
+
+    async def _wait(self, fetch: _Fetch, budget_s: float) -> None:
         done, _ = await asyncio.wait({fetch.task}, timeout=budget_s)
         if not done:
             self._metrics.record_lookup("late")
         elif fetch.revision:
             self._metrics.record_lookup("in_time")
-        return LookupResult(self.from_cache(variant, request), fetch.revision)
 
-    def _unanswered_ms(self) -> float:
-        return 0.0 if self._unanswered_since_ms is None else now_ms() - self._unanswered_since_ms
+    def _is_hung(self, budget_s: float) -> bool:
+        since_ms = self._unanswered_since_ms
+        return since_ms is not None and now_ms() - since_ms > max(_HANG_MS, budget_s * 1_000)
 
     def _cached_chunks(self, variant: Variant) -> tuple[tuple[ChunkEntry, ...], bool]:
         """Return the cached entries that need no fetch unless one is stale, and whether one is."""
@@ -131,16 +155,11 @@ class ChunkLookup:
     def _known(self, variant: Variant) -> KnownPrefix:
         return self.cache.known(variant.model.fingerprint, [node.hash for node in variant.chain.chunks], now_ms())
 
-    def _cached_tail(
-        self, variant: Variant, entries: tuple[ChunkEntry, ...], request: GenerationRequest
-    ) -> ChunkEntry | None:
-        """Return the longest cached tail chunk that follows `entries`."""
-        end = entries[-1].chunk.end if entries else 0
-        rest = request.tokens[end : request.processed]
-        if len(rest) < variant.chain.chunking.tail_tokens:
-            return None
-        last = entries[-1].chunk.hash if entries else variant.chain.base
-        for tail in reversed(tails_after(last, rest, end, variant.chain.chunking)):
+    def _cached_tail(self, variant: Variant, request: GenerationRequest, start: int) -> ChunkEntry | None:
+        """Return the longest cached tail that begins at `start`, which is the end of a full chunk or 0."""
+        chain = variant.chain
+        rest = request.tokens[start : min(request.processed, start + chain.chunking.chunk_tokens)]
+        for tail in reversed(tails_after(chain.hash_at(start), rest, start, chain.chunking)):
             entry = self.cache.entry(variant.model.fingerprint, tail.hash)
             if entry is not None:
                 return entry
@@ -154,21 +173,17 @@ class ChunkLookup:
         longest = (request.processed - variant.chain.full_end) // step * step
         if not longest:
             return True
-        tail = self._cached_tail(variant, entries, request)
+        tail = self._cached_tail(variant, request, _end_of(entries))
         return tail is not None and tail.chunk.end == variant.chain.full_end + longest
 
-    async def _fetch(
-        self, variant: Variant, request: GenerationRequest, cached: tuple[ChunkEntry, ...], fetch: _Fetch
-    ) -> None:
+    async def _fetch(self, variant: Variant, request: GenerationRequest, start: int, end: int, fetch: _Fetch) -> None:
+        """Look up the prompt's positions [start, end), and cache the result."""
         fingerprint = variant.model.fingerprint
-        start = cached[-1].chunk.end if cached else 0
+        after = variant.chain.hash_at(start) if start else ""
         query = chunks_pb2.LookupRequest(
-            fingerprint=fingerprint,
-            tenant_salt=request.tenant_salt,
-            after=cached[-1].chunk.hash if cached else "",
-            tokens=request.tokens[start : request.processed],
-            start=start,
+            fingerprint=fingerprint, tenant_salt=request.tenant_salt, after=after, start=start
         )
+        append_tokens(query, request.tokens[start:end])
         try:
             response = await self._call(query)
             if response is None:
@@ -181,9 +196,10 @@ class ChunkLookup:
         finally:
             self._in_flight -= 1
         entries = [from_proto(ChunkEntry, entry) for entry in response.entries]
-        if not cached:
-            # The response covers the whole prompt, so cached chunks that it omits were garbage-collected.
-            self.cache.forget(fingerprint, (node.hash for node in variant.chain.chunks[len(entries) :]))
+        # Cached chunks that the response omits were garbage-collected.
+        size = variant.chain.chunking.chunk_tokens
+        omitted = variant.chain.chunks[start // size + len(entries) : end // size]
+        self.cache.forget(fingerprint, (node.hash for node in omitted))
         if response.HasField("tail"):
             entries.append(from_proto(ChunkEntry, response.tail))
         self.cache.put(fingerprint, entries, now_ms())
@@ -203,6 +219,10 @@ class ChunkLookup:
             return None
         self._unanswered_since_ms = None
         return response
+
+
+def _end_of(entries: tuple[ChunkEntry, ...]) -> int:
+    return entries[-1].chunk.end if entries else 0
 
 
 def _first_uncached_hash(variant: Variant, cached: tuple[ChunkEntry, ...]) -> str:

@@ -7,9 +7,10 @@ from dataclasses import replace
 from segue.continuation.chain import plan
 from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
 from segue.controller.protocol import Resident, Tier, TierCost
+from segue.controller.routing.fast_path import plan_on_device
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import PrefixMatch, Variant, make_variant
-from segue.controller.routing.planner import gpu_only_plan, plan_request
+from segue.controller.routing.planner import plan_request
 from tests.libs.controller.routing.support import (
     MODEL,
     best_of,
@@ -70,7 +71,7 @@ def test_a_running_prefill_is_shared_but_not_awaited() -> None:
 
 
 def test_the_fast_path_keeps_the_shared_prefix() -> None:
-    fast = gpu_only_plan(REQUEST, plan_request(REQUEST, [UNSTORED], fleet_with(resident(1_600, Tier.GPU)), 0.0), ())
+    fast = plan_on_device(REQUEST, [UNSTORED], [1_600], fleet_with(resident(1_600, Tier.GPU)), 0.0)
     assert fast is not None and fast.ranked[0].shared_tokens == 1_600
 
 

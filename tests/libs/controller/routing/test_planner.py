@@ -1,11 +1,9 @@
-"""The routing pipeline as a whole: page-level matches, model variants, determinism and the lookup fast path."""
+"""The routing pipeline as a whole: page-level matches, model variants, determinism and the preferred worker."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -14,7 +12,7 @@ from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.controller.protocol import Load, PrefillCost, Resident, Tier
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import make_variant
-from segue.controller.routing.planner import can_skip_lookup, gpu_only_plan, plan_request
+from segue.controller.routing.planner import plan_request
 from tests.libs.controller.routing.support import (
     MODEL,
     SALT,
@@ -33,11 +31,6 @@ REQUEST = make_request(700)
 def prefix_of(tokens: int, tier: Tier = Tier.GPU) -> Resident:
     chain = chains.plan(chains.root(MODEL.fingerprint, SALT, NATIVE_CHUNKING), REQUEST.tokens[:tokens])
     return Resident(chain.nodes[-1].hash, tokens, tier, MODEL.fingerprint)
-
-
-def skips_lookup(resident: Resident, avoid: Sequence[str] = (), **changes: Any) -> bool:
-    fleet = observe(Fleet(), heartbeat("w0", resident=(resident,), **changes), heartbeat("w1"))
-    return can_skip_lookup(REQUEST, make_variant(MODEL, REQUEST), fleet, 0.0, avoid)
 
 
 def plans_digest() -> str:
@@ -74,34 +67,6 @@ def test_plans_do_not_depend_on_the_order_of_heartbeats() -> None:
 def test_plans_do_not_depend_on_pythons_hash_seed() -> None:
     code = "from tests.libs.controller.routing.test_planner import plans_digest; print(plans_digest())"
     assert outputs_with_hash_seeds(code, ("0", "77")) == {plans_digest()}
-
-
-@pytest.mark.parametrize(("tokens", "skips"), [(256, False), (512, True), (528, True), (688, True)])
-def test_the_lookup_is_skipped_if_less_than_a_chunk_is_uncached(tokens: int, skips: bool) -> None:
-    assert skips_lookup(prefix_of(tokens)) is skips
-
-
-def test_only_a_gpu_hit_on_an_available_worker_skips_the_lookup() -> None:
-    assert skips_lookup(prefix_of(688), load=Load(queue_ms=49.0))
-    assert not skips_lookup(prefix_of(688), load=Load(queue_ms=51.0))
-    assert not skips_lookup(prefix_of(688, Tier.RAM))
-    assert not skips_lookup(prefix_of(688), draining=True)
-    assert not skips_lookup(prefix_of(688), avoid=["w0"])
-
-
-@pytest.mark.parametrize("length", [2, 17, 40, 300])
-def test_a_short_uncached_prompt_is_still_looked_up(length: int) -> None:
-    request = make_request(length)
-    assert not can_skip_lookup(request, make_variant(MODEL, request), observe(Fleet(), heartbeat("w")), 0.0)
-
-
-def test_a_plan_is_reduced_to_gpu_hits_only_if_one_of_them_wins() -> None:
-    fleet = observe(Fleet(), heartbeat("w0", resident=(prefix_of(512),)), heartbeat("w1"))
-    plan = plan_for(fleet, REQUEST)
-    reduced = gpu_only_plan(REQUEST, plan, ())
-    assert reduced is not None and reduced.is_fast_path and len(reduced.ranked) == 1
-    assert reduced.prompt is plan.prompt and plan.prompt.chunks
-    assert gpu_only_plan(REQUEST, plan_for(fleet, REQUEST, avoid=["w0"]), ["w0"]) is None
 
 
 def test_the_preferred_worker_wins_unless_it_is_unusable() -> None:

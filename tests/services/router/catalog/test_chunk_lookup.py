@@ -67,6 +67,36 @@ async def test_resident_prefix_skips_the_lookup() -> None:
         assert harness.metric("lookups_total", result="covered") == 1
 
 
+async def hold_on_device(harness: Harness, tokens: Sequence[int]) -> None:
+    nodes = plan(root(FINGERPRINT, "00" * 32, NATIVE_CHUNKING), tokens).nodes
+    harness.worker.resident = tuple(Resident(node.hash, node.end, Tier.GPU, FINGERPRINT) for node in nodes)
+    await report_tier_costs(harness)
+    await eventually(lambda: harness.router.monitor.fleet.index.count("w0") == len(nodes), "residency")
+
+
+async def test_an_agents_step_makes_no_lookup() -> None:
+    async with running(None) as harness:
+        history, answer = tuple(range(2_900)), (7,) * 300
+        await hold_on_device(harness, history + answer)
+        appended = await run_request(harness, history + answer + (8,) * 700)
+        rewritten = await run_request(harness, history + (9,) * 700)
+        assert [job.offer.candidate.cached_tokens for job in (appended, rewritten)] == [3_200, 2_816]
+        assert harness.catalog.lookups == []
+
+
+async def test_a_long_addition_asks_about_one_chunk() -> None:
+    async with running(None) as harness:
+        prompt = tuple(range(3_000))
+        harness.catalog.publish(prompt[:1_600])
+        await hold_on_device(harness, prompt[:1_600])
+        assert (await run_request(harness, prompt)).offer.candidate.tier is Tier.GPU
+        assert [(query.start, len(query.tokens)) for query in harness.catalog.lookups] == [(1_536, 256)]
+        harness.catalog.publish(prompt[:2_816])
+        await eventually(lambda: not harness.router.monitor.fleet.views()["w0"].assignments, "release")
+        candidate = (await run_request(harness, prompt)).offer.candidate
+        assert (candidate.tier, candidate.cached_tokens) == (Tier.OBJECT, 2_816)
+
+
 async def test_evicted_prefix_triggers_a_lookup() -> None:
     async with running(None) as harness:
         nodes = harness.catalog.publish(PROMPT[:512])
