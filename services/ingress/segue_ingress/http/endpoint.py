@@ -19,7 +19,7 @@ from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue_ingress.errors import ApiError, ClientDisconnectedError, internal_error, overloaded, unavailable
 from segue_ingress.http.connection import connection_of
-from segue_ingress.http.fields import IGNORED_FIELDS_HEADER, BodyT, ignored_fields, omitted_characters, parse_body
+from segue_ingress.http.fields import IGNORED_FIELDS_HEADER, BodyT, ignored_fields, parse_body
 from segue_ingress.http.json_limits import measure_json
 from segue_ingress.http.request_body import read_body
 from segue_ingress.http.responses import ResponseWriter
@@ -142,8 +142,7 @@ class Exchange:
         self._small_body = len(raw) <= _INLINE_BODY_BYTES
         size = await self.offload(lambda: measure_json(raw))
         self.memory.add(size.parsed)
-        body = await self.offload(lambda: parse_body(schema, raw))
-        ignored, omitted = await self.offload(lambda: (ignored_fields(body), omitted_characters(body)))
+        body, (ignored, omitted) = await self.offload(lambda: (body := parse_body(schema, raw), ignored_fields(body)))
         # Screenshots can be most of an agent's request, and they take no memory from here on.
         self.memory.release()
         self.memory.add(len(raw) - omitted + size.kept(omitted))

@@ -14,6 +14,7 @@ from __future__ import annotations
 import codecs
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cache
 from itertools import islice
 from typing import Annotated, Any, TypeVar
 from urllib.parse import quote
@@ -29,6 +30,7 @@ BodyT = TypeVar("BodyT", bound="Body")
 IGNORED_FIELDS_HEADER = "x-segue-ignored-fields"
 _MAX_IGNORED_FIELDS = 20  # Proxies limit a response's headers to a few KiB.
 _MAX_IGNORED_FIELD_CHARACTERS = 80
+_NORMALIZED_TYPES = frozenset({type(None), float})
 MEDIA_NOTE = "[An image or file was left out here, because this model reads only text.]"
 
 Items = Annotated[list[T], Field(fail_fast=True)]
@@ -43,20 +45,21 @@ class Body(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _drop_nulls(cls, data: object) -> object:
-        if not isinstance(data, dict) or None not in data.values():
+    def _normalize(cls, data: object) -> object:
+        """Drop nulls, and let 40.0 pass as an integer, as JSON Schema does. Sliders and `context / 2` produce such."""
+        if not isinstance(data, dict) or _NORMALIZED_TYPES.isdisjoint(map(type, data.values())):
             return data
-        known = {field.alias or name for name, field in cls.model_fields.items()}
-        return {key: value for key, value in data.items() if value is not None or key not in known}
+        known = cls._field_names()
+        return {
+            key: int(value) if isinstance(value, float) and value.is_integer() else value
+            for key, value in data.items()
+            if value is not None or key not in known
+        }
 
-    @model_validator(mode="before")
     @classmethod
-    def _convert_whole_numbers(cls, data: object) -> object:
-        """Let 40.0 pass as an integer, as JSON Schema does. Sliders and `context / 2` produce such values."""
-        if not isinstance(data, dict):
-            return data
-        whole = {key: int(value) for key, value in data.items() if isinstance(value, float) and value.is_integer()}
-        return data | whole if whole else data
+    @cache
+    def _field_names(cls) -> frozenset[str]:
+        return frozenset(field.alias or name for name, field in cls.model_fields.items())
 
 
 @dataclass(frozen=True)
@@ -132,16 +135,16 @@ def parse_body(schema: type[BodyT], raw: bytes) -> BodyT:
         raise _to_api_error(error, content) from None
 
 
-def ignored_fields(body: Body) -> str:
-    """Return the paths of the body's unknown fields and omitted objects, such as `colour, tools[].web_search`."""
-    paths = dict.fromkeys(path for path, _ in _ignored(body, ""))
+def ignored_fields(body: Body) -> tuple[str, int]:
+    """Return the paths of unknown fields and omitted objects, and the length of the strings that were dropped.
+
+    The paths are joined for a header, such as `colour, tools[].web_search`.
+    """
+    ignored = list(_ignored(body, ""))
+    paths = dict.fromkeys(path for path, _ in ignored)
     names = [quote(path, safe="[]")[:_MAX_IGNORED_FIELD_CHARACTERS] for path in islice(paths, _MAX_IGNORED_FIELDS)]
-    return ", ".join([name or '""' for name in names] + ["..."] * (len(paths) > len(names)))
-
-
-def omitted_characters(body: Body) -> int:
-    """Return the length of the strings that were dropped when the body was parsed."""
-    return sum(characters for _, characters in _ignored(body, ""))
+    header = ", ".join([name or '""' for name in names] + ["..."] * (len(paths) > len(names)))
+    return header, sum(characters for _, characters in ignored)
 
 
 def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, int]]:
@@ -149,6 +152,8 @@ def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, int]]:
     for key in body.model_extra or ():
         yield prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS], 0
     for name, value in vars(body).items():
+        if value is None or type(value) is str:  # Most are, and checking for a pydantic class is slow.
+            continue
         if isinstance(value, Body):
             yield from _ignored(value, f"{prefix}{name}.")
         elif isinstance(value, list) and value and not isinstance(value[0], int):  # Token ids can be many.

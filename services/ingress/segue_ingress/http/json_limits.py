@@ -66,10 +66,11 @@ def measure_json(raw: bytes) -> JsonSize:
     _check_count(values, MAX_VALUES, "values")
     if b"0" * (_MAX_DIGITS + 1) in structure.translate(_DIGITS_TO_ZERO):
         raise bad_request(f"The body has a number of more than {_MAX_DIGITS} digits: shorten it.", code="invalid_json")
+    text, width = len(raw) - len(structure), _width(unescaped)
     return JsonSize(
-        text=len(raw) - len(structure),
-        width=_width(unescaped),
-        parsed_text=sum(len(string) * _width(string) for string in pieces[1::2]),
+        text=text,
+        width=width,
+        parsed_text=text if width == 1 else sum(len(string) * _width(string) for string in pieces[1::2]),
         structure=nodes * _BYTES_PER_NODE + values * BYTES_PER_TOKEN,
     )
 
