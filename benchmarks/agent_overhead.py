@@ -99,6 +99,10 @@ class Answer:
     def text(self) -> str:
         return "".join(json.loads(text) for text in re.findall(rb'"content":("(?:[^"\\]|\\.)*")', self.stream))
 
+    @property
+    def computed_tokens(self) -> int:
+        return self.count("prompt_tokens") - self.count("cached_tokens")
+
     def count(self, name: str) -> int:
         """Return a number from the usage, such as `prompt_tokens`."""
         return int(re.findall(rb'"%b":(\d+)' % name.encode(), self.stream)[-1])
@@ -234,12 +238,13 @@ async def measure_steps(system: System, history: Json, rng: random.Random, *, re
             text = answers[-1].text
             messages += tool_turn(rng, text.upper() if rewrite else text, 300, calls=rewrite)
             answers.append(await chat(system.address, history | {"messages": messages}, STEP_TOKENS))
-            if answers[-1].count("cached_tokens") < answers[-2].count("prompt_tokens") - 256:
+            if answers[-1].computed_tokens > 1_024:
                 raise RuntimeError(f"a step missed the prefix cache: {answers[-1].stream[-1_000:]!r}")
             await asyncio.sleep(PAUSE_S)
         await asyncio.sleep(SETTLE_S)
     return {
         "prompt_tokens": statistics.median(answer.count("prompt_tokens") for answer in answers[1:]),
+        "computed_tokens": statistics.mean(answer.computed_tokens for answer in answers[1:]),
         "ttft_ms": statistics.median(answer.ttft_ms for answer in answers[1:]),
         **{f"{name}_cpu_ms": used / STEPS for name, used in cpu_ms.items()},
     }

@@ -31,12 +31,12 @@ def default_port() -> int:
 
 
 def curl_example(cluster: Cluster, model: str) -> str:
-    """Return a chat request that can be pasted into a shell."""
+    """Return a streaming chat request that can be pasted into a shell."""
     messages = [{"role": "user", "content": "Why is the sea salty?"}]
-    body = {"model": model, "messages": messages, "temperature": 0, "max_tokens": 64}
+    body = {"model": model, "messages": messages, "stream": True, "temperature": 0, "max_tokens": 64}
     authorization = ' -H "Authorization: Bearer $SEGUE_API_KEY"' if _requires_key(cluster) else ""
     return (
-        f"curl {cluster.base_url}/chat/completions{authorization} -H 'Content-Type: application/json' \\\n"
+        f"curl {cluster.base_url}/chat/completions -N{authorization} -H 'Content-Type: application/json' \\\n"
         f"  -d {shlex.quote(json.dumps(body))}"
     )
 

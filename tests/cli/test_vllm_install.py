@@ -121,3 +121,15 @@ def test_engine_options_reach_the_cluster(monkeypatch: pytest.MonkeyPatch) -> No
     (spec,) = run.call_args.args
     assert (spec.engine, spec.workers) == ("vllm", 1)
     assert spec.worker_settings == {"vllm_python": "./python", "vllm_args": "--enforce-eager"}
+
+
+@pytest.mark.parametrize(("variable", "expected"), [("", "auto"), ("none", "none")])
+def test_up_packs_the_native_engines_weights_unless_told_otherwise(
+    monkeypatch: pytest.MonkeyPatch, variable: str, expected: str
+) -> None:
+    monkeypatch.setenv("SEGUE_WORKER_QUANTIZATION", variable)
+    monkeypatch.setattr("segue_cli.up.run", up := Mock(return_value=0))
+    monkeypatch.setattr("segue_cli.demo.command.run", demo := Mock(return_value=0))
+    assert [CliRunner().invoke(app, [command]).exit_code for command in ("up", "demo")] == [0, 0]
+    assert up.call_args.args[0].worker_settings == {"quantization": expected}
+    assert demo.call_args.kwargs["settings"] == {}

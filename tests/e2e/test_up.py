@@ -78,7 +78,8 @@ async def test_first_session_from_start_to_ctrl_c(tmp_path: Path, monkeypatch: p
     async with segue_up(*options) as up, httpx.AsyncClient(trust_env=False, timeout=TIMEOUT_S) as http:
         example = await up.wait_for_output(CURL_EXAMPLE)
         curl = await run_command(["env", "-u", "http_proxy", "bash", "-c", example[0]], TIMEOUT_S)
-        assert json.loads(curl.stdout)["choices"][0]["message"]["content"]
+        *chunks, last = re.findall("^data: (.*)", curl.stdout, re.MULTILINE)
+        assert last == "[DONE]" and any(json.loads(chunk)["choices"][0]["delta"].get("content") for chunk in chunks)
         assert [model["id"] for model in (await http.get(example["url"] + "/models")).json()["data"]] == ["echo"]
         assert (await http.get(example["url"] + "/models/claude-x")).json()["segue"]["aliases"] == ["claude-*", "gpt-6"]
         assert [len(up.pids(service)) for service in ("catalog", "router", "ingress", "worker")] == [1, 1, 1, 2]

@@ -73,8 +73,10 @@ class WorkerSettings(ServiceSettings):
     dtype: Annotated[Literal["auto", "float32", "float16", "bfloat16"], MODEL] = Field(
         "auto", description="Data type of weights and KV cache; auto is float32 on a CPU and 16-bit on a recent GPU"
     )
-    quantization: Annotated[Literal["none", "float16"], MODEL] = Field(
-        "none", description="Native engine on an x86-64 CPU: float16 stores the weights in 16 bits, for faster decode"
+    quantization: Annotated[Literal["none", "float16", "auto"], MODEL] = Field(
+        "none",
+        description="Native engine on an x86-64 CPU: float16 stores the weights in 16 bits, for faster decode; "
+        "auto does so if the checkpoint fits them",
     )
     threads: Annotated[int, MODEL] = Field(0, ge=0, le=1_024, description="Compute threads on a CPU; 0: all cores")
     max_context: Annotated[int, MODEL] = Field(

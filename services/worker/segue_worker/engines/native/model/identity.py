@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from pathlib import Path
 
 from segue.continuation import fingerprint as identities
 from segue.continuation.fingerprint import NumericVariant
 from segue.continuation.layout import LayerGroup, Layout
 from segue_worker.engines.native.model.descriptor import Descriptor
-from segue_worker.models.content import weights_identity
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,10 +21,9 @@ class ModelIdentity:
     fingerprint: str
 
 
-def identify(folder: Path, descriptor: Descriptor, variant: NumericVariant) -> ModelIdentity:
-    """Fingerprint the model in `folder`. Raises `ModelFilesError` if its weights are missing or corrupt."""
+def identify(weights: str, descriptor: Descriptor, variant: NumericVariant) -> ModelIdentity:
+    """Fingerprint a model, given the `weights_identity` of its folder."""
     layout = descriptor.layout(variant.dtype)
-    weights = weights_identity(folder)
     return ModelIdentity(
         weights=weights,
         descriptor=descriptor,

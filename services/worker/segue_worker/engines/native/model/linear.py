@@ -17,6 +17,7 @@ from segue.models.errors import UnsupportedArchitectureError, UnsupportedDeviceE
 
 # Below this size, oneDNN's overhead for each call and for each new batch size exceeds the gain.
 _MIN_PACKED_WEIGHTS = 1 << 16
+_SMALLEST_FLOAT16 = 2.0**-24
 
 # oneDNN compiles a kernel of about 0.6 MB for each matrix shape and batch size, in about 2 ms. It and PyTorch each keep
 # 1,024 by default, which prompts of different lengths would soon fill. They read these variables at first use.
@@ -63,6 +64,14 @@ def check_quantization(quantization: str, device: torch.device) -> None:
             f"quantization {quantization!r} needs an x86-64 CPU, but the device is {device} on {platform.machine()}",
             "Use --quantization none; on a GPU, --dtype chooses the weights' precision",
         )
+
+
+def suits_float16(module: nn.Module, device: torch.device) -> bool:
+    """Return whether the linear layers can be packed in float16, changing only weights too small for that type."""
+    weights = (layer.weight for layer in module.modules() if type(layer) is nn.Linear)
+    return _can_pack(device) and all(
+        float((weight.half().float() - weight).abs().max()) < _SMALLEST_FLOAT16 for weight in weights
+    )
 
 
 def pack_linear_layers(module: nn.Module, device: torch.device, quantization: str) -> None:

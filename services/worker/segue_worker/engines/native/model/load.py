@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -21,7 +21,8 @@ from segue_worker.engines.native.attention.backend import ATTENTION, RECIPE, Ste
 from segue_worker.engines.native.model.descriptor import Descriptor, describe, token_ids
 from segue_worker.engines.native.model.families import require_family
 from segue_worker.engines.native.model.identity import ModelIdentity, identify
-from segue_worker.engines.native.model.linear import check_quantization, pack_linear_layers
+from segue_worker.engines.native.model.linear import check_quantization, pack_linear_layers, suits_float16
+from segue_worker.models.content import weights_identity
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -152,6 +153,8 @@ def inspect(
 def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: str = "none") -> LoadedModel:
     """Load a folder that holds config.json and safetensors weights.
 
+    With the `quantization` "auto", the weights are stored in float16 if that suits both them and the device.
+
     Raises:
         ModelError: If the files are corrupt, or the architecture, device or precision is not supported.
     """
@@ -160,8 +163,8 @@ def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: 
 
     # A progress bar would appear in the logs as one endless line.
     disable_progress_bar()
-    descriptor, variant = inspect(folder, device, dtype, quantization)
-    identity = identify(folder, descriptor, variant)
+    descriptor, variant = inspect(folder, device, dtype, "none" if quantization == "auto" else quantization)
+    weights = weights_identity(folder)
     register()
     target = resolve_device(device)
     try:
@@ -184,9 +187,11 @@ def load(folder: Path, device: str = "auto", dtype: str = "auto", quantization: 
     nn.Module.to(model, target)
     model.requires_grad_(requires_grad=False)
     model.train(mode=False)
-    pack_linear_layers(model, target, quantization)
+    if quantization == "auto" and suits_float16(model, target):
+        variant = replace(variant, quant="float16")
+    pack_linear_layers(model, target, variant.quant)
     return LoadedModel(
-        identity=identity,
+        identity=identify(weights, descriptor, variant),
         device=target,
         dtype=DTYPES[variant.dtype],
         body=_text_body(model),

@@ -18,6 +18,7 @@ from segue.models.errors import ModelError
 from segue_worker.engines.native.model.families import FAMILIES
 from segue_worker.engines.native.model.identity import identify
 from segue_worker.engines.native.model.load import inspect
+from segue_worker.models.content import weights_identity
 from tests.services.worker.engines.native.toy_models import SHAPE, TOY_MODELS, write_config, write_toy_model
 
 pytestmark = pytest.mark.slow
@@ -69,7 +70,7 @@ def mutations(value: Any) -> Iterator[Any]:
 
 def fingerprint(folder: Path) -> str | None:
     try:
-        return identify(folder, *inspect(folder, "cpu")).fingerprint
+        return identify(weights_identity(folder), *inspect(folder, "cpu")).fingerprint
     except ModelError:
         return None
 

@@ -26,13 +26,13 @@ def folder(tmp_path: Path) -> Path:
 
 
 def fingerprint(folder: Path) -> str:
-    return identify(folder, *inspect(folder, "cpu")).fingerprint
+    return identify(weights_identity(folder), *inspect(folder, "cpu")).fingerprint
 
 
 def test_the_tiny_model_keeps_its_fingerprint(folder: Path) -> None:
     """If these values change, all stored KV cache becomes unreachable, for real models too."""
     descriptor, variant = inspect(folder, "cpu")
-    identity = identify(folder, descriptor, variant)
+    identity = identify(weights_identity(folder), descriptor, variant)
     assert variant.text == "cpu.float32.none.paged-sdpa.wxt.1"
     assert [(g.name, g.layers) for g in identity.layout.groups] == [
         ("w512-kv2-d16-float32", (0, 2)),

@@ -63,6 +63,29 @@ def test_float16_weights_do_not_share_kv_cache_with_float32_weights(folders: dic
     assert packed.fingerprint != plain.fingerprint
 
 
+@pytest.mark.parametrize(
+    ("dtype", "largest", "machine", "chosen"),
+    [
+        (torch.bfloat16, 1.0, "x86_64", "float16"),
+        (torch.bfloat16, 70_000.0, "x86_64", "none"),
+        (torch.float32, 1.0, "x86_64", "none"),
+        (torch.bfloat16, 1.0, "aarch64", "none"),
+    ],
+)
+def test_auto_chooses_float16_only_where_it_loses_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype, largest: float, machine: str, chosen: str
+) -> None:
+    checkpoint = AutoModelForCausalLM.from_pretrained(write_toy_model(tmp_path, "qwen3"), dtype=dtype)
+    checkpoint.model.layers[0].mlp.up_proj.weight.data[0, :2] = torch.tensor([largest, 1e-9])
+    checkpoint.save_pretrained(tmp_path / "saved")
+    monkeypatch.setattr(platform, "machine", lambda: machine)
+
+    model = load(tmp_path / "saved", "cpu", quantization="auto")
+
+    assert model.identity == load(tmp_path / "saved", "cpu", quantization=chosen).identity
+    assert isinstance(model.head, linear.Float16Linear) == (chosen == "float16")
+
+
 def test_a_weight_beyond_the_range_of_float16_is_refused() -> None:
     layer = nn.Linear(4, 4).requires_grad_(False)
     layer.weight[1, 2] = -70_000
