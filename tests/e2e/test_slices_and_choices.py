@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
 
 from segue.contracts.v1 import decisions_pb2
-from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
+from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling, TokenLogprobs
 from segue.service.transport import Transport
 from segue.tunnel import Registry
 from segue_ingress.errors import ApiError
@@ -26,10 +26,27 @@ CONSTRAINED = {"grammar": "start: /([a-z]{3}[0-9])+/", "min_tokens": 9_999, "log
 
 @dataclass
 class Output:
+    """A `TokenSink` that keeps everything."""
+
+    on_first_token: Callable[[], Awaitable[None]] | None = None
     tokens: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
     prompt_logprobs: list[float] = field(default_factory=list)
     result: GenerationResult | None = None
+    blocked = False
+
+    async def drain(self) -> None:
+        pass
+
+    async def start(self, first: TokenBatch) -> None:
+        if self.on_first_token:
+            await self.on_first_token()
+        self.prompt_logprobs = [entry.logprob for entry in first.prompt_logprobs]
+
+    def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
+        self.tokens += tokens
+        self.logprobs += [entry.logprob for entry in logprobs]
+        return True
 
     def assert_equals(self, other: Output) -> None:
         assert self.tokens == other.tokens and len(self.logprobs) == len(self.tokens)
@@ -63,18 +80,9 @@ class Client:
         shared: SharedPrompt | None = None,
         on_first_token: Callable[[], Awaitable[None]] | None = None,
     ) -> Output:
-        output = Output()
-
-        async def on_tokens(batch: TokenBatch) -> bool:
-            if on_first_token and not output.tokens:
-                await on_first_token()
-            output.tokens += batch.tokens
-            output.logprobs += [entry.logprob for entry in batch.logprobs]
-            output.prompt_logprobs += [entry.logprob for entry in batch.prompt_logprobs]
-            return True
-
+        output = Output(on_first_token)
         client = RouterClient(self.tunnels, router_wait_s=TIMEOUT_S, slice_tokens=slice_tokens)
-        output.result = await client.generate(request, on_tokens, shared)
+        output.result = await client.generate(request, output, shared)
         return output
 
 

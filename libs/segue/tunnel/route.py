@@ -22,6 +22,10 @@ from .writer import WriterTask
 OnClosed = Callable[["Route", Closed], None]
 # Receives the buffered payloads, oldest first. A final call with an empty list signals the end of the route.
 Listener = Callable[[list[bytes]], None]
+# Returns whether it has consumed a payload.
+Interceptor = Callable[[bytes], bool]
+
+_STORED = PutResult.STORED  # Enum member lookup is slow enough to matter once per payload.
 
 
 class RouteOwner(Protocol):
@@ -61,6 +65,7 @@ class Route:
     """One end of a route. It is returned by `Tunnel.open` or passed to the accept handler."""
 
     __slots__ = (
+        "_intercept",
         "_listener",
         "_listener_scheduled",
         "_owner",
@@ -79,6 +84,7 @@ class Route:
         self.conn_id = conn_id
         self._owner = owner
         self._waiter: asyncio.Future[None] | None = None
+        self._intercept: Interceptor | None = None  # of the call that `_waiter` belongs to
         self._listener: Listener | None = None
         self._listener_scheduled = False
         self.inbound = Channel(limits, merge, max_payload)
@@ -121,8 +127,11 @@ class Route:
             raise RouteClosedError(self.conn_id, closed)
         self._owner.writer.add_backlog(self)
 
-    async def receive(self, timeout_s: float | None = None) -> bytes:
+    async def receive(self, timeout_s: float | None = None, *, intercept: Interceptor | None = None) -> bytes:
         """Return the next payload. Even without a timeout, the wait ends if the tunnel loses its peer.
+
+        While this call waits, the tunnel's reader offers each arriving payload to `intercept`, which must not block.
+        A payload that it consumes is never buffered and wakes no task. If it raises, this call raises the same error.
 
         Raises:
             RouteClosedError: If the route has ended and its buffer is empty.
@@ -130,7 +139,12 @@ class Route:
         """
         inbound = self.inbound
         while not len(inbound):
-            await self._wait_for_payload(timeout_s)
+            waiter = self._wait_for_payload(timeout_s)
+            self._intercept = intercept
+            try:
+                await waiter
+            finally:
+                self._intercept = None
         return inbound.take()
 
     def listen(self, listener: Listener) -> None:
@@ -172,6 +186,13 @@ class Route:
 
     def deliver(self, payload: bytes, now: float) -> PutResult:
         """Buffer a received payload without waiting. Called only by the tunnel's reader."""
+        if self._intercept is not None and (waiter := self._waiter) is not None and not waiter.done():
+            try:
+                if self._intercept(payload):
+                    return _STORED
+            except Exception as error:
+                waiter.set_exception(error)
+                return _STORED
         put = self.inbound.put(payload, now)
         # Wake the consumer only once, however many payloads arrive before it runs.
         if self._waiter is not None or (self._listener is not None and not self._listener_scheduled):

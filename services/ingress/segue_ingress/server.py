@@ -75,7 +75,7 @@ class Ingress:
         if not await self.server.wait_stopped(max(0.0, deadline - loop.time() - _ABORT_MARGIN_S)):
             unfinished = self.api.metrics.counters.requests_in_flight
             log.warning("shutdown grace period is over; aborting requests", requests=unfinished)
-            self.api.abort_requests.set()
+            self.api.abort_requests()
             await self.server.wait_stopped(max(0.1, deadline - loop.time()))
 
 

@@ -1,4 +1,4 @@
-"""Consuming a route with a callback (`Route.listen`) instead of a task."""
+"""Consuming a route with a callback (`Route.listen`, or the interceptor of `Route.receive`) instead of a task."""
 
 import asyncio
 from collections.abc import Callable
@@ -142,3 +142,30 @@ async def test_failing_listener_closes_only_its_route() -> None:
         assert near.closed is not None and near.closed.reason is CloseReason.CANCELLED
         assert failing.calls == [[b"x"]] and healthy.calls == [[b"y"]] and other.closed is None
         assert failures.call_count == 1
+
+
+@virtual_time
+async def test_an_interceptor_gets_nothing_after_the_payload_that_it_declined() -> None:
+    async with memory_tunnels(CONFIG) as pair:
+        near, far = await pair.open()
+        offered: list[bytes] = []
+
+        def intercept(payload: bytes) -> bool:
+            offered.append(payload)
+            return payload.isdigit()
+
+        for payload in (b"1", b"2", b"end", b"3"):
+            far.post(payload)
+        assert [await near.receive(intercept=intercept) for _ in range(2)] == [b"end", b"3"]
+        assert offered == [b"1", b"2", b"end"]
+
+
+@virtual_time
+async def test_an_interceptors_error_reaches_only_its_receiver() -> None:
+    async with memory_tunnels(CONFIG) as pair:
+        near, far = await pair.open()
+        far.post(b"x")
+        far.post(b"1")
+        with pytest.raises(ValueError, match="invalid literal"):
+            await near.receive(intercept=lambda payload: bool(int(payload)))
+        assert await near.receive() == b"1"

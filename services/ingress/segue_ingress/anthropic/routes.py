@@ -37,10 +37,10 @@ async def create_message(api: ApiContext, exchange: Exchange) -> JsonResponse | 
     generation = await prepare(api, exchange, tenant, await exchange.offload(partial(_to_request, body)))
     reply = Reply(exchange.request_id.replace("req-", "msg_"), body)
 
-    async def on_event(_choice: int, event: Event) -> None:
+    def on_event(_choice: int, event: Event) -> None:
         for stream_event in reply.feed(event):
             if body.stream:
-                await exchange.response.send_event(stream_event, stream_event["type"])
+                exchange.response.add_event(stream_event, stream_event["type"])
 
     await generation.run(reply.message["id"], on_event, stream=bool(body.stream))
     if not body.stream:

@@ -32,6 +32,8 @@ class _BoundedParser(h11.Connection):
     _chunks = 0
     keep_alive = True
     """Whether the connection stays open after the current request."""
+    takes_chunks = True
+    """Whether the client understands chunked responses, which HTTP/1.0 lacks."""
     has_backlog = False
     """Whether pipelined requests wait in the buffer."""
 
@@ -41,7 +43,8 @@ class _BoundedParser(h11.Connection):
         if isinstance(event, h11.Request):
             self._chunks = 0
             closes = any(name == b"connection" and b"close" in value.lower() for name, value in event.headers)
-            self.keep_alive = event.http_version >= b"1.1" and not closes
+            self.takes_chunks = event.http_version >= b"1.1"
+            self.keep_alive = self.takes_chunks and not closes
             if len(event.headers) > _MAX_HEADERS:
                 raise h11.RemoteProtocolError("too many headers")
             if len(event.target) + sum(len(name) + len(value) for name, value in event.headers) > _MAX_HEAD_BYTES:
@@ -60,6 +63,7 @@ class Connection(FlowControl):
         tenant: The id of the tenant that last authenticated on it, or "" if none has.
         serving: Whether its request holds one of the `max_requests` slots.
         lost: Whether it is closed or evicted.
+        on_lost: Called when that happens.
     """
 
     def __init__(self, transport: asyncio.Transport, parser: _BoundedParser, on_change: Callable[[], None]) -> None:
@@ -67,6 +71,7 @@ class Connection(FlowControl):
         self.tenant = ""
         self.serving = False
         self.lost = False
+        self.on_lost: Callable[[], None] | None = None
         self._parser = parser
         self._on_change = on_change
 
@@ -78,6 +83,16 @@ class Connection(FlowControl):
     def mark_lost(self) -> None:
         self.lost = True
         self._on_change = lambda: None  # The reference cycle would keep the connection's buffers alive.
+        if self.on_lost is not None:
+            self.on_lost()
+
+    def write_body(self, data: bytes) -> None:
+        """Write a non-empty part of a response of unknown length, whose head was sent through ASGI.
+
+        This bypasses uvicorn and h11, whose states it would not change. It does nothing once the connection is closing.
+        """
+        if not self._transport.is_closing():
+            self._transport.write(b"%x\r\n%b\r\n" % (len(data), data) if self._parser.takes_chunks else data)
 
     def closes_in_mid_upload(self) -> bool:
         """Return whether a response would end the connection while the client is still sending its body."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
@@ -49,9 +48,16 @@ class HttpContext(ABC):
     metrics: RequestMetrics
     memory: Budget
     request_slots: Budget
-    abort_requests: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set near the end of the shutdown grace period to fail the requests that are still running."""
     pacer: Pacer = field(default_factory=Pacer)
+    interrupts: set[Callable[[], None]] = field(default_factory=set)
+    """One function for each running operation, which cancels it."""
+    aborted: bool = False
+
+    def abort_requests(self) -> None:
+        """Fail the requests that are still running near the end of the shutdown grace period, and any later ones."""
+        self.aborted = True
+        for interrupt in self.interrupts:
+            interrupt()
 
     @abstractmethod
     def tenant_id_of(self, request: Request) -> str:
@@ -154,41 +160,37 @@ class Exchange:
         """Run a step whose cost grows with the request body, off the event loop unless the body is small."""
         return await offload(step, inline=self._small_body)
 
-    async def run_while_connected(
-        self, work: Coroutine[Any, Any, T], keep_alive: Callable[[], Awaitable[None]] | None = None
-    ) -> T:
-        """Run `work`, cancelling it on a disconnect or shutdown. The body must have been read already.
-
-        Args:
-            work: The operation, whose result is returned.
-            keep_alive: Awaited whenever `work` has run for `stream_keep_alive_s` without an event being sent.
+    async def run_while_connected(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await `work`, cancelling it on a disconnect or shutdown. The body must have been read already.
 
         Raises:
             ClientDisconnectedError: If the client disconnects first.
             ApiError: 503 if the shutdown grace period ends first.
         """
-        result = asyncio.create_task(work)
-        disconnect = asyncio.create_task(self._wait_for_disconnect())
-        abort = asyncio.create_task(self._context.abort_requests.wait())
-        tasks: set[asyncio.Task[Any]] = {result, disconnect, abort}
-        interval_s = self._context.settings.stream_keep_alive_s
-        timeout_s = interval_s if keep_alive else None
+        connection, context = self._connection, self._context
+
+        def interrupt() -> None:
+            if scope.when() is None:
+                scope.reschedule(0)
+
         try:
-            # Events only record their time, so a stream costs one timer per interval rather than one per token.
-            while not (await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED))[0]:
-                timeout_s = self.response.last_event_at + interval_s - time.monotonic()
-                if keep_alive and timeout_s <= 0:
-                    await keep_alive()
-                    timeout_s = interval_s
-            if result.done():
-                return result.result()
-            if disconnect.done():
-                raise ClientDisconnectedError
-            raise unavailable("The server is shutting down; the request may be tried again.")
+            async with asyncio.timeout(None) as scope:
+                connection.on_lost = interrupt
+                context.interrupts.add(interrupt)
+                if connection.lost or context.aborted:
+                    interrupt()
+                else:
+                    connection.resume_reading()  # A large body pauses reading, and only a read detects a disconnect.
+                return await work
+        except TimeoutError:
+            if not scope.expired():
+                raise
+            if connection.lost:
+                raise ClientDisconnectedError from None
+            raise unavailable("The server is shutting down; the request may be tried again.") from None
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            connection.on_lost = None
+            context.interrupts.discard(interrupt)
 
     def _release_slot(self) -> None:
         if self._has_slot:
@@ -196,10 +198,6 @@ class Exchange:
             self._connection.assign(self._tenant, serving=False)
             self._context.request_slots.add(self._tenant, -1)
             self._context.metrics.counters.requests_in_flight = self._context.request_slots.reserved
-
-    async def _wait_for_disconnect(self) -> None:
-        while (await self.request.receive())["type"] != "http.disconnect":
-            pass
 
 
 Handler = Callable[[Exchange], Awaitable[JsonResponse | None]]
@@ -259,9 +257,9 @@ class Endpoint:
                 self._context.metrics.counters.errors_after_start += 1
                 late = error.with_retry_hint()
                 for event in errors.events(late) if errors.events else [errors.body(late)]:
-                    await response.send_event(event, str(event["type"]) if errors.events else None)
+                    response.add_event(event, str(event["type"]) if errors.events else None)
                 if errors.last_data:
-                    await response.send_event(errors.last_data)
+                    response.add_event(errors.last_data)
                 await response.end_stream()
             else:
                 exchange.resources.close()  # The response may have to wait for the rest of a refused upload.

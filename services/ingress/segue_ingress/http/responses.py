@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+import secrets
 import time
 from collections.abc import Mapping
 
@@ -22,30 +22,41 @@ _EVENT_STREAM_HEADERS = {
 }
 
 
-class ResponseWriter:
-    """The response to one request. Call `send_json` once, or `send_event` repeatedly and then `end_stream`.
+class EventTemplate:
+    """An event that is sent for every token, and encoded only once. `TEXT` marks each place of the token's text."""
 
-    Every method raises `ClientDisconnectedError` if the connection is lost or evicted while it waits for the client.
+    TEXT = secrets.token_hex(16)  # Random, so that no other field can contain it.
+
+    def __init__(self, data: Mapping[str, object], name: str | None = None) -> None:
+        self.parts = _encode_event(data, name).split(to_json(self.TEXT))
+
+
+class ResponseWriter:
+    """The response to one request: either `send_json`, or `open_stream`, events and `end_stream`.
+
+    Adding and flushing events never waits, so their producer must pause while `connection.write_paused` is set.
+    Every coroutine raises `ClientDisconnectedError` if the connection is lost or evicted while it waits for the client.
 
     Attributes:
+        connection: The connection on which the request arrived.
         headers: Sent with the response, whether it is a success or an error.
-        streaming: Whether an event was sent. Status 200 goes out with the first event, so an error before that can
-            still have its own status.
-        last_event_at: When the latest event was sent, by `time.monotonic`.
+        streaming: Whether the stream is open. Until then, an error can still have its own status.
+        flushed_at: When events were last written, or else when the request arrived, by `time.monotonic`.
     """
 
     def __init__(self, request: Request, send: Send, request_id: str) -> None:
         self._request = request
         self._asgi_send = send
-        self._connection = connection_of(request.scope)
+        self._events: list[bytes] = []
+        self.connection = connection_of(request.scope)
         self.headers = {"x-request-id": request_id}
         self.streaming = False
-        self.last_event_at = -math.inf
+        self.flushed_at = time.monotonic()
 
     async def send_json(self, content: object, status: int = 200, headers: Mapping[str, str] | None = None) -> None:
         """Send a complete JSON response. Bytes are taken to be encoded already."""
         body = content if isinstance(content, bytes) else _encode_json(content)
-        lingers = self._connection.closes_in_mid_upload()
+        lingers = self.connection.closes_in_mid_upload()
         await self._send_head(
             status, {"content-type": "application/json", "content-length": str(len(body)), **(headers or {})}
         )
@@ -54,18 +65,38 @@ class ResponseWriter:
             await discard_body(self._request)
             await self._send_body(b"", more_body=False)
 
-    async def send_event(self, data: Mapping[str, object] | str, name: str | None = None) -> None:
-        """Send one event, optionally named. A mapping is encoded as JSON; a string is sent verbatim."""
+    async def open_stream(self) -> None:
+        """Send status 200 and the headers of an event stream. Idempotent."""
+        await self.drain()
         if not self.streaming:
             self.streaming = True
             await self._send_head(200, _EVENT_STREAM_HEADERS)
-        encoded = data.encode() if isinstance(data, str) else _encode_json(data)
-        head = f"event: {name}\n".encode() if name else b""
-        await self._send_body(head + b"data: " + encoded + b"\n\n", more_body=True)
-        self.last_event_at = time.monotonic()
+
+    def add_event(self, data: Mapping[str, object] | str, name: str | None = None) -> None:
+        """Add an event to the next write. A mapping is encoded as JSON, and a string is sent verbatim."""
+        self._events.append(_encode_event(data, name))
+
+    def add_text(self, template: EventTemplate, text: str) -> None:
+        """Add the template's event with this text to the next write."""
+        self._events.append(to_json(text).join(template.parts))
+
+    def flush(self) -> None:
+        """Write the added events to the open stream. The system call costs more than all else that a token needs."""
+        if self._events:
+            self.connection.write_body(b"".join(self._events))
+            self._events.clear()
+            self.flushed_at = time.monotonic()
+
+    async def drain(self) -> None:
+        """Wait while the client is behind with reading. The connection's stall timer bounds the wait."""
+        while self.connection.write_paused:
+            await self.connection.drain()
+            if self.connection.lost:
+                raise ClientDisconnectedError
 
     async def end_stream(self) -> None:
-        """Finish the response after its last event."""
+        """Write the last events and finish the response."""
+        self.flush()
         await self._send_body(b"", more_body=False)
 
     async def _send_head(self, status: int, headers: Mapping[str, str]) -> None:
@@ -81,14 +112,16 @@ class ResponseWriter:
             await self._send({"type": "http.response.body", "body": body[start:end], "more_body": more})
 
     async def _send(self, message: Message) -> None:
-        if self._connection.write_paused:
-            await self._connection.drain()  # The connection's stall timer bounds this wait.
-            if self._connection.lost:
-                raise ClientDisconnectedError
+        await self.drain()
         try:
             await self._asgi_send(message)
         except OSError:
             raise ClientDisconnectedError from None
+
+
+def _encode_event(data: Mapping[str, object] | str, name: str | None) -> bytes:
+    encoded = data.encode() if isinstance(data, str) else _encode_json(data)
+    return b"event: %b\ndata: %b\n\n" % (name.encode(), encoded) if name else b"data: %b\n\n" % encoded
 
 
 def _encode_json(content: object) -> bytes:

@@ -11,7 +11,6 @@ from segue_ingress.inference.events import (
     Logprob,
     ReasoningDelta,
     TextDelta,
-    Tokens,
     ToolCallArguments,
     ToolCallStart,
 )
@@ -34,6 +33,7 @@ class ChoiceOutput:
         ids: The generated ids, up to and including the one that triggered a stop.
         logprobs: One entry for each of them, if requested.
         reasoning_tokens: The number of tokens up to the end of the reasoning.
+        ended_by_text: Whether a stop string or a surplus call has ended the output, which workers cannot know.
     """
 
     def __init__(
@@ -42,6 +42,7 @@ class ChoiceOutput:
         self.ids: list[int] = []
         self.logprobs: list[Logprob] = []
         self.reasoning_tokens = 0
+        self.ended_by_text = False
         self._request = request
         self._token_bytes = token_bytes
         self._stop_ids = frozenset(stop_ids)
@@ -55,32 +56,34 @@ class ChoiceOutput:
         self._calls: list[tuple[ToolCallStart, list[str]]] = []
         self._tokens_by_call_count: dict[int, int] = {}
 
-    @property
-    def ended_by_text(self) -> bool:
-        """Whether a stop string or a surplus call has ended the output. Workers see no text, so they cannot know."""
-        return self._stop_strings.matched is not None or self._parser.stopped
-
-    def feed(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> list[Tokens | Delta]:
-        """Return the events of new tokens. Tokens after a stop are ignored."""
-        events: list[Tokens | Delta] = []
-        for position, token in enumerate(tokens):
-            if self._ended_by_token or self.ended_by_text or self._request.max_tokens == 0:
-                break
-            decoded = decode_logprobs(self._token_bytes, [token], logprobs[position : position + 1]) if logprobs else []
-            self.ids.append(token)
-            self.logprobs += decoded
-            self._ended_by_token = token in self._stop_ids
-            events += [Tokens([token], decoded), *self._apply_stop_strings(self._parser.feed(self._text_of(token)))]
-            if self._parser.after_block:
-                self._tokens_by_call_count.setdefault(len(self._calls), len(self.ids))
-        return events
+    def feed(self, token: int, logprobs: Sequence[TokenLogprobs] = ()) -> list[Delta]:
+        """Return the deltas of a token, whose entry is in `logprobs` if requested. A token after a stop is ignored."""
+        request, parser = self._request, self._parser
+        if self._ended_by_token or self.ended_by_text or request.max_tokens == 0:
+            return []
+        self.ids.append(token)
+        if logprobs:
+            self.logprobs += decode_logprobs(self._token_bytes, [token], logprobs)
+        self._ended_by_token = token in self._stop_ids
+        is_plain = not self._ended_by_token and token not in self._token_bytes.special_ids
+        is_spelt = is_plain or self._is_spelt(token)
+        deltas = parser.feed(self._detokenizer.feed(token, spell_special=True) if is_spelt else "")
+        if request.stop:
+            deltas = self._apply_stop_strings(deltas)
+        self._record(deltas)
+        if parser.after_block:
+            self._tokens_by_call_count.setdefault(len(self._calls), len(self.ids))
+        self.ended_by_text = parser.stopped or self._stop_strings.matched is not None
+        return deltas
 
     def finish(self) -> list[Delta]:
-        """Return the events of the text that is still buffered when generation ends."""
+        """Return the deltas of the text that is still buffered when generation ends."""
         if self._stop_strings.matched is not None:
             return []
         rest = self._parser.feed(self._detokenizer.finish()) + self._parser.finish(cut_short=not self._ended_by_token)
-        return self._apply_stop_strings(rest) + self._record(TextDelta(self._stop_strings.finish()))
+        deltas = self._apply_stop_strings(rest) + _as_deltas(self._stop_strings.finish())
+        self._record(deltas)
+        return deltas
 
     def turn_ids(self, stop_ids: Sequence[int]) -> list[int]:
         """Return the ids that stand for `message` in later prompts. A stop token replaces a surplus tool call."""
@@ -111,42 +114,43 @@ class ChoiceOutput:
             return self.ids[-1]
         return self._stop_strings.matched
 
-    def _text_of(self, token: int) -> str:
-        """Return the characters that a token completes. Arguments keep their special tokens, since they are data."""
-        request = self._request
-        if self._ended_by_token and (self._parser.in_arguments or not request.include_stop_str_in_output):
-            return ""
-        spelt = not request.skip_special_tokens or token in self._marker_ids or self._parser.in_arguments
-        return self._detokenizer.feed(token, spell_special=spelt)
+    def _is_spelt(self, token: int) -> bool:
+        """Return whether a stop token or special token has text. Arguments keep their special tokens, as data."""
+        request, in_arguments = self._request, self._parser.in_arguments
+        if self._ended_by_token and (in_arguments or not request.include_stop_str_in_output):
+            return False
+        is_skipped = request.skip_special_tokens and token in self._token_bytes.special_ids
+        return not is_skipped or token in self._marker_ids or in_arguments
 
     def _apply_stop_strings(self, deltas: list[Delta]) -> list[Delta]:
-        """Record and return the deltas up to a stop string, which only content can contain."""
+        """Return the deltas up to a stop string, which only content can contain."""
         passed: list[Delta] = []
         for delta in deltas:
             if self._stop_strings.matched is not None:
                 break
             if isinstance(delta, TextDelta):
                 may_stop = len(self.ids) > self._request.min_tokens
-                passed += self._record(TextDelta(self._stop_strings.feed(delta.text, may_stop=may_stop)))
+                passed += _as_deltas(self._stop_strings.feed(delta.text, may_stop=may_stop))
             else:
-                passed += self._record(TextDelta(self._stop_strings.finish())) + self._record(delta)
+                passed += [*_as_deltas(self._stop_strings.finish()), delta]
         return passed
 
-    def _record(self, delta: Delta) -> list[Delta]:
-        """Add a delta to the message, and return it in a list unless it is empty."""
-        match delta:
-            case TextDelta(""):
-                return []
-            case TextDelta():
+    def _record(self, deltas: list[Delta]) -> None:
+        """Add deltas to the message."""
+        for delta in deltas:
+            if isinstance(delta, TextDelta):
                 self._content.append(delta.text)
-            case ReasoningDelta():
+            elif isinstance(delta, ReasoningDelta):
                 self._reasoning.append(delta.text)
                 self.reasoning_tokens = len(self.ids)
-            case ToolCallStart():
-                self._calls.append((delta, []))
-            case ToolCallArguments():
+            elif isinstance(delta, ToolCallArguments):
                 self._calls[delta.index][1].append(delta.text)
-        return [delta]
+            else:
+                self._calls.append((delta, []))
+
+
+def _as_deltas(text: str) -> list[Delta]:
+    return [TextDelta(text)] if text else []
 
 
 def decode_logprobs(token_bytes: TokenBytes, ids: Sequence[int], reported: Sequence[TokenLogprobs]) -> list[Logprob]:

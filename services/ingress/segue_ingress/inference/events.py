@@ -7,7 +7,7 @@ non-streamed response needs.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -55,14 +55,6 @@ class KeepAlive:
     """
 
 
-@dataclass(frozen=True)
-class Tokens:
-    """New tokens, with their log probabilities if requested. Their text follows as soon as it is certain."""
-
-    ids: Sequence[int]
-    logprobs: Sequence[Logprob] = ()
-
-
 @dataclass(frozen=True, kw_only=True)
 class Finished:
     """A complete choice.
@@ -98,6 +90,6 @@ class Finished:
         return len(self.token_ids)
 
 
-Event = Started | KeepAlive | Tokens | Delta | Finished
-EventCallback = Callable[[int, Event], Awaitable[None]]
-"""Receives a choice's index and its next event. Calls never overlap, and an exception cancels the generation."""
+Event = Started | KeepAlive | Delta | Finished
+EventCallback = Callable[[int, Event], None]
+"""Receives a choice's index and its next event. It must not block, and an exception cancels the generation."""

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from segue.contracts.v1.common_pb2 import GenerationRequest, Usage
+from segue.contracts.v1.common_pb2 import GenerationRequest, TokenLogprobs, Usage
 from segue_ingress.errors import ApiError
 from segue_ingress.http.endpoint import Exchange
+from segue_ingress.http.responses import ResponseWriter
 from segue_ingress.inference.choice_output import ChoiceOutput, decode_logprobs
 from segue_ingress.inference.choice_slots import ChoiceSlots
 from segue_ingress.inference.context import ApiContext
@@ -36,6 +37,8 @@ from segue_ingress.upstream.router_client import GenerationResult, SharedPrompt
 _BYTES_PER_CHOICE = 16 << 10  # its task, route and output state
 _REQUEST_COPIES = 6  # A choice's router request is kept, submitted and queued, and it is larger than on the wire.
 _BYTES_PER_LOGPROB = 512  # a `Logprob`, its JSON object and the encoded text
+
+StartCallback = Callable[[int, Started], Awaitable[None]]
 
 
 async def prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request: InferenceRequest) -> Generation:
@@ -74,18 +77,14 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
 
 @dataclass
 class _Choice:
-    """One sequence to generate, as its own router request. Times are from `time.monotonic`."""
+    """One sequence to generate, as its own router request."""
 
     index: int
     prompt: Prompt
     request: GenerationRequest
     output: ChoiceOutput
     prefill: SharedPrompt
-    started: Started | None = None
     finished: bool = False
-    submitted_at: float = 0.0
-    first_token_at: float = 0.0
-    last_token_at: float = 0.0
 
 
 class Generation:
@@ -95,6 +94,7 @@ class Generation:
         request: What was asked for.
         model: The model that serves it.
         prompts: The prompt of each choice.
+        outputs: The output of each choice. During an event, it ends with the token that caused the event.
     """
 
     def __init__(
@@ -109,17 +109,20 @@ class Generation:
         self.request = request
         self.model = model
         self.prompts = [choice.prompt for choice in choices]
+        self.outputs = [choice.output for choice in choices]
         self._api = api
         self._exchange = exchange
         self._tenant = tenant
         self._choices = choices
-        self._on_event: EventCallback | None = None
         self._quota = api.tenants.quota(tenant)
-        self._allowance: Allowance  # Set by `run`.
-        self._event_lock = asyncio.Lock()
 
     async def run(
-        self, response_id: str, on_event: EventCallback | None = None, *, stream: bool = False
+        self,
+        response_id: str,
+        on_event: EventCallback = lambda _index, _event: None,
+        *,
+        stream: bool = False,
+        on_start: StartCallback | None = None,
     ) -> list[Finished]:
         """Generate all choices and return them in order. The first failure cancels the others.
 
@@ -128,110 +131,86 @@ class Generation:
         Args:
             response_id: The id that the client receives, for the trace.
             on_event: Receives the output as it is generated.
-            stream: Whether the client receives a stream. If so, `on_event` also receives `KeepAlive`.
+            stream: Whether the client receives a stream. If so, the response is opened before the first event, and
+                flushed after each batch of them, and `on_event` also receives `KeepAlive`.
+            on_start: Awaited before `on_event` receives `Started`, for work that must leave the event loop.
 
         Raises:
             ApiError: 429 if the tenant is over a limit, or any status if the cluster rejects or fails a choice.
             ClientDisconnectedError: If the client disconnects first.
         """
-        self._on_event = on_event
         prompt_tokens = sum(len(choice.prompt.ids) for choice in self._choices if choice.request.choice_index == 0)
-        try:
-            with (
-                self._quota.admit(prompt_tokens, self._exchange.response.headers) as self._allowance,
-                inference_span(self.request, self.model.name, response_id, stream=stream) as span,
-            ):
-                keep_alive = self._keep_alive if stream else None
-                finished = await self._exchange.run_while_connected(self._run_choices(), keep_alive)
-                record_response(span, finished, self.request.n, stream=stream)
-                return finished
-        finally:
-            self._on_event = None  # The callback refers to this object, and the cycle would keep the prompts alive.
+        with (
+            self._quota.admit(prompt_tokens, self._exchange.response.headers) as allowance,
+            inference_span(self.request, self.model.name, response_id, stream=stream) as span,
+        ):
+            client = _Client(self._exchange.response, stream, on_event, on_start)
+            finished = await self._exchange.run_while_connected(self._run_choices(client, allowance))
+            record_response(span, finished, self.request.n, stream=stream)
+            return finished
 
-    async def _run_choices(self) -> list[Finished]:
+    async def _run_choices(self, client: _Client, allowance: Allowance) -> list[Finished]:
         slots = ChoiceSlots(self._tenant.id, self._quota, self._api.choice_slots)
         tasks = []
         try:
             async with asyncio.TaskGroup() as group:
+                keep_alive = group.create_task(self._keep_alive(client)) if client.stream else None
                 # Choices start in order, so the one that computes a shared prompt never waits for its followers' slots.
                 for choice in self._choices:
                     await slots.acquire()
-                    tasks.append(group.create_task(self._run_choice(choice)))
+                    tasks.append(group.create_task(self._run_choice(choice, client, allowance)))
                     tasks[-1].add_done_callback(lambda _: slots.release())
+                await asyncio.wait(tasks)
+                if keep_alive:
+                    keep_alive.cancel()
         except BaseExceptionGroup as failures:
             api_errors = (error for error in failures.exceptions if isinstance(error, ApiError))
             raise next(api_errors, failures.exceptions[0]) from None
         return [task.result() for task in tasks]
 
-    async def _run_choice(self, choice: _Choice) -> Finished:
-        choice.submitted_at = time.monotonic()
-        on_tokens = partial(self._on_tokens, choice)
+    async def _keep_alive(self, client: _Client) -> None:
+        """Send `KeepAlive` after each silent interval. Writes only record their time, so no token touches a timer."""
+        interval_s = wait_s = self._api.settings.stream_keep_alive_s
+        while True:
+            await asyncio.sleep(wait_s)
+            wait_s = client.response.flushed_at + interval_s - time.monotonic()
+            if wait_s <= 0:
+                wait_s = interval_s
+                await client.response.open_stream()
+                if choice := next((choice for choice in self._choices if not choice.finished), None):
+                    await client.emit(choice.index, [KeepAlive()])
+
+    async def _run_choice(self, choice: _Choice, client: _Client, allowance: Allowance) -> Finished:
+        sink = _ChoiceSink(self._api, self._exchange, self.model, choice, client, allowance)
         result = await self._api.router_client.generate(
             choice.request,
-            on_tokens,
+            sink,
             choice.prefill,
-            gate=partial(self._within_allowance, choice),
+            gate=sink.within_allowance,
             max_slice_tokens=self._quota.max_slice_tokens,
             admitted=choice.index > 0,
         )
-        await self._emit(choice, choice.output.finish())
-        finished = await self._finish(choice, result)
+        if rest := choice.output.finish():
+            await client.emit(choice.index, rest)
+        finished = await self._finish(choice, sink, result)
         counters = self._api.metrics.counters
         counters.prompt_tokens += finished.prompt_tokens
         counters.generation_tokens += finished.completion_tokens
         restored = {tier: part["tokens"] for tier, part in finished.details["restored_by_tier"].items()}
         self._api.metrics.count_cache_hits(finished.cached_tokens, restored)
         choice.finished = True
-        await self._emit(choice, [finished])
+        await client.emit(choice.index, [finished])
         return finished
 
-    @asynccontextmanager
-    async def _within_allowance(self, choice: _Choice, tokens: int) -> AsyncIterator[None]:
-        asked_at = time.monotonic()
-        async with self._allowance.slice(choice.index, tokens, self._api.settings.request_deadline_s):
-            # The latency metrics describe the cluster, so they leave out the wait for a tenant's own limit.
-            waited_s = time.monotonic() - asked_at
-            if choice.started is None:
-                choice.submitted_at += waited_s
-            choice.last_token_at += waited_s
-            yield
-
-    async def _on_tokens(self, choice: _Choice, batch: TokenBatch) -> bool:
-        now, metrics = time.monotonic(), self._api.metrics
-        if choice.started is None:
-            choice.first_token_at = now
-            metrics.ttft.observe(now - choice.submitted_at)
-            await self._start(choice, batch)
-        else:
-            metrics.inter_token.observe((now - choice.last_token_at) / len(batch.tokens))
-        choice.last_token_at = now
-        if batch.logprobs:
-            self._exchange.memory.add(len(batch.logprobs) * choice.request.sampling.logprobs * _BYTES_PER_LOGPROB)
-        charged_tokens = len(choice.output.ids)
-        events = choice.output.feed(batch.tokens, batch.logprobs)
-        # Tokens after a stop string are free.
-        self._allowance.charge(choice.index, len(choice.output.ids) - charged_tokens)
-        await self._emit(choice, events)
-        return not choice.output.ended_by_text
-
-    async def _start(self, choice: _Choice, batch: TokenBatch) -> None:
-        ids, token_bytes = choice.prompt.ids, self.model.tokenizer.token_bytes
-        logprobs: Sequence[Logprob] = ()
-        if batch.prompt_logprobs:
-            logprobs = await offload(partial(decode_logprobs, token_bytes, ids[1:], batch.prompt_logprobs))
-        cached_tokens = _cached_tokens(batch.usage, len(ids))
-        choice.started = Started(len(ids), cached_tokens, logprobs)
-        await self._emit(choice, [choice.started])
-
-    async def _finish(self, choice: _Choice, result: GenerationResult) -> Finished:
+    async def _finish(self, choice: _Choice, sink: _ChoiceSink, result: GenerationResult) -> Finished:
         prompt, output = choice.prompt, choice.output
-        started = choice.started or Started(len(prompt.ids), _cached_tokens(result.usage, len(prompt.ids)))
+        started = sink.started or Started(len(prompt.ids), _cached_tokens(result.usage, len(prompt.ids)))
         details = serving_details(
             choice.request.request_id,
             prompt,
             result,
-            ttft_s=max(0.0, choice.first_token_at - choice.submitted_at),
-            total_s=time.monotonic() - choice.submitted_at,
+            ttft_s=max(0.0, sink.first_token_at - sink.submitted_at),
+            total_s=time.monotonic() - sink.submitted_at,
         )
         if self._exchange.request.headers.get("x-segue-token-ids") == "1":
             details |= {"prompt_token_ids": prompt.ids.tolist(), "token_ids": output.ids}
@@ -258,16 +237,91 @@ class Generation:
         ids = output.turn_ids(self.model.tokenizer.chat_stop_ids)
         return await cache_turn(self.model.tokenizer, self._api.token_cache, scope, chat, output.message, ids)
 
-    async def _emit(self, choice: _Choice, events: Sequence[Event]) -> None:
-        if self._on_event is not None:
-            async with self._event_lock:
-                for event in events:
-                    await self._on_event(choice.index, event)
 
-    async def _keep_alive(self) -> None:
-        # A held lock means that an event is on its way, to a client that may be slow to read.
-        if not self._event_lock.locked() and (choice := next((c for c in self._choices if not c.finished), None)):
-            await self._emit(choice, [KeepAlive()])
+@dataclass(frozen=True)
+class _Client:
+    """Where the events of all choices go. The fields are the arguments of `Generation.run`."""
+
+    response: ResponseWriter
+    stream: bool
+    on_event: EventCallback
+    on_start: StartCallback | None
+
+    async def emit(self, index: int, events: Sequence[Event]) -> None:
+        if self.stream:
+            await self.response.open_stream()
+        for event in events:
+            self.on_event(index, event)
+        self.response.flush()
+
+
+class _ChoiceSink:
+    """One choice's `TokenSink`, which meters its tokens and sends their events. Times are from `time.monotonic`."""
+
+    def __init__(
+        self,
+        api: ApiContext,
+        exchange: Exchange,
+        model: ServedModel,
+        choice: _Choice,
+        client: _Client,
+        allowance: Allowance,
+    ) -> None:
+        self.started: Started | None = None
+        self.submitted_at = time.monotonic()
+        self.first_token_at = 0.0
+        self.drain = exchange.response.drain
+        self._last_token_at = 0.0
+        self._api = api
+        self._memory = exchange.memory
+        self._token_bytes = model.tokenizer.token_bytes
+        self._choice = choice
+        self._client = client
+        self._allowance = allowance
+
+    @property
+    def blocked(self) -> bool:
+        return self._client.response.connection.write_paused
+
+    @asynccontextmanager
+    async def within_allowance(self, tokens: int) -> AsyncIterator[None]:
+        asked_at = time.monotonic()
+        async with self._allowance.slice(self._choice.index, tokens, self._api.settings.request_deadline_s):
+            # The latency metrics describe the cluster, so they leave out the wait for a tenant's own limit.
+            waited_s = time.monotonic() - asked_at
+            if self.started is None:
+                self.submitted_at += waited_s
+            self._last_token_at += waited_s
+            yield
+
+    async def start(self, first: TokenBatch) -> None:
+        self.first_token_at = time.monotonic()
+        self._api.metrics.ttft.observe(self.first_token_at - self.submitted_at)
+        client, index, ids = self._client, self._choice.index, self._choice.prompt.ids
+        logprobs: Sequence[Logprob] = ()
+        if first.prompt_logprobs:
+            logprobs = await offload(partial(decode_logprobs, self._token_bytes, ids[1:], first.prompt_logprobs))
+        self.started = Started(len(ids), _cached_tokens(first.usage, len(ids)), logprobs)
+        if client.stream:
+            await client.response.open_stream()
+        if client.on_start:
+            await client.on_start(index, self.started)
+        client.on_event(index, self.started)  # It is flushed together with the first tokens.
+
+    def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
+        choice, client, now = self._choice, self._client, time.monotonic()
+        output, charged = choice.output, len(choice.output.ids)
+        if charged:
+            self._api.metrics.inter_token.observe((now - self._last_token_at) / len(tokens))
+        self._last_token_at = now
+        if logprobs:
+            self._memory.add(len(logprobs) * choice.request.sampling.logprobs * _BYTES_PER_LOGPROB)
+        for position, token in enumerate(tokens):
+            for delta in output.feed(token, logprobs[position : position + 1] if logprobs else ()):
+                client.on_event(choice.index, delta)
+        self._allowance.charge(choice.index, len(output.ids) - charged)  # Tokens after a stop string are free.
+        client.response.flush()
+        return not output.ended_by_text
 
 
 def _plan_output(request: InferenceRequest, model: ServedModel, chat: ChatPrompt | None) -> OutputPlan:

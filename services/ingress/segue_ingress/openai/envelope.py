@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from segue_ingress.http.endpoint import Exchange
-from segue_ingress.inference.events import Delta, Event, Finished, Json, KeepAlive, Logprob, Started, Tokens
+from segue_ingress.http.responses import EventTemplate
+from segue_ingress.inference.choice_output import ChoiceOutput
+from segue_ingress.inference.events import Delta, Event, Finished, Json, KeepAlive, Logprob, Started, ToolCallStart
 from segue_ingress.inference.generation import Generation
 from segue_ingress.openai.request_fields import GenerationBody
 
@@ -66,10 +68,12 @@ def _usage(prompt_tokens: int, completion_tokens: int) -> Json:
 @dataclass
 class _StreamedChoice:
     prompt_tokens: int
-    completion_tokens: int = 0
+    output: ChoiceOutput
     # A token's text may be held back, or be markup. Its id and log probability then go with the next chunk.
-    unsent_ids: list[int] = field(default_factory=list)
-    unsent_logprobs: list[Logprob] = field(default_factory=list)
+    reported_tokens: int = 0
+    # The type of the latest delta, and the chunk for more deltas of that type.
+    kind: type[Delta] | None = None
+    template: EventTemplate | None = None
 
 
 class ChunkStream:
@@ -82,54 +86,71 @@ class ChunkStream:
         self._chunks = chunks
         self._choices: list[_StreamedChoice] = []
         self._first_chunk_fields: Json = {}
+        self._only_text_varies = False
 
     async def run(self, generation: Generation, first_chunk_fields: Json | None = None) -> None:
         """Run the generation and end the stream."""
-        self._choices = [_StreamedChoice(len(prompt.ids)) for prompt in generation.prompts]
+        body, options = self._body, self._body.stream_options
+        pairs = zip(generation.prompts, generation.outputs, strict=True)
+        self._choices = [_StreamedChoice(len(prompt.ids), output) for prompt, output in pairs]
         self._first_chunk_fields = first_chunk_fields or {}
-        finished = await generation.run(self._header["id"], self._on_event, stream=True)
-        if self._body.stream_options.include_usage:
-            await self._response.send_event({**self._header, "choices": [], **usage_fields(finished, self._body.n)})
-        await self._response.send_event("[DONE]")
+        has_counts = body.return_token_ids or (options.include_usage and options.continuous_usage_stats)
+        self._only_text_varies = generation.request.logprobs is None and not has_counts
+        finished = await generation.run(self._header["id"], self._on_event, stream=True, on_start=self._open_choice)
+        if options.include_usage:
+            self._response.add_event({**self._header, "choices": [], **usage_fields(finished, body.n)})
+        self._response.add_event("[DONE]")
         await self._response.end_stream()
 
-    async def _on_event(self, index: int, event: Event) -> None:
+    async def _open_choice(self, index: int, started: Started) -> None:
+        self._send(index, await self._chunks.opening(index, started))
+
+    def _on_event(self, index: int, event: Event) -> None:
+        state = self._choices[index]
+        if type(event) is state.kind and state.template:
+            self._response.add_text(state.template, event.text)  # type: ignore[union-attr]
+            return
         match event:
             case Started():
-                await self._send(index, await self._chunks.opening(index, event))
+                pass
             case KeepAlive() if self._body.stream_options.include_usage:
                 # Benchmark tools ask for usage, and take any choice for a token. Other clients may read `choices[0]`.
-                await self._send_chunk(index, [])
+                self._response.add_event(self._chunk(index, []))
             case KeepAlive():
-                await self._send(index, self._chunks.keep_alive(index))
-            case Tokens():
-                state = self._choices[index]
-                state.completion_tokens += len(event.ids)
-                state.unsent_ids += event.ids
-                state.unsent_logprobs += event.logprobs
+                self._send(index, self._chunks.keep_alive(index))
             case Finished():
-                await self._send(index, self._chunks.closing(event))
+                self._send(index, self._chunks.closing(event))
             case _:
-                await self._send(index, self._chunks.delta(event))
+                self._send(index, self._chunks.delta(event))
+                state.kind, state.template = type(event), self._template(index, event)
 
-    async def _send(self, index: int, fields: Json | None) -> None:
-        if fields is None:
-            return
+    def _template(self, index: int, delta: Delta) -> EventTemplate | None:
+        """Return the chunk for the deltas that continue this one, unless they differ in more than their text."""
+        if isinstance(delta, ToolCallStart) or not self._only_text_varies:
+            return None
+        fields = self._chunks.delta(replace(delta, text=EventTemplate.TEXT))
+        return EventTemplate(self._chunk(index, [self._choice(index, fields)])) if fields else None
+
+    def _send(self, index: int, fields: Json | None) -> None:
+        if fields is not None:
+            self._response.add_event(self._chunk(index, [self._choice(index, fields)]))
+
+    def _choice(self, index: int, fields: Json) -> Json:
         state = self._choices[index]
         choice = {"index": index, "logprobs": None, "finish_reason": None, **fields}
-        if state.unsent_logprobs:
-            choice["logprobs"] = self._chunks.logprobs(index, state.unsent_logprobs)
+        if logprobs := state.output.logprobs[state.reported_tokens :]:
+            choice["logprobs"] = self._chunks.logprobs(index, logprobs)
         if self._body.return_token_ids:
-            choice["token_ids"] = state.unsent_ids
-        state.unsent_ids, state.unsent_logprobs = [], []
-        await self._send_chunk(index, [choice])
+            choice["token_ids"] = state.output.ids[state.reported_tokens :]
+        state.reported_tokens = len(state.output.ids)
+        return choice
 
-    async def _send_chunk(self, index: int, choices: list[Json]) -> None:
+    def _chunk(self, index: int, choices: list[Json]) -> Json:
         state, options = self._choices[index], self._body.stream_options
         chunk = {**self._header, "choices": choices, **self._first_chunk_fields}
         self._first_chunk_fields = {}
         if options.include_usage:
             # OpenAI sends the field in every chunk and fills it only in the last.
-            so_far = _usage(state.prompt_tokens, state.completion_tokens)
+            so_far = _usage(state.prompt_tokens, len(state.output.ids))
             chunk["usage"] = so_far if options.continuous_usage_stats else None
-        await self._response.send_event(chunk)
+        return chunk

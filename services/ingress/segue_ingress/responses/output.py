@@ -21,7 +21,7 @@ from itertools import count
 from pydantic_core import from_json
 
 from segue_ingress.errors import ApiError
-from segue_ingress.inference.events import Event, Finished, Json, KeepAlive, Logprob, Started, Tokens
+from segue_ingress.inference.events import Event, Finished, Json, KeepAlive, Logprob, Started
 from segue_ingress.inference.packed_reasoning import pack_reasoning
 from segue_ingress.responses.items import output_text
 from segue_ingress.responses.records import new_item_id
@@ -70,12 +70,15 @@ class ResponseBuilder:
         body: The request.
         parameters: The result of `body.echoed_fields`.
         tools: The request's tools.
+        logprobs: The log probabilities of the tokens so far, if requested. The generation appends to this list.
 
     Attributes:
         response: The response object. It is complete once `feed` has received `Finished`.
     """
 
-    def __init__(self, response_id: str, body: ResponsesBody, parameters: Json, tools: ToolSet) -> None:
+    def __init__(
+        self, response_id: str, body: ResponsesBody, parameters: Json, tools: ToolSet, logprobs: Sequence[Logprob]
+    ) -> None:
         self.response: Json = {
             "id": response_id,
             "object": "response",
@@ -94,7 +97,8 @@ class ResponseBuilder:
         self._created = False
         self._output: list[Json] = []
         self._item: _OpenItem | None = None
-        self._pending_logprobs: list[Logprob] = []
+        self._logprobs = logprobs
+        self._reported_logprobs = 0
 
     def feed(self, event: Event) -> list[Json]:
         """Return the stream events that `event` causes. The last event of all comes from `final_event`."""
@@ -123,13 +127,11 @@ class ResponseBuilder:
                 yield self._event("in_progress", response=self.response)
             case KeepAlive():
                 yield self._keep_alive()
-            case Tokens():
-                self._pending_logprobs += event.logprobs
             case TextDelta():
                 yield from self._ensure_open("message", role="assistant")
                 yield from self._append(event.text)
             case ReasoningDelta() if not self._body.include_reasoning:
-                self._pending_logprobs.clear()
+                self._reported_logprobs = len(self._logprobs)
             case ReasoningDelta():
                 yield from self._ensure_open("reasoning", summary=[])
                 yield from self._append(event.text)
@@ -172,7 +174,7 @@ class ResponseBuilder:
         item = self._item
         assert item is not None
         item.pieces.append(text)
-        tokens, self._pending_logprobs = self._pending_logprobs, []
+        tokens, self._reported_logprobs = self._logprobs[self._reported_logprobs :], len(self._logprobs)
         if item.type != "custom_tool_call":
             yield self._delta(text, tokens)
         elif unwrapped := item.custom_input.feed(text):

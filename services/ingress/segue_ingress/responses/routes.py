@@ -40,15 +40,15 @@ async def create_response(api: ApiContext, exchange: Exchange) -> JsonResponse |
     tokenize = partial(prepare, api, exchange, tenant)
     generation, history, tools = await _fit_context(exchange, body, history, tokenize, _leaves_room)
     parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
-    builder = ResponseBuilder(response_id, body, parameters, tools)
+    builder = ResponseBuilder(response_id, body, parameters, tools, generation.outputs[0].logprobs)
     finished = await _generate(exchange, body, generation, builder)
     # The client may continue on another replica as soon as it sees the end, so the response is stored first.
     if body.store and (reason := await records.save(Record(builder.response, history.items, finished.turn_tokens))):
         builder.mark_not_stored(reason)
     if not body.stream:
         return JsonResponse(builder.response)
-    await _send(exchange, builder.final_event())
-    await exchange.response.send_event(_DONE)
+    _send(exchange, builder.final_event())
+    exchange.response.add_event(_DONE)
     await exchange.response.end_stream()
     return None
 
@@ -93,18 +93,18 @@ def _leaves_room(generation: Generation) -> bool:
 async def _generate(
     exchange: Exchange, body: ResponsesBody, generation: Generation, builder: ResponseBuilder
 ) -> Finished:
-    async def on_event(_choice: int, event: Event) -> None:
+    def on_event(_choice: int, event: Event) -> None:
         for stream_event in builder.feed(event):
             if body.stream:
-                await _send(exchange, stream_event)
+                _send(exchange, stream_event)
 
     exchange.errors = ErrorFormat(ApiError.body, builder.error_events, last_data=_DONE)
     (finished,) = await generation.run(builder.response["id"], on_event, stream=bool(body.stream))
     return finished
 
 
-async def _send(exchange: Exchange, event: Json) -> None:
-    await exchange.response.send_event(event, event["type"])
+def _send(exchange: Exchange, event: Json) -> None:
+    exchange.response.add_event(event, event["type"])
 
 
 async def count_input_tokens(api: ApiContext, exchange: Exchange) -> JsonResponse:

@@ -82,21 +82,25 @@ class Detokenizer:
 
     def __init__(self, token_bytes: TokenBytes) -> None:
         self._token_bytes = token_bytes
-        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        self._incomplete = b""
 
     def feed(self, token_id: int, *, spell_special: bool = False) -> str:
         """Return the characters that this token completes. A special token has none unless `spell_special` is set."""
         table = self._token_bytes
-        return self._decoder.decode(table.spelling(token_id) if spell_special else table[token_id])
+        data = self._incomplete + (table.spelling(token_id) if spell_special else table[token_id])
+        text, length = codecs.utf_8_decode(data, "replace")
+        self._incomplete = data[length:]
+        return text
 
     @property
     def at_character_boundary(self) -> bool:
         """Whether all bytes fed so far have been returned as text."""
-        return not self._decoder.getstate()[0]
+        return not self._incomplete
 
     def finish(self) -> str:
         """End the stream. Return U+FFFD if a character is incomplete, and otherwise an empty string."""
-        return self._decoder.decode(b"", final=True)
+        data, self._incomplete = self._incomplete, b""
+        return data.decode(errors="replace")
 
 
 def _decoder_kinds(tokenizer: Tokenizer) -> set[str]:

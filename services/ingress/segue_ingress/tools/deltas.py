@@ -5,21 +5,21 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class TextDelta:
     """More of the answer."""
 
     text: str
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class ReasoningDelta:
     """More of the reasoning that precedes the answer."""
 
     text: str
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class ToolCallStart:
     """The start of a tool call. `index` counts the choice's calls from 0."""
 
@@ -28,7 +28,7 @@ class ToolCallStart:
     name: str
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class ToolCallArguments:
     """More of the JSON arguments of the latest call."""
 

@@ -19,12 +19,14 @@ from segue.contracts.v1.common_pb2 import (
     TokenRun,
     Usage,
 )
-from segue.contracts.v1.router_pb2 import AttemptReport, GenerateRequest, TokensDelivery
+from segue.contracts.v1.router_pb2 import AttachMessage, AttemptReport, TokensDelivery
+from segue.controller.wire.packed import append_tokens
+from segue.token_ids import TokenIds
 
 
 @dataclass(frozen=True, slots=True)
 class TokenBatch:
-    """Consecutive new tokens of one completion.
+    """The new tokens of a delivery, with which each attempt begins.
 
     Attributes:
         tokens: The token ids.
@@ -98,29 +100,25 @@ class Progress:
             return FinishReason.FINISH_REASON_LENGTH
         return None
 
-    def submission(self, remaining_ms: int) -> GenerateRequest:
+    def submission(self, remaining_ms: int) -> AttachMessage:
         """Build the message that starts or resumes the request on a router.
 
         Delivered tokens are appended to the input. `output_start` stays the same, so sampling, penalties and token
         indices continue unchanged. The fingerprint pins the request to the model variant that started it.
         """
-        request = GenerationRequest()
+        message = AttachMessage()
+        submit, request = message.submit, message.submit.request  # Filled in place, so that the prompt is copied once.
         request.CopyFrom(self.request)
-        request.tokens.extend(self.delivered)
+        append_tokens(request, TokenIds(self.delivered))
         request.max_new_tokens = self._slice_end - len(self.delivered)
         request.deadline_ms = max(1, remaining_ms)  # Zero would select the router's default deadline.
         request.interrupted = self._interrupted
         if self._slice_start and self.attempts:
             request.preferred_worker = self.attempts[-1].worker
-        return GenerateRequest(
-            request=request,
-            delivered=len(self.delivered),
-            fingerprint=self._fingerprint,
-            last_attempt=self._last_attempt,
-            sliced=self._sliced,
-            lost_workers=self._lost_workers,
-            admitted=self._admitted,
-        )
+        submit.delivered, submit.fingerprint = len(self.delivered), self._fingerprint
+        submit.last_attempt, submit.lost_workers = self._last_attempt, self._lost_workers
+        submit.sliced, submit.admitted = self._sliced, self._admitted
+        return message
 
     def add_delivery(self, delivery: TokensDelivery) -> TokenBatch:
         """Record a batch of tokens and return those that were not received before.
@@ -145,15 +143,17 @@ class Progress:
         prompt_logprobs = _PromptEntries(delivery.prompt_logprobs) if scores_prompt else ()
         return TokenBatch(new_tokens, delivery.logprobs[overlap:], prompt_logprobs or (), self.usage)
 
-    def add_run(self, run: TokenRun) -> TokenBatch:
-        """Record the tokens that follow a delivery. Raises `DeliveryGapError` unless they are exactly the next ones."""
-        if run.index != len(self.delivered):
-            raise DeliveryGapError(f"expected token index {len(self.delivered)}, received {run.index}")
+    def add_run(self, run: TokenRun) -> list[int]:
+        """Record and return the tokens that follow a delivery.
+
+        Raises:
+            DeliveryGapError: Unless they are exactly the next ones.
+        """
+        if not 0 < run.index == len(self.delivered):
+            raise DeliveryGapError(f"expected token index {len(self.delivered)}, received a run at {run.index}")
         tokens = run.tokens[:]
         self.delivered += tokens
-        if self.usage is not None:
-            self.usage.generated_tokens = len(self.delivered)
-        return TokenBatch(tokens, run.logprobs, (), self.usage)
+        return tokens
 
     def update_usage(self, usage: Usage) -> None:
         """Record a router's usage, except for cache hits that describe a resumed input rather than the prompt."""

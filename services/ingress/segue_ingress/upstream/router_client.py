@@ -4,6 +4,9 @@ Each request is one route on a tunnel to a router. If the route or tunnel breaks
 request is resubmitted together with the tokens received so far. Each slice of a long output continues the same way.
 A router that cannot serve a request refuses it, and the next one is tried (see `_Refusals`).
 Every submission has a `generate` span, which links to the span of the submission before it.
+
+The request's task handles the first tokens of each attempt and the end. The token runs in between go from the tunnel's
+reader straight to the `TokenSink`, unless the sink is blocked. They then wait in the route's bounded buffer.
 """
 
 from __future__ import annotations
@@ -11,16 +14,17 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
+from typing import Protocol
 
 import grpc
 from google.protobuf.message import DecodeError
 from opentelemetry.trace import Span
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, TokenLogprobs, Usage
-from segue.contracts.v1.router_pb2 import AttachMessage, AttemptReport, CancelRequest, ErrorDelivery
+from segue.contracts.v1.router_pb2 import AttachMessage, AttemptReport, CancelRequest, ErrorDelivery, TokensDelivery
 from segue.counters import counter
 from segue.service import telemetry
 from segue.service.logs import get_logger
@@ -38,8 +42,6 @@ from segue_ingress import errors
 from segue_ingress.upstream.progress import DeliveryGapError, Progress, TokenBatch
 from segue_ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
 
-TokenCallback = Callable[[TokenBatch], Awaitable[bool]]
-"""Receives new tokens in order. Returning False stops the generation."""
 SliceGate = Callable[[int], AbstractAsyncContextManager[object]]
 """Encloses each slice, given its most tokens. Entering may wait, and the slice's deadline starts afterwards."""
 
@@ -52,6 +54,23 @@ _REFUSED_RETRY_RANGE_S = (0.5, 1.5)
 _STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 log = get_logger(__name__)
+
+
+class TokenSink(Protocol):
+    """Receives the tokens of one request in order, each exactly once."""
+
+    @property
+    def blocked(self) -> bool:
+        """Whether further tokens must wait for `drain`."""
+
+    async def drain(self) -> None:
+        """Wait until the sink is not blocked."""
+
+    async def start(self, first: TokenBatch) -> None:
+        """Learn the usage and the prompt's log probabilities. The batch's tokens are passed to `add` afterwards."""
+
+    def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
+        """Take new tokens without waiting. Returning False stops the generation."""
 
 
 @dataclass(frozen=True)
@@ -116,21 +135,57 @@ class _SliceTooLongError(Exception):
     """No worker can hold the slice, which must be submitted again with fewer tokens."""
 
 
-class _SubmissionSpans:
-    """The `generate` spans of one request."""
+class _StoppedError(Exception):
+    """The sink wants no more tokens."""
 
-    def __init__(self) -> None:
-        self._previous: tuple[Span, ...] = ()
+
+@dataclass
+class _Call:
+    """One request on its way through slices and routers."""
+
+    progress: Progress
+    sink: TokenSink
+    shared: SharedPrompt
+    on_tokens: Callable[[int], None] | None = None
+    """Receives the number of new tokens, if the current slice's deadline depends on them."""
+    previous_span: tuple[Span, ...] = ()
 
     @contextmanager
-    def submitting(self, progress: Progress) -> Iterator[None]:
+    def submitting(self) -> Iterator[None]:
         attributes: telemetry.Attributes = {
-            "segue.request_id": progress.request.request_id,
-            "segue.resumed_at": len(progress.delivered),
+            "segue.request_id": self.progress.request.request_id,
+            "segue.resumed_at": len(self.progress.delivered),
         }
-        with telemetry.span("generate", attributes, links=self._previous) as span:
-            self._previous = (span,)
+        with telemetry.span("generate", attributes, links=self.previous_span) as span:
+            self.previous_span = (span,)
             yield
+
+    async def take_delivery(self, delivery: TokensDelivery) -> None:
+        progress, shared = self.progress, self.shared
+        batch = progress.add_delivery(delivery)
+        if not batch.tokens:
+            return
+        if len(progress.delivered) == len(batch.tokens):
+            if not shared.computed.is_set():
+                shared.worker = progress.attempts[-1].worker if progress.attempts else ""
+                shared.logprobs = batch.prompt_logprobs
+                shared.computed.set()
+            await self.sink.start(replace(batch, prompt_logprobs=shared.logprobs or batch.prompt_logprobs))
+        self._pass_on(batch.tokens, batch.logprobs)
+
+    def take_run(self, payload: bytes) -> bool:
+        """Pass the payload's tokens on if it is a token run and the sink is not blocked. Return whether it did."""
+        run = AttachMessage.FromString(payload).run
+        if not run.tokens or self.sink.blocked:
+            return False
+        self._pass_on(self.progress.add_run(run), run.logprobs)
+        return True
+
+    def _pass_on(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> None:
+        if self.on_tokens is not None:
+            self.on_tokens(len(tokens))
+        if not self.sink.add(tokens, logprobs):
+            raise _StoppedError
 
 
 class RouterClient:
@@ -151,14 +206,14 @@ class RouterClient:
     async def generate(
         self,
         request: GenerationRequest,
-        on_tokens: TokenCallback,
+        sink: TokenSink,
         shared_prompt: SharedPrompt | None = None,
         *,
         gate: SliceGate = nullcontext,
         max_slice_tokens: int | None = None,
         admitted: bool = False,
     ) -> GenerationResult:
-        """Run `request` and pass each token to `on_tokens` exactly once.
+        """Run `request` and pass its tokens to `sink`.
 
         The request's deadline applies to each slice, so a long answer that keeps advancing does not time out. A sliced
         output ends early if it outgrows every worker's KV cache. Cancelling this coroutine cancels the request at the
@@ -174,59 +229,42 @@ class RouterClient:
             request = _following(request, shared)
         shared.claimed = True
         slice_tokens = min(self._slice_tokens, max_slice_tokens or self._slice_tokens)
-        progress, spans = Progress(request, slice_tokens, admitted=admitted), _SubmissionSpans()
-
-        async def on_batch(batch: TokenBatch) -> bool:
-            if not shared.computed.is_set():
-                shared.worker = progress.attempts[-1].worker if progress.attempts else ""
-                shared.logprobs = batch.prompt_logprobs
-                shared.computed.set()
-            elif shared.logprobs and len(progress.delivered) == len(batch.tokens):
-                batch = replace(batch, prompt_logprobs=shared.logprobs)
-            return await on_tokens(batch)
-
+        progress = Progress(request, slice_tokens, admitted=admitted)
+        call = _Call(progress, sink, shared)
         try:
             more = True
             while more:
                 async with gate(progress.slice_remaining):
-                    more = await self._run_slice(progress, spans, on_batch, shared) and progress.next_slice()
+                    more = await self._run_slice(call) and progress.next_slice()
         finally:
             shared.computed.set()
         return GenerationResult(progress.usage, progress.attempts, progress.routers_used)
 
-    async def _run_slice(
-        self, progress: Progress, spans: _SubmissionSpans, on_tokens: TokenCallback, shared: SharedPrompt
-    ) -> bool:
-        """Run the current slice within the deadline. Return False if `on_tokens` stopped the generation.
+    async def _run_slice(self, call: _Call) -> bool:
+        """Run the current slice within the deadline. Return False if the sink stopped the generation.
 
         The single slice of an unresumable answer gets a new deadline wherever another slice would have begun.
         """
+        progress = call.progress
         timeout_s, now = progress.request.deadline_ms / 1_000, asyncio.get_running_loop().time
         deadlines = math.ceil(progress.slice_remaining / self._slice_tokens)
         last_deadline = now() + min(deadlines * timeout_s, _MAX_DEADLINE_S)
 
-        async def on_batch(batch: TokenBatch) -> bool:
-            passed_boundary = len(progress.delivered) % self._slice_tokens < len(batch.tokens)
-            if deadlines > 1 and passed_boundary and not timeout.expired():
+        def renew_deadline(new_tokens: int) -> None:
+            if len(progress.delivered) % self._slice_tokens < new_tokens and not timeout.expired():
                 timeout.reschedule(now() + timeout_s + _DEADLINE_SLACK_S)
-            return await on_tokens(batch)
 
+        call.on_tokens = renew_deadline if deadlines > 1 else None
         try:
             async with asyncio.timeout(timeout_s + _DEADLINE_SLACK_S) as timeout:
-                return await self._run_with_failover(progress, spans, on_batch, shared, last_deadline)
+                return await self._run_with_failover(call, last_deadline)
         except TimeoutError:
             if timeout.expired():
                 raise errors.deadline_exceeded(timeout_s) from None
             raise
 
-    async def _run_with_failover(
-        self,
-        progress: Progress,
-        spans: _SubmissionSpans,
-        on_tokens: TokenCallback,
-        shared: SharedPrompt,
-        deadline: float,
-    ) -> bool:
+    async def _run_with_failover(self, call: _Call, deadline: float) -> bool:
+        progress, shared = call.progress, call.shared
         tunnel: Tunnel | None = None
         lost_router = False
         refusals, refused_for_s = _Refusals(), 0.0
@@ -242,9 +280,9 @@ class RouterClient:
                 self.counters.resubmissions += 1
             has_alternative = not refusals.second_round and self._tunnels.has_other({tunnel})
             try:
-                with spans.submitting(progress):
+                with call.submitting():
                     route = await self._submit(tunnel, progress, deadline, has_alternative=has_alternative)
-                    return await self._receive_deliveries(route, progress, on_tokens)
+                    return await self._receive_deliveries(route, call)
             except _SliceTooLongError:
                 continue
             except (_RouterLostError, TunnelClosedError) as error:
@@ -280,7 +318,7 @@ class RouterClient:
 
     async def _submit(self, tunnel: Tunnel, progress: Progress, deadline: float, *, has_alternative: bool) -> Route:
         remaining_ms = int(1_000 * (deadline - asyncio.get_running_loop().time()))
-        message = AttachMessage(submit=progress.submission(remaining_ms))
+        message = progress.submission(remaining_ms)
         message.submit.has_alternative = has_alternative
         trace = message.submit.request.trace
         trace.traceparent, trace.tracestate = telemetry.inject()
@@ -301,21 +339,20 @@ class RouterClient:
             await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
         return await tunnel.open(payload)
 
-    async def _receive_deliveries(self, route: Route, progress: Progress, on_tokens: TokenCallback) -> bool:
-        """Read the route until the slice ends (True) or `on_tokens` stops it (False), then close the route."""
-        ended_at_router = False
+    async def _receive_deliveries(self, route: Route, call: _Call) -> bool:
+        """Read the route until the slice ends (True) or the sink stops it (False), then close the route."""
+        progress, ended_at_router = call.progress, False
         delivered_before = len(progress.delivered)
         try:
             while True:
-                message = AttachMessage.FromString(await route.receive())
-                if message.HasField("run") and not await on_tokens(progress.add_run(message.run)):
-                    return False
-                delivery = message.delivery
+                payload = await route.receive(intercept=call.take_run)
+                await call.sink.drain()
+                if call.take_run(payload):
+                    continue
+                delivery = AttachMessage.FromString(payload).delivery
                 match delivery.WhichOneof("event"):  # Unknown message types from a newer router are ignored.
                     case "tokens":
-                        batch = progress.add_delivery(delivery.tokens)
-                        if batch.tokens and not await on_tokens(batch):
-                            return False
+                        await call.take_delivery(delivery.tokens)
                     case "completed":
                         ended_at_router = True
                         progress.update_usage(delivery.completed.usage)
@@ -333,6 +370,9 @@ class RouterClient:
                     case "cancelled":
                         ended_at_router = True
                         raise errors.cancelled_by_operator()
+        except _StoppedError as stop:
+            stop.__traceback__ = None  # Its cycle with the route's future would keep the prompt alive.
+            return False
         except RouteClosedError as error:
             ended_at_router = True
             raise self._classify_close(error, received_tokens=len(progress.delivered) > delivered_before) from None

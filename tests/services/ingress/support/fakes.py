@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2, responses_pb2, router_pb2_grpc
-from segue.contracts.v1.common_pb2 import FinishReason, PromptLogprobs, Tier, TierTokens, Timings, Usage
+from segue.contracts.v1.common_pb2 import FinishReason, PromptLogprobs, Tier, TierTokens, Timings, TokenRun, Usage
 from segue.contracts.v1.router_pb2 import (
     AttachMessage,
     AttemptReport,
@@ -63,6 +63,16 @@ class RouterCall:
         )
 
     def tokens(self, tokens: Sequence[int], index: int) -> None:
+        """Send the attempt's first tokens as a delivery, and later ones as a run."""
+        if index == self.submit.delivered:
+            self.deliver(tokens, index)
+            return
+        scored = TokensDelivery(index=index, tokens=tokens)
+        self._add_logprobs(scored)
+        run = TokenRun(index=index, tokens=tokens, logprobs=scored.logprobs)
+        self.route.post(AttachMessage(run=run).SerializeToString())
+
+    def deliver(self, tokens: Sequence[int], index: int) -> None:
         usage = self.usage(index + len(tokens))
         delivery = TokensDelivery(index=index, tokens=tokens, usage=usage, fingerprint=VARIANT)
         self._add_logprobs(delivery)

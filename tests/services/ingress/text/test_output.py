@@ -103,18 +103,12 @@ def test_only_a_possible_stop_prefix_is_buffered() -> None:
     assert matcher.finish() == "\n\nUser"
 
 
-@given(texts, st.lists(st.text(alphabet="ab th日", min_size=1, max_size=3), max_size=3), st.data())
-def test_choice_counts_up_to_the_token_that_completes_the_stop(
-    text: str, stops: list[str], data: st.DataObject
-) -> None:
+@given(texts, st.lists(st.text(alphabet="ab th日", min_size=1, max_size=3), max_size=3))
+def test_choice_counts_up_to_the_token_that_completes_the_stop(text: str, stops: list[str]) -> None:
     table = TABLES["byte fallback"]
     ids = BYTE_FALLBACK.encode(text, add_special_tokens=False).ids
     output = ChoiceOutput(InferenceRequest(model=None, input=[], stop=stops), OutputPlan(), table, [END])
-    position, events = 0, []
-    while position < len(ids):
-        step = data.draw(st.integers(1, 5))
-        events += output.feed(ids[position : position + step], ())
-        position += step
+    events = [event for token in ids for event in output.feed(token)]
     emitted = "".join(event.text for event in [*events, *output.finish()] if isinstance(event, TextDelta))
     assert emitted == output.message.content == reference_cut(text, stops)
     if output.stop_reason is not None:
@@ -128,7 +122,8 @@ def test_choice_counts_up_to_the_token_that_completes_the_stop(
 
 def test_stop_token_is_counted_but_not_emitted() -> None:
     output = ChoiceOutput(InferenceRequest(model=None, input=[]), OutputPlan(), TABLES["byte level"], [END, 100])
-    output.feed([50, 100, 51], ())
+    for token in (50, 100, 51):
+        output.feed(token)
     assert output.message.content == decode(TABLES["byte level"], [50])
     assert output.ids == [50, 100]
     assert output.finish_reason == "stop"

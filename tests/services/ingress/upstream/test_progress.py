@@ -23,7 +23,7 @@ def test_each_token_is_accepted_once_and_in_order(arrivals: list[tuple[int, int,
     for index, count, lost in arrivals:
         if lost:
             progress.router_lost()
-            sent = progress.submission(50)
+            sent = progress.submission(50).submit
             assert list(sent.request.tokens) == [9, 8, 7, *received]
             assert (sent.delivered, sent.request.output_start) == (len(received), 3)
             assert sent.request.max_new_tokens + sent.delivered == 10
@@ -61,12 +61,12 @@ def test_usage_comes_from_the_first_router_that_delivered() -> None:
 
 def test_resubmission_pins_the_model_variant() -> None:
     progress = Progress(REQUEST, 10)
-    assert progress.submission(50).fingerprint == ""
+    assert progress.submission(50).submit.fingerprint == ""
     progress.add_delivery(TokensDelivery(index=0, tokens=[20], fingerprint="f1"))
     progress.router_lost()
-    assert progress.submission(50).fingerprint == "f1"
+    assert progress.submission(50).submit.fingerprint == "f1"
     progress.add_delivery(TokensDelivery(index=0, tokens=[20], fingerprint="f2"))  # A duplicate is ignored.
-    assert progress.submission(50).fingerprint == "f1"
+    assert progress.submission(50).submit.fingerprint == "f1"
 
 
 def test_lost_workers_are_carried_across_slices_and_routers() -> None:
@@ -75,11 +75,11 @@ def test_lost_workers_are_carried_across_slices_and_routers() -> None:
     progress.add_delivery(AttachMessage.FromString(merge_deliveries(*queued) or b"").delivery.tokens)
     assert progress.next_slice()
     progress.router_lost()
-    assert progress.submission(50).lost_workers == 3
+    assert progress.submission(50).submit.lost_workers == 3
 
 
 def test_expired_deadline_is_not_sent_as_zero() -> None:
-    assert Progress(REQUEST, 10).submission(-5).request.deadline_ms == 1
+    assert Progress(REQUEST, 10).submission(-5).submit.request.deadline_ms == 1
 
 
 def delivery(request_id: str = "r", **event: object) -> bytes:

@@ -165,7 +165,7 @@ async def test_duplicates_are_dropped_and_a_gap_causes_resubmission(folder: Path
     async def script(call: RouterCall) -> None:
         if call.submit.delivered == 0:
             call.tokens(TOKENS[:4], 0)
-            call.tokens(TOKENS[2:6], 2)  # Two duplicates.
+            call.deliver(TOKENS[2:6], 2)  # Two duplicates.
             call.tokens(TOKENS[:3], 0)  # Three duplicates.
             call.tokens(TOKENS[9:], 9)  # A gap forces a resubmission.
             await asyncio.sleep(60)

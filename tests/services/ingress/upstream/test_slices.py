@@ -100,13 +100,13 @@ async def test_the_output_ends_where_the_largest_kv_cache_does(folder: Path, roo
 def test_only_moves_and_failures_count_as_attempts() -> None:
     progress = Progress(GenerationRequest(max_new_tokens=20), 2)
     for worker, tokens in (("a", 2), ("a", 2), ("a", 1), ("a", 1), ("a", 2), ("b", 2)):
-        sent = progress.submission(1)
+        sent = progress.submission(1).submit
         report = AttemptReport(attempt=sent.last_attempt + 1, worker=worker, resumed_at=sent.delivered)
         progress.add_delivery(TokensDelivery(index=sent.delivered, tokens=[7] * tokens, started=[report]))
         if not progress.next_slice():
             progress.router_lost()
     assert [(report.attempt, report.resumed_at) for report in progress.attempts] == [(1, 0), (2, 5), (3, 8)]
-    assert progress.submission(1).last_attempt == 5
+    assert progress.submission(1).submit.last_attempt == 5
 
 
 def test_logprobs_are_passed_on_once_across_a_failover() -> None:
