@@ -7,6 +7,7 @@ from enum import StrEnum
 from functools import cached_property
 
 from segue.controller.protocol import Offer, TierTokens, Timings, Usage
+from segue.token_ids import TOKEN_BYTES
 
 ACCOUNTING_TOKENS = 256
 """Fair shares count common prefixes in chunks of this many tokens, whatever the length of the model's own chunks."""
@@ -61,9 +62,9 @@ class AssignmentState:
     @cached_property
     def chunk_keys(self) -> tuple[int, ...]:
         """A key for each full chunk of the input. Inputs with a common prefix have the same keys for it."""
-        tokens, key, keys = self.offer.request.tokens, 0, []
-        for end in range(ACCOUNTING_TOKENS, len(tokens) + 1, ACCOUNTING_TOKENS):
-            key = hash((key, tokens[end - ACCOUNTING_TOKENS : end].data))
+        data, size, key, keys = self.offer.request.tokens.data, ACCOUNTING_TOKENS * TOKEN_BYTES, 0, []
+        for end in range(size, len(data) + 1, size):
+            key = hash((key, data[end - size : end]))
             keys.append(key)
         return tuple(keys)
 

@@ -4,8 +4,17 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
+
 from segue.controller.protocol import MAX_PROMPT_LOGPROBS, GenerationRequest, Sampling
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
+
+
+def validate_tokens(tokens: TokenIds, vocab: int, error: type[Exception] = InvalidJobError) -> None:
+    """Raise `error` if a token id is outside the vocabulary."""
+    if (highest := int(np.frombuffer(tokens.data, np.uint32).max(initial=0))) >= vocab:
+        raise error(f"token id {highest} is outside the vocabulary of {vocab}")
 
 
 def validate_sampling(sampling: Sampling, vocab: int) -> None:

@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest, PromptLogprobs, TokenLogprobs
-from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
+from segue_worker.engines.base import MIN_LOGPROB
 from segue_worker.engines.remote.lark import to_lark
-from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling
+from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
 
 Json = dict[str, Any]
 
@@ -124,9 +124,7 @@ def read_event(event: Mapping[str, Any], request: GenerationRequest, *, first: b
 
 
 def _validate(request: GenerationRequest, vocab: int) -> None:
-    for token in (min(request.tokens, default=0), max(request.tokens, default=0)):
-        if not 0 <= token < vocab:
-            raise InvalidJobError(f"token id {token} is outside the vocabulary of {vocab}")
+    validate_tokens(request.tokens, vocab)
     sampling = request.sampling
     validate_sampling(sampling, vocab)
     validate_prompt_logprobs(request)

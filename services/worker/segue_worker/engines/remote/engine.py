@@ -229,7 +229,7 @@ class RemoteEngine:
         request = job.request
         self._reserved_pages -= self._pages(len(request.tokens) + request.max_new_tokens)
         if job.output:
-            self._remember(job, self._chunks(request, (*request.tokens, *job.output[:-1]), job.chunks))
+            self._remember(job, self._chunks(request, request.tokens + job.output[:-1], job.chunks))
         return ()
 
     def purge(self, owner: str) -> Collection[AssignmentId]:

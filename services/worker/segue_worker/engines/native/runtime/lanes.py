@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from array import array
+
 import torch
 from torch import Tensor
 
@@ -36,7 +38,7 @@ class Lane:
         self.job = job
         self._sampler = sampler
         self._admission_order = admission_order
-        self.tokens = list(job.request.tokens)
+        self.tokens = array("I", job.request.tokens.data)
         self.start = start
         self.computed = start
         self.generated = 0
@@ -64,7 +66,7 @@ class Lane:
         """Return the next `count` tokens to compute."""
         end = self.computed + count
         return TokenSpan(
-            self.index, self.computed, self.tokens[self.computed : end], needs_logits=end == len(self.tokens)
+            self.index, self.computed, self.tokens[self.computed : end].tolist(), needs_logits=end == len(self.tokens)
         )
 
     def sample(self, logits: Tensor, argmax: int) -> list[EngineEvent]:

@@ -47,7 +47,7 @@ from segue_worker.engines.native.runtime.lanes import Lane
 from segue_worker.engines.native.runtime.sampling import Sampler
 from segue_worker.engines.paged.job import Job
 from segue_worker.engines.paged.scheduler import Batch, BatchLimits, schedule, steps_until_free_lane
-from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling
+from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
 
 _log = logging.getLogger(__name__)
 
@@ -196,9 +196,7 @@ class DeviceLoop:
             )
         if not 0 <= request.output_start <= length:
             raise JobRejectedError(f"output_start={request.output_start} is outside the {length} tokens")
-        for token in (min(request.tokens), max(request.tokens)):
-            if not 0 <= token < vocab:
-                raise JobRejectedError(f"token id {token} is outside the vocabulary of {vocab}")
+        validate_tokens(request.tokens, vocab, JobRejectedError)
         needed = math.ceil((length + request.max_new_tokens - 1) / self._kv.page_size)
         for group in self._kv.layout.groups:
             mapped = len(job.pages.tables.get(group.name, ()))

@@ -24,7 +24,7 @@ from segue.controller.protocol import NO_PROMPT_LOGPROBS, GenerationRequest, Pro
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
 from segue_worker.engines.grammar import Grammar, load_grammar_tokenizer, validate_grammar
-from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling
+from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
 from segue_worker.engines.vllm.host.internals.requests import (
     MAX_NUM_LOGIT_BIAS_TOKENS,
     MAX_NUM_STOP_TOKEN_IDS,
@@ -119,9 +119,7 @@ class Translator:
                 f"max_new_tokens={request.max_new_tokens} must be positive and, with {length} prompt tokens, "
                 f"fit the context of {self._max_context}"
             )
-        for token in (min(request.tokens), max(request.tokens)):
-            if not 0 <= token < self._vocab:
-                raise InvalidJobError(f"token id {token} is outside the vocabulary of {self._vocab}")
+        validate_tokens(request.tokens, self._vocab)
         validate_sampling(sampling, self._vocab)
         validate_prompt_logprobs(request)
         if sampling.grammar:

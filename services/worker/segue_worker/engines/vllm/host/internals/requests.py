@@ -34,7 +34,7 @@ class JobRequest(Request):  # type: ignore[misc]
     on_v1 = False  # Whether it runs on an engine that `speculates_on_v1`.
 
     def __init__(self, request: GenerationRequest, parameters: Mapping[str, Any], masks: JobMasks | None) -> None:
-        prompt, output = list(request.tokens[: request.output_start]), list(request.tokens[request.output_start :])
+        prompt, output = request.tokens[: request.output_start].tolist(), list(request.tokens[request.output_start :])
         structured = StructuredOutputsParams(grammar="never compiled") if masks else None
         try:
             params = SamplingParams(**parameters, structured_outputs=structured, extra_args={"earlier_output": output})
