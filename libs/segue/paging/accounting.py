@@ -8,6 +8,7 @@ them step by step, and *recycle* pages that leave the window as new spares.
 from __future__ import annotations
 
 import itertools
+from array import array
 from collections import Counter, deque
 from collections.abc import Sequence
 
@@ -75,8 +76,25 @@ class PageAccounting:
         if page == UNMAPPED:
             return False
         allocator.adjust_refs(page, refs=-1, protected_refs=-int(sequence.protected))
-        if allocator.refs[page]:
-            return False
+        return not allocator.refs[page] and self._discard(group_id, page, recycle_to)
+
+    def truncate(
+        self, sequence: CachedSequence, group_id: int, length: int, recycle_to: Reservation | None = None
+    ) -> int:
+        """Shorten a page table to `length` entries, and return the number of pages whose contents were discarded."""
+        table = sequence.tables[group_id]
+        unreferenced = self._adjust_refs(sequence, group_id, table[max(length, sequence.first_mapped[group_id]) :], -1)
+        del table[length:]
+        return sum(self._discard(group_id, page, recycle_to) for page in unreferenced)
+
+    def _adjust_refs(self, sequence: CachedSequence, group_id: int, entries: Sequence[int], change: int) -> list[int]:
+        """Count entries that enter (1) or leave (-1) a page table, and return the pages left without a reference."""
+        protected_refs = change if sequence.protected else 0
+        return self.allocators[group_id].adjust_table_refs(entries, refs=change, protected_refs=protected_refs)
+
+    def _discard(self, group_id: int, page: int, recycle_to: Reservation | None) -> bool:
+        """Give up a page that has lost its last reference, and return whether it held KV cache."""
+        allocator = self.allocators[group_id]
         state = allocator.states[page]
         if state is PageState.RESIDENT:
             allocator.set_state(page, PageState.EVICTING)
@@ -87,15 +105,6 @@ class PageAccounting:
         else:
             self._recycle_or_free(group_id, page, recycle_to)
         return state is PageState.RESIDENT
-
-    def truncate(
-        self, sequence: CachedSequence, group_id: int, length: int, recycle_to: Reservation | None = None
-    ) -> int:
-        """Shorten a page table to `length` entries, and return the number of pages whose contents were discarded."""
-        table = sequence.tables[group_id]
-        discarded = sum(self.unmap(sequence, group_id, index, recycle_to) for index in range(length, len(table)))
-        del table[length:]
-        return discarded
 
     def pin(self, group: str, page: int) -> None:
         """Keep a page from being reused while a copy reads it."""
@@ -129,7 +138,7 @@ class PageAccounting:
         sequence = CachedSequence(
             next(self._sequence_ids),
             namespace,
-            tokens=[],
+            tokens=array("I"),
             chunk_hashes=[],
             tables=[[] for _ in self.groups],
             first_mapped=[0] * len(self.groups),
@@ -166,9 +175,8 @@ class PageAccounting:
         if sequence.protected == sequence.in_use:
             return
         sequence.protected = sequence.in_use
-        for group_id, allocator in enumerate(self.allocators):
-            for page in sequence.mapped_pages(group_id):
-                allocator.adjust_refs(page, protected_refs=1 if sequence.protected else -1)
+        for allocator, table, first in zip(self.allocators, sequence.tables, sequence.first_mapped, strict=True):
+            allocator.adjust_table_refs(table[first:], protected_refs=1 if sequence.protected else -1)
 
     def index_progress(self, sequence: CachedSequence) -> None:
         """Hash a sequence's new chunks, and add its newly computed pages to the prefix cache."""
@@ -201,8 +209,7 @@ class PageAccounting:
             # The step loop holds a reference to this list, so it is changed in place.
             sequence.tables[group_id][:] = [UNMAPPED] * first + pages
             sequence.first_mapped[group_id] = first
-            for page in pages:
-                self.add_ref(sequence, group_id, page)
+            self._adjust_refs(sequence, group_id, pages, 1)
         if partial_tokens:
             reservation.copy_source = source
             source.pending_copies += 1
@@ -237,8 +244,7 @@ class PageAccounting:
             if not group.window:
                 pages, reservation.spare[group_id] = sorted(reservation.spare[group_id]), []
                 reservation.sequence.tables[group_id].extend(pages)
-                for page in pages:
-                    self.add_ref(reservation.sequence, group_id, page)
+                self._adjust_refs(reservation.sequence, group_id, pages, 1)
 
     # --- Sliding windows ---
 

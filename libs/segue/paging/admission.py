@@ -10,10 +10,12 @@ The branch therefore reserves *replacement* pages and hands them to the running 
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+
+import numpy as np
 
 from segue.continuation.chain import node_hash
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking
@@ -21,10 +23,12 @@ from segue.continuation.errors import IdentityError
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import AssignmentId
 from segue.paging.accounting import PageAccounting
+from segue.paging.allocator import mapped_ids
 from segue.paging.errors import InsufficientPagesError, PageStateError, PrefixGoneError
 from segue.paging.eviction import EvictionReason, ReloadCostFunction, eviction_order
 from segue.paging.prefix_cache import Match
 from segue.paging.sequence import CachedSequence, Namespace, Reservation
+from segue.token_ids import TokenIds
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +45,7 @@ class AllocationRequest:
     """
 
     namespace: Namespace
-    tokens: tuple[int, ...]
+    tokens: TokenIds
     max_new_tokens: int
     min_cached_tokens: int = 0
     chain: tuple[ChunkEntry, ...] = ()
@@ -50,10 +54,11 @@ class AllocationRequest:
 
 @dataclass(frozen=True, slots=True)
 class Allocation:
-    """The length of an admitted request's cached prefix, and the stored chunks that would extend it."""
+    """An admitted request's cached prefix length, the stored chunks that would extend it, and its prompt's hashes."""
 
     cached_tokens: int
     chunks_to_restore: tuple[ChunkEntry, ...]
+    chunk_hashes: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +102,7 @@ class Admission:
         if assignment in self._accounting.reservations:
             raise PageStateError(f"{assignment} already has a reservation")
         if request.recompute:
-            return Allocation(self._reserve(assignment, request, chunk_hashes, None, now_s), ())
+            return Allocation(self._reserve(assignment, request, chunk_hashes, None, now_s), (), tuple(chunk_hashes))
         match = self._find_prefix(request.namespace, request.tokens, chunk_hashes)
         cached_tokens = match.end if match else 0
         if request.min_cached_tokens > max(cached_tokens, self._longest_admitted_prefix(chunk_hashes)):
@@ -105,7 +110,8 @@ class Admission:
         match, chunks = self._choose_restore(request, chunk_hashes, match)
         while True:
             try:
-                return Allocation(self._reserve(assignment, request, chunk_hashes, match, now_s), chunks)
+                cached_tokens = self._reserve(assignment, request, chunk_hashes, match, now_s)
+                return Allocation(cached_tokens, chunks, tuple(chunk_hashes))
             except InsufficientPagesError:
                 if match is None or not (partial_tokens := match.end % self._sizes.page):
                     raise
@@ -152,7 +158,7 @@ class Admission:
 
         accounting.reservations[assignment] = reservation
         reservation.spare = accounting.allocate(own_pages)
-        sequence.tokens, sequence.chunk_hashes = list(request.tokens), chunk_hashes
+        sequence.tokens, sequence.chunk_hashes = array("I", request.tokens.data), chunk_hashes
         sequence.last_used_s, sequence.may_backfill = now_s, True
         if branch:
             self._give_replacements(branch, replacements)
@@ -182,11 +188,11 @@ class Admission:
         """
         chain = [entry for entry in request.chain if entry.chunk.end < len(request.tokens)]
         cached_tokens = match.end if match else 0
-        if not chain or chain[-1].chunk.end <= cached_tokens or not chain_matches(chain, request.tokens):
+        if not chain or chain[-1].chunk.end <= cached_tokens:
             return match, ()
         start = self._sizes.chunk_start(cached_tokens)
         chunks = tuple(entry for entry in chain if entry.chunk.start >= start)
-        if not chunks or chunks[0].chunk.start != start:
+        if not chain_matches(chunks, start, request.namespace.root, request.tokens, chunk_hashes):
             return match, ()
         if start == 0:
             return None, chunks
@@ -231,15 +237,14 @@ class Admission:
         if max(missing) <= 0:
             return []
         plan: list[_Victim] = []
-        removed_refs: Counter[tuple[int, int]] = Counter()
+        users = [allocator.users() for allocator in allocators]
         trimmed_to: dict[tuple[CachedSequence, int], int] = {}
         for victim in self._candidates(tuple(missing), keep, now_s):
             plan.append(victim)
-            for group_id, page in self._pages_of(victim, trimmed_to):
-                removed_refs[group_id, page] += 1
-                allocator = allocators[group_id]
-                if removed_refs[group_id, page] == allocator.refs[page] and not allocator.pins[page]:
-                    missing[group_id] -= 1
+            for group_id, entries in self._pages_of(victim, trimmed_to):
+                pages = mapped_ids(entries)
+                users[group_id][pages] -= 1
+                missing[group_id] -= int(np.count_nonzero(users[group_id][pages] == 0))
             if max(missing) <= 0:
                 return plan
         raise InsufficientPagesError(
@@ -261,16 +266,16 @@ class Admission:
 
     def _pages_of(
         self, victim: _Victim, trimmed_to: dict[tuple[CachedSequence, int], int]
-    ) -> Iterator[tuple[int, int]]:
-        """Yield each (group id, page) that an eviction would unmap. `trimmed_to` tracks the plan's earlier trims."""
+    ) -> Iterator[tuple[int, list[int]]]:
+        """Yield the table entries that an eviction would unmap, by group id. `trimmed_to` has the earlier trims."""
         sequence = victim.sequence
         for group_id, table in enumerate(sequence.tables):
             start = max(sequence.first_mapped[group_id], trimmed_to.get((sequence, group_id), 0))
             if victim.group_id is None:
-                yield from ((group_id, page) for page in table[start:])
+                yield group_id, table[start:]
             elif victim.group_id == group_id:
                 end = trimmed_to[sequence, group_id] = self._accounting.first_window_page(sequence, group_id)
-                yield from ((group_id, page) for page in table[start:end])
+                yield group_id, table[start:end]
 
     # --- Reusing a prefix that is computed after admission ---
 
@@ -335,17 +340,33 @@ def common_chunks(left: Sequence[str], right: Sequence[str]) -> int:
     return bisect_left(range(min(len(left), len(right))), True, key=lambda index: left[index] != right[index])
 
 
-def chain_matches(chain: Sequence[ChunkEntry], tokens: Sequence[int], chunking: Chunking = NATIVE_CHUNKING) -> bool:
-    """Return whether the chunks are consecutive and their hashes match the prompt."""
-    position, parent = chain[0].chunk.start, chain[0].chunk.parent
-    for entry in chain:
+def chain_matches(
+    chain: Sequence[ChunkEntry],
+    start: int,
+    root: str,
+    tokens: TokenIds,
+    chunk_hashes: Sequence[str],
+    chunking: Chunking = NATIVE_CHUNKING,
+) -> bool:
+    """Return whether a chain holds consecutive chunks of a prompt, the first of them at the chunk boundary `start`.
+
+    `chunk_hashes` are those of the prompt's full chunks under `root`, so only a final tail has to be hashed.
+    """
+    size = chunking.chunk_tokens
+    for index, entry in enumerate(chain, start // size):
         chunk = entry.chunk
-        if chunk.start != position or chunk.parent != parent:
+        if not index * size == chunk.start < chunk.end <= len(tokens):
             return False
-        try:
-            if node_hash(parent, tokens[chunk.start : chunk.end], chunking) != chunk.hash:
+        parent = chunk_hashes[index - 1] if index else root
+        if chunk.end == chunk.start + size:
+            expected = chunk_hashes[index]
+        else:
+            try:
+                expected = node_hash(parent, tokens[chunk.start : chunk.end], chunking)
+            except IdentityError:  # The chain comes from the caller, and a malformed one must not crash the worker.
                 return False
-        except IdentityError:  # The chain comes from the caller, and a malformed one must not crash the worker.
+            if entry is not chain[-1]:
+                return False
+        if (chunk.parent, chunk.hash) != (parent, expected):
             return False
-        position, parent = chunk.end, chunk.hash
-    return True
+    return bool(chain)

@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import enum
 import heapq
+from array import array
+from collections.abc import Sequence
+
+import numpy as np
+import numpy.typing as npt
 
 from segue.controller.protocol import Pages
 from segue.paging.errors import PageStateError
+from segue.paging.sequence import UNMAPPED
 
 
 class PageState(enum.IntEnum):
@@ -38,10 +44,17 @@ def pop_lowest(pages: list[int]) -> int:
     return pages.pop()
 
 
+def mapped_ids(entries: Sequence[int]) -> npt.NDArray[np.intp]:
+    """Return the page ids in part of a page table, without its unmapped entries."""
+    pages = np.fromiter(entries, np.intp, len(entries))
+    return pages.compress(pages != UNMAPPED)
+
+
 class PageAllocator:
     """Allocates the page ids [0, total) of one layer group. The caller holds the page pool's lock.
 
-    Invalid operations raise `PageStateError`. The lists below are indexed by page id.
+    Invalid operations raise `PageStateError`. The attributes below are indexed by page id. The counts are
+    arrays, so that those of a whole page table change in one operation.
 
     Attributes:
         states: Each page's state.
@@ -55,9 +68,9 @@ class PageAllocator:
         self.group = group
         self.total = total
         self.states = [PageState.FREE] * total
-        self.refs = [0] * total
-        self.protected_refs = [0] * total
-        self.pins = [0] * total
+        self.refs = array("i", [0]) * total
+        self.protected_refs = array("i", [0]) * total
+        self.pins = array("i", [0]) * total
         self.generations = [0] * total
         self.num_evictable = 0
         self._count_by_state = [total, 0, 0, 0, 0]
@@ -98,13 +111,11 @@ class PageAllocator:
         old = self.states[page]
         if state not in _NEXT_STATES[old]:
             raise self._error(page, f"cannot go from {old.name} to {state.name}")
-        was_evictable = self._is_evictable(page)
         self.states[page] = state
         self._count_by_state[old] -= 1
         self._count_by_state[state] += 1
         if state is PageState.EVICTING or (old is PageState.LOADING and state is PageState.RESERVED):
             self.generations[page] += 1
-        self.num_evictable += self._is_evictable(page) - was_evictable
 
     def adjust_refs(self, page: int, *, refs: int = 0, protected_refs: int = 0) -> None:
         """Add to, or subtract from, a page's reference counts."""
@@ -114,6 +125,27 @@ class PageAllocator:
         self.refs[page] += refs
         self.protected_refs[page] += protected_refs
         self.num_evictable += self._is_evictable(page) - was_evictable
+
+    def adjust_table_refs(self, entries: Sequence[int], *, refs: int = 0, protected_refs: int = 0) -> list[int]:
+        """Like `adjust_refs`, for the mapped entries of one page table. Return the pages left without a reference."""
+        if not entries:
+            return []
+        pages, all_refs, all_protected = mapped_ids(entries), np.asarray(self.refs), np.asarray(self.protected_refs)
+        old_refs, old_protected = all_refs[pages], all_protected[pages]
+        new_refs, new_protected = old_refs + refs, old_protected + protected_refs
+        if new_refs.min(initial=0) < 0:
+            raise self._error(int(pages[new_refs.argmin()]), "was unmapped more often than it was mapped")
+        all_refs[pages], all_protected[pages] = new_refs, new_protected
+        # A protected page is also referenced, so the evictable pages are the difference.
+        self.num_evictable += int(np.count_nonzero(new_refs) - np.count_nonzero(new_protected))
+        self.num_evictable -= int(np.count_nonzero(old_refs) - np.count_nonzero(old_protected))
+        unreferenced: list[int] = pages[new_refs == 0].tolist()
+        return unreferenced
+
+    def users(self) -> npt.NDArray[np.intc]:
+        """Return a new array with the sum of each page's references and pins."""
+        users: npt.NDArray[np.intc] = np.add(self.refs, self.pins)
+        return users
 
     def pin(self, page: int) -> None:
         self.pins[page] += 1
@@ -126,7 +158,9 @@ class PageAllocator:
     def find_inconsistencies(self) -> list[str]:
         """Recount the pages and describe each difference from the running totals and the free list."""
         by_state = [self.states.count(state) for state in PageState]
-        evictable = sum(self._is_evictable(page) for page in range(self.total))
+        evictable = sum(
+            self._is_evictable(page) for page, state in enumerate(self.states) if state is PageState.RESIDENT
+        )
         free = [page for page, state in enumerate(self.states) if state is PageState.FREE]
         checks = {
             f"the state counts are {self._count_by_state}, expected {by_state}": self._count_by_state == by_state,
@@ -137,7 +171,8 @@ class PageAllocator:
         return [f"{self.group}: {problem}" for problem, passed in checks.items() if not passed]
 
     def _is_evictable(self, page: int) -> bool:
-        return self.refs[page] > 0 and not self.protected_refs[page] and self.states[page] is PageState.RESIDENT
+        """Return whether only idle sequences map a page. All their pages are resident."""
+        return self.refs[page] > 0 and not self.protected_refs[page]
 
     def _error(self, page: int, problem: str) -> PageStateError:
         return PageStateError(f"page {page} of {self.group} {problem}")

@@ -22,7 +22,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-from segue.continuation.chain import chunks_after, node_hash
+from segue.continuation.chain import chunk_hashes, node_hash
 from segue.continuation.chunking import TAIL_TOKENS
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import AssignmentId, Pages
@@ -38,6 +38,7 @@ from segue.paging.restore import RestoreTracker
 from segue.paging.sequence import CachedSequence, Capture, Reservation
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.paging.tables import ChunkPages, GroupPages, JobStart
+from segue.token_ids import TokenIds
 
 _MAX_REPORTED_PROBLEMS = 20
 
@@ -78,9 +79,9 @@ class PagePool:
             InsufficientPagesError: If eviction cannot free enough pages.
             PrefixGoneError: If fewer than `request.min_cached_tokens` are cached or being computed.
         """
-        chunk_hashes = [chunk.hash for chunk in chunks_after(request.namespace.root, request.tokens)]
+        hashes = chunk_hashes(request.namespace.root, request.tokens)
         with self._lock:
-            return self._admission.admit(assignment, request, chunk_hashes, now_s)
+            return self._admission.admit(assignment, request, hashes, now_s)
 
     def release(self, assignment: AssignmentId, now_s: float) -> tuple[CheckpointRange, ...]:
         """Free a reservation's unused pages and keep its computed ones cached. No step or load may still use them.
@@ -345,7 +346,7 @@ class PagePool:
     def _announce(self, sequence: CachedSequence, assignment: AssignmentId, start: int, end: int) -> CheckpointRange:
         """Describe positions [start, end) of a sequence, and record them as a pending checkpoint."""
         index, is_tail = start // self.sizes.chunk, end - start < self.sizes.chunk
-        parent, tokens = sequence.parent_hash(index), tuple(sequence.tokens[start:end])
+        parent, tokens = sequence.parent_hash(index), TokenIds(sequence.tokens[start:end])
         sequence.pending_checkpoints[start] = CheckpointRange(
             sequence_id=sequence.id,
             assignment=assignment,

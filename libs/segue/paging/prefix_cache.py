@@ -9,8 +9,12 @@ before that position is still mapped:
 
 A hash only finds candidates; the tokens are always compared.
 
+A sequence's page boundaries within one chunk are a *run*. Sequences share the index entries of equal runs, so that a
+branch from a long prefix costs one entry for each chunk.
+
 Heartbeats advertise all chunk boundaries, and all turn ends rounded down to 16 tokens. The other page boundaries are up
-to 15 times as many, so only the most recently used ones are advertised. `find` matches them either way.
+to 15 times as many, so they are advertised only near a sequence's start and end, and only the most recently used ones.
+`find` matches them either way.
 """
 
 from __future__ import annotations
@@ -25,13 +29,20 @@ from segue.continuation.chain import node_hash
 from segue.continuation.chunking import TAIL_TOKENS
 from segue.paging.sequence import CachedSequence
 from segue.paging.sizing import GroupSpec, PageSizes, window_start
+from segue.token_ids import TokenIds
 
 MAX_ADVERTISED_PAGES = 8_192
 """At about 140 bytes each, page boundaries add at most 1.2 MB to a snapshot, which must fit a 4 MiB frame."""
 
-_RECENTLY_USED = -1  # Takes the place of a sequence id for the advertised page boundaries.
+EDGE_TOKENS = 1_024
+"""Prompts usually diverge this close to their start or end. Between those, only whole chunks are advertised."""
+
+_ANY_SEQUENCE = -1  # Takes the place of a sequence id for the advertised page boundaries.
 _JOURNAL_LENGTH = 16_384
 _MAX_TURN_ENDS = 16
+
+_RunKey = tuple[range, str]
+"""A run's page table indices, and the hash of its last page."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,8 +117,10 @@ class PrefixCache:
         self._groups = tuple(groups)
         self._sizes = sizes
         self.journal = PrefixJournal()
-        # Hash of a page boundary -> sequence id -> sequence.
-        self._pages: dict[str, dict[int, CachedSequence]] = {}
+        # Run -> sequence id -> sequence.
+        self._runs: dict[_RunKey, dict[int, CachedSequence]] = {}
+        # Hash of a page boundary -> the runs that contain it.
+        self._pages: dict[str, set[_RunKey]] = {}
         # Hash of the preceding chunk -> (sequence id, position) -> sequence.
         self._turn_ends: dict[str, dict[tuple[int, int], CachedSequence]] = {}
         # For sequences whose window has moved: hash of the chunk before their first indexed page -> sequence ids.
@@ -132,7 +145,7 @@ class PrefixCache:
             chunk_hashes: The hash of each full chunk of the prompt.
             max_tokens: Upper limit for the length of the match.
         """
-        chunk = self._sizes.chunk
+        chunk, packed = self._sizes.chunk, TokenIds(tokens).data
         for index in range(min(max_tokens // chunk, len(chunk_hashes)), -1, -1):
             start, parent = index * chunk, chunk_hashes[index - 1] if index else root
             matches = [
@@ -145,15 +158,15 @@ class PrefixCache:
             if not index or parent in self._pages or parent in self._window_starts:
                 matches += self._match_pages(parent, tokens, start, min(max_tokens, len(tokens), start + chunk - 1))
             for match in sorted(matches, key=lambda match: (-match.end, not match.extends_in_place, match.sequence.id)):
-                if match.sequence.tokens[: match.end] == list(tokens[: match.end]):
+                if packed.startswith(match.sequence.tokens[: match.end]):
                     return match
         return None
 
     def _match_pages(self, parent: str, tokens: Sequence[int], start: int, limit: int) -> list[Match]:
         """Return the sequences that hold the last cached page boundary in [start, limit]. `parent` ends at `start`."""
         for end in reversed(range(start, limit + 1, self._sizes.page)):
-            if sequences := self._pages.get(node_hash(parent, tokens[start:end]) if end > start else parent):
-                return [Match(sequence, end) for sequence in sequences.values()]
+            if runs := self._pages.get(node_hash(parent, tokens[start:end]) if end > start else parent):
+                return [Match(sequence, end) for run in runs for sequence in self._runs[run].values()]
         return []
 
     def _can_start_at(self, sequence: CachedSequence, position: int) -> bool:
@@ -179,7 +192,8 @@ class PrefixCache:
 
     def touch(self, sequence: CachedSequence) -> None:
         """Mark a sequence's page boundaries as recently used. The earliest are shared most, so they expire last."""
-        for index in reversed(sequence.indexed_pages):
+        pages, edge = sequence.indexed_pages, self._sizes.num_pages(EDGE_TOKENS)
+        for index in reversed([*pages[:edge], *pages[edge:][-edge:]]):
             self._advertise_page(sequence, index)
 
     def remove(self, sequence: CachedSequence) -> None:
@@ -219,36 +233,52 @@ class PrefixCache:
             self._window_starts.setdefault(self._last_chunk_hash(sequence, (new.start + 1) * page), set()).add(
                 sequence.id
             )
-        for index in _range_difference(old, new):
-            self._remove_page(sequence, index)
-        for index in _range_difference(new, old):
-            self._pages.setdefault(sequence.page_hashes[index], {})[sequence.id] = sequence
-            self._advertise_page(sequence, index)
+        per_chunk = self._sizes.chunk // page
+        for first in _changed_chunks(old, new, per_chunk):
+            stop = first + per_chunk
+            # Adding comes first, so that the pages of both runs stay advertised.
+            if run := range(max(first, new.start), min(stop, new.stop)):
+                self._add_run(sequence, run)
+            if run := range(max(first, old.start), min(stop, old.stop)):
+                self._remove_run(sequence, run)
         sequence.indexed_pages = new
+
+    def _add_run(self, sequence: CachedSequence, run: range) -> None:
+        key = _run_key(sequence, run)
+        if key not in self._runs:
+            self._runs[key] = {}
+            for index in run:
+                self._pages.setdefault(sequence.page_hashes[index], set()).add(key)
+                if index not in sequence.indexed_pages:
+                    self._advertise_page(sequence, index)
+        self._runs[key][sequence.id] = sequence
+
+    def _remove_run(self, sequence: CachedSequence, run: range) -> None:
+        key = _run_key(sequence, run)
+        del self._runs[key][sequence.id]
+        if self._runs[key]:
+            return
+        del self._runs[key]
+        for index in run:
+            prefix_hash = sequence.page_hashes[index]
+            self._pages[prefix_hash].remove(key)
+            if not self._pages[prefix_hash]:
+                del self._pages[prefix_hash]
+                if prefix_hash in self._recent_pages or (index + 1) * self._sizes.page % self._sizes.chunk == 0:
+                    self._recent_pages.pop(prefix_hash, None)
+                    self.journal.remove(_ANY_SEQUENCE, prefix_hash)
 
     def _advertise_page(self, sequence: CachedSequence, index: int) -> None:
         prefix_hash, end = sequence.page_hashes[index], (index + 1) * self._sizes.page
         if end % self._sizes.chunk == 0:
-            self.journal.add(sequence.id, prefix_hash, end, sequence.namespace.fingerprint)
+            self.journal.add(_ANY_SEQUENCE, prefix_hash, end, sequence.namespace.fingerprint)
         elif prefix_hash in self._recent_pages:
             self._recent_pages.move_to_end(prefix_hash)
-        elif index < MAX_ADVERTISED_PAGES:  # A longer sequence would push out its own pages on every use.
+        elif not EDGE_TOKENS <= end < len(sequence.tokens) - EDGE_TOKENS:
             self._recent_pages[prefix_hash] = None
-            self.journal.add(_RECENTLY_USED, prefix_hash, end, sequence.namespace.fingerprint)
+            self.journal.add(_ANY_SEQUENCE, prefix_hash, end, sequence.namespace.fingerprint)
             if len(self._recent_pages) > MAX_ADVERTISED_PAGES:
-                self.journal.remove(_RECENTLY_USED, self._recent_pages.popitem(last=False)[0])
-
-    def _remove_page(self, sequence: CachedSequence, index: int) -> None:
-        prefix_hash, end = sequence.page_hashes[index], (index + 1) * self._sizes.page
-        sequences = self._pages[prefix_hash]
-        del sequences[sequence.id]
-        if not sequences:
-            del self._pages[prefix_hash]
-        if end % self._sizes.chunk == 0:
-            self.journal.remove(sequence.id, prefix_hash)
-        elif not sequences and prefix_hash in self._recent_pages:
-            del self._recent_pages[prefix_hash]
-            self.journal.remove(_RECENTLY_USED, prefix_hash)
+                self.journal.remove(_ANY_SEQUENCE, self._recent_pages.popitem(last=False)[0])
 
     def _last_chunk_hash(self, sequence: CachedSequence, position: int) -> str:
         return sequence.parent_hash(position // self._sizes.chunk)
@@ -274,12 +304,27 @@ class PrefixCache:
                 expected_turn_ends.setdefault(self._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
                 if not self._can_start_at(sequence, end):
                     yield f"sequence {sequence.id} has a turn end at {end} but cannot be continued there"
-        if (self._pages, self._turn_ends) != (expected_pages, expected_turn_ends):
+        pages = {
+            prefix_hash: {number: sequence for run in runs for number, sequence in self._runs.get(run, {}).items()}
+            for prefix_hash, runs in self._pages.items()
+        }
+        if (pages, self._turn_ends) != (expected_pages, expected_turn_ends):
             yield "the prefix cache and the sequences list different positions"
+        if self._runs.keys() != {run for runs in self._pages.values() for run in runs} or not all(self._runs.values()):
+            yield "the prefix cache has a run without pages or sequences"
         if not self._recent_pages.keys() <= self._pages.keys():
             yield "a page is advertised but not cached"
 
 
-def _range_difference(left: range, right: range) -> list[int]:
-    """Return the members of `left` that are not in `right`."""
-    return [*range(left.start, min(left.stop, right.start)), *range(max(left.start, right.stop), left.stop)]
+def _run_key(sequence: CachedSequence, run: range) -> _RunKey:
+    return run, sequence.page_hashes[run[-1]]
+
+
+def _changed_chunks(old: range, new: range, per_chunk: int) -> list[int]:
+    """Return the first page index of each chunk in which two ranges of page indices differ, in order."""
+    firsts: set[int] = set()
+    for left, right in ((old, new), (new, old)):
+        for part in (range(left.start, min(left.stop, right.start)), range(max(left.start, right.stop), left.stop)):
+            if part:
+                firsts.update(range(part.start // per_chunk * per_chunk, part.stop, per_chunk))
+    return sorted(firsts)

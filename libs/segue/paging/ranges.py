@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from segue.controller.protocol import AssignmentId
+from segue.token_ids import TokenIds
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +36,6 @@ class CheckpointRange:
     start: int
     end: int
     tail: bool
-    tokens: tuple[int, ...] = field(repr=False)
+    tokens: TokenIds = field(repr=False)
     traceparent: str = field(default="", compare=False)
     with_state: bool = False

@@ -17,6 +17,7 @@ from segue.paging.errors import PageStateError
 from segue.paging.sequence import UNMAPPED, CachedSequence, Reservation
 from segue.paging.sizing import window_start
 from segue.paging.tables import ChunkPages, GroupPages
+from segue.token_ids import TokenIds
 
 
 class RestoreTracker:
@@ -42,7 +43,7 @@ class RestoreTracker:
             for entry, groups in zip(chunks, targets, strict=True):
                 groups.extend(self._start_loads(reservation, group_id, first_page, entry.chunk))
         return tuple(
-            ChunkPages(entry, tuple(sequence.tokens[entry.chunk.start : entry.chunk.end]), tuple(groups))
+            ChunkPages(entry, TokenIds(sequence.tokens[entry.chunk.start : entry.chunk.end]), tuple(groups))
             for entry, groups in zip(chunks, targets, strict=True)
         )
 

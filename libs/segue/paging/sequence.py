@@ -5,6 +5,7 @@ Lists with one entry per layer group are indexed by `group_id`, the group's posi
 
 from __future__ import annotations
 
+from array import array
 from dataclasses import dataclass, field
 
 from segue.controller.protocol import AssignmentId
@@ -60,7 +61,7 @@ class CachedSequence:
 
     id: int
     namespace: Namespace
-    tokens: list[int]
+    tokens: array[int]
     chunk_hashes: list[str]
     tables: list[list[int]]
     first_mapped: list[int]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from segue.controller.catalog_facts import ChunkEntry
+from segue.token_ids import TokenIds
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,5 +50,5 @@ class ChunkPages:
     """
 
     entry: ChunkEntry
-    tokens: tuple[int, ...]
+    tokens: TokenIds
     groups: tuple[GroupPages, ...]

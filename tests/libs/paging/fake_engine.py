@@ -20,6 +20,7 @@ from segue.paging.ranges import CheckpointRange
 from segue.paging.sequence import UNMAPPED, Namespace
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.paging.tables import ChunkPages
+from segue.token_ids import TokenIds
 
 TENANT = Namespace("ff" * 32, "11" * 32, "aa" * 16)
 OTHER_TENANT = Namespace("ff" * 32, "22" * 32, "bb" * 16)
@@ -91,7 +92,7 @@ class FakeEngine:
     def reserve(self, prompt: Sequence[int], max_new_tokens: int = 1, namespace: Namespace = TENANT, **options) -> Job:
         self.now_s += 1
         assignment = AssignmentId(str(next(self._request_numbers)), 1)
-        request = AllocationRequest(namespace, tuple(prompt), max_new_tokens, **options)
+        request = AllocationRequest(namespace, TokenIds(prompt), max_new_tokens, **options)
         allocation = self.pool.reserve(assignment, request, self.now_s)
         assert allocation.cached_tokens < len(prompt)
         pages, max_end = self.pool.job_pages(assignment), len(prompt) + max_new_tokens - 1

@@ -17,6 +17,7 @@ from segue.paging.errors import (
     UnknownReservationError,
 )
 from segue.paging.eviction import default_reload_cost
+from segue.token_ids import TokenIds
 from tests.libs.paging.fake_engine import OTHER_TENANT, TENANT, FakeEngine, ids, stored_chain
 
 # --- Eviction ---
@@ -135,7 +136,7 @@ def test_calls_out_of_order_are_rejected() -> None:
     pool, job = engine.pool, engine.reserve(ids(600))
     engine.run_until(job, 600)
     with pytest.raises(PageStateError, match="already has a reservation"):
-        pool.reserve(job.assignment, AllocationRequest(TENANT, ids(1), 1), 0.0)
+        pool.reserve(job.assignment, AllocationRequest(TENANT, TokenIds([0]), 1), 0.0)
     with pytest.raises(PageStateError, match="reserved 600"):
         job.pages.prepare(601)
     with pytest.raises(PageStateError, match="inside a page"):

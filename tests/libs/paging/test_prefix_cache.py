@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
 from segue.paging import pool, prefix_cache
@@ -30,9 +28,8 @@ def test_a_page_is_reused_only_if_its_sliding_window_is_still_cached(shared: int
 
 
 def test_a_hash_collision_does_not_cause_a_false_match(monkeypatch: pytest.MonkeyPatch) -> None:
-    chunk = SimpleNamespace(hash="ab" * 32)
-    monkeypatch.setattr(pool, "chunks_after", lambda root, tokens: [chunk] * (len(tokens) // 256))
-    monkeypatch.setattr(prefix_cache, "node_hash", lambda parent, tokens: chunk.hash)
+    monkeypatch.setattr(pool, "chunk_hashes", lambda root, tokens: ["ab" * 32] * (len(tokens) // 256))
+    monkeypatch.setattr(prefix_cache, "node_hash", lambda parent, tokens: "ab" * 32)
     engine = FakeEngine()
     engine.generate(ids(512))
     assert engine.reserve(ids(513, 1)).end == 0

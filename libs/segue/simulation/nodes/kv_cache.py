@@ -18,6 +18,7 @@ from segue.simulation.checks.pages import PageChecker
 from segue.simulation.core.event_queue import EventQueue
 from segue.simulation.core.schedule import WorkerSpec
 from segue.simulation.core.workload import CHAIN_ROOT, FINGERPRINT, GROUP
+from segue.token_ids import TokenIds
 
 _NAMESPACE = Namespace(FINGERPRINT, CHAIN_ROOT, "owner")
 
@@ -48,7 +49,7 @@ class KVCache:
             required = min(offer.candidate.cached_tokens, request.processed)
         elif offer.chain:
             required = offer.chain[0].chunk.start
-        allocation = AllocationRequest(_NAMESPACE, tuple(request.tokens), request.max_new_tokens, required, offer.chain)
+        allocation = AllocationRequest(_NAMESPACE, request.tokens, request.max_new_tokens, required, offer.chain)
         reserved = self._pool.reserve(offer.assignment, allocation, self._now_s())
         self._restorable[offer.assignment] = reserved.chunks_to_restore
         cached_pages = -(-reserved.cached_tokens // self._page_tokens)
@@ -70,7 +71,7 @@ class KVCache:
         if not pages.evictable:
             return False
         tokens = (pages.free + pages.evictable) * self._page_tokens
-        self._pool.reserve(assignment, AllocationRequest(_NAMESPACE, (0,), tokens), self._now_s())
+        self._pool.reserve(assignment, AllocationRequest(_NAMESPACE, TokenIds([0]), tokens), self._now_s())
         self._checker.allocated(self._table(assignment))
         self._pool.release(assignment, self._now_s())
         self._check_accounting()
@@ -93,7 +94,7 @@ class KVCache:
     def load(self, assignment: AssignmentId, chunk: ChunkPages) -> None:
         """Write one restored chunk to its pages."""
         (destination,) = chunk.groups
-        self._checker.write(destination.pages, chunk.tokens)
+        self._checker.write(destination.pages, tuple(chunk.tokens))
         self._pool.mark_loaded(assignment, chunk)
 
     def end_restore(self, assignment: AssignmentId, loaded_tokens: int) -> int:
@@ -137,7 +138,7 @@ class KVCache:
         self._checker.use(token_range.hash, pages)
 
         def end_capture() -> None:
-            self._checker.check_contents(pages, token_range.tokens)
+            self._checker.check_contents(pages, tuple(token_range.tokens))
             self._checker.quiesced(token_range.hash)
             self._pool.end_capture(capture)
 

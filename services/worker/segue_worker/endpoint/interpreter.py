@@ -316,7 +316,9 @@ class Interpreter:
         self.on_reserved(request)
         # Otherwise every long answer would count as a reused prefix, and compete with those in a drain.
         if not (request.resumed or request.interrupted or request.choice_index):
-            self._checkpointer.note_prompt(offer.fingerprint, request.tenant_salt, request.tokens)
+            self._checkpointer.note_prompt(
+                offer.fingerprint, request.tenant_salt, request.tokens, reservation.chunk_hashes
+            )
         return ReservationMade(assignment, reservation.cached_tokens, queue_ms, self._page_counts())
 
     def _send_reply(self, reply: OfferReply) -> None:

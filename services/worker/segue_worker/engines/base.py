@@ -37,7 +37,7 @@ device step.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
@@ -61,6 +61,7 @@ from segue.controller.protocol import (
     TokenLogprobs,
 )
 from segue.paging.ranges import CheckpointRange as CheckpointRange
+from segue.token_ids import TokenIds
 
 MIN_LOGPROB = -9999.0  # JSON has no infinity. OpenAI and vLLM use the same floor.
 
@@ -166,10 +167,13 @@ class Reservation:
     Attributes:
         cached_tokens: Length of the prompt prefix that is already on the device.
         chunks_to_restore: The offered chunks that extend that prefix, in order.
+        chunk_hashes: The hash of each full chunk of the input, so that the checkpointer need not compute them again.
+            An engine that announces no checkpoints may leave it empty.
     """
 
     cached_tokens: int
     chunks_to_restore: tuple[ChunkEntry, ...]
+    chunk_hashes: Sequence[str] = field(default=(), compare=False, repr=False)
 
 
 class AdmissionError(Exception):
@@ -284,7 +288,7 @@ class ChunkLoad:
     """
 
     entry: ChunkEntry
-    tokens: tuple[int, ...]
+    tokens: TokenIds
     ranges: tuple[GroupRange, ...]
 
 

@@ -13,6 +13,7 @@ from typing import Protocol
 
 from segue.contracts.v1 import worker_pb2
 from segue.controller.protocol import AssignmentId, HeldObjects, Tier, TierCost
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import CheckpointRange, ChunkLoad
 
 # --- Restore ---
@@ -132,8 +133,8 @@ class Checkpointer(Protocol):
         """Queue a range. Exactly one `KVConnector.settle_checkpoint` call follows, at once if the queue is full."""
         ...
 
-    def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: Sequence[int]) -> None:
-        """Report an admitted request's prompt. Unsaved chunks that it reuses are saved first, even if dropped."""
+    def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: TokenIds, chunk_hashes: Sequence[str]) -> None:
+        """Report an admitted prompt and its chunk hashes. Its unsaved chunks are saved first, even if dropped."""
         ...
 
     def begin_drain(self) -> None:

@@ -121,7 +121,7 @@ async def test_the_checkpointer_learns_of_prompts_and_of_a_drain_while_requests_
         await router.offer(PROMPT)
         for continuation in ({"output_start": 30}, {"interrupted": True}, {"choice_index": 1}):  # These are no reuse.
             assert (await router.offer(PROMPT, **continuation)).reply.accepted
-        checkpointer.note_prompt.assert_called_once_with(worker.engine.describe().model.fingerprint, ANY, PROMPT)
+        checkpointer.note_prompt.assert_called_once_with(worker.engine.describe().model.fingerprint, ANY, PROMPT, ANY)
         drain = worker.stub.Drain(worker_pb2.DrainRequest())
         await until(lambda: worker.machine.draining)
         checkpointer.begin_drain.assert_called_once()

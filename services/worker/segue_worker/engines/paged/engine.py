@@ -169,7 +169,7 @@ class PagedEngine(Engine):
         namespace = Namespace(fingerprint, root(fingerprint, salt, NATIVE_CHUNKING), owner(salt))
         allocation = AllocationRequest(
             namespace,
-            tuple(request.tokens),
+            request.tokens,
             request.max_new_tokens,
             min_cached_tokens,
             tuple(chain),
@@ -189,7 +189,7 @@ class PagedEngine(Engine):
             shared = self.pool.pending_prefix(assignment)
             expected = shared.end if shared else reserved.cached_tokens
         self._unsubmitted[assignment] = len(request.tokens) - expected
-        return Reservation(reserved.cached_tokens, reserved.chunks_to_restore)
+        return Reservation(reserved.cached_tokens, reserved.chunks_to_restore, reserved.chunk_hashes)
 
     def submit(self, assignment: AssignmentId) -> None:
         del self._unsubmitted[assignment]

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from segue.chunks.cost import CostMeter
-from segue.continuation.chain import root
+from segue.continuation.chain import chunk_hashes, root
 from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
 from segue.continuation.tenancy import owner
@@ -191,6 +191,7 @@ class VllmEngine(Engine):
         root_hash = root(self._info.model.fingerprint, request.tenant_salt, layout.chunking)
         secret = self._purged_secrets.get(owner(request.tenant_salt), self._key_secret)
         root_key = hmac.digest(secret, root_hash.encode(), "sha256")
+        hashes = chunk_hashes(root_hash, request.tokens, layout.chunking)
         job = Job(
             next(self._job_ids),
             assignment,
@@ -201,6 +202,8 @@ class VllmEngine(Engine):
             layout.chunking,
             shared_tokens,
             recurrent=bool(layout.state_groups),
+            chunk_hashes=hashes,
+            keys=self._prefixes.known_keys(hashes),
         )
         cached = job.computed = self._prefixes.cached_tokens(job.keys_between(0, job.reusable_tokens))
         job.start = max([cached, *(job.tokens_shared_with(other) for other in self._jobs.values() if other.active)])
@@ -216,7 +219,7 @@ class VllmEngine(Engine):
             self._host.send(protocol.Pin(job.id, pages))
         if chunks := _chunks_to_restore(job, chain):
             job.stage, job.start = JobStage.RESTORING, job.page_start(chunks[-1].chunk.end)
-        return Reservation(cached, chunks)
+        return Reservation(cached, chunks, hashes)
 
     def submit(self, assignment: AssignmentId) -> None:
         job = self._assignments[assignment]
@@ -362,7 +365,7 @@ class VllmEngine(Engine):
                 for group, indices in missing.items()
                 if (pages := indices.intersection(range(start // size, end // size)))
             )
-            plan.append(ChunkLoad(entry, tuple(job.request.tokens[start:end]), ranges))
+            plan.append(ChunkLoad(entry, job.request.tokens[start:end], ranges))
         return tuple(plan)
 
     async def load(self, assignment: AssignmentId, chunk: ChunkLoad, objects: Sequence[ObjectView]) -> None:
@@ -480,8 +483,6 @@ def _chunks_to_restore(job: Job, chain: Sequence[ChunkEntry]) -> tuple[ChunkEntr
         for entry in chain
         if max(job.computed, entry.chunk.start) < job.page_start(entry.chunk.end) <= job.reusable_tokens
     )
-    index = job.computed // job.chunking.chunk_tokens
-    parent = job.chunk_hashes[index - 1] if index else job.root_hash
-    if not chunks or (chunks[0].chunk.start, chunks[0].chunk.parent) != (index * job.chunking.chunk_tokens, parent):
-        return ()
-    return chunks if chain_matches(chunks, job.request.tokens, job.chunking) else ()
+    start = job.computed // job.chunking.chunk_tokens * job.chunking.chunk_tokens
+    matches = chain_matches(chunks, start, job.root_hash, job.request.tokens, job.chunk_hashes, job.chunking)
+    return chunks if matches else ()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from array import array
 from collections import Counter, defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from segue.continuation.chain import chunks_after
 from segue.continuation.chunking import Chunking
 from segue.continuation.tenancy import owner
 from segue.controller.protocol import AssignmentId, GenerationRequest
@@ -41,9 +42,9 @@ class Job:
         chunking: The lengths of the model's chunks and tails.
         shared_tokens: The prefix of the input that earlier requests have computed too, on any worker.
         recurrent: Whether the model has recurrent state.
-        tokens: The input and the output so far.
-        keys: The key of each full page of `tokens`.
         chunk_hashes: The hash of each full chunk of the input.
+        keys: The key of each full page of `tokens`. Only those that are not passed in are computed.
+        tokens: The input and the output so far.
         computed: Tokens whose KV cache is on the device.
         start: Where prefill began, or is expected to begin after a restore or after an earlier job's prefill.
         indexed_pages: Pages that the prefix index has seen.
@@ -65,9 +66,9 @@ class Job:
     chunking: Chunking
     shared_tokens: int = 0
     recurrent: bool = False
-    tokens: list[int] = field(default_factory=list, repr=False)
-    keys: list[bytes] = field(default_factory=list)
-    chunk_hashes: list[str] = field(init=False)
+    chunk_hashes: Sequence[str] = field(default=(), repr=False)
+    keys: list[bytes] = field(default_factory=list, repr=False)
+    tokens: array[int] = field(init=False, repr=False)
 
     stage: JobStage = JobStage.RESERVED
     computed: int = 0
@@ -82,10 +83,8 @@ class Job:
     result: JobEnded | None = None
 
     def __post_init__(self) -> None:
-        self.chunk_hashes = [
-            chunk.hash for chunk in chunks_after(self.root_hash, self.request.tokens, 0, self.chunking)
-        ]
-        self.append(tuple(self.request.tokens))
+        self.tokens = array("I", self.request.tokens.data)
+        self.append(())
 
     @property
     def owner(self) -> str:
@@ -110,9 +109,10 @@ class Job:
             self.follow_timer.cancel()
 
     def append(self, tokens: tuple[int, ...]) -> None:
-        self.tokens += tokens
-        unkeyed = self.tokens[len(self.keys) * self.page_size :]
-        self.keys += protocol.page_keys(self.keys[-1] if self.keys else self.root_key, unkeyed, self.page_size)
+        self.tokens.extend(tokens)
+        if len(self.tokens) // self.page_size > len(self.keys):
+            unkeyed = self.tokens[len(self.keys) * self.page_size :]
+            self.keys += protocol.page_keys(self.keys[-1] if self.keys else self.root_key, unkeyed, self.page_size)
 
     def page_start(self, position: int) -> int:
         """Round a position down to a page boundary."""
@@ -150,11 +150,12 @@ class Job:
         return protocol.Submit(
             self.id,
             self.root_key,
-            tuple(request.tokens),
+            request.tokens,
             request.output_start,
             request.max_new_tokens,
             request.sampling,
             request.stop_token_ids,
             request.choice_index,
             self.shared_tokens,
+            tuple(self.keys),
         )

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from segue.controller.protocol import DeclineReason, Pages
@@ -80,7 +80,7 @@ class BlockLedger:
         pages = self._num_pages(tokens + self._needs.lookahead_tokens)
         account = _Account(pages, self._prefill_blocks(pages, len(cached)))
         blocks = pages * self._full_blocks + account.other_blocks
-        needed = blocks - sum(key in self._sharers for key in cached) * self._full_blocks
+        needed = blocks - sum(map(self._sharers.__contains__, cached)) * self._full_blocks
         if needed > self.available:
             raise AdmissionError(
                 DeclineReason.INSUFFICIENT_PAGES,
@@ -90,17 +90,17 @@ class BlockLedger:
         self._private_blocks += blocks
         self.share(job, cached)
 
-    def start(self, job: int, cached: Sequence[bytes]) -> None:
+    def start(self, job: int, cached: list[bytes]) -> None:
         """Record the cached pages from which a job has really started."""
-        self._unshare(self._accounts[job])
-        self.share(job, cached)
+        if self._accounts[job].shared != cached:
+            self._unshare(self._accounts[job])
+            self.share(job, cached)
 
-    def share(self, job: int, keys: Iterable[bytes]) -> None:
+    def share(self, job: int, keys: Collection[bytes]) -> None:
         """Record that more of a job's pages are the prefix cache's copies."""
-        for key in keys:
-            self._accounts[job].shared.append(key)
-            self._sharers[key] += 1
-            self._private_blocks -= self._full_blocks
+        self._accounts[job].shared += keys
+        self._sharers.update(keys)
+        self._private_blocks -= len(keys) * self._full_blocks
 
     def decoded(self, job: int) -> None:
         """Record a step with output. Once no prefill step can be in flight, a job's windows need no room for one."""
@@ -134,9 +134,8 @@ class BlockLedger:
 
     def _unshare(self, account: _Account) -> None:
         for key in account.shared:
-            self._sharers[key] -= 1
-            if not self._sharers[key]:
-                del self._sharers[key]
+            if (count := self._sharers.pop(key)) > 1:
+                self._sharers[key] = count - 1
         self._private_blocks += len(account.shared) * self._full_blocks
         account.shared.clear()
 

@@ -14,22 +14,21 @@ sliding windows, a page stays until neither it nor a descendant is cached.
 
 from __future__ import annotations
 
-from array import array
+from bisect import bisect_left
 from collections import OrderedDict, deque
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import takewhile
 
 from segue.continuation.chain import node_hash
 from segue.controller.protocol import AssignmentId, Resident, Tier
-from segue.paging.prefix_cache import MAX_ADVERTISED_PAGES, PrefixJournal
+from segue.paging.prefix_cache import EDGE_TOKENS, MAX_ADVERTISED_PAGES, PrefixJournal
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import CheckpointRange, EngineInfo, ResidencyUpdate
 from segue_worker.engines.vllm.host.protocol import PageKeys
 from segue_worker.engines.vllm.job import Job
 
 _MAX_ADVERTISED_CHUNKS = 12_288  # Together with the pages, a snapshot must fit a 4 MiB frame.
-# Prompts usually diverge this close to their start or end. Between those, only whole chunks are hashed and advertised.
-_PROMPT_EDGE_TOKENS = 1_024
 _MAX_EVICTED_RANGES = 4_096
 _SEQUENCE_ID = 0  # The journal can track several holders of a prefix, but the tree has each prefix once.
 
@@ -39,9 +38,11 @@ class _Page:
     """One page of tokens, and the chunk or tail that ends with it.
 
     Attributes:
+        tokens: Its packed token ids.
         previous_chunk: The hash of the preceding full chunk, or the root hash.
         ends_chunk: Whether a full chunk ends here.
         hash: The hash of that chunk or tail. A tail's is empty until it is advertised or announced.
+        chunk_keys: The keys of a full chunk's pages, which spare a later request from hashing them.
         announced: Whether the chunk or tail was enqueued for checkpointing, or came from storage.
         wants_state: Whether a request is likely to continue from here, so that its recurrent state is worth storing.
         state_announced: Like `announced`, for that state. It is cleared if the state is evicted or its checkpoint is
@@ -52,11 +53,12 @@ class _Page:
 
     key: bytes
     parent: _Page | None
-    tokens: array[int]
+    tokens: bytes
     end: int
     previous_chunk: str
     ends_chunk: bool
     hash: str = ""
+    chunk_keys: Sequence[bytes] = ()
     children: dict[bytes, _Page] = field(default_factory=dict)
     announced: bool = False
     wants_state: bool = False
@@ -71,8 +73,8 @@ class _Page:
             pages.append(parent)
         return pages[::-1]
 
-    def chunk_tokens(self) -> tuple[int, ...]:
-        return tuple(chain.from_iterable(page.tokens for page in self.chunk_pages()))
+    def chunk_tokens(self) -> TokenIds:
+        return TokenIds.from_bytes(b"".join(page.tokens for page in self.chunk_pages()))
 
     def subtree(self, within: Container[bytes], max_end: float = float("inf")) -> Iterator[_Page]:
         """Yield this page and its descendants up to `max_end`, following only the keys that are `within` a set."""
@@ -115,10 +117,17 @@ class PrefixTree:
 
     # --- Lookup ---
 
+    def known_keys(self, chunk_hashes: Sequence[str]) -> list[bytes]:
+        """Return the page keys of the leading chunks that are in the tree."""
+        keys: list[bytes] = []
+        for digest in takewhile(self._by_hash.__contains__, chunk_hashes):
+            keys += self._by_hash[digest].chunk_keys
+        return keys
+
     def cached_tokens(self, keys: Sequence[bytes]) -> int:
         """Return the length of the longest usable prefix of the sequence with these page keys."""
-        usable = (index + 1 for index, is_usable in self._scan(keys, 0, len(keys)) if is_usable)
-        return max(usable, default=0) * self._page_size
+        counts = range(self._first_gap(keys, 0, len(keys)), 0, -1)
+        return next((count for count in counts if self._has_windows(keys, count)), 0) * self._page_size
 
     def has_chunk(self, chunk_hash: str) -> bool:
         return chunk_hash in self._advertised_chunks
@@ -128,17 +137,18 @@ class PrefixTree:
         added = tuple(Resident(digest, end, Tier.GPU, model) for digest, (end, model) in changes.added.items())
         return ResidencyUpdate(changes.version, added, changes.removed, changes.snapshot)
 
-    def _scan(self, keys: Sequence[bytes], first: int, stop: int) -> Iterator[tuple[int, bool]]:
-        """Yield each page index in [first, stop), and whether its prefix is usable, up to a full-attention gap."""
-        usable_from = 0
-        for index in range(max(0, first - max(self._windows.values())), stop):
-            for name, window in self._windows.items():
-                if keys[index] not in self._cached[name]:
-                    if not window:
-                        return
-                    usable_from = max(usable_from, index + window)
-            if index >= first:
-                yield index, index >= usable_from
+    def _first_gap(self, keys: Sequence[bytes], first: int, stop: int) -> int:
+        """Return the first page index in [first, stop) that a full-attention group lacks, or else `stop`."""
+        for name in self._full_groups:
+            stop = first + len(list(takewhile(self._cached[name].__contains__, keys[first:stop])))
+        return stop
+
+    def _has_windows(self, keys: Sequence[bytes], count: int) -> bool:
+        """Return whether each sliding-window group has the last window of the first `count` pages."""
+        for name, window in self._windows.items():
+            if window and not all(map(self._cached[name].__contains__, keys[max(0, count - window) : count])):
+                return False
+        return True
 
     # --- Updates ---
 
@@ -159,14 +169,16 @@ class PrefixTree:
         first, stop = job.indexed_pages, job.computed // self._page_size
         if first >= stop or job.purged:
             return []
-        while first and job.keys[first - 1] not in self._by_key:
-            first -= 1
+        known = bisect_left(job.keys, True, hi=stop, key=lambda key: key not in self._by_key)
+        first = min(first, known)
+        stop = self._first_gap(job.keys, first, stop)
         ranges, state_positions = [], job.state_positions()
-        middle = range(_PROMPT_EDGE_TOKENS, job.request.output_start - _PROMPT_EDGE_TOKENS)
-        for index, is_usable in self._scan(job.keys, first, stop):
+        middle = range(EDGE_TOKENS, job.request.output_start - EDGE_TOKENS)
+        for index in self._pages_to_visit(range(first, stop), known, middle):
             page = self._by_key.get(job.keys[index]) or self._add(job, index)
             page.may_backfill, job.indexed_pages = True, index + 1
-            if is_usable and (page.ends_chunk or (self._can_end_tail(page) and page.end not in middle)):
+            can_advertise = page.ends_chunk or (self._can_end_tail(page) and page.end not in middle)
+            if can_advertise and self._has_windows(job.keys, index + 1):
                 self._advertise(page)
             if restored:
                 page.announced |= page.ends_chunk or page.end == job.computed
@@ -180,6 +192,15 @@ class PrefixTree:
         """Remove all pages of a tenant."""
         for key in [key for key, root_owner in self._root_owners.items() if root_owner == owner]:
             self._remove(self._by_key[key])
+
+    def _pages_to_visit(self, pages: range, known: int, middle: range) -> Sequence[int]:
+        """Omit from `pages` those of the first `known` that end inside a chunk and in the `middle` of the prompt."""
+        size, per_chunk = self._page_size, self._chunking.chunk_tokens // self._page_size
+        start, stop = max(pages.start, middle.start // size), min(known, pages.stop - 1, middle.stop // size - 1)
+        if start >= stop:
+            return pages
+        chunk_ends = range(start // per_chunk * per_chunk + per_chunk - 1, stop, per_chunk)
+        return [*range(pages.start, start), *chunk_ends, *range(stop, pages.stop)]
 
     def _can_end_tail(self, page: _Page) -> bool:
         return page.end % self._chunking.tail_tokens == 0
@@ -196,7 +217,7 @@ class PrefixTree:
         page = _Page(
             job.keys[index],
             parent,
-            array("I", job.tokens[start:end]),
+            job.tokens[start:end].tobytes(),
             end,
             previous_chunk,
             end % self._chunking.chunk_tokens == 0,
@@ -207,6 +228,7 @@ class PrefixTree:
         else:
             self._root_owners[page.key] = job.owner
         if page.ends_chunk:
+            page.chunk_keys = job.keys_between(end - self._chunking.chunk_tokens, end)
             self._ensure_hash(page)
         return page
 

@@ -35,7 +35,7 @@ from typing import TypeVar
 
 from segue.chunks.errors import TierError
 from segue.chunks.tiers.ram import BorrowedObject
-from segue.continuation.chain import plan, root
+from segue.continuation.chain import Chain, root
 from segue.continuation.hashing import tokens_sha256
 from segue.continuation.layout import Group, Layout
 from segue.continuation.tenancy import owner
@@ -43,6 +43,7 @@ from segue.controller.catalog_facts import Chunk, Receipt
 from segue.controller.protocol import AssignmentId
 from segue.service.logs import get_logger
 from segue.supervision import run_to_completion, spawn
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import CheckpointRange, ChunkLoad, KVConnector
 from segue_worker.kv_transfer.base import Outcome, RestorePlan
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError, CatalogUnavailableError
@@ -136,19 +137,25 @@ class ChunkCheckpointer:
                 settlements += self._queue.enqueue(token_range, time.monotonic(), is_state=is_state)
         self._apply(settlements)
 
-    def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: Sequence[int]) -> None:
+    def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: TokenIds, chunk_hashes: Sequence[str]) -> None:
         """Prefer the unsaved chunks that an admitted request reuses, and queue dropped ones again."""
         if self._queue.all_durable:
             return
-        chunking = self._layout.chunking
-        nodes = {node.hash: node for node in plan(root(fingerprint, tenant_salt, chunking), tokens, chunking).nodes}
-        for key in self._queue.mark_reused(list(nodes)):
+        chunking, size = self._layout.chunking, self._layout.chunking.chunk_tokens
+        hashes, full_end = [root(fingerprint, tenant_salt, chunking), *chunk_hashes], len(chunk_hashes) * size
+        if tail := Chain(hashes[-1], full_end, chunking=chunking).extend(tokens[full_end:]).tail:
+            hashes.append(tail.hash)
+        dropped = self._queue.mark_reused(hashes[1:])
+        indices = {digest: index for index, digest in enumerate(hashes[1:])} if dropped else {}
+        for key in dropped:
             if key in self._retryable:
                 self._retry(key, "reuse")
-            elif (node := nodes.get(key)) is not None:  # The engine has forgotten it, but RAM or the SSD may have it.
-                chunk = Chunk(node.hash, node.parent, node.start, node.end, tail=node.is_tail)
-                chunk_tokens = tuple(tokens[node.start : node.end])
-                self._enqueue_again(_unannounced(fingerprint, owner(tenant_salt), chunk, chunk_tokens), "reuse")
+            elif (index := indices.get(key)) is not None:
+                # The engine has forgotten it, but RAM or the SSD may have it.
+                start = index * size
+                end = tail.end if tail and key == tail.hash else start + size
+                chunk = Chunk(key, hashes[index], start, end, tail=end - start < size)
+                self._enqueue_again(_unannounced(fingerprint, owner(tenant_salt), chunk, tokens[start:end]), "reuse")
 
     def enqueue_restored(self, restore: RestorePlan, load: ChunkLoad) -> None:
         """Queue, as reused, a restored chunk that has no receipt, unless it is pending or known to be durable."""
@@ -503,7 +510,7 @@ class ChunkCheckpointer:
             await self._wait_for_change()
 
 
-def _unannounced(fingerprint: str, owner_id: str, chunk: Chunk, tokens: tuple[int, ...]) -> CheckpointRange:
+def _unannounced(fingerprint: str, owner_id: str, chunk: Chunk, tokens: TokenIds) -> CheckpointRange:
     assignment = AssignmentId("", 0)
     return CheckpointRange(
         _NO_SEQUENCE,

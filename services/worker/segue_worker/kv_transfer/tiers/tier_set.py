@@ -29,6 +29,7 @@ from segue.continuation.layout import Group
 from segue.continuation.object_format import ObjectMetadata
 from segue.controller.protocol import Tier
 from segue.service.metrics import Metrics
+from segue.token_ids import TokenIds
 from segue_worker.kv_transfer.metrics import LocalCacheCounts
 from segue_worker.kv_transfer.settings import TOKEN_ID_BYTES, StorageSettings
 from segue_worker.kv_transfer.tiers.journal import TierJournal
@@ -63,7 +64,7 @@ class ObjectRequest:
 
     metadata: ObjectMetadata
     group: Group
-    tokens: tuple[int, ...] = field(repr=False)
+    tokens: TokenIds = field(repr=False)
     s3_content_id: str = ""
     holders: tuple[str, ...] = ()
 

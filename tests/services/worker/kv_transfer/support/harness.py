@@ -23,6 +23,7 @@ from segue.controller.wire.convert import from_proto
 from segue.s3.settings import S3Config
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
+from segue.token_ids import TokenIds
 from segue_worker.engines.base import CheckpointRange, ChunkLoad
 from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan
 from segue_worker.kv_transfer.settings import RestoreSettings, SsdSettings, StorageSettings
@@ -80,7 +81,8 @@ class StorageWorker:
             self.checkpointer.enqueue(token_range)
 
     def note_prompt(self, tokens: Sequence[int] = PROMPT) -> None:
-        self.checkpointer.note_prompt(self.model.fingerprint, self.model.salt, tokens)
+        hashes = [token_range.hash for token_range in self.model.ranges(tokens) if not token_range.tail]
+        self.checkpointer.note_prompt(self.model.fingerprint, self.model.salt, TokenIds(tokens), hashes)
 
     def prefill(self, tokens: Sequence[int] = PROMPT) -> list[CheckpointRange]:
         """Compute a prompt and enqueue its chunks, without waiting for the checkpoints."""

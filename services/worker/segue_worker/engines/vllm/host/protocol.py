@@ -30,7 +30,6 @@ import hashlib
 import pickle
 import socket
 import struct
-from array import array
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -39,6 +38,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import segue
 import segue_worker
 from segue.controller.protocol import FinishReason, PromptLogprobs, Sampling, TokenLogprobs
+from segue.token_ids import TOKEN_BYTES, TokenIds
 
 if TYPE_CHECKING:  # They need numpy, and the host must be able to report an interpreter that has no packages.
     from segue.continuation.fingerprint import NumericVariant
@@ -56,9 +56,9 @@ PageKeys = Mapping[str, Sequence[bytes]]
 
 def page_keys(parent: bytes, tokens: Sequence[int], block_size: int) -> list[bytes]:
     """Return the key of each full page in `tokens`. `parent` is the key of the page before them, or `Submit.root`."""
-    keys = []
-    for end in range(block_size, len(tokens) + 1, block_size):
-        parent = hashlib.sha256(parent + array("q", tokens[end - block_size : end]).tobytes()).digest()
+    keys, data, size = [], TokenIds(tokens).data, block_size * TOKEN_BYTES
+    for end in range(size, len(data) + 1, size):
+        parent = hashlib.sha256(parent + data[end - size : end]).digest()
         keys.append(parent)
     return keys
 
@@ -232,17 +232,19 @@ class Submit:
         root: The parent of the first page key: a one-way hash of the tenant's salt, `KEY_BYTES` long.
         shared_tokens: The prefix that other workers have computed too. Prefill leaves a recurrent state at its last
             chunk boundary, and at that of the input.
+        keys: The keys of the input's first pages. The host computes only those that follow.
     """
 
     job: int
     root: bytes = field(repr=False)
-    tokens: tuple[int, ...] = field(repr=False)
+    tokens: TokenIds = field(repr=False)
     output_start: int
     max_new_tokens: int
     sampling: Sampling = field(default=Sampling(), repr=False)
     stop_token_ids: tuple[int, ...] = ()
     choice_index: int = 0
     shared_tokens: int = 0
+    keys: Sequence[bytes] = field(default=(), repr=False)
 
 
 @dataclass(frozen=True, slots=True)

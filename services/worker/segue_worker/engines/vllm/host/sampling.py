@@ -21,7 +21,6 @@ import numpy as np
 import numpy.typing as npt
 
 from segue.controller.protocol import NO_PROMPT_LOGPROBS, GenerationRequest, PromptLogprobs, TokenLogprobs
-from segue.token_ids import TokenIds
 from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
 from segue_worker.engines.grammar import Grammar, load_grammar_tokenizer, validate_grammar
 from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
@@ -78,7 +77,7 @@ class Translator:
         request = GenerationRequest(
             request_id=str(submit.job),
             model="",
-            tokens=TokenIds(submit.tokens),
+            tokens=submit.tokens,
             output_start=submit.output_start,
             max_new_tokens=submit.max_new_tokens,
             sampling=submit.sampling,

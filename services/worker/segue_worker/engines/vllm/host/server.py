@@ -136,7 +136,7 @@ class Server:
                 self._events.append(protocol.Ended(submit.job, error=str(error), invalid=True))
                 self._report()
             return
-        self._core.pool.use_page_keys(job.request, submit.root)
+        self._core.pool.use_page_keys(job.request, submit.root, submit.keys)
         with self._lock:
             self._jobs[submit.job] = job
         self._inbox.put(job)

@@ -27,28 +27,28 @@ class VllmBlockPool:
         )
         self._page_size: int = scheduler.block_size
         self._block_sizes: Sequence[int] = scheduler.kv_cache_manager.coordinator.group_block_sizes
-        self._stored_blocks = {
-            index: stored_blocks(group.window, self._page_size, self._block_sizes[index])
-            for group in model.layout.groups
-            for index in model.cache_groups[group.name]
-        }
+        self._stored_offsets: dict[int, list[bytes]] = {}
+        for group in model.layout.groups:
+            for index in model.cache_groups[group.name]:
+                stored = stored_blocks(group.window, self._page_size, self._block_sizes[index])
+                self._stored_offsets[index] = self._offsets(self._block_sizes[index])[-stored:]
         self.size = len(self._pool.blocks)
 
     @property
     def free_blocks(self) -> int:
         return int(self._pool.get_num_free_blocks())
 
-    def use_page_keys(self, request: Any, root: bytes) -> None:
-        """Make vLLM derive a new request's block hashes from `page_keys`."""
+    def use_page_keys(self, request: Any, root: bytes, first_keys: Sequence[bytes] = ()) -> None:
+        """Make vLLM derive a new request's block hashes from `page_keys`, of which the first are given."""
         unit = self._pool.hash_block_size
 
         def new_hashes(request: Any) -> list[bytes]:
             known = request.block_hashes
             parent = known[-1][:KEY_BYTES] if known else root
             keys = page_keys(parent, request.all_token_ids[len(known) * unit :], self._page_size)
-            return [digest for key in keys for digest in self._hashes(key, unit)]
+            return self._hashes(keys, unit)
 
-        request.block_hashes.clear()
+        request.block_hashes[:] = self._hashes(first_keys, unit)
         patch(request, "_block_hasher", new_hashes)
         request.update_block_hashes()
 
@@ -67,8 +67,7 @@ class VllmBlockPool:
         self._pool._insert_block_hash, self._pool._remove_cached_block_hashes = observed_insert, observed_remove
 
     def names(self, cache_group: int, key: bytes) -> list[tuple[int, bytes]]:
-        hashes = self._hashes(key, self._block_sizes[cache_group])
-        return [(cache_group, digest) for digest in hashes[-self._stored_blocks[cache_group] :]]
+        return [(cache_group, key + offset) for offset in self._stored_offsets[cache_group]]
 
     def find(self, name: tuple[int, bytes]) -> int | None:
         cache_group, digest = name
@@ -99,7 +98,9 @@ class VllmBlockPool:
     def evict_unused(self, blocks: Iterable[int]) -> None:
         self._pool.evict_blocks({block for block in blocks if not self._pool.blocks[block].ref_cnt})
 
-    def _hashes(self, key: bytes, block_size: int) -> list[bytes]:
-        return [
-            key + last.to_bytes(_OFFSET_BYTES, "little") for last in range(block_size - 1, self._page_size, block_size)
-        ]
+    def _hashes(self, keys: Sequence[bytes], block_size: int) -> list[bytes]:
+        offsets = self._offsets(block_size)
+        return [key + offset for key in keys for offset in offsets]
+
+    def _offsets(self, block_size: int) -> list[bytes]:
+        return [last.to_bytes(_OFFSET_BYTES, "little") for last in range(block_size - 1, self._page_size, block_size)]
