@@ -123,3 +123,9 @@ def no_shutdown_watchdog() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("segue.service.lifecycle._exit_after", lambda *_: None)
         yield
+
+
+@pytest.fixture
+def spread_routes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make tunnel pools treat every tunnel as full, so that a few routes spread over all of them."""
+    monkeypatch.setattr("segue.pool.selection.FULL_LOAD", 0)

@@ -24,7 +24,7 @@ from segue.tunnel import (
     Tunnel,
     TunnelConfig,
 )
-from segue.tunnel.frames import checksum, decode, decode_close, encode_close
+from segue.tunnel.frames import checksum, decode, encode, encode_close
 from segue.tunnel.grpc_carrier import dial
 from tests.libs.tunnel.support.callbacks import callback_failures
 
@@ -130,17 +130,17 @@ def frame_attacks(
         corrupt("ping on a route", "shape", _frame(FrameKind.PING, [(5, bytes(8))])),
         corrupt("two acks", "shape", _frame(FrameKind.ACK, [(0, bytes(8))] * 2)),
         corrupt("pong without a nonce", "shape", _frame(FrameKind.PONG, [])),
-        corrupt("close without items", "shape", _frame(FrameKind.CLOSE, [])),
-        corrupt("close without a reason", "shape", _frame(FrameKind.CLOSE, [(7, b"")])),
-        corrupt("data labelled as close", "shape", _frame(FrameKind.CLOSE, [(7, b"\x0a\x01x")])),
-        corrupt("unknown close reason", "shape", _frame(FrameKind.CLOSE, [(7, b"\x08\x63")])),
+        corrupt("ping with a close", "shape", encode(FrameKind.PING, 2, [(0, bytes(8))], [(7, b"\x08\x01")])),
+        corrupt("close without a reason", "shape", _close(7, b"")),
+        corrupt("data labelled as close", "shape", _close(7, b"\x0a\x01x")),
+        corrupt("unknown close reason", "shape", _close(7, b"\x08\x63")),
         corrupt("unknown kind", "kind", _frame(rng.randrange(6, 1 << 20), [(0, b"x")])),
         corrupt("unset kind", "kind", _frame(0, [(0, b"x")])),
         corrupt("missing first frame", "gap", data, valid_frames=0),
         corrupt("skipped frames", "gap", _ping(4 + rng.randrange(1 << 30)), valid_frames=2),
         corrupt("repeated frame", "replay", _ping(1)),
         corrupt("replayed old frame", "replay", _ping(rng.randrange(1, 5)), valid_frames=5),
-        corrupt("replayed close", "replay", _frame(FrameKind.CLOSE, [(0, encode_close(CloseReason.SHUTDOWN, ""))], 1)),
+        corrupt("replayed close", "replay", _close(0, encode_close(CloseReason.SHUTDOWN, ""), 1)),
         corrupt("sequence number zero", "replay", _ping(0), valid_frames=0),
         violation("too many items", _frame(FrameKind.DATA, [(0, b"x")] * (limits.max_items + 1))),
         violation("oversized frame", _frame(FrameKind.DATA, [(0, bytes(limits.max_frame_bytes))])),
@@ -157,6 +157,10 @@ def _frame(kind: int, items: Sequence[tuple[int, bytes]], seq: int = 2, crc32: i
     ).SerializeToString()
 
 
+def _close(route_id: int, payload: bytes, seq: int = 2) -> bytes:
+    return encode(FrameKind.DATA, seq, [], [(route_id, payload)])
+
+
 def _ping(seq: int) -> bytes:
     return _frame(FrameKind.PING, [(0, bytes(8))], seq)
 
@@ -171,8 +175,8 @@ async def _send_frame(channel: grpc.aio.Channel, service: str, frame: bytes, val
             await carrier.write(frame)
         while (data := await carrier.read()) is not None:
             reply = decode(data, limits.max_frame_bytes, limits.max_items)
-            if reply.kind is FrameKind.CLOSE:
-                detail = decode_close(reply.items[0][1]).detail
+            if reply.closes:
+                detail = reply.closes[0][1].detail
     except CarrierLostError as error:
         return detail or str(error)
     finally:

@@ -10,7 +10,7 @@ from enum import Enum
 
 
 class RouterFence(Enum):
-    """Reasons why the router machine ignores an event."""
+    """Reasons why the router ignores an event or a token run."""
 
     DUPLICATE_SUBMISSION = "duplicate-submission"
     UNKNOWN_REQUEST = "unknown-request"  # The request has ended or was never submitted here.
@@ -20,7 +20,7 @@ class RouterFence(Enum):
     WRONG_WORKER = "wrong-worker"  # The sender is not the worker of the active attempt.
     WRONG_EPOCH = "wrong-epoch"
     WRONG_PHASE = "wrong-phase"  # The transition table has no row for the event.
-    MALFORMED_DELTA = "malformed-delta"  # The delta is empty, or its logprobs do not match its tokens.
+    MALFORMED_DELTA = "malformed-delta"  # A delta or run is empty, or its logprobs do not match its tokens.
     DUPLICATE_DELTA = "duplicate-delta"
     OVERLAPPING_DELTA = "overlapping-delta"
     DELTA_GAP = "delta-gap"

@@ -125,7 +125,7 @@ class PoolCore:
         """Return the writers that can carry a new route to `target`, best first."""
         if not self.running:
             return []
-        return self.selector.rank(self.inventory, target, load_of, self._rng)
+        return self.selector.rank(self.inventory, target, load_of)
 
     def drained(self, worker: str) -> frozenset[str]:
         """Return the worker's addresses that an operator has drained."""

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Protocol
 
 # One model in one zone, which the pool keeps reachable. The string is opaque to the pool.
 Cell = str
@@ -71,8 +68,6 @@ class RandomSource(Protocol):
     """The part of `random.Random` that the pool uses. It is injected so that decisions are reproducible."""
 
     def uniform(self, a: float, b: float, /) -> float: ...
-
-    def sample(self, population: Sequence[T], k: int) -> list[T]: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -193,7 +193,7 @@ class TunnelPool:
         policy: The initial settings.
         config: The limits and timeouts of each tunnel.
         clock: Returns monotonic seconds, for the pool and its tunnels.
-        rng: The source of jitter and of random tunnel selection.
+        rng: The source of jitter.
     """
 
     def __init__(

@@ -1,8 +1,8 @@
 """Choose which of the pool's writers carries a new route.
 
 The result is a ranking, so that the caller can try the next writer if a send queue is full. Active writers rank above
-draining fallbacks, and healthy writers above degraded ones. Within such a tier, the less loaded of two random writers
-comes first (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 2001).
+draining fallbacks, and healthy writers above degraded ones. Within such a tier, routes fill one writer before they
+use the next. A worker's step then travels as one frame, which costs as much to send and receive as dozens of tokens.
 """
 
 from __future__ import annotations
@@ -10,7 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from .inventory import Inventory, WriterRecord
-from .model import RandomSource, WorkerTarget, WriterId
+from .model import WorkerTarget, WriterId
+
+FULL_LOAD = 256
+"""The load from which a writer ranks below the others of its tier. A frame's fixed cost is small by then."""
 
 LoadOf = Callable[[WriterId], int]
 """Returns a writer's current load: its open routes plus its queued payloads."""
@@ -25,16 +28,14 @@ def preference_tiers(records: Sequence[WriterRecord]) -> list[list[WriterRecord]
     return [tier for tier in tiers if tier]
 
 
-def rank_writers(tiers: Sequence[Sequence[WriterRecord]], load_of: LoadOf, rng: RandomSource) -> list[WriterRecord]:
-    """Return all writers in `tiers`, best first."""
-    return [record for tier in tiers for record in _two_choices(tier, load_of, rng)]
+def rank_writers(tiers: Sequence[Sequence[WriterRecord]], load_of: LoadOf) -> list[WriterRecord]:
+    """Return all writers in `tiers`, best first: the busiest that is not full, or else the least loaded."""
 
+    def order(record: WriterRecord) -> int:
+        load = load_of(record.writer)
+        return -load if load < FULL_LOAD else load
 
-def _two_choices(tier: Sequence[WriterRecord], load_of: LoadOf, rng: RandomSource) -> list[WriterRecord]:
-    if len(tier) == 1:
-        return list(tier)
-    pair = sorted(rng.sample(tier, 2), key=lambda record: (load_of(record.writer), record.writer))
-    return [*pair, *(record for record in tier if record not in pair)]
+    return [record for tier in tiers for record in sorted(tier, key=order)]
 
 
 class WriterSelector:
@@ -44,9 +45,7 @@ class WriterSelector:
         self._version = -1
         self._tiers: dict[WorkerTarget, list[list[WriterRecord]]] = {}
 
-    def rank(
-        self, inventory: Inventory, target: WorkerTarget, load_of: LoadOf, rng: RandomSource
-    ) -> list[WriterRecord]:
+    def rank(self, inventory: Inventory, target: WorkerTarget, load_of: LoadOf) -> list[WriterRecord]:
         """Return the writers that can carry a route to `target`, best first."""
         if self._version != inventory.version:
             self._version = inventory.version
@@ -54,7 +53,7 @@ class WriterSelector:
         tiers = self._tiers.get(target)
         if tiers is None:
             tiers = self._tiers[target] = preference_tiers(_candidates(inventory, target))
-        return rank_writers(tiers, load_of, rng)
+        return rank_writers(tiers, load_of)
 
 
 def _candidates(inventory: Inventory, target: WorkerTarget) -> Sequence[WriterRecord]:

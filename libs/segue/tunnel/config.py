@@ -49,7 +49,7 @@ class HealthLimits:
 
 @dataclass(frozen=True, slots=True)
 class TunnelConfig:
-    """Settings of one end of a tunnel. Only `max_frame_bytes` and `max_items` must match the peer's.
+    """Settings of one end of a tunnel. The limits on frames and on the window must match the peer's.
 
     Attributes:
         max_frame_bytes: Maximum frame size. The default is below gRPC's 4 MiB message limit.
@@ -59,8 +59,8 @@ class TunnelConfig:
         window_frames: Maximum unacknowledged frames. A receiver reads at most one frame per turn of its event loop,
             so this bounds the delay at a busy one. A full window makes frames larger and costs no throughput.
         window_bytes: Maximum unacknowledged bytes.
-        ack_every: Received frames after which an acknowledgement is sent immediately.
-        ack_delay_s: Maximum delay of an acknowledgement.
+        ack_every: Data frames per acknowledgement. An acknowledgement costs as much as any frame and only frees the
+            window, so no timer sends one earlier.
         ping_interval_s: Interval between pings.
         ping_jitter_s: Maximum random deviation from that interval.
         close_timeout_s: Time allowed for a graceful close.
@@ -76,7 +76,6 @@ class TunnelConfig:
     window_frames: int = 16
     window_bytes: int = 32 * _MIB
     ack_every: int = 8
-    ack_delay_s: float = 0.05
     ping_interval_s: float = 8.0
     ping_jitter_s: float = 2.0
     close_timeout_s: float = 1.0
@@ -85,11 +84,8 @@ class TunnelConfig:
     health: HealthLimits = field(default_factory=HealthLimits)
 
     def __post_init__(self) -> None:
-        if self.ack_every > self.window_frames:
-            raise ValueError(
-                f"ack_every {self.ack_every} exceeds window_frames {self.window_frames}:"
-                " every window would wait for the acknowledgement delay"
-            )
+        if self.ack_every > min(self.window_frames, self.window_bytes // self.max_frame_bytes):
+            raise ValueError(f"the window could fill before ack_every {self.ack_every} frames are acknowledged")
         if self.command_bytes < self.max_frame_bytes:
             raise ValueError(f"command_bytes {self.command_bytes} cannot hold one frame of {self.max_frame_bytes}")
         if not 0 <= self.ping_jitter_s <= self.ping_interval_s:

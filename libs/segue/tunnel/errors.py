@@ -12,9 +12,8 @@ class FrameKind(enum.IntEnum):
 
     DATA = 1
     ACK = 2
-    CLOSE = 3
-    PING = 4
-    PONG = 5
+    PING = 3
+    PONG = 4
 
 
 class CloseReason(enum.IntEnum):

@@ -1,6 +1,7 @@
 """Encode and validate tunnel frames (`segue.v1.Frame`).
 
-A frame holds a batch of items, each a payload for the route with a given `conn_id`. The checksum covers only the items.
+A frame holds a batch of items, each a payload for the route with a given `conn_id`, and the closes that follow them.
+Most of a frame's cost is gRPC's and does not depend on its size. The checksum covers only the items and closes.
 Damage to the sequence number is caught by the reader's sequence check, and damage to the kind by the shape that each
 kind requires. `decode` validates the whole frame first, so no part of a corrupt frame is delivered.
 """
@@ -41,27 +42,30 @@ class Frame(NamedTuple):
     kind: FrameKind
     seq: int
     items: list[Item]
+    closes: list[tuple[int, Closed]]
 
 
-def checksum(items: Sequence[Item]) -> int:
-    """Return the CRC-32 over each item's conn_id (u64 LE), payload length (u32 LE) and payload."""
+def checksum(items: Sequence[Item], closes: Sequence[Item] = ()) -> int:
+    """Return the CRC-32 that tunnel.proto defines for `Frame.crc32`."""
     pieces: list[bytes] = []
-    for conn_id, payload in items:
+    for conn_id, payload in (*items, *closes):
         pieces.append(_HEAD.pack(conn_id, len(payload)))
         pieces.append(payload)
     # Items are mostly small, so one call on a joined copy is faster than two calls per item.
-    return zlib.crc32(b"".join(pieces))
+    return zlib.crc32(b"".join(pieces), len(closes))
 
 
-def encode(kind: FrameKind, seq: int, items: Sequence[Item]) -> bytes:
+def encode(kind: FrameKind, seq: int, items: Sequence[Item], closes: Sequence[Item] = ()) -> bytes:
     """Serialize a frame. The caller is responsible for the size limits."""
-    frame = tunnel_pb2.Frame(kind=kind, seq=seq, crc32=checksum(items))  # type: ignore[arg-type]
+    frame = tunnel_pb2.Frame(kind=kind, seq=seq, crc32=checksum(items, closes))  # type: ignore[arg-type]
     # Build the items in place, because protobuf copies items that are passed to the constructor.
     add = frame.items.add
     for conn_id, payload in items:
         item = add()
         item.conn_id = conn_id
         item.payload = payload
+    for conn_id, payload in closes:
+        frame.closes.add(conn_id=conn_id, payload=payload)
     return frame.SerializeToString()
 
 
@@ -82,26 +86,18 @@ def decode(data: bytes, max_frame_bytes: int, max_items: int) -> Frame:
     if kind is None:
         raise CorruptFrameError("kind", f"unknown frame kind {message.kind}")
     items = [(item.conn_id, item.payload) for item in message.items]
-    if len(items) > max_items:
-        raise ProtocolError(f"frame of {len(items)} items exceeds the limit of {max_items}")
-    actual = checksum(items)
+    closes = [(item.conn_id, item.payload) for item in message.closes]
+    if len(items) + len(closes) > max_items:
+        raise ProtocolError(f"frame of {len(items) + len(closes)} items exceeds the limit of {max_items}")
+    actual = checksum(items, closes)
     if actual != message.crc32:
         raise CorruptFrameError("checksum", f"expected {message.crc32:08x}, computed {actual:08x}")
-    if kind is not _DATA:
-        _check_shape(kind, items)
-    elif not items:
-        raise CorruptFrameError("shape", "data frame without items")
-    return Frame(kind, message.seq, items)
-
-
-def _check_shape(kind: FrameKind, items: list[Item]) -> None:
-    if kind is FrameKind.CLOSE:
-        if not items:
-            raise CorruptFrameError("shape", "close frame without items")
-        for _, payload in items:
-            decode_close(payload)
-    elif len(items) != 1 or items[0][0] != CONTROL or len(items[0][1]) != NONCE_BYTES:
+    if kind is _DATA:
+        if not items and not closes:
+            raise CorruptFrameError("shape", "data frame without items")
+    elif closes or len(items) != 1 or items[0][0] != CONTROL or len(items[0][1]) != NONCE_BYTES:
         raise CorruptFrameError("shape", f"{kind.name.lower()} frame needs one control item of {NONCE_BYTES} bytes")
+    return Frame(kind, message.seq, items, [(conn_id, decode_close(payload)) for conn_id, payload in closes])
 
 
 def encode_close(reason: CloseReason, detail: str = "") -> bytes:
@@ -110,11 +106,7 @@ def encode_close(reason: CloseReason, detail: str = "") -> bytes:
 
 
 def decode_close(payload: bytes) -> Closed:
-    """Parse the payload of a close item. Raises CorruptFrameError unless it has a known reason.
-
-    Every data payload in Segue is a oneof of messages, which has no reason when it is parsed as `Close`. A data frame
-    with a damaged kind therefore cannot be mistaken for a close.
-    """
+    """Parse the payload of a close item. Raises CorruptFrameError unless it has a known reason."""
     try:
         message = tunnel_pb2.Close.FromString(payload)
     except DecodeError as error:

@@ -13,7 +13,7 @@ from .channel import PutResult
 from .config import TunnelConfig
 from .counters import Counters
 from .errors import Closed, CloseReason, FrameKind
-from .frames import CONTROL, Frame, decode, decode_close, decode_u64, encode_close
+from .frames import CONTROL, Frame, decode, decode_u64, encode_close
 from .health import Health
 from .registry import TunnelEntry
 from .route import Route
@@ -22,7 +22,7 @@ from .writer import WriterTask
 
 # Enum member lookup is slow enough to matter once per payload.
 _STORED, _MERGED = PutResult.STORED, PutResult.MERGED
-_DATA, _ACK, _CLOSE, _PING = FrameKind.DATA, FrameKind.ACK, FrameKind.CLOSE, FrameKind.PING
+_DATA, _ACK, _PING = FrameKind.DATA, FrameKind.ACK, FrameKind.PING
 
 
 class Tombstones:
@@ -57,8 +57,6 @@ class Dispatcher(Protocol):
     def control(self, payload: bytes) -> None: ...
 
     def end_route(self, route: Route, closed: Closed) -> None: ...
-
-    def schedule_ack(self, immediately: bool) -> None: ...
 
 
 class Reader:
@@ -105,19 +103,17 @@ class Reader:
                 self.on_first_frame()
                 self.on_first_frame = None
             if frame.kind is _DATA:
-                self._on_data(frame, now)
+                if (end := self._on_data(frame, now)) is not None:
+                    return end
             elif frame.kind is _ACK:
                 self._writer.on_ack(decode_u64(frame.items[0][1]))
-            elif frame.kind is _CLOSE:
-                end = self._on_close(frame)
-                if end is not None:
-                    return end
             elif frame.kind is _PING:
                 self._writer.pong(frame.items[0][1])
             else:
                 self._health.pong(frame.items[0][1], now)
 
-    def _on_data(self, frame: Frame, now: float) -> None:
+    def _on_data(self, frame: Frame, now: float) -> Closed | None:
+        """Dispatch the items and then the closes. Return the reason if the peer closed the tunnel."""
         lookup = self._entry.routes.get
         for conn_id, payload in frame.items:
             route = lookup(conn_id)
@@ -130,7 +126,14 @@ class Reader:
                 self._tunnel.control(payload)
             else:
                 self._on_unbound(conn_id, payload)
-        self._tunnel.schedule_ack(self.sequence.needs_ack())
+        for conn_id, closed in frame.closes:
+            if conn_id == CONTROL:
+                return closed
+            if (route := lookup(conn_id)) is not None:
+                self._tunnel.end_route(route, closed)
+        if self.sequence.needs_ack():
+            self._writer.ack(self.sequence.take_ack)
+        return None
 
     def _on_unbound(self, conn_id: int, payload: bytes) -> None:
         tombstone = self.tombstones.get(conn_id)
@@ -148,14 +151,3 @@ class Reader:
             return
         self.tombstones.add(conn_id, CloseReason.NO_ROUTE)
         self._writer.send_close(conn_id, encode_close(reason, detail))
-
-    def _on_close(self, frame: Frame) -> Closed | None:
-        for conn_id, payload in frame.items:
-            closed = decode_close(payload)
-            if conn_id == CONTROL:
-                return closed
-            route = self._entry.routes.get(conn_id)
-            if route is not None:
-                self._tunnel.end_route(route, closed)
-        self._tunnel.schedule_ack(self.sequence.needs_ack())
-        return None

@@ -1,6 +1,6 @@
 """Sequence numbers, acknowledgements and the send window for one direction of a tunnel.
 
-Frames of every kind are numbered consecutively from 1. Only data and close frames occupy the window until they are
+Frames of every kind are numbered consecutively from 1. Only data frames occupy the window until they are
 acknowledged. Acknowledgements, pings and pongs bypass it, so two full windows cannot deadlock.
 """
 
@@ -23,7 +23,7 @@ class SendWindow:
         self.unacked_bytes = 0
 
     def has_room(self) -> bool:
-        """Return whether another data or close frame may be sent. That frame may exceed the byte limit."""
+        """Return whether another data frame may be sent. That frame may exceed the byte limit."""
         return len(self._unacked) < self._max_frames and self.unacked_bytes < self._max_bytes
 
     def take(self) -> int:
@@ -33,7 +33,7 @@ class SendWindow:
         return seq
 
     def hold(self, seq: int, size: int) -> None:
-        """Count a data or close frame of `size` bytes as unacknowledged."""
+        """Count a data frame of `size` bytes as unacknowledged."""
         self._unacked.append((seq, size))
         self.unacked_bytes += size
 
@@ -55,7 +55,7 @@ class ReceiveSequence:
     def __init__(self, ack_every: int) -> None:
         self.ack_every = ack_every
         self.last = 0
-        # The number of data and close frames received since the last acknowledgement.
+        # The number of data frames received since the last acknowledgement.
         self.unacked = 0
 
     def accept(self, seq: int) -> None:
@@ -66,7 +66,7 @@ class ReceiveSequence:
         self.last = seq
 
     def needs_ack(self) -> bool:
-        """Count one data or close frame. Return True if an acknowledgement is due immediately."""
+        """Count one data frame. Return True if an acknowledgement is due."""
         self.unacked += 1
         return self.unacked >= self.ack_every
 

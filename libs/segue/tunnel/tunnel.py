@@ -110,7 +110,6 @@ class Tunnel:
         self._running = False
         self._stop = asyncio.Event()
         self._connected = asyncio.Event()
-        self._ack_timer: asyncio.TimerHandle | None = None
         self._routes_to_notify: list[Route] = []
 
     @property
@@ -250,13 +249,6 @@ class Tunnel:
         if len(self._routes_to_notify) == 1:
             asyncio.get_running_loop().call_soon(self._run_listeners)
 
-    def schedule_ack(self, immediately: bool) -> None:
-        """Acknowledge the received frames, either immediately or within `ack_delay_s`."""
-        if immediately:
-            self.writer.ack(self._reader.sequence.take_ack)
-        elif self._ack_timer is None:
-            self._ack_timer = asyncio.get_running_loop().call_later(self.config.ack_delay_s, self._send_delayed_ack)
-
     # --- Internals ---
 
     def _run_listeners(self) -> None:
@@ -265,11 +257,6 @@ class Tunnel:
             if not run_callback(route.run_listener):
                 route.stop_listening()
                 self.end_route(route, Closed(CloseReason.CANCELLED, "the listener failed"))
-
-    def _send_delayed_ack(self) -> None:
-        self._ack_timer = None
-        if self._reader.sequence.unacked:
-            self.writer.ack(self._reader.sequence.take_ack)
 
     def _new_route(self, conn_id: int) -> Route:
         permit = self._registry.reserve_permit()
@@ -361,8 +348,6 @@ class Tunnel:
             self._end(Closed(reason, "the tunnel's task was cancelled"))
         closed = self._closed
         assert closed is not None
-        if self._ack_timer is not None:
-            self._ack_timer.cancel()
         self._carrier.cancel()
         self._registry.detach(self.entry, closed, self.now())
         self._counters.tunnels_closed[closed.reason.label] += 1

@@ -1,7 +1,7 @@
 """The writer task of a tunnel and its bounded send queue, the *command channel*.
 
-Senders enqueue payloads without waiting. The task packs everything that is queued into one frame, so batches grow with
-load. Data and close frames wait for the send window; acknowledgements, pings and pongs do not.
+Senders enqueue payloads without waiting. The task packs all queued payloads and closes into one frame, so batches grow
+with load. Data frames wait for the send window; acknowledgements, pings and pongs do not.
 
 If the queue is full, `Route.post` leaves payloads in the route's own buffer, its *backlog*. Once the queue is empty,
 the task drains the backlogs round-robin. A route's close is always sent after its queued data.
@@ -23,7 +23,7 @@ from .sequence import SendWindow
 
 _MAX_PONGS = 8
 # Enum member lookup is slow enough to matter once per frame.
-_DATA, _CLOSE = FrameKind.DATA, FrameKind.CLOSE
+_DATA = FrameKind.DATA
 
 
 class Backlogged(Protocol):
@@ -54,6 +54,7 @@ class WriterTask:
         self._dequeued = 0
         self._closes: deque[tuple[int, int, bytes]] = deque()  # (position, conn_id, payload)
         self._backlog: dict[Backlogged, None] = {}  # Used as an ordered set.
+        self._room_bytes = self._room_items = 0  # What still fits in the frame that is being built.
         self._pongs: deque[bytes] = deque()
         self._ping: bytes | None = None
         self._ack: Callable[[], int] | None = None
@@ -151,7 +152,7 @@ class WriterTask:
             elif self._ending is not None:
                 if self._notify_peer:
                     payload = encode_close(self._ending.reason, self._ending.detail)
-                    await self._write(_CLOSE, [(CONTROL, payload)])
+                    await self._write(_DATA, [], [(CONTROL, payload)])
                 await self._carrier.finish()
                 return
             else:
@@ -162,80 +163,65 @@ class WriterTask:
                 finally:
                     self._idle = None
 
-    async def _write(self, kind: FrameKind, items: list[Item]) -> None:
+    async def _write(self, kind: FrameKind, items: list[Item], closes: list[Item]) -> None:
         window = self.window
         seq = window.take()
-        data = encode(kind, seq, items)
-        if kind is _DATA or kind is _CLOSE:
+        data = encode(kind, seq, items, closes)
+        if kind is _DATA:
             window.hold(seq, len(data))
         self.write_started = self._clock()
         await self._carrier.write(data)
         self.write_started = None
 
-    def _next_frame(self) -> tuple[FrameKind, list[Item]] | None:
+    def _next_frame(self) -> tuple[FrameKind, list[Item], list[Item]] | None:
         """Dequeue the most urgent frame, or return None if nothing can be sent now."""
         if self._pongs:
-            return FrameKind.PONG, [(CONTROL, self._pongs.popleft())]
+            return FrameKind.PONG, [(CONTROL, self._pongs.popleft())], []
         if self._ping is not None:
             nonce, self._ping = self._ping, None
-            return FrameKind.PING, [(CONTROL, nonce)]
+            return FrameKind.PING, [(CONTROL, nonce)], []
         if self._ack is not None:
             take, self._ack = self._ack, None
-            return FrameKind.ACK, [(CONTROL, encode_u64(take()))]
+            return FrameKind.ACK, [(CONTROL, encode_u64(take()))], []
         # The final flush ignores the window, or a busy peer would miss the close and take the end for a crash.
         if not (self.window.has_room() if self._ending is None else self._flush):
             return None
-        if self._closes and self._closes[0][0] <= self._dequeued:
-            return _CLOSE, self._take_closes()
-        if self._data or self._backlog:
-            return _DATA, self._take_data()
-        return None
-
-    def _take_closes(self) -> list[Item]:
+        if not (self._data or self._backlog or self._closes):
+            return None
         items: list[Item] = []
-        room = self._config.max_frame_bytes - FRAME_OVERHEAD
-        closes = self._closes
-        while closes and closes[0][0] <= self._dequeued and len(items) < self._config.max_items:
-            room -= len(closes[0][2]) + ITEM_OVERHEAD
-            if room < 0:
-                break
-            _, conn_id, payload = closes.popleft()
-            items.append((conn_id, payload))
-        return items
+        closes: list[Item] = []
+        self._room_bytes, self._room_items = self._config.max_frame_bytes - FRAME_OVERHEAD, self._config.max_items
+        self._take_closes(closes)  # Those left over from a full frame go first, so that data cannot starve them.
+        self._take_data(items)
+        self._take_closes(closes)
+        return _DATA, items, closes
 
-    def _take_data(self) -> list[Item]:
-        room = self._config.max_frame_bytes - FRAME_OVERHEAD
-        max_items = self._config.max_items
-        data, total_bytes = self._data, self._data_bytes + len(self._data) * ITEM_OVERHEAD
-        if total_bytes <= room and len(data) <= max_items:
-            items = list(data)
+    def _reserve(self, size: int, count: int = 1) -> bool:
+        """Reserve room in the next frame for `count` payloads of `size` bytes in all, and return whether they fit."""
+        size += count * ITEM_OVERHEAD
+        if size > self._room_bytes or count > self._room_items:
+            return False
+        self._room_bytes -= size
+        self._room_items -= count
+        return True
+
+    def _take_closes(self, taken: list[Item]) -> None:
+        closes = self._closes
+        while closes and closes[0][0] <= self._dequeued and self._reserve(len(closes[0][2])):
+            taken.append(closes.popleft()[1:])
+
+    def _take_data(self, taken: list[Item]) -> None:
+        data, backlog = self._data, self._backlog
+        if self._reserve(self._data_bytes, len(data)):
+            taken += data
             data.clear()
             self._data_bytes = 0
-            room -= total_bytes
-        else:
-            items = []
-            taken_bytes = 0
-            while data and len(items) < max_items:
-                size = len(data[0][1])
-                room -= size + ITEM_OVERHEAD
-                if room < 0:
-                    break
-                taken_bytes += size
-                items.append(data.popleft())
-            self._data_bytes -= taken_bytes
-        self._dequeued += len(items)
-        if not data:
-            self._take_backlog(items, room)
-        return items
-
-    def _take_backlog(self, items: list[Item], room: int) -> None:
-        backlog = self._backlog
-        while backlog and len(items) < self._config.max_items:
-            route = next(iter(backlog))
-            room -= route.outbound.peek_size() + ITEM_OVERHEAD
-            if room < 0:
-                return
-            items.append((route.conn_id, route.outbound.take()))
+        while data and self._reserve(len(data[0][1])):
+            self._data_bytes -= len(data[0][1])
+            taken.append(data.popleft())
+        self._dequeued += len(taken)
+        while backlog and not data and self._reserve((route := next(iter(backlog))).outbound.peek_size()):
+            taken.append((route.conn_id, route.outbound.take()))
             # Move the route to the back, so that routes take turns.
             del backlog[route]
             if len(route.outbound):

@@ -339,6 +339,7 @@ def test_idle_close_by_the_peer_is_not_a_flap(sim: Simulation) -> None:
     assert sim.core.refill.counts.flaps == 0
 
 
+@pytest.mark.usefixtures("spread_routes")
 def test_shrinking_skips_writers_with_routes(sim: Simulation) -> None:
     connect_workers(sim, 2)
     sim.run(200)

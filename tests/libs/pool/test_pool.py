@@ -29,7 +29,7 @@ async def test_binds_to_the_requested_worker() -> None:
             assert by_tunnel[route.tunnel_id] == worker.name
             route.close()
         routes = [await echo(harness, WorkerTarget(f"w{index % 3}")) for index in range(24)]
-        assert len({route.tunnel_id for route in routes}) == 6
+        assert len({route.tunnel_id for route in routes}) == 3, "the routes to a worker share one tunnel"
         for route in routes:
             route.try_send(b"bye")
         await harness.assert_no_leaks()

@@ -89,6 +89,7 @@ async def test_readiness_changes_are_reported() -> None:
         assert not await harness.pool.wait_ready(0.01)
 
 
+@pytest.mark.usefixtures("spread_routes")
 @virtual_time
 async def test_bind_skips_a_writer_with_a_full_queue() -> None:
     config = TunnelConfig(command_items=1)

@@ -1,14 +1,10 @@
 """Ranking writers for a new route."""
 
-from collections import Counter
-from random import Random
-
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from segue.pool.inventory import Contour
-from segue.pool.selection import preference_tiers, rank_writers
+from segue.pool.selection import FULL_LOAD, preference_tiers, rank_writers
 from tests.libs.pool.support.simulation import record
 
 
@@ -21,16 +17,15 @@ def test_ranking_lists_each_serving_writer_once_by_tier(data: st.DataObject) -> 
         candidate.fallback = contour is Contour.DRAINING and data.draw(st.booleans())
         candidate.degraded = frozenset({"ping_slow"} if data.draw(st.booleans()) else ())
         records.append(candidate)
-    chosen = rank_writers(preference_tiers(records), lambda writer: writer % 3, Random(1))
+    chosen = rank_writers(preference_tiers(records), lambda writer: writer % 3)
     assert sorted(item.writer for item in chosen) == sorted(item.writer for item in records if item.serving)
     ranks = [2 * item.fallback + bool(item.degraded) for item in chosen]
     assert ranks == sorted(ranks)
 
 
-def test_two_choices_never_picks_the_busiest_writer() -> None:
-    records = [record(writer) for writer in range(1, 9)]
-    rng = Random(5)
-    firsts = Counter(rank_writers(preference_tiers(records), lambda writer: writer, rng)[0].writer for _ in range(2000))
-    assert 8 not in firsts  # The busiest writer loses every comparison.
-    assert firsts[1] > firsts[4] > 0
-    assert firsts[1] == pytest.approx(2000 * 2 / 8, rel=0.1)  # The idlest wins whenever it is one of the two.
+def test_routes_fill_one_writer_before_the_next() -> None:
+    tiers, loads = preference_tiers([record(writer) for writer in (1, 2)]), {1: 0, 2: 1}
+    for added, expected in ((FULL_LOAD - 1, (0, FULL_LOAD)), (FULL_LOAD + 4, (FULL_LOAD + 2,) * 2)):
+        for _ in range(added):
+            loads[rank_writers(tiers, loads.__getitem__)[0].writer] += 1
+        assert (loads[1], loads[2]) == expected

@@ -18,7 +18,7 @@ from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, concatenate, memo
 from tests.libs.tunnel.support.virtual_time import virtual_time
 
 SMALL = ChannelLimits(max_items=16, max_bytes=4096, high_items=8, high_bytes=3000, congested_s=0.15)
-CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, ack_delay_s=0.01, close_timeout_s=0.5, route=SMALL)
+CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, close_timeout_s=0.5, route=SMALL)
 
 
 async def consume(route: Route, into: list[bytes], pause_s: float = 0.0) -> None:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.contracts.v1 import router_pb2, tunnel_pb2, worker_pb2
+from segue.contracts.v1 import tunnel_pb2
 from segue.tunnel import CloseReason, CorruptFrameError, FrameKind, ProtocolError
 from segue.tunnel.frames import (
     CONTROL,
@@ -57,11 +57,7 @@ def test_damaged_byte_is_detected(items: list[tuple[int, bytes]], data: st.DataO
         frame = decode(bytes(bad), MAX_BYTES, MAX_ITEMS)
     except (CorruptFrameError, ProtocolError):
         return
-    if frame.kind is FrameKind.CLOSE:
-        assert frame.items == items
-        assert all(decode_close(payload) for _, payload in items)
-        return
-    assert frame.seq != 5 or (frame.kind, frame.items) == (FrameKind.DATA, items)
+    assert frame.seq != 5 or frame == (FrameKind.DATA, 5, items, [])
 
 
 @given(items=ITEMS, cut=st.integers(1, 10_000))
@@ -82,16 +78,13 @@ def test_checksum_detects_a_changed_payload() -> None:
     ("kind", "items"),
     [
         (FrameKind.DATA, []),
-        (FrameKind.CLOSE, []),
-        (FrameKind.CLOSE, [(1, b"\xff\xff")]),
-        (FrameKind.CLOSE, [(1, b"")]),
         (FrameKind.ACK, []),
         (FrameKind.ACK, [(1, encode_u64(1))]),
         (FrameKind.ACK, [(CONTROL, b"short")]),
         (FrameKind.PING, [(CONTROL, encode_u64(1)), (CONTROL, encode_u64(2))]),
         (FrameKind.PONG, [(CONTROL, b"")]),
         (0, [(1, b"x")]),
-        (6, [(1, b"x")]),
+        (5, [(1, b"x")]),
     ],
 )
 def test_invalid_kind_or_shape_is_rejected(kind: FrameKind, items: list[tuple[int, bytes]]) -> None:
@@ -128,14 +121,10 @@ def test_unknown_close_fields_are_ignored() -> None:
     assert decode_close(encode_close(CloseReason.DONE, "x") + b"\x1a\x01y").reason is CloseReason.DONE
 
 
-def test_data_payloads_cannot_be_parsed_as_a_close() -> None:
-    """Every payload field is a message, so none has the wire type of `Close.reason`."""
-    for descriptor in (worker_pb2.DESCRIPTOR, router_pb2.DESCRIPTOR):
-        for name in ("TunnelMessage", "AttachMessage"):
-            message = descriptor.message_types_by_name.get(name)
-            if message is not None:
-                assert message.fields, name
-                assert all(field.message_type is not None for field in message.fields), name
-                break
-        else:
-            pytest.fail(f"{descriptor.name} has no payload message")
+def test_closes_and_items_cannot_be_mistaken_for_each_other() -> None:
+    close = (1, encode_close(CloseReason.DONE))
+    frame = tunnel_pb2.Frame.FromString(encode(FrameKind.DATA, 1, [], [close]))
+    assert decode(frame.SerializeToString(), MAX_BYTES, MAX_ITEMS).closes == [(1, decode_close(close[1]))]
+    frame.items.append(frame.closes.pop())
+    with pytest.raises(CorruptFrameError, match="checksum"):
+        decode(frame.SerializeToString(), MAX_BYTES, MAX_ITEMS)

@@ -163,7 +163,7 @@ async def test_a_client_that_writes_before_it_reads_the_close_still_gets_it() ->
             while (data := await carrier.read()) is not None:
                 frames.append(tunnel_pb2.Frame.FromString(data))
         assert b"the last result" in [item.payload for frame in frames for item in frame.items]
-        assert frames[-1].kind == tunnel_pb2.FRAME_KIND_CLOSE
+        assert [close.conn_id for close in frames[-1].closes] == [0]
 
 
 async def test_a_handler_killed_by_server_stop_leaks_nothing() -> None:

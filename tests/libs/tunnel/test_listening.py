@@ -10,7 +10,7 @@ from tests.libs.tunnel.support.callbacks import callback_failures
 from tests.libs.tunnel.support.harness import TIMEOUT_S, concatenate, memory_tunnels, until
 from tests.libs.tunnel.support.virtual_time import virtual_time
 
-CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, ack_delay_s=0.01, close_timeout_s=0.5)
+CONFIG = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, close_timeout_s=0.5)
 
 
 class Recorder:

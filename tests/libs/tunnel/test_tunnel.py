@@ -28,7 +28,7 @@ from tests.libs.tunnel.support.callbacks import callback_failures
 from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, TunnelEnd, memory_tunnels, until, until_done
 from tests.libs.tunnel.support.virtual_time import virtual_time
 
-NO_PINGS = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, ack_delay_s=0.01, close_timeout_s=0.3)
+NO_PINGS = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, close_timeout_s=0.3)
 
 
 @virtual_time
@@ -201,12 +201,8 @@ class TestUnknownRoutes:
 
 
 def closes(frames: list[bytes]) -> list[tuple[int, CloseReason]]:
-    result = []
-    for data in frames:
-        frame = decode(data, 1 << 24, 1 << 16)
-        if frame.kind is FrameKind.CLOSE:
-            result += [(conn_id, CloseReason(payload[1])) for conn_id, payload in frame.items if conn_id]
-    return result
+    decoded = (decode(data, 1 << 24, 1 << 16) for data in frames)
+    return [(conn_id, closed.reason) for frame in decoded for conn_id, closed in frame.closes if conn_id]
 
 
 def flip_payload(data: bytes) -> list[bytes]:
@@ -286,7 +282,7 @@ class TestCorruption:
     @pytest.mark.parametrize("seq", [0, 10_000])
     @virtual_time
     async def test_an_impossible_acknowledgement_is_a_protocol_error(self, seq: int) -> None:
-        async with memory_tunnels(NO_PINGS) as pair:
+        async with memory_tunnels(dataclasses.replace(NO_PINGS, ack_every=1)) as pair:
             await pair.open()
             await until(lambda: pair.dialing.tunnel.writer.window.acked > 0)
             writer = pair.accepting.tunnel.writer
@@ -296,6 +292,21 @@ class TestCorruption:
 
 
 class TestSending:
+    @virtual_time
+    async def test_the_payloads_and_closes_of_one_turn_share_a_frame_and_need_no_answer(self) -> None:
+        async with memory_tunnels(NO_PINGS) as pair:
+            routes = [await pair.open() for _ in range(3)]
+            await asyncio.sleep(1)
+            carriers = (pair.dialing_carrier, pair.accepting_carrier)
+            dialed, accepted = (len(carrier.written) for carrier in carriers)
+            for _, far in routes:
+                far.post(b"last")
+                far.close()
+            await asyncio.sleep(1)
+            assert [len(carrier.written) for carrier in carriers] == [dialed, accepted + 1]
+            for near, _ in routes:
+                assert await near.receive() == b"last" and near.closed is not None
+
     @virtual_time
     async def test_a_full_command_channel_refuses_and_degrades(self) -> None:
         config = dataclasses.replace(NO_PINGS, command_items=4)
@@ -324,9 +335,11 @@ class TestSending:
         config = dataclasses.replace(NO_PINGS, window_frames=8, ack_every=4)
         async with memory_tunnels(config) as pair:
             near, far = await pair.open()
+            writer, take_ack = pair.accepting.tunnel.writer, pair.accepting.tunnel._reader.sequence.take_ack
+            writer.ack(take_ack)
             await until(lambda: pair.dialing.tunnel.writer.window.unacked_bytes == 0)
             # Suppress all acknowledgements.
-            pair.accepting.tunnel.schedule_ack = lambda at_once: None  # type: ignore[method-assign]
+            writer.ack = lambda take: None  # type: ignore[method-assign]
             written = len(pair.dialing_carrier.written)
             for index in range(40):
                 near.try_send(b"%d" % index)
@@ -337,8 +350,8 @@ class TestSending:
             # Pings bypass a full window.
             pair.dialing.tunnel.writer.ping(encode_u64(1))
             await until(lambda: len(pair.dialing_carrier.written) == written + 9)
-            del pair.accepting.tunnel.schedule_ack
-            pair.accepting.tunnel.schedule_ack(True)
+            del writer.ack
+            writer.ack(take_ack)
             received: list[bytes] = []
             while len(received) < 40:
                 received.append(await far.receive(TIMEOUT_S))

@@ -23,6 +23,7 @@ from segue.controller.protocol import (
     ResultStatus,
     Submission,
     TokenLogprobs,
+    TokenRun,
 )
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
@@ -79,6 +80,7 @@ def worker_attacks(job: Job, rng: random.Random) -> list[Attack]:
     other_attempt = AssignmentId(VICTIM, rng.randrange(2, 1_000))
     other_request = AssignmentId(f"other-{rng.randrange(1 << 30)}", 1)
     delta = Delta(current, EPOCH, 2, (102,))
+    run = TokenRun(2, (102,))
     result = Result(current, EPOCH, ResultStatus.COMPLETED, FinishReason.LENGTH)
     reply = OfferReply(current, wrong_epoch, True)
     if rng.random() < 0.5:
@@ -90,7 +92,7 @@ def worker_attacks(job: Job, rng: random.Random) -> list[Attack]:
     def control(name: str, payload: bytes, *expected: str) -> Attack:
         return Attack(name, partial(send_control, worker.tunnels[-1], payload), expected)
 
-    def fenced(fence: str, message: Delta | Result | OfferReply, **changes: Any) -> Attack:
+    def fenced(fence: str, message: Delta | TokenRun | Result | OfferReply, **changes: Any) -> Attack:
         message = replace(message, **changes)
         return on_route(repr(message), encode(message), f"fence/{fence}")
 
@@ -101,12 +103,13 @@ def worker_attacks(job: Job, rng: random.Random) -> list[Attack]:
         *(fenced("wrong-epoch", message, epoch=wrong_epoch) for message in (delta, result, reply)),
         *(fenced("stale-attempt", message, assignment=other_attempt) for message in (delta, result, reply)),
         *(fenced("unknown-request", message, assignment=other_request) for message in (delta, result)),
-        fenced("duplicate-delta", delta, index=rng.randrange(2)),
-        fenced("overlapping-delta", delta, index=1, tokens=(101, 102, 103)),
-        fenced("delta-gap", delta, index=rng.randrange(3, 300)),
-        fenced("malformed-delta", delta, tokens=()),
-        fenced("malformed-delta", delta, tokens=(102, 103), logprobs=(TokenLogprobs(-1.0),)),
-        fenced("over-budget", delta, tokens=(102,) * MAX_TOKENS),
+        fenced("duplicate-delta", run, index=rng.randrange(2)),
+        fenced("overlapping-delta", run, index=1, tokens=(101, 102, 103)),
+        fenced("delta-gap", run, index=rng.randrange(3, 300)),
+        fenced("malformed-delta", run, tokens=()),
+        fenced("malformed-delta", run, tokens=(102, 103), logprobs=(TokenLogprobs(-1.0),)),
+        fenced("over-budget", run, tokens=(102,) * MAX_TOKENS),
+        fenced("wrong-phase", delta),
         on_route("future message", future_message(rng), "worker/unknown-type", "worker/out-of-place"),
         on_route("offer from a worker", encode(job.offer), "worker/out-of-place"),
         control("control garbage", garbage(rng), "worker/malformed"),

@@ -24,21 +24,21 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/tunnel.proto\x12\x08segue.v1\"e\n\x05\x46rame\x12!\n\x04kind\x18\x01 \x01(\x0e\x32\x13.segue.v1.FrameKind\x12\x0b\n\x03seq\x18\x02 \x01(\x04\x12\r\n\x05\x63rc32\x18\x03 \x01(\x07\x12\x1d\n\x05items\x18\x04 \x03(\x0b\x32\x0e.segue.v1.Item\"(\n\x04Item\x12\x0f\n\x07\x63onn_id\x18\x01 \x01(\x04\x12\x0f\n\x07payload\x18\x02 \x01(\x0c\">\n\x05\x43lose\x12%\n\x06reason\x18\x01 \x01(\x0e\x32\x15.segue.v1.CloseReason\x12\x0e\n\x06\x64\x65tail\x18\x02 \x01(\t*\x90\x01\n\tFrameKind\x12\x1a\n\x16\x46RAME_KIND_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x46RAME_KIND_DATA\x10\x01\x12\x12\n\x0e\x46RAME_KIND_ACK\x10\x02\x12\x14\n\x10\x46RAME_KIND_CLOSE\x10\x03\x12\x13\n\x0f\x46RAME_KIND_PING\x10\x04\x12\x13\n\x0f\x46RAME_KIND_PONG\x10\x05*\xdc\x02\n\x0b\x43loseReason\x12\x1c\n\x18\x43LOSE_REASON_UNSPECIFIED\x10\x00\x12\x15\n\x11\x43LOSE_REASON_DONE\x10\x01\x12\x19\n\x15\x43LOSE_REASON_NO_ROUTE\x10\x02\x12\x1f\n\x1b\x43LOSE_REASON_CHANNEL_CLOSED\x10\x03\x12#\n\x1f\x43LOSE_REASON_RESOURCE_EXHAUSTED\x10\x04\x12\x18\n\x14\x43LOSE_REASON_CORRUPT\x10\x05\x12\x18\n\x14\x43LOSE_REASON_RETIRED\x10\x06\x12\x19\n\x15\x43LOSE_REASON_SHUTDOWN\x10\x07\x12\x15\n\x11\x43LOSE_REASON_IDLE\x10\x08\x12\x1a\n\x16\x43LOSE_REASON_CANCELLED\x10\t\x12\x1a\n\x16\x43LOSE_REASON_PEER_LOST\x10\n\x12\x19\n\x15\x43LOSE_REASON_PROTOCOL\x10\x0b\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/tunnel.proto\x12\x08segue.v1\"\x85\x01\n\x05\x46rame\x12!\n\x04kind\x18\x01 \x01(\x0e\x32\x13.segue.v1.FrameKind\x12\x0b\n\x03seq\x18\x02 \x01(\x04\x12\r\n\x05\x63rc32\x18\x03 \x01(\x07\x12\x1d\n\x05items\x18\x04 \x03(\x0b\x32\x0e.segue.v1.Item\x12\x1e\n\x06\x63loses\x18\x05 \x03(\x0b\x32\x0e.segue.v1.Item\"(\n\x04Item\x12\x0f\n\x07\x63onn_id\x18\x01 \x01(\x04\x12\x0f\n\x07payload\x18\x02 \x01(\x0c\">\n\x05\x43lose\x12%\n\x06reason\x18\x01 \x01(\x0e\x32\x15.segue.v1.CloseReason\x12\x0e\n\x06\x64\x65tail\x18\x02 \x01(\t*z\n\tFrameKind\x12\x1a\n\x16\x46RAME_KIND_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x46RAME_KIND_DATA\x10\x01\x12\x12\n\x0e\x46RAME_KIND_ACK\x10\x02\x12\x13\n\x0f\x46RAME_KIND_PING\x10\x03\x12\x13\n\x0f\x46RAME_KIND_PONG\x10\x04*\xdc\x02\n\x0b\x43loseReason\x12\x1c\n\x18\x43LOSE_REASON_UNSPECIFIED\x10\x00\x12\x15\n\x11\x43LOSE_REASON_DONE\x10\x01\x12\x19\n\x15\x43LOSE_REASON_NO_ROUTE\x10\x02\x12\x1f\n\x1b\x43LOSE_REASON_CHANNEL_CLOSED\x10\x03\x12#\n\x1f\x43LOSE_REASON_RESOURCE_EXHAUSTED\x10\x04\x12\x18\n\x14\x43LOSE_REASON_CORRUPT\x10\x05\x12\x18\n\x14\x43LOSE_REASON_RETIRED\x10\x06\x12\x19\n\x15\x43LOSE_REASON_SHUTDOWN\x10\x07\x12\x15\n\x11\x43LOSE_REASON_IDLE\x10\x08\x12\x1a\n\x16\x43LOSE_REASON_CANCELLED\x10\t\x12\x1a\n\x16\x43LOSE_REASON_PEER_LOST\x10\n\x12\x19\n\x15\x43LOSE_REASON_PROTOCOL\x10\x0b\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'segue.v1.tunnel_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_FRAMEKIND']._serialized_start=245
-  _globals['_FRAMEKIND']._serialized_end=389
-  _globals['_CLOSEREASON']._serialized_start=392
-  _globals['_CLOSEREASON']._serialized_end=740
-  _globals['_FRAME']._serialized_start=35
-  _globals['_FRAME']._serialized_end=136
-  _globals['_ITEM']._serialized_start=138
-  _globals['_ITEM']._serialized_end=178
-  _globals['_CLOSE']._serialized_start=180
-  _globals['_CLOSE']._serialized_end=242
+  _globals['_FRAMEKIND']._serialized_start=277
+  _globals['_FRAMEKIND']._serialized_end=399
+  _globals['_CLOSEREASON']._serialized_start=402
+  _globals['_CLOSEREASON']._serialized_end=750
+  _globals['_FRAME']._serialized_start=36
+  _globals['_FRAME']._serialized_end=169
+  _globals['_ITEM']._serialized_start=171
+  _globals['_ITEM']._serialized_end=211
+  _globals['_CLOSE']._serialized_start=213
+  _globals['_CLOSE']._serialized_end=275
 # @@protoc_insertion_point(module_scope)

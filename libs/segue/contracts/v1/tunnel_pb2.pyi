@@ -12,7 +12,6 @@ class FrameKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     FRAME_KIND_UNSPECIFIED: _ClassVar[FrameKind]
     FRAME_KIND_DATA: _ClassVar[FrameKind]
     FRAME_KIND_ACK: _ClassVar[FrameKind]
-    FRAME_KIND_CLOSE: _ClassVar[FrameKind]
     FRAME_KIND_PING: _ClassVar[FrameKind]
     FRAME_KIND_PONG: _ClassVar[FrameKind]
 
@@ -33,7 +32,6 @@ class CloseReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
 FRAME_KIND_UNSPECIFIED: FrameKind
 FRAME_KIND_DATA: FrameKind
 FRAME_KIND_ACK: FrameKind
-FRAME_KIND_CLOSE: FrameKind
 FRAME_KIND_PING: FrameKind
 FRAME_KIND_PONG: FrameKind
 CLOSE_REASON_UNSPECIFIED: CloseReason
@@ -50,16 +48,18 @@ CLOSE_REASON_PEER_LOST: CloseReason
 CLOSE_REASON_PROTOCOL: CloseReason
 
 class Frame(_message.Message):
-    __slots__ = ("kind", "seq", "crc32", "items")
+    __slots__ = ("kind", "seq", "crc32", "items", "closes")
     KIND_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
     CRC32_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
+    CLOSES_FIELD_NUMBER: _ClassVar[int]
     kind: FrameKind
     seq: int
     crc32: int
     items: _containers.RepeatedCompositeFieldContainer[Item]
-    def __init__(self, kind: _Optional[_Union[FrameKind, str]] = ..., seq: _Optional[int] = ..., crc32: _Optional[int] = ..., items: _Optional[_Iterable[_Union[Item, _Mapping]]] = ...) -> None: ...
+    closes: _containers.RepeatedCompositeFieldContainer[Item]
+    def __init__(self, kind: _Optional[_Union[FrameKind, str]] = ..., seq: _Optional[int] = ..., crc32: _Optional[int] = ..., items: _Optional[_Iterable[_Union[Item, _Mapping]]] = ..., closes: _Optional[_Iterable[_Union[Item, _Mapping]]] = ...) -> None: ...
 
 class Item(_message.Message):
     __slots__ = ("conn_id", "payload")

@@ -46,7 +46,7 @@ class ReplyReceived:
 
 @dataclass(frozen=True, slots=True)
 class DeltaReceived:
-    """A worker sent generated tokens."""
+    """A worker sent an attempt's first tokens."""
 
     worker: str
     delta: Delta

@@ -6,7 +6,8 @@ Each request moves through these phases:
     PLANNING   The planner is ranking workers.
     OFFERED    The best remaining candidate has an offer. A decline or timeout moves on to the next one.
     ACCEPTED   The worker has reserved KV cache capacity and is restoring or prefilling.
-    STREAMING  Tokens are flowing. After a failure the request is planned again with its tokens appended (a resume).
+    STREAMING  The attempt's delta has arrived and bound it: further tokens bypass the machine (see `output`). After a
+               failure the request is planned again with its tokens appended (a resume).
     WAITING    No worker has capacity, so the request is in the fair queue.
     HELD       The best worker has too many unanswered offers, or the request's prefix is being prefilled elsewhere.
     DONE       The final delivery is sent and the request is forgotten.
@@ -49,7 +50,6 @@ from segue.controller.knobs import ROUTER_KNOBS, RouterKnobs
 from segue.controller.protocol import (
     MAX_PROMPT_LOGPROBS,
     AssignmentId,
-    AttemptReport,
     Cancel,
     CancelledDelivery,
     Candidate,
@@ -159,10 +159,7 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
     (Phase.OFFERED, Trigger.REPLY_DECLINED): _RETRY_OR_END,
     (Phase.OFFERED, Trigger.OFFER_TIMEOUT): _RETRY_OR_END,
     # A delta or result that overtakes the reply implies acceptance.
-    **{
-        (phase, Trigger.DELTA): frozenset({Phase.STREAMING})
-        for phase in (Phase.OFFERED, Phase.ACCEPTED, Phase.STREAMING)
-    },
+    **{(phase, Trigger.DELTA): frozenset({Phase.STREAMING}) for phase in (Phase.OFFERED, Phase.ACCEPTED)},
     **{
         (phase, trigger): _DONE if trigger is Trigger.RESULT_COMPLETED else _RETRY_OR_END
         for phase in (Phase.OFFERED, Phase.ACCEPTED, Phase.STREAMING)
@@ -440,24 +437,18 @@ class RouterMachine:
     def _on_delta(self, event: DeltaReceived) -> None:
         delta = event.delta
         state = self._find_by_attempt(event, delta.assignment, event.worker, delta.epoch)
-        if (
-            state is None
-            or not state.output.append(delta, event)
-            or not self._begin_or_fence(state, Trigger.DELTA, event)
-        ):
+        if state is None or state.output.rejects(delta, event) or not self._begin_or_fence(state, Trigger.DELTA, event):
             return
         attempt = _active_attempt(state)
         if state.phase is Phase.OFFERED:
             self._accept(state)
-        started: tuple[AttemptReport, ...] = ()
-        if attempt.first_delta_ms is None:
-            attempt.first_delta_ms = self._now - attempt.offered_ms
-            attempt.usage, attempt.timings = delta.usage, delta.timings
-            state.output.bound_attempt = attempt.assignment.attempt
-            self._backlog.discard(state.request)
-            started = (attempt.report(attempt.first_delta_ms),)
-            state.failed_attempts, state.avoid = 0, ()  # Progress resets the retry limit.
-            self._share(self._quarantine.advanced(state.crashes, self._now))
+        attempt.first_delta_ms = self._now - attempt.offered_ms
+        attempt.usage, attempt.timings = delta.usage, delta.timings
+        state.output.tokens += delta.tokens
+        state.output.bound_attempt = attempt.assignment.attempt
+        state.failed_attempts, state.avoid = 0, ()  # Progress resets the retry limit.
+        self._backlog.discard(state.request)
+        self._share(self._quarantine.advanced(state.crashes, self._now))
         if state.first_usage is None:
             state.first_usage = delta.usage
             state.fingerprint = attempt.candidate.fingerprint
@@ -475,7 +466,7 @@ class RouterMachine:
                     delta.logprobs,
                     state.usage(),
                     attempt.candidate.fingerprint,
-                    started,
+                    (attempt.report(attempt.first_delta_ms),),
                     delta.prompt_logprobs,
                     lost_workers=state.crashes.lost_workers,
                 ),
@@ -686,13 +677,21 @@ class RouterMachine:
             held = state.held
             if held is not None:
                 held = replace(held, remaining_wait_ms=max(0.0, state.held_at_ms + held.remaining_wait_ms - self._now))
-            effect = PlanRequested(
-                request.request_id, state.plan_id, request, state.fingerprint, state.avoid, query_catalog
-            )
-            effect, state.plan_delay_ms = replace(effect, delay_ms=state.plan_delay_ms), 0.0
             self._effects.append(
-                replace(effect, skip_fast_path=skip_fast_path, held=held, has_alternative=state.has_alternative)
+                PlanRequested(
+                    request.request_id,
+                    state.plan_id,
+                    request,
+                    state.fingerprint,
+                    state.avoid,
+                    query_catalog,
+                    skip_fast_path,
+                    held,
+                    state.has_alternative,
+                    state.plan_delay_ms,
+                )
             )
+            state.plan_delay_ms = 0.0
 
     def _admit(self, state: RequestState, demand: Demand | None) -> bool:
         """Add a planned request to the backlog. If its first wait is too long, shed it and return False."""

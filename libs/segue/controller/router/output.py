@@ -1,6 +1,6 @@
 """The router's data plane: the tokens that a request has delivered, and the fence that every further token passes.
 
-`RouterMachine` binds an attempt to the request's `Output` at the attempt's first delta, and unbinds it when it ends the
+`RouterMachine` binds an attempt to the request's `Output` at the attempt's `Delta`, and unbinds it when it ends the
 attempt. In between, the interpreter calls `relay` for each `TokenRun` and forwards the accepted ones, without an event.
 Both run on one thread and neither waits. An attempt that has ended therefore adds no token, and a resume starts from
 exactly the tokens that were forwarded.
@@ -54,20 +54,18 @@ class Output:
 
     def relay(self, attempt: int, run: Tokens) -> bool:
         """Append a run from the route of `attempt`. If this returns True, the caller must forward the run at once."""
-        is_stale = self.fence.stops(RouterFence.STALE_ATTEMPT, attempt != self.bound_attempt, run)
-        return not is_stale and self.append(run, run)
+        if self.fence.stops(RouterFence.STALE_ATTEMPT, attempt != self.bound_attempt, run) or self.rejects(run, run):
+            return False
+        self.tokens += run.tokens[:]  # A protobuf field is sliced faster than it is iterated.
+        return True
 
-    def append(self, new: Tokens, event: object) -> bool:
-        """Append `new` if it is exactly the next tokens. Otherwise count `event` as fenced and return False."""
-        tokens, logprobs, stops = new.tokens[:], len(new.logprobs), self.fence.stops
-        count, overlap = len(tokens), self.next_index - new.index
-        if (
-            stops(RouterFence.MALFORMED_DELTA, count == 0 or logprobs not in (0, count), event)
+    def rejects(self, new: Tokens, event: object) -> bool:
+        """Return whether `new` is anything but exactly the next tokens, and count `event` as fenced if so."""
+        count, overlap, stops = len(new.tokens), self.next_index - new.index, self.fence.stops
+        return (
+            stops(RouterFence.MALFORMED_DELTA, count == 0 or len(new.logprobs) not in (0, count), event)
             or stops(RouterFence.DUPLICATE_DELTA, overlap >= count > 0, event)
             or stops(RouterFence.OVERLAPPING_DELTA, 0 < overlap < count, event)
             or stops(RouterFence.DELTA_GAP, overlap < 0, event)
             or stops(RouterFence.OVER_BUDGET, count > self.budget, event)
-        ):
-            return False
-        self.tokens += tokens
-        return True
+        )

@@ -155,6 +155,7 @@ class RouterChecker:
                 applies = (
                     request is not None
                     and sender == (delta.assignment, worker, delta.epoch)
+                    and not self.active[request_id].bound
                     and _continues(request, delta)
                 )
             case events.ResultReceived(worker, result):

@@ -24,6 +24,7 @@ from segue.controller.protocol import (
     ResultStatus,
     Tier,
     TokenLogprobs,
+    TokenRun,
     TunnelValue,
 )
 from segue.controller.router.events import DeltaReceived, Planned, ReplyReceived, ResultReceived, RouterEvent
@@ -44,7 +45,7 @@ def send_to_router(router: RouterNode, selector: int) -> bool:
     """Inject one bad message into a router."""
     # Each injector is weighted by the number of different messages it has.
     injectors: list[Callable[[RouterNode, int], bool]] = [
-        *[_bad_attempt_message] * 13,
+        *[_bad_attempt_message] * 14,
         *[_bad_plan] * 4,
         *[_bad_heartbeat] * 3,
         _redundant_tunnel_events,
@@ -75,26 +76,38 @@ def _bad_attempt_message(router: RouterNode, selector: int) -> bool:
     next_token = workload.output_tokens(request.spec, request.delivered, request.delivered + 1)
     delta = Delta(assignment, epoch, request.delivered, next_token)
     budget = request.spec.max_new_tokens - request.delivered
-    choices: list[RouterEvent] = [
+    run = TokenRun(delta.index, next_token)
+    bad_runs = [
+        replace(run, tokens=()),
+        replace(run, logprobs=(TokenLogprobs(0.0),) * 2),
+        replace(run, tokens=next_token * (budget + 1)),
+        replace(run, index=run.index + 1),
+    ]
+    if request.delivered:
+        bad_runs.append(TokenRun(run.index - 1, (0, *next_token)))
+    choices: list[RouterEvent | TokenRun] = [
         DeltaReceived("unknown", delta),
         DeltaReceived(worker, replace(delta, epoch=epoch + 1)),
-        DeltaReceived(worker, replace(delta, tokens=())),
-        DeltaReceived(worker, replace(delta, logprobs=(TokenLogprobs(0.0),) * 2)),
-        DeltaReceived(worker, replace(delta, tokens=next_token * (budget + 1))),
-        DeltaReceived(worker, replace(delta, index=delta.index + 1)),
         ReplyReceived("unknown", OfferReply(assignment, epoch, False, DeclineReason.QUEUE_FULL)),
         ReplyReceived(worker, OfferReply(assignment, epoch + 1, True)),
         ResultReceived(worker, Result(assignment, epoch + 1, ResultStatus.COMPLETED, FinishReason.LENGTH)),
     ]
-    if request.delivered:
-        choices.append(DeltaReceived(worker, replace(delta, index=delta.index - 1, tokens=(0, *next_token))))
+    if attempt.bound:
+        choices += [DeltaReceived(worker, delta), *bad_runs]
+    else:
+        bad_deltas = (Delta(assignment, epoch, bad.index, bad.tokens, bad.logprobs) for bad in bad_runs)
+        choices += [run, *(DeltaReceived(worker, bad) for bad in bad_deltas)]
     if attempt.accepted:
         choices.append(ReplyReceived(worker, OfferReply(assignment, epoch, False, DeclineReason.DUPLICATE)))
         choices.append(ReplyReceived(worker, OfferReply(assignment, epoch, True)))
     else:
         # This one must take effect: it looks like a failure that overtook the acceptance.
         choices.append(ResultReceived(worker, Result(assignment, epoch, ResultStatus.FAILED, error="device error")))
-    router.feed(choices[selector % len(choices)])
+    choice = choices[selector % len(choices)]
+    if isinstance(choice, TokenRun):
+        router.inject_run(assignment, choice)
+    else:
+        router.feed(choice)
     return True
 
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from segue.backoff import Backoff
-from segue.controller.wire.merging import merge_deliveries
+from segue.controller.wire.merging import merge_runs
 from segue.counters import gauge
 from segue.service.access import Role
 from segue.service.channel import open_channel
@@ -56,7 +56,7 @@ class RouterTunnels:
         self._routers = tuple(routers)
         self._transport = transport
         self._registry = registry
-        self._handlers = Handlers(merge=merge_deliveries)
+        self._handlers = Handlers(merge=merge_runs)
         self._hostnames: dict[str, str] = {}
         """The hostname from which each address was resolved."""
         self._tasks: dict[str, asyncio.Task[None]] = {}

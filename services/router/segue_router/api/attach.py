@@ -6,12 +6,13 @@ starts with a submission. If it closes before the request finishes, that request
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, cast
 
 from segue.controller.errors import UnknownFieldError, WireError
 from segue.controller.protocol import CancelRequest, Delivery, ErrorDelivery, StatusCode, Submission, TokensDelivery
 from segue.controller.wire.codec import AttachCodec
-from segue.controller.wire.merging import merge_deliveries
+from segue.controller.wire.merging import merge_runs
 from segue.service.logs import get_logger
 from segue.tunnel import (
     Carrier,
@@ -27,7 +28,6 @@ from segue.tunnel import (
 )
 from segue.tunnel.grpc_carrier import serve_tunnel
 from segue_router.api.requests import ActiveRequests
-from segue_router.clock import Spawn
 
 log = get_logger(__name__)
 
@@ -56,17 +56,16 @@ class _RouteSink:
 class AttachServer:
     """Accept tunnels from ingresses and submit their requests."""
 
-    def __init__(self, registry: Registry, requests: ActiveRequests, spawn: Spawn) -> None:
+    def __init__(self, registry: Registry, requests: ActiveRequests) -> None:
         self.codec = AttachCodec()
         self._registry = registry
         self._requests = requests
-        self._spawn = spawn
         self._tunnels: dict[int, Tunnel] = {}
         self._draining = False
 
     async def serve(self, carrier: Carrier, context: Any) -> None:
         """Run one Attach call until its tunnel closes."""
-        handlers = Handlers(merge=merge_deliveries, accept=self._on_route_opened, on_tunnel_lost=self._on_tunnel_lost)
+        handlers = Handlers(merge=merge_runs, accept=self._on_route_opened, on_tunnel_lost=self._on_tunnel_lost)
         tunnel = Tunnel(carrier, self._registry, Side.ACCEPTING, handlers)
         self._tunnels[tunnel.tunnel_id] = tunnel
         log.info("ingress connected", peer=tunnel.peer)
@@ -116,7 +115,7 @@ class AttachServer:
             return
         route.on_closed = self._on_route_closed
         origin = self._requests.submit(message, _RouteSink(route, self.codec), route.tunnel_id)
-        self._spawn(self._watch_for_cancel(route, origin), "request cancel watcher")
+        route.listen(partial(self._on_payloads, route, origin))
 
     def _refuse(self, route: Route, submission: Submission, reason: str) -> None:
         """Hand a request back, so that the ingress tries another router."""
@@ -124,24 +123,20 @@ class AttachServer:
         refusal = ErrorDelivery(request_id, StatusCode.UNAVAILABLE, f"request {request_id}: {reason}", refused=True)
         _RouteSink(route, self.codec).deliver(refusal)
 
-    async def _watch_for_cancel(self, route: Route, origin: int) -> None:
+    def _on_payloads(self, route: Route, origin: int, payloads: list[bytes]) -> None:
         """Cancel the request when the ingress sends a cancel message or the route closes."""
-        try:
-            while True:
-                try:
-                    payload = await route.receive()
-                    message = self.codec.decode(payload)
-                except RouteClosedError:
-                    return
-                except WireError as error:
-                    route.close(CloseReason.PROTOCOL, str(error))
-                    return
-                if isinstance(message, CancelRequest):
-                    self._requests.cancel(origin)
-                else:
-                    self.codec.counts["out-of-place"] += 1
-        finally:
+        if not payloads:
             self._requests.cancel(origin)
+        for payload in payloads:
+            try:
+                message = self.codec.decode(payload)
+            except WireError as error:
+                route.close(CloseReason.PROTOCOL, str(error))
+                return
+            if isinstance(message, CancelRequest):
+                self._requests.cancel(origin)
+            else:
+                self.codec.counts["out-of-place"] += 1
 
     def _on_route_closed(self, route: Route, _closed: Closed) -> None:
         tunnel = self._tunnels.get(route.tunnel_id)

@@ -1,8 +1,8 @@
 """Submit requests to the router's state machine and return each delivery to the right requester.
 
-A delivery is a batch of tokens or the request's final outcome. Each submission gets an *origin*, a number that is
-never reused and that the machine repeats in every delivery. A late delivery therefore cannot reach a newer submission
-with the same request id.
+A delivery is an attempt's first tokens or the request's final outcome. Each submission gets an *origin*, a number that
+is never reused and that the machine repeats in every delivery. A late delivery therefore cannot reach a newer
+submission with the same request id.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
 from segue.controller import catalog_facts
-from segue.controller.wire.merging import merge_deltas
+from segue.controller.wire.merging import merge_runs
 from segue.pool.events import Notice, NoticeKind
 from segue.pool.model import Cell, Endpoint
 from segue.pool.policy import PoolPolicy
@@ -58,7 +58,7 @@ class WorkerPool:
         self._monitor = monitor
         self._metadata = ((ROUTER_KEY, router_id),)
         hooks = Hooks(
-            merge=merge_deltas,
+            merge=merge_runs,
             on_control=self._on_control,
             on_writer_up=self._on_writer_up,
             on_writer_lost=self._on_writer_lost,

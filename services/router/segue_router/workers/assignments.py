@@ -1,8 +1,9 @@
 """Send offers to workers and relay their responses to the router's state machine.
 
 Each assignment has its own route on a tunnel to the worker. The router sends an `Offer`. The worker sends an
-`OfferReply` and, if it accepts, `Delta`s with tokens and a final `Result`. A route that ends early is reported as
-`RouteDropped`, so that the request can be retried or resumed.
+`OfferReply` and, if it accepts, a `Delta` with the first tokens, `TokenRun`s and a final `Result`. The runs bypass the
+state machine and go to the requester as the same bytes. A route that ends early is reported as `RouteDropped`, so that
+the request can be retried or resumed.
 """
 
 from __future__ import annotations
@@ -114,13 +115,14 @@ class Assignments:
         self._active: dict[AssignmentId, _Assignment] = {}
 
     def offer(self, effect: SendOffer, forward: Callable[[bytes], None]) -> None:
-        """Start sending an offer. A failure to send it is reported as `RouteDropped`."""
+        """Start sending an offer. `forward` gets its token runs. A failure to send it becomes `RouteDropped`."""
         offer = effect.offer
         headers = self._spans.start_offer(offer)
-        request = replace(offer.request, trace=TraceContext(headers.traceparent, headers.tracestate))
+        if (trace := TraceContext(*headers)) != offer.request.trace:
+            offer = replace(offer, request=replace(offer.request, trace=trace))
         assignment = _Assignment(offer.assignment, offer.candidate, offer.epoch, effect.output, forward)
         self._active[assignment.id] = assignment
-        self._spawn(self._run(assignment, replace(offer, request=request)), "assignment")
+        self._spawn(self._run(assignment, offer), "assignment")
 
     def cancel(self, effect: SendCancel) -> None:
         """Send a cancel message to the worker. Without an open route, the `close` that follows stops the work."""
@@ -222,8 +224,8 @@ class Assignments:
     async def _relay_until_result(self, assignment: _Assignment, route: Route, backlog: deque[bytes]) -> Result | None:
         """Dispatch messages up to the next result and return it, or return None if the route or assignment ends first.
 
-        Messages are dispatched from a route listener, which avoids waking a task for every token. Payloads that
-        arrived after the result remain in `backlog`.
+        This happens in a route listener, which avoids waking a task for every token. Payloads that arrived after the
+        result remain in `backlog`.
         """
         outcome: asyncio.Future[Result | None] = asyncio.get_running_loop().create_future()
 

@@ -37,7 +37,7 @@ class DirectCalls:
         self._addresses = addresses
 
     async def run(self, offer: Offer) -> AsyncGenerator[WorkerMessage | bytes, None]:
-        """Yield the same messages that a tunnel would carry. Closing the generator cancels the work on the worker.
+        """Yield the messages that a tunnel would carry, with token runs as bytes. Closing it cancels the work.
 
         Raises:
             DirectCallError: If the worker has no usable address or the call fails.

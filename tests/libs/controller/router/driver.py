@@ -20,6 +20,7 @@ from segue.controller.protocol import (
     Submission,
     Tier,
     Timings,
+    TokenRun,
     TokensDelivery,
     Usage,
 )
@@ -89,7 +90,11 @@ class Driver:
     def delta(
         self, *tokens: int, index: int | None = None, usage: Usage | None = None, timings: Timings | None = None
     ) -> None:
-        offer = self.offer
+        """Send the latest attempt's delta, or a token run if it has had one."""
+        offer, output = self.offer, self.last(effects.SendOffer).output
+        if output.bound_attempt == offer.assignment.attempt:
+            output.relay(offer.assignment.attempt, TokenRun(output.next_index if index is None else index, tokens))
+            return
         start = len(offer.request.tokens) - offer.request.output_start if index is None else index
         reported = usage or Usage(offer.request.output_start, 0, 0, offer.request.output_start, len(tokens))
         value = Delta(offer.assignment, offer.epoch, start, tokens, (), reported, timings or Timings())

@@ -28,6 +28,7 @@ from segue.controller.protocol import (
     Tier,
     TierTokens,
     Timings,
+    TokenRun,
     TokensDelivery,
     Usage,
 )
@@ -50,7 +51,7 @@ def test_successful_request_emits_effects_in_order() -> None:
     kinds = [type(effect).__name__ for effect in driver.log]
     assert kinds == [
         "SetTimer", "PlanRequested", "LoadAssumed", "SetTimer", "SendOffer", "CancelTimer", "OfferAccepted", "Deliver",
-        "Deliver", "AttemptMeasured", "CloseRoute", "LoadReleased", "RecordDecision", "CancelTimer", "Deliver",
+        "AttemptMeasured", "CloseRoute", "LoadReleased", "RecordDecision", "CancelTimer", "Deliver",
     ]  # fmt: skip
     final = driver.terminal
     assert isinstance(final, CompletedDelivery)
@@ -203,7 +204,6 @@ def test_each_attempt_is_reported_once_and_the_summary_describes_the_first() -> 
         effect.delivery.started for effect in driver.all(effects.Deliver) if isinstance(effect.delivery, TokensDelivery)
     ] == [
         (AttemptReport(1, "a", 1, 0, Tier.NONE, cold, Timings(prefill_ms=9), 10.0, 11.0),),
-        (),
         (AttemptReport(2, "b", 1, 2, Tier.OBJECT, restored, Timings(restore_ms=70), 80.0, 75.0),),
     ]
     assert isinstance(driver.terminal, CompletedDelivery)
@@ -250,6 +250,26 @@ def test_request_completes_when_only_its_result_is_lost() -> None:
         assert final.usage.generated_tokens == len(tokens) and final.served.worker == "a"
 
 
+def test_runs_are_relayed_only_between_the_delta_and_the_end_of_their_attempt() -> None:
+    driver = Driver()
+    driver.submit(request("r", 3, 9))
+    driver.plan(candidate_on("a"))
+    driver.reply()
+    output = driver.last(effects.SendOffer).output
+    assert not output.relay(1, TokenRun(0, (4,)))
+    driver.delta(5)
+    assert output.relay(1, TokenRun(1, (6, 7)))
+    driver.lose()
+    assert not output.relay(1, TokenRun(3, (4,)))
+    assert driver.last(effects.RecordDecision).decision.attempts[0].usage == Usage(3, 0, 0, 3, 3)
+    driver.plan(candidate_on("b"))
+    assert (driver.offer.request.tokens, driver.offer.request.max_new_tokens) == ((1, 2, 3, 5, 6, 7), 6)
+    driver.delta(8)
+    assert not output.relay(1, TokenRun(4, (4,))) and output.relay(2, TokenRun(4, (9,)))
+    assert output.tokens == [5, 6, 7, 8, 9]
+    assert driver.machine.fence.counts == {("TokenRun", RouterFence.STALE_ATTEMPT): 3}
+
+
 def test_result_with_missing_tokens_triggers_a_resume() -> None:
     driver = Driver()
     driver.submit(request("r", 3, 4))
@@ -259,7 +279,7 @@ def test_result_with_missing_tokens_triggers_a_resume() -> None:
     driver.delta(7, index=2)  # a gap: not delivered
     driver.result(4)
     assert driver.last(effects.PlanRequested).request.tokens == (1, 2, 3, 5)
-    assert driver.machine.fence.counts["DeltaReceived", RouterFence.DELTA_GAP] == 1
+    assert driver.machine.fence.counts["TokenRun", RouterFence.DELTA_GAP] == 1
 
 
 @pytest.mark.parametrize("answered", [False, True])
@@ -445,11 +465,10 @@ def test_token_deliveries_carry_the_fingerprint() -> None:
     driver.submit(request("r"))
     driver.plan(candidate_on("a", fingerprint="f7"))
     driver.delta(3)
-    driver.delta(4, index=1)
     deliveries = [
         effect.delivery for effect in driver.all(effects.Deliver) if isinstance(effect.delivery, TokensDelivery)
     ]
-    assert [delivery.fingerprint for delivery in deliveries] == ["f7", "f7"]
+    assert [delivery.fingerprint for delivery in deliveries] == ["f7"]
 
 
 def test_resubmission_continues_after_the_delivered_tokens() -> None:

@@ -1,40 +1,54 @@
-"""Merging of consecutive token deliveries."""
+"""Reading and merging encoded token runs."""
 
 from __future__ import annotations
 
+import pytest
+
 from segue.controller.protocol import (
     MAX_PROMPT_LOGPROBS,
-    AttemptReport,
+    AssignmentId,
+    Delta,
     PromptLogprobs,
-    Tier,
-    Timings,
     TokenLogprobs,
+    TokenRun,
     TokensDelivery,
-    Usage,
 )
-from segue.controller.wire.codec import AttachCodec
-from segue.controller.wire.merging import merge_deliveries, merge_token_deliveries
+from segue.controller.wire.codec import AttachCodec, TunnelCodec, read_run
+from segue.controller.wire.merging import merge_runs
 from segue.tunnel import TunnelConfig
 
-
-def test_merging_across_a_resume_keeps_the_reports_of_both_attempts() -> None:
-    reports = tuple(AttemptReport(n + 1, f"w{n}", 1, n, Tier.NONE, Usage(), Timings(), 1.0, 2.0) for n in range(2))
-    first = TokensDelivery("r", 0, (7,), usage=Usage(generated_tokens=1), started=reports[:1])
-    second = TokensDelivery("r", 1, (8,), usage=Usage(generated_tokens=2), started=reports[1:])
-    expected = TokensDelivery("r", 0, (7, 8), usage=second.usage, started=reports)
-    codec = AttachCodec()
-
-    assert merge_token_deliveries(first, second) == expected
-    assert merge_deliveries(codec.encode(first), codec.encode(second)) == codec.encode(expected)
-    assert merge_token_deliveries(second, first) is None
+encode = TunnelCodec().encode
+ENTRY = TokenLogprobs(-2.0, (3,), (-1.0,))
+DELTA = Delta(AssignmentId("r", 1), 1, 0, (7,))
 
 
-def test_merging_keeps_the_largest_prompt_logprobs_within_one_frame() -> None:
-    values, entry = (-1.0,) * MAX_PROMPT_LOGPROBS, TokenLogprobs(-2.0)
-    scores = PromptLogprobs((), (2**21 - 1,) * len(values), values)
-    first = TokensDelivery("r", 0, (7,), (entry,), prompt_logprobs=scores)
-    second, codec = TokensDelivery("r", 1, (8,), (entry,)), AttachCodec()
-    encoded = merge_deliveries(codec.encode(first), codec.encode(second))
+@pytest.mark.parametrize("logprobs", [(), (ENTRY,)])
+def test_consecutive_runs_merge_on_both_tunnels(logprobs: tuple[TokenLogprobs, ...]) -> None:
+    merged = merge_runs(encode(TokenRun(0, (7,), logprobs)), encode(TokenRun(1, (8, 9), logprobs * 2)))
+    assert merged is not None
+    assert TunnelCodec().decode(merged) == AttachCodec().decode(merged) == TokenRun(0, (7, 8, 9), logprobs * 3)
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        *map(encode, (TokenRun(0, (7, 8)), TokenRun(1, (7,)), TokenRun(0, (7,), (ENTRY,)), DELTA)),
+        encode(TokenRun(0, (7,)))[:-1],
+        b"",
+    ],
+)
+def test_nothing_else_merges(first: bytes) -> None:
+    assert merge_runs(first, encode(TokenRun(1, (8,)))) is None
+
+
+def test_a_router_reads_the_tokens_that_the_ingress_will_read() -> None:
+    # As a `TunnelMessage`, the delta would hide the first run. The ingress does not know the delta's field.
+    payload = encode(TokenRun(1, (8,))) + encode(DELTA) + encode(TokenRun(1, (9,)))
+    run = read_run(payload)
+    assert run is not None and AttachCodec().decode(payload) == TokenRun(run.index, tuple(run.tokens))
+
+
+def test_the_largest_prompt_logprobs_fit_one_frame() -> None:
+    scores = PromptLogprobs((), (2**21 - 1,) * MAX_PROMPT_LOGPROBS, (-1.0,) * MAX_PROMPT_LOGPROBS)
+    encoded = AttachCodec().encode(TokensDelivery("r", 0, (7,), (ENTRY,), prompt_logprobs=scores))
     assert len(encoded) < TunnelConfig().max_frame_bytes
-    for merged in (codec.decode(encoded), merge_token_deliveries(first, second)):
-        assert (merged.logprobs, len(merged.prompt_logprobs.top_ids)) == ((entry, entry), len(values))

@@ -39,7 +39,7 @@ _NOT_ADMISSION_CHECKS = {
 _ILLEGAL = {
     "router": [
         *product(("waiting", "held", "offered", "accepted"), ("plan-ranked", "plan-blocked", "plan-impossible")),
-        *product(("streaming",), ("plan-ranked", "plan-blocked")),
+        *product(("streaming",), ("plan-ranked", "plan-blocked", "delta")),
         *product(("accepted", "streaming"), ("reply-accepted", "reply-declined", "offer-timeout")),
     ],
     "worker": [

@@ -36,7 +36,6 @@ TIMEOUT_S = 30.0
 FAST = TunnelConfig(
     ping_interval_s=0.05,
     ping_jitter_s=0.01,
-    ack_delay_s=0.01,
     close_timeout_s=1.0,
     route=ChannelLimits(max_items=64, max_bytes=1 << 20, high_items=32, high_bytes=1 << 19, congested_s=0.2),
     health=HealthLimits(stall_s=0.2, pong_timeout_s=0.6),
@@ -45,7 +44,6 @@ FAST = TunnelConfig(
 TOLERANT = TunnelConfig(
     ping_interval_s=0.05,
     ping_jitter_s=0.01,
-    ack_delay_s=0.01,
     close_timeout_s=TIMEOUT_S / 2,
     health=HealthLimits(ping_floor_s=600, stall_s=600, pong_timeout_s=600),
 )

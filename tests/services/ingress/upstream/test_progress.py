@@ -1,14 +1,12 @@
-"""Resuming a request on another router, and merging queued token deliveries."""
+"""Resuming a request on another router."""
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.contracts.v1.common_pb2 import FinishReason, GenerationRequest, Sampling, TokenLogprobs, Usage
-from segue.contracts.v1.router_pb2 import AttachMessage, CancelRequest, CompletedDelivery, Delivery, TokensDelivery
-from segue.controller.wire.merging import merge_deliveries
+from segue.contracts.v1.common_pb2 import FinishReason, GenerationRequest, Sampling, Usage
+from segue.contracts.v1.router_pb2 import TokensDelivery
 from segue_ingress.upstream.progress import DeliveryGapError, Progress
 
 REQUEST = GenerationRequest(
@@ -71,8 +69,8 @@ def test_resubmission_pins_the_model_variant() -> None:
 
 def test_lost_workers_are_carried_across_slices_and_routers() -> None:
     progress = Progress(REQUEST, 2)
-    queued = [delivery(tokens=TokensDelivery(index=index, tokens=[20], lost_workers=2 + index)) for index in (0, 1)]
-    progress.add_delivery(AttachMessage.FromString(merge_deliveries(*queued) or b"").delivery.tokens)
+    for index in (0, 1):
+        progress.add_delivery(TokensDelivery(index=index, tokens=[20], lost_workers=2 + index))
     assert progress.next_slice()
     progress.router_lost()
     assert progress.submission(50).submit.lost_workers == 3
@@ -80,48 +78,3 @@ def test_lost_workers_are_carried_across_slices_and_routers() -> None:
 
 def test_expired_deadline_is_not_sent_as_zero() -> None:
     assert Progress(REQUEST, 10).submission(-5).submit.request.deadline_ms == 1
-
-
-def delivery(request_id: str = "r", **event: object) -> bytes:
-    return AttachMessage(delivery=Delivery(request_id=request_id, **event)).SerializeToString()  # type: ignore[arg-type]
-
-
-@given(st.lists(st.integers(1, 5), min_size=1, max_size=8), st.booleans())
-def test_merging_keeps_tokens_logprobs_and_the_latest_usage(sizes: list[int], logprobs: bool) -> None:
-    merged, index = b"", 3
-    for size in sizes:
-        tokens = range(index, index + size)
-        item = delivery(
-            tokens=TokensDelivery(
-                index=index,
-                tokens=tokens,
-                logprobs=[TokenLogprobs(logprob=-token) for token in tokens] if logprobs else [],
-                usage=Usage(generated_tokens=index + size),
-            )
-        )
-        index += size
-        merged = item if not merged else merge_deliveries(merged, item) or b""
-    result = AttachMessage.FromString(merged).delivery.tokens
-    assert (result.index, list(result.tokens)) == (3, list(range(3, index)))
-    assert [item.logprob for item in result.logprobs] == ([-token for token in range(3, index)] if logprobs else [])
-    assert result.usage.generated_tokens == index
-
-
-@pytest.mark.parametrize(
-    ("first", "second"),
-    [
-        (delivery(tokens=TokensDelivery(index=0, tokens=[1])), delivery(tokens=TokensDelivery(index=2, tokens=[1]))),
-        (delivery(tokens=TokensDelivery(index=0, tokens=[1])), delivery(tokens=TokensDelivery(index=0, tokens=[1]))),
-        (delivery("a", tokens=TokensDelivery(tokens=[1])), delivery("b", tokens=TokensDelivery(index=1, tokens=[1]))),
-        (
-            delivery(tokens=TokensDelivery(tokens=[1], logprobs=[TokenLogprobs()])),
-            delivery(tokens=TokensDelivery(index=1, tokens=[1])),
-        ),
-        (delivery(tokens=TokensDelivery(tokens=[1])), delivery(completed=CompletedDelivery())),
-        (delivery(tokens=TokensDelivery(tokens=[1])), AttachMessage(cancel=CancelRequest()).SerializeToString()),
-        (delivery(tokens=TokensDelivery(tokens=[1])), b"\xff"),
-        (b"", delivery(tokens=TokensDelivery(tokens=[1]))),
-    ],
-)
-def test_only_consecutive_tokens_of_one_request_merge(first: bytes, second: bytes) -> None:
-    assert merge_deliveries(first, second) is None

@@ -91,6 +91,7 @@ def routes(harness: Harness) -> dict[str, int]:
     return {family: sum(view.bound for view in writers if view.family == family) for family in LOOPBACK}
 
 
+@pytest.mark.usefixtures("spread_routes")
 @pytest.mark.parametrize("lost", ["ipv4", "ipv6"])
 async def test_losing_one_family_resumes_only_its_requests_and_is_reported(lost: str) -> None:
     async with running(**SETTINGS) as harness, dual_stack_worker(harness) as worker:

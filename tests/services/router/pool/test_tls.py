@@ -42,6 +42,7 @@ async def wait_for_failed_dials(harness: Harness, count: int = 3) -> None:
     await eventually(lambda: harness.metric("pool_dial_failures_total") >= before + count, "dials that fail")
 
 
+@pytest.mark.usefixtures("spread_routes")
 async def test_tunnels_connect_and_reconnect_over_mutual_tls(authority: Pki) -> None:
     async with running(None, None, identity=authority, **SETTINGS) as harness:
         await eventually(lambda: harness.metric("pool_writers", contour="active") == 4, "two tunnels to each")

@@ -57,6 +57,7 @@ def tunnel_of(worker: ScriptedWorker, job: Job) -> Any:
     return next(tunnel for tunnel in worker.tunnels if tunnel.tunnel_id == job.route.tunnel_id)
 
 
+@pytest.mark.usefixtures("spread_routes")
 async def test_losing_one_tunnel_resumes_only_its_requests() -> None:
     async with running(None, max_worker_losses=1, **SETTINGS) as harness:
         await wait_connected(harness)
@@ -255,6 +256,7 @@ async def swap_tunnels(harness: Harness) -> None:
     await eventually(lambda: harness.router.workers.pool.status().pool.generation >= response.generation, "committed")
 
 
+@pytest.mark.usefixtures("spread_routes")
 async def test_a_swap_lets_routes_drain() -> None:
     async with running(None, **SETTINGS) as harness:
         await wait_connected(harness)

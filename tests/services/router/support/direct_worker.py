@@ -37,10 +37,10 @@ class DirectOnlyWorker(worker_pb2_grpc.WorkerServicer):
         response = worker_pb2.WorkerGenerateResponse()
         response.delta.assignment.MergeFrom(type(response.delta.assignment)(**assignment))
         response.delta.epoch, response.delta.index = 1, index
-        response.delta.tokens.extend(
-            token(index + i) for i in range(2 if len(self.requests) == 1 else request.max_new_tokens)
-        )
+        response.delta.tokens.append(token(index))
         yield response
+        for later in range(index + 1, index + (2 if len(self.requests) == 1 else request.max_new_tokens)):
+            yield worker_pb2.WorkerGenerateResponse(run={"index": later, "tokens": [token(later)]})
         if len(self.requests) == 1:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "broken in mid-stream")
         response = worker_pb2.WorkerGenerateResponse()

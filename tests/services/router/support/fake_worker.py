@@ -32,6 +32,7 @@ from segue.controller.protocol import (
     SnapshotRequest,
     TierTokens,
     Timings,
+    TokenRun,
     TunnelValue,
     Usage,
 )
@@ -99,8 +100,8 @@ class Job:
         index = self.index + self.generated
         self.generated += count
         tokens = tuple(token(index + i) for i in range(count))
-        timings = TIMINGS if self.generated == count else Timings()
-        self.send(Delta(self.offer.assignment, self.worker.epoch, index, tokens, usage=self.usage, timings=timings))
+        first = Delta(self.offer.assignment, self.worker.epoch, index, tokens, usage=self.usage, timings=TIMINGS)
+        self.send(first if self.generated == count else TokenRun(index, tokens))
 
     def result(self, status: ResultStatus = ResultStatus.COMPLETED, error: str = "", *, heartbeat: int = 0) -> None:
         finish = FinishReason.LENGTH if status is ResultStatus.COMPLETED else FinishReason.UNSPECIFIED

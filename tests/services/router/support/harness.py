@@ -21,6 +21,7 @@ from segue.controller.protocol import (
     ErrorDelivery,
     GenerationRequest,
     Submission,
+    TokenRun,
     TokensDelivery,
 )
 from segue.controller.router.effects import Decision, TimerKind
@@ -78,6 +79,11 @@ class Stream:
     async def next(self) -> Delivery:
         async with asyncio.timeout(TIMEOUT_S):
             delivery = self.codec.decode(await self.route.receive())
+        if isinstance(delivery, TokenRun):
+            assert self.tokens, "a run before the first delivery"
+            delivery = TokensDelivery(
+                self.request_id, delivery.index, delivery.tokens, delivery.logprobs, fingerprint=FINGERPRINT
+            )
         assert isinstance(delivery, TokensDelivery | CompletedDelivery | ErrorDelivery | CancelledDelivery)
         assert delivery.request_id == self.request_id
         if isinstance(delivery, TokensDelivery):

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 from dataclasses import replace
+from unittest.mock import patch
 
 from segue.contracts.v1 import router_pb2
+from segue.contracts.v1.worker_pb2 import TunnelMessage
 from segue.controller.fences import Fence
 from segue.controller.protocol import (
     AssignmentId,
@@ -235,6 +237,22 @@ async def test_offer_reply_updates_the_worker_load() -> None:
         assert (await second.completed(4)).served.attempts == 1
         job.finish()
         await first.completed(4)
+
+
+async def test_a_run_reaches_the_ingress_as_the_same_bytes_and_without_an_event() -> None:
+    async with running(None) as harness:
+        stream = await harness.ingress.submit()
+        job = await harness.worker.next()
+        job.delta(1)
+        await stream.until(1)
+        run = TunnelMessage(run={"index": 1, "tokens": [101]})
+        run.run.MergeFromString(b"\xf8\x07\x01")  # A field from a newer release.
+        with patch.object(harness.router.machine, "handle", side_effect=AssertionError):
+            job.route.post(run.SerializeToString())
+            assert await stream.route.receive(30) == run.SerializeToString()
+        stream.cancel()
+        assert (await stream.end()).usage.generated_tokens == 2
+        job.result(ResultStatus.CANCELLED)
 
 
 async def test_offer_closed_before_sending_is_never_sent() -> None:
