@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 from segue.contracts.v1 import decisions_pb2
 from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling, TokenLogprobs
 from segue.service.transport import Transport
+from segue.token_ids import TokenIds
 from segue.tunnel import Registry
 from segue_ingress.errors import ApiError
 from segue_ingress.upstream.progress import TokenBatch
@@ -82,7 +84,9 @@ class Client:
     ) -> Output:
         output = Output(on_first_token)
         client = RouterClient(self.tunnels, router_wait_s=TIMEOUT_S, slice_tokens=slice_tokens)
-        output.result = await client.generate(request, output, shared)
+        options = copy(request)
+        options.ClearField("tokens")
+        output.result = await client.generate(options, TokenIds(request.tokens), output, shared)
         return output
 
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, TokenLogprobs, Usage
+from segue.token_ids import TOKEN_BYTES
 from segue_ingress.errors import ApiError
 from segue_ingress.http.endpoint import Exchange
 from segue_ingress.http.responses import ResponseWriter
@@ -184,6 +185,7 @@ class Generation:
         sink = _ChoiceSink(self._api, self._exchange, self.model, choice, client, allowance)
         result = await self._api.router_client.generate(
             choice.request,
+            choice.prompt.ids,
             sink,
             choice.prefill,
             gate=sink.within_allowance,
@@ -339,8 +341,9 @@ def _plan_output(request: InferenceRequest, model: ServedModel, chat: ChatPrompt
 
 def _choice_bytes(request: InferenceRequest, routed: GenerationRequest) -> int:
     """Estimate the memory that one choice needs before its output, beyond the prompt that it shares."""
-    prompt_logprobs = 0 if request.prompt_logprobs is None else len(routed.tokens) * (request.prompt_logprobs + 1)
-    return _BYTES_PER_CHOICE + routed.ByteSize() * _REQUEST_COPIES + prompt_logprobs * _BYTES_PER_LOGPROB
+    prompt_logprobs = 0 if request.prompt_logprobs is None else routed.output_start * (request.prompt_logprobs + 1)
+    request_bytes = routed.ByteSize() + routed.output_start * TOKEN_BYTES
+    return _BYTES_PER_CHOICE + request_bytes * _REQUEST_COPIES + prompt_logprobs * _BYTES_PER_LOGPROB
 
 
 def _count_cache_lookup(counters: RequestCounters, prompt: ChatPrompt) -> None:

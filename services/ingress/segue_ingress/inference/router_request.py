@@ -7,7 +7,6 @@ import time
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
 from segue.controller.protocol import SamplingFeature
-from segue.controller.wire.packed import append_tokens
 from segue.token_ids import TokenIds
 from segue_ingress.errors import bad_request, context_exceeded
 from segue_ingress.inference.prompts import check_token_ids
@@ -30,7 +29,7 @@ def build_router_request(
     tenant: Tenant,
     settings: IngressSettings,
 ) -> GenerationRequest:
-    """Build what all choices of one prompt share, which is everything but `request_id` and `choice_index`.
+    """Build what all choices of one prompt share, which is everything but `tokens`, `request_id` and `choice_index`.
 
     Raises:
         ApiError: 400 if the prompt is empty, a token id is unknown, or the output does not fit in the context.
@@ -41,7 +40,7 @@ def build_router_request(
     check_token_ids(request.stop_token_ids, model, "stop_token_ids")
     max_new_tokens = _max_new_tokens(request, len(prompt_ids), model)  # It also checks `min_tokens`.
     sampling = _sampling(request, grammar, model)
-    routed = GenerationRequest(
+    return GenerationRequest(
         tenant=tenant.id,
         tenant_salt=tenant.salt,
         model=model.name,
@@ -55,8 +54,6 @@ def build_router_request(
         unresumable=_is_unresumable(request, sampling, model),
         arrived_ms=time.time_ns() // 1_000_000,
     )
-    append_tokens(routed, prompt_ids)
-    return routed
 
 
 def _is_unresumable(request: InferenceRequest, sampling: Sampling, model: ServedModel) -> bool:

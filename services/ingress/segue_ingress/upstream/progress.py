@@ -49,7 +49,8 @@ class Progress:
     """The state of one request across slices of at most `slice_tokens` tokens, and across router failovers.
 
     Attributes:
-        request: The original request, which is never modified.
+        request: The original request without its tokens, because copying them between messages is slow. It is never
+            modified.
         delivered: The generated tokens received so far.
         attempts: The runs on workers that delivered them, numbered across all routers. Consecutive slices on one
             worker count as one run.
@@ -57,8 +58,11 @@ class Progress:
         routers_used: One plus the number of failovers.
     """
 
-    def __init__(self, request: GenerationRequest, slice_tokens: int, *, admitted: bool = False) -> None:
+    def __init__(
+        self, request: GenerationRequest, prompt: TokenIds, slice_tokens: int, *, admitted: bool = False
+    ) -> None:
         self.request = request
+        self._prompt = prompt
         self._admitted = admitted
         self.delivered: list[int] = []
         self.attempts: list[AttemptReport] = []
@@ -109,7 +113,7 @@ class Progress:
         message = AttachMessage()
         submit, request = message.submit, message.submit.request  # Filled in place, so that the prompt is copied once.
         request.CopyFrom(self.request)
-        append_tokens(request, TokenIds(self.delivered))
+        append_tokens(request, self._prompt + self.delivered)
         request.max_new_tokens = self._slice_end - len(self.delivered)
         request.deadline_ms = max(1, remaining_ms)  # Zero would select the router's default deadline.
         request.interrupted = self._interrupted

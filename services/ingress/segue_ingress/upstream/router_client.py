@@ -28,6 +28,7 @@ from segue.contracts.v1.router_pb2 import AttachMessage, AttemptReport, CancelRe
 from segue.counters import counter
 from segue.service import telemetry
 from segue.service.logs import get_logger
+from segue.token_ids import TokenIds
 from segue.tunnel import (
     ChannelFullError,
     CloseReason,
@@ -206,6 +207,7 @@ class RouterClient:
     async def generate(
         self,
         request: GenerationRequest,
+        prompt: TokenIds,
         sink: TokenSink,
         shared_prompt: SharedPrompt | None = None,
         *,
@@ -213,7 +215,7 @@ class RouterClient:
         max_slice_tokens: int | None = None,
         admitted: bool = False,
     ) -> GenerationResult:
-        """Run `request` and pass its tokens to `sink`.
+        """Run `request`, whose own `tokens` must be empty, on `prompt` and pass the output to `sink`.
 
         The request's deadline applies to each slice, so a long answer that keeps advancing does not time out. A sliced
         output ends early if it outgrows every worker's KV cache. Cancelling this coroutine cancels the request at the
@@ -229,7 +231,7 @@ class RouterClient:
             request = _following(request, shared)
         shared.claimed = True
         slice_tokens = min(self._slice_tokens, max_slice_tokens or self._slice_tokens)
-        progress = Progress(request, slice_tokens, admitted=admitted)
+        progress = Progress(request, prompt, slice_tokens, admitted=admitted)
         call = _Call(progress, sink, shared)
         try:
             more = True

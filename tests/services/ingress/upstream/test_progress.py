@@ -7,17 +7,19 @@ from hypothesis import strategies as st
 
 from segue.contracts.v1.common_pb2 import FinishReason, GenerationRequest, Sampling, Usage
 from segue.contracts.v1.router_pb2 import TokensDelivery
+from segue.token_ids import TokenIds
 from segue_ingress.upstream.progress import DeliveryGapError, Progress
 
 REQUEST = GenerationRequest(
-    request_id="r", tokens=[9, 8, 7], output_start=3, max_new_tokens=10, stop_token_ids=[1], sampling=Sampling(seed=4)
+    request_id="r", output_start=3, max_new_tokens=10, stop_token_ids=[1], sampling=Sampling(seed=4)
 )
+PROMPT = TokenIds([9, 8, 7])
 OUTPUT = [20, 21, 22, 23, 24, 25, 26, 27, 28, 29]
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(1, 6), st.booleans()), max_size=30))
 def test_each_token_is_accepted_once_and_in_order(arrivals: list[tuple[int, int, bool]]) -> None:
-    progress, received = Progress(REQUEST, 10), []
+    progress, received = Progress(REQUEST, PROMPT, 10), []
     for index, count, lost in arrivals:
         if lost:
             progress.router_lost()
@@ -31,21 +33,21 @@ def test_each_token_is_accepted_once_and_in_order(arrivals: list[tuple[int, int,
         except DeliveryGapError:
             assert index > len(received)
         assert received == progress.delivered == OUTPUT[: len(received)]
-    assert list(REQUEST.tokens) == [9, 8, 7], "the first submission is never changed"
+    assert not REQUEST.tokens, "the first submission is never changed"
 
 
 def test_finish_reason_follows_from_the_tokens() -> None:
-    progress = Progress(REQUEST, 10)
+    progress = Progress(REQUEST, PROMPT, 10)
     assert progress.finish_reason is None
     progress.add_delivery(TokensDelivery(index=0, tokens=OUTPUT))
     assert progress.finish_reason == FinishReason.FINISH_REASON_LENGTH
-    stopped = Progress(REQUEST, 10)
+    stopped = Progress(REQUEST, PROMPT, 10)
     stopped.add_delivery(TokensDelivery(index=0, tokens=[20, 1]))
     assert stopped.finish_reason == FinishReason.FINISH_REASON_STOP
 
 
 def test_usage_comes_from_the_first_router_that_delivered() -> None:
-    progress = Progress(REQUEST, 10)
+    progress = Progress(REQUEST, PROMPT, 10)
     progress.update_usage(Usage(cached_tokens=1))
     progress.router_lost()  # No token has arrived, so the next router's usage counts.
     progress.add_delivery(TokensDelivery(index=0, tokens=[20], usage=Usage(cached_tokens=2)))
@@ -58,7 +60,7 @@ def test_usage_comes_from_the_first_router_that_delivered() -> None:
 
 
 def test_resubmission_pins_the_model_variant() -> None:
-    progress = Progress(REQUEST, 10)
+    progress = Progress(REQUEST, PROMPT, 10)
     assert progress.submission(50).submit.fingerprint == ""
     progress.add_delivery(TokensDelivery(index=0, tokens=[20], fingerprint="f1"))
     progress.router_lost()
@@ -68,7 +70,7 @@ def test_resubmission_pins_the_model_variant() -> None:
 
 
 def test_lost_workers_are_carried_across_slices_and_routers() -> None:
-    progress = Progress(REQUEST, 2)
+    progress = Progress(REQUEST, PROMPT, 2)
     for index in (0, 1):
         progress.add_delivery(TokensDelivery(index=index, tokens=[20], lost_workers=2 + index))
     assert progress.next_slice()
@@ -77,4 +79,4 @@ def test_lost_workers_are_carried_across_slices_and_routers() -> None:
 
 
 def test_expired_deadline_is_not_sent_as_zero() -> None:
-    assert Progress(REQUEST, 10).submission(-5).submit.request.deadline_ms == 1
+    assert Progress(REQUEST, PROMPT, 10).submission(-5).submit.request.deadline_ms == 1

@@ -11,6 +11,7 @@ import pytest
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue.contracts.v1.router_pb2 import AttemptReport, TokensDelivery
+from segue.token_ids import TokenIds
 from segue_ingress.upstream.progress import Progress
 from tests.services.ingress.support.fakes import RouterCall, generates
 from tests.services.ingress.support.harness import Harness, eventually, running
@@ -98,7 +99,7 @@ async def test_the_output_ends_where_the_largest_kv_cache_does(folder: Path, roo
 
 
 def test_only_moves_and_failures_count_as_attempts() -> None:
-    progress = Progress(GenerationRequest(max_new_tokens=20), 2)
+    progress = Progress(GenerationRequest(max_new_tokens=20), TokenIds(), 2)
     for worker, tokens in (("a", 2), ("a", 2), ("a", 1), ("a", 1), ("a", 2), ("b", 2)):
         sent = progress.submission(1).submit
         report = AttemptReport(attempt=sent.last_attempt + 1, worker=worker, resumed_at=sent.delivered)
@@ -110,7 +111,7 @@ def test_only_moves_and_failures_count_as_attempts() -> None:
 
 
 def test_logprobs_are_passed_on_once_across_a_failover() -> None:
-    progress = Progress(GenerationRequest(max_new_tokens=9), 9)
+    progress = Progress(GenerationRequest(max_new_tokens=9), TokenIds(), 9)
     entries = [TokenLogprobs(logprob=-1), TokenLogprobs(logprob=-2)]
     scores = PromptLogprobs(logprobs=[-3, -4], top_ids=[1, 2, 3, 4], top_logprobs=[-5, -6, -7, -8])
     first = progress.add_delivery(TokensDelivery(tokens=[7], logprobs=entries[:1], prompt_logprobs=scores))
