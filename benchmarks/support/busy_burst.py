@@ -10,11 +10,8 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import takewhile
-from operator import eq
 from statistics import fmean
 
 from segue.controller.routing.bursts import updated_prefixes
@@ -36,7 +33,6 @@ _DURATION_MS = 30_000.0
 _BURST_START_MS = 15_000.0  # Earlier requests only fill the queues and caches.
 _FIRST_BURST_BLOCK = 1_000_000  # Above every block id of the background traffic.
 _EARLY_HEARTBEAT_MS = 20.0
-_NEVER_MS = 1e12  # `Worker` cannot round an infinite time to a decode step.
 
 
 @dataclass(frozen=True)
@@ -130,39 +126,23 @@ class _SharedNetworkStorage(ClusterStorage):
     sending_until_ms: dict[TieredCache, float] = field(default_factory=dict)
 
 
-class _CoalescingWorker(Worker):
-    """A worker whose jobs wait for an earlier job with the same prefix, and that sends one prefix at a time."""
+class _SharedNetworkWorker(Worker):
+    """A worker that sends one prefix at a time."""
 
     _storage: _SharedNetworkStorage
 
     def _plan_load(self, job: Job, now_ms: float) -> None:
         super()._plan_load(job, now_ms)
-        earlier = [other.request.blocks for other in (*self._prefilling, *self._waiting)]
-        shared = max((_shared_blocks(job.request.blocks, blocks) for blocks in earlier), default=0)
-        if shared > job.resident_blocks and shared >= job.planned_blocks:
-            # Without a load of its own, the job starts when the shared blocks are on the device.
-            job.resident_blocks, job.sources, job.load_ms, job.loaded_ms = shared, [], 0.0, _NEVER_MS
-        elif "peer" in job.sources:
+        if "peer" in job.sources:
             last_block, until_ms = job.request.blocks[job.planned_blocks - 1], self._storage.sending_until_ms
             holders = [cache for cache in self._storage.caches if last_block in cache.ssd]
             sender = min(holders, key=lambda cache: until_ms.get(cache, 0.0))
             job.loaded_ms = until_ms[sender] = max(now_ms, until_ms.get(sender, 0.0)) + job.load_ms
 
-    def _pop_startable(self, now_ms: float) -> Job | None:
-        """Start jobs in order of arrival, so that one that has waited for a prefix keeps its place."""
-        for job in self._waiting:
-            if self.cache.device.matched_blocks(job.request.blocks) >= job.planned_blocks:
-                job.loaded_ms = min(job.loaded_ms, now_ms)
-        return super()._pop_startable(now_ms)
-
     @property
     def is_ending_prefill(self) -> bool:
         """Whether the current step ends a prefill."""
         return any(not job.remaining_tokens for job in self._prefilling)
-
-
-def _shared_blocks(first: Sequence[int], second: Sequence[int]) -> int:
-    return sum(1 for _ in takewhile(bool, map(eq, first, second)))
 
 
 class _HoldingCluster(Cluster):
@@ -172,7 +152,7 @@ class _HoldingCluster(Cluster):
         hold_deadlines_ms: For each job that was ever held, the time by which all its holds must end.
     """
 
-    worker_class = _CoalescingWorker
+    worker_class = _SharedNetworkWorker
     _policy: SeguePolicy
 
     def __init__(self, config: ReplayConfig) -> None:
@@ -200,7 +180,7 @@ class _HoldingCluster(Cluster):
 
     def _step(self, worker: int, now_ms: float) -> None:
         engine = self._workers[worker]
-        assert isinstance(engine, _CoalescingWorker)
+        assert isinstance(engine, _SharedNetworkWorker)
         if engine.next_step_ms == now_ms and engine.is_ending_prefill:
             self._schedule(now_ms + _EARLY_HEARTBEAT_MS, partial(self._report_once, worker))
         super()._step(worker, now_ms)

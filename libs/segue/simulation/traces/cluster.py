@@ -80,8 +80,11 @@ class _Reporter:
         for job in self.new_jobs:
             if job.prefilled_ms >= 0:
                 continue
-            starts_in_ms = job.started_ms - now_ms if job.started_ms >= 0 else queue_ms
-            ready_in_ms = starts_in_ms + job.planned_prefill_tokens * self._config.costs.prefill_ms_per_token
+            prefill_ms = job.planned_prefill_tokens * self._config.costs.prefill_ms_per_token
+            if job.started_ms >= 0:
+                ready_in_ms = job.started_ms - now_ms + prefill_ms
+            else:
+                ready_in_ms = max(queue_ms, job.loaded_ms - now_ms + prefill_ms)  # The queue includes this job.
             for block in job.request.blocks[job.planned_blocks :]:
                 if block not in self._reported_inflight and block not in self._worker.cache.device:
                     self._reported_inflight.add(block)

@@ -4,6 +4,9 @@ When a job arrives, the worker chooses the fastest prefix to load, using its tru
 and do not slow each other. Once the load is done and a lane (a slot in the batch) is free, the prefix is copied to the
 device and the rest of the prompt is prefilled, first come first served. The job then decodes one token per step.
 
+As on a real worker, a job keeps the device pages that it matched on arrival, and it shares the prefix that an earlier
+job, its *leader*, is about to compute or restore.
+
 To keep replays fast, consecutive decode-only steps are simulated as one *decode run* that lasts until the batch can
 change.
 """
@@ -11,6 +14,7 @@ change.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field
 from heapq import heappop, heappush, nsmallest
@@ -36,7 +40,7 @@ class Job:
     finished_ms: float = -1.0
 
     # The load that was planned on arrival.
-    resident_blocks: int = 0
+    resident_blocks: int = 0  # On the device, or shared with the leader.
     sources: list[str] = field(default_factory=list)  # The tier of each block after the resident ones.
     load_ms: float = 0.0
 
@@ -196,23 +200,19 @@ class Worker:
         return prefill_tokens, restore_tokens
 
     def _pop_startable(self, now_ms: float) -> Job | None:
-        """Take the first job whose load is done, or else one whose prefix has reached the device through another."""
+        """Take the first job whose load is done. A leader therefore always starts before its followers."""
         if self.active >= self._costs.lanes:
             return None
         for index, job in enumerate(self._waiting):
             if job.loaded_ms <= now_ms + _EPSILON:
-                return self._waiting.pop(index)
-        for index, job in enumerate(self._waiting):
-            if self.cache.device.matched_blocks(job.request.blocks) >= job.planned_blocks:
                 return self._waiting.pop(index)
         return None
 
     def _start_prefill(self, job: Job, started_ms: float) -> None:
         request = job.request
         job.started_ms = started_ms
-        resident = self.cache.device.matched_blocks(request.blocks)
-        # If part of the resident prefix was evicted meanwhile, the loaded blocks no longer connect to it.
-        cached = resident if resident < job.resident_blocks else max(resident, job.planned_blocks)
+        resident = max(job.resident_blocks, self.cache.device.matched_blocks(request.blocks))
+        cached = max(resident, job.planned_blocks)
         job.hits["device"] = request.prefix_tokens(resident)
         for position in range(resident, cached):
             job.hits[job.sources[position - job.resident_blocks]] += _block_tokens(request, position)
@@ -252,6 +252,13 @@ class Worker:
                 best_ms, best_count, job.load_ms = total_ms, len(sources), load_ms
         job.sources = sources[:best_count]
         job.loaded_ms = now_ms + job.load_ms
+        for leader in (*self._prefilling, *self._waiting):
+            shared = _shared_blocks(request, leader.request)
+            uncached = request.input_tokens - request.prefix_tokens(shared)
+            total_ms = max(queue_ms, leader.loaded_ms - now_ms) + uncached * prefill_rate
+            if total_ms < best_ms:
+                best_ms, job.resident_blocks, job.sources, job.load_ms = total_ms, shared, [], 0.0
+                job.loaded_ms = max(now_ms, leader.loaded_ms)
 
     def _nearest_source(self, block: int, now_ms: float) -> tuple[str, Transfer] | None:
         costs = self._costs
@@ -273,6 +280,12 @@ class Worker:
         costs = self._costs
         decode_ms = costs.decode_step_ms / costs.max_num_batched_tokens if self._decoding else 0.0
         return costs.prefill_ms_per_token + decode_ms
+
+
+def _shared_blocks(first: TraceRequest, second: TraceRequest) -> int:
+    """Return the length of the common prefix. Equal block ids imply that all earlier blocks are equal too."""
+    positions = range(min(len(first.blocks), len(second.blocks)))
+    return bisect_left(positions, True, key=lambda position: first.blocks[position] != second.blocks[position])
 
 
 def _block_tokens(request: TraceRequest, position: int) -> int:

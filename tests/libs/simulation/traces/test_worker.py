@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -58,6 +59,19 @@ def test_a_repeated_prompt_hits_the_device_cache() -> None:
     job = make_job(5_120, at_ms=5_000)
     run(make_job(5_120), job)
     assert job.hits == {"device": 5_119} and job.first_token_ms == pytest.approx(5_000 + 0.15 + 12)
+
+
+def test_a_job_shares_the_prefix_of_a_running_prefill() -> None:
+    leader, follower = make_job(5_120), replace(make_job(5_632, at_ms=100), index=1)
+    run(leader, follower)
+    assert follower.computed_tokens == 512 and follower.prefilled_ms == pytest.approx(5_632 * 0.15)
+
+
+def test_a_waiting_job_keeps_the_pages_that_it_matched() -> None:
+    evicting = make_job(DEFAULT_COSTS.device_blocks * 512, at_ms=1_000, first_block=100)
+    job = make_job(5_632, at_ms=2_000)
+    run(make_job(5_120), evicting, job)
+    assert job.computed_tokens == 512
 
 
 @pytest.mark.parametrize(
