@@ -34,6 +34,7 @@ _CORRECTION_DECAY = 0.99  # The correction covers about the last hundred request
 _CORRECTION_PRIOR_MS = 1_000.0  # A new worker starts with this much correctly predicted prefill.
 _OUTLIER_RATIO = 3.0
 _OVERHEAD_SAMPLES = 15
+_OVERHEAD_MAX_AGE = 256  # Samples of a model's other tiers, after which those of an unused tier are forgotten.
 
 _Key = TypeVar("_Key")
 
@@ -125,11 +126,13 @@ class OverheadEstimator:
 
     It covers the network round trip, page allocation and the fixed cost of a small batch, which together dominate a
     cache hit. It is shared by all workers of a model, so a slow first request does not keep traffic off a worker.
+    A tier that looks slow gets no requests that could correct that, so its samples expire.
     """
 
     def __init__(self) -> None:
         self._errors: dict[tuple[str, Tier], deque[float]] = {}
         self._medians: dict[tuple[str, Tier], float] = {}
+        self._ages: dict[tuple[str, Tier], int] = {}
 
     def overhead_ms(self, fingerprint: str, tier: Tier) -> float:
         """Return the time to add to a prediction. It can be negative, but no tier is cheaper than a GPU hit."""
@@ -164,6 +167,11 @@ class OverheadEstimator:
         errors = self._errors.setdefault(key, deque([0.0, 0.0], _OVERHEAD_SAMPLES))
         errors.append(error_ms)
         self._medians[key] = min(limit_ms, max(-limit_ms, median_low(errors)))
+        self._ages[key] = 0
+        for other in [other for other in self._ages if other[0] == candidate.fingerprint and other != key]:
+            self._ages[other] += 1
+            if self._ages[other] >= _OVERHEAD_MAX_AGE:
+                del self._errors[other], self._medians[other], self._ages[other]
 
 
 def _blend(average: Mapping[_Key, float], report: dict[_Key, float], weight: float) -> dict[_Key, float]:

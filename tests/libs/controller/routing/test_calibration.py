@@ -113,3 +113,13 @@ def test_a_restore_never_has_less_overhead_than_a_gpu_hit() -> None:
     assert train(estimator, restore, Timings(0, 0, 4, 9)) == estimator.overhead_ms("f", Tier.GPU) == 4
     assert train(estimator, restore, Timings(0, 12, 4, 9)) == 14
     assert train(estimator, restore, Timings(0, 0.1, 4, 5)) == 4
+
+
+def test_the_overhead_of_an_unused_tier_expires() -> None:
+    estimator, restore = OverheadEstimator(), replace(HIT, tier=Tier.SSD, load_ms=2.0)
+    assert train(estimator, restore, Timings(0, 82, 4, 5)) == 80
+    train(estimator, replace(HIT, fingerprint="other"), Timings(0, 0, 4, 9), samples=300)
+    train(estimator, HIT, Timings(0, 0, 4, 9), samples=200)
+    assert estimator.overhead_ms("f", Tier.SSD) == 80
+    train(estimator, HIT, Timings(0, 0, 4, 9), samples=100)
+    assert estimator.overhead_ms("f", Tier.SSD) == estimator.overhead_ms("f", Tier.GPU) == 4
