@@ -38,6 +38,11 @@ def test_every_prompt_token_is_either_cached_or_computed(policy: PolicyName, tie
         assert tiers is TierSet.OBJECT or set(result.job.hits) <= {"device", "ram", "ssd"}
 
 
+def test_a_repeated_prompt_may_be_shorter_than_a_block() -> None:
+    requests = [TraceRequest(arrival_ms, 100, 1, (7,)) for arrival_ms in (0.0, 5_000.0)]
+    assert len(replay(requests, ReplayConfig("segue", TierSet.LOCAL, ReportError.NONE, 0)).finished) == 2
+
+
 def test_a_trace_is_scaled_to_the_requested_load() -> None:
     requests = trace(300, load=0.5)
     results = replay(requests, ReplayConfig("round-robin", TierSet.LOCAL, ReportError.NONE, 0)).finished

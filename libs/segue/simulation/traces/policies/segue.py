@@ -1,7 +1,7 @@
 """Runs Segue's real routing code in trace replay, by translating simulated state into heartbeats and catalog entries.
 
-Each trace block becomes one chunk, with the block id as its hash. As in production, heartbeats carry the contents of
-device pages, RAM and SSDs, and catalog entries carry those of the object store. Both arrive late.
+Each full block of a prompt becomes one chunk, with the block id as its hash. As in production, heartbeats carry the
+contents of device pages, RAM and SSDs, and catalog entries carry those of the object store. Both arrive late.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterator
 
 from segue.continuation import chain as chains
+from segue.continuation.chunking import Chunking
 from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
 from segue.controller.discovery import HeartbeatAccepted
 from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
@@ -28,6 +29,7 @@ from segue.controller.protocol import (
     TierCost,
     Timings,
 )
+from segue.controller.routing.fast_path import device_prefix, plan_on_device, rest_is_new
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.knobs import RoutingKnobs
 from segue.controller.routing.match import Variant
@@ -44,12 +46,13 @@ _ROOT_HASH = "f" * 64
 _GROUP = LayerGroup("full", layers=(0,), window=0, kv_heads=1, head_dim=1, dtype="float32")
 _BYTES_PER_TOKEN = 8  # One float32 key and one value.
 _MODEL = Model("1" * 64, (_GROUP,), BLOCK_TOKENS)
+_CHUNKING = Chunking(BLOCK_TOKENS, tail_tokens=BLOCK_TOKENS)
 _RECEIPT = Receipt(_GROUP.name, bucket="", key="", etag="", size=0, content_id="")
 _ANY_LENGTH = 1 << 30
 
 
 class SeguePolicy(Policy):
-    """Sends each request to the best candidate of `plan_request`."""
+    """Sends each request to the best candidate of the fast path, or else of `plan_request`."""
 
     def __init__(self, workers: int, seed: int, costs: Costs, tiers: TierSet, storage: ClusterStorage) -> None:
         self._fleet = Fleet(RoutingKnobs(settle_ms=costs.report_delay_ms))
@@ -78,7 +81,9 @@ class SeguePolicy(Policy):
         # Routing needs only the number of tokens, because the hashes come from the trace.
         tokens = TokenIds.from_bytes(bytes(request.input_tokens * TOKEN_BYTES))
         generation = GenerationRequest(self._request_id(index), "m", tokens, len(tokens), max(1, request.output_tokens))
-        chain = chains.Chain(_ROOT_HASH, 0, tuple(_chunks(request)))
+        chain = chains.Chain(_ROOT_HASH, 0, tuple(_chunks(request)), chunking=_CHUNKING)
+        if held is None and (plan := self._plan_on_device(generation, Variant(_MODEL, chain), now_ms)):
+            return plan
         variant = Variant(_MODEL, chain, tuple(self._catalog_entries(request, chain, now_ms)))
         return plan_request(generation, [variant], self._fleet, now_ms, held=held)
 
@@ -142,6 +147,12 @@ class SeguePolicy(Policy):
             max_num_batched_tokens=costs.max_num_batched_tokens,
         )
 
+    def _plan_on_device(self, request: GenerationRequest, variant: Variant, now_ms: float) -> Plan | None:
+        tokens = device_prefix(request, variant, self._fleet, now_ms)
+        if not tokens or not rest_is_new(request, variant, self._fleet, tokens):
+            return None
+        return plan_on_device(request, [variant], [tokens], self._fleet, now_ms)
+
     def _request_id(self, index: int) -> str:
         return f"{self._seed}-{index}"
 
@@ -153,11 +164,11 @@ class SeguePolicy(Policy):
 
 
 def _chunks(request: TraceRequest) -> Iterator[chains.Node]:
+    """Yield the full chunks before the prompt's last token, which are all that a real chain has."""
     parent = _ROOT_HASH
-    for position, block in enumerate(request.blocks):
-        chunk = chains.Node(_hash(block), parent, position * BLOCK_TOKENS, request.prefix_tokens(position + 1))
-        if chunk.end > chunk.start:
-            yield chunk
+    for position, block in enumerate(request.blocks[: (request.input_tokens - 1) // BLOCK_TOKENS]):
+        chunk = chains.Node(_hash(block), parent, position * BLOCK_TOKENS, (position + 1) * BLOCK_TOKENS)
+        yield chunk
         parent = chunk.hash
 
 
