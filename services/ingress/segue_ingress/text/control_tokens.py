@@ -29,7 +29,7 @@ _TAG = re.compile(r"<[^<>\s]+>|\[/?[A-Z_]+\]|｜\w+｜")
 _HTML_TAG = re.compile(r"</?(?!think)[a-z]+\d?>")
 
 
-class _MarkedText(str):
+class MarkedText(str):
     """A string whose marks survive when a template prints the list or dictionary that holds it."""
 
     __slots__ = ()
@@ -66,6 +66,7 @@ class ControlTokens:
         self._openers = sorted({text[0] if text[0] in _OPENERS else text for text in self.ids})
         # A template may search messages for a tag that is ordinary text to this tokenizer.
         self._plain_tags = [tag for tag in set(_TAG.findall(template_source)) if not self.pattern.search(tag)]
+        self._mark_in_plain_tag = re.compile(MARK + trie_pattern(tag[1:] for tag in self._plain_tags))
         self._tokenizer = tokenizer
         steps = [normalizers.Replace(_TOKENIZER_MARK, ""), tokenizer.normalizer]
         tokenizer.normalizer = normalizers.Sequence([step for step in steps if step is not None])
@@ -73,24 +74,23 @@ class ControlTokens:
     def __contains__(self, token_id: int) -> bool:
         return token_id in self._id_set
 
-    def count_marks(self, text: str) -> int:
-        """Return an upper bound on the marks that `escape` would add."""
-        return sum(text.count(opener) for opener in self._openers)
-
     def escape(self, text: str) -> str:
         """Mark every place in a client's string where a control token could begin."""
+        marked = text
         for opener in self._openers:
-            text = text.replace(opener, _mark(opener))
-        if MARK not in text:
+            if opener in text:
+                marked = marked.replace(opener, _mark(opener))
+        if marked is text:
             return text
-        for tag in self._plain_tags:
-            text = text.replace(_mark(tag), tag)
-        return _MarkedText(text)
+        if self._mark_in_plain_tag.search(marked):
+            for tag in self._plain_tags:
+                marked = marked.replace(_mark(tag), tag)
+        return MarkedText(marked)
 
     def escape_name(self, name: str) -> str:
         """Escape a name or a JSON key, which some templates turn into the tags `<name>` and `</name>`."""
         completes_token = self.pattern.match(f"<{name}>") or self.pattern.match(f"</{name}>")
-        return _MarkedText(MARK + self.escape(name)) if completes_token else self.escape(name)
+        return MarkedText(MARK + self.escape(name)) if completes_token else self.escape(name)
 
     def prune(self, text: str) -> str:
         """Remove the marks that do not interrupt a control token."""

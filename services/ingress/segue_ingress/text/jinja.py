@@ -10,17 +10,29 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import date, datetime
+from types import BuiltinMethodType
 from typing import Any
 
 import jinja2
 import jinja2.ext
+from jinja2.runtime import Context, LoopContext, Macro
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 from jinja2.utils import Namespace
 
 from segue_ingress.errors import abbreviate, bad_request
-from segue_ingress.text.control_tokens import MARK, restore_marks
+from segue_ingress.text.control_tokens import MARK, MarkedText, restore_marks
 
 _MAX_CHARACTERS = 10 << 20
+_ENCODER = json.JSONEncoder(ensure_ascii=False)  # `json.dumps` would build one for each value.
+_DATA_TYPES = frozenset({bool, int, str, MarkedText, list, dict})
+_DICT_ATTRIBUTES = frozenset(dir(dict))
+_TEXT_METHODS = frozenset({"endswith", "lstrip", "replace", "rstrip", "split", "startswith", "strip"})
+_SAFE_ATTRIBUTES: dict[type, frozenset[str]] = {
+    dict: frozenset({"get", "items", "keys", "values"}),
+    str: _TEXT_METHODS,
+    MarkedText: _TEXT_METHODS,
+    LoopContext: frozenset({"first", "index", "index0", "last", "nextitem", "previtem"}),
+}
 
 
 class TemplateRenderError(ValueError):
@@ -119,27 +131,67 @@ def _tojson(
     separators: tuple[str, str] | None = None,
     sort_keys: bool = False,
 ) -> str:
+    if not (ensure_ascii or sort_keys) and indent is separators is None:
+        return _ENCODER.encode(value)
     text = json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
     return restore_marks(text) if ensure_ascii else text
 
 
-class _Sandbox(ImmutableSandboxedEnvironment):
-    def getattr(self, obj: Any, attribute: str) -> Any:
-        """Skip the slow checks for a namespace, which holds only a template's own variables.
+class _Namespace(Namespace):
+    """Jinja's `namespace`, whose variables `_Sandbox` reads without a call of `__getattribute__` in Python."""
 
-        Gemma 4's template reads one for each pair of messages, which would take seconds in a long tool loop.
-        """
-        if type(obj) is Namespace and not attribute.startswith("_"):
-            value = getattr(obj, attribute, None)
-            if type(value) in (bool, int, str):
-                return value
+    __getattribute__ = object.__getattribute__
+
+    def __init__(self, /, *args: Any, **kwargs: Any) -> None:
+        self._variables = dict(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in self._variables:
+            raise AttributeError(name)
+        return self._variables[name]
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        self._variables[name] = value
+
+    def __repr__(self) -> str:
+        return f"<Namespace {self._variables!r}>"
+
+
+class _Sandbox(ImmutableSandboxedEnvironment):
+    """Jinja's sandbox, without its checks in the cases that always pass them. They took two thirds of a render."""
+
+    def getattr(self, obj: Any, attribute: str) -> Any:
+        kind = type(obj)
+        if kind is dict and attribute not in _DICT_ATTRIBUTES:
+            return obj[attribute] if attribute in obj else jinja2.Undefined(None, obj, attribute)
+        if attribute in _SAFE_ATTRIBUTES.get(kind, ()):
+            return getattr(obj, attribute)
+        if kind is _Namespace and attribute[:1] != "_" and type(value := obj._variables.get(attribute)) in _DATA_TYPES:
+            return value
         return super().getattr(obj, attribute)
+
+    def call(
+        self,
+        context: Context,
+        function: Any,
+        /,
+        *args: Any,
+        _loop_vars: Any = None,
+        _block_vars: Any = None,
+        **kwargs: Any,
+    ) -> Any:
+        if type(function) is Macro:
+            return function(context.eval_ctx, *args, **kwargs)
+        if type(function) is BuiltinMethodType or function is _Namespace:
+            return function(*args, **kwargs)
+        return super().call(context, function, *args, _loop_vars=_loop_vars, _block_vars=_block_vars, **kwargs)
 
 
 def _environment() -> _Sandbox:
     environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationBlock, jinja2.ext.loopcontrols])
     environment.filters["tojson"] = _tojson
     environment.globals["raise_exception"] = _raise_exception
+    environment.globals["namespace"] = _Namespace
     return environment
 
 

@@ -46,6 +46,7 @@ class TemplateInput:
         self._object_arguments = object_arguments
         self._any_arguments = any_arguments
         self._items = 0
+        self._names: dict[str, str] = {}  # Keys, function names and call ids repeat.
 
     def message(self, message: Message) -> TemplateData:
         """Convert a message. Unset fields are left out, because templates test for their presence."""
@@ -67,11 +68,12 @@ class TemplateInput:
 
     def value(self, value: Any, depth: int = 0) -> Any:
         """Copy a JSON value with its strings and keys escaped."""
-        self._count(1 + depth)
         if isinstance(value, str):
-            self._count(self._control_tokens.count_marks(value))
-            return self._control_tokens.escape(value)
-        if isinstance(value, Mapping):
+            escaped = self._control_tokens.escape(value)
+            self._count(1 + depth + len(escaped) - len(value))
+            return escaped
+        self._count(1 + depth)
+        if isinstance(value, dict | Mapping):
             return {self._name(key): self.value(item, depth + 1) for key, item in value.items()}
         if isinstance(value, list | tuple):
             return [self.value(item, depth + 1) for item in value]
@@ -91,8 +93,11 @@ class TemplateInput:
         return self._name(call_id)
 
     def _name(self, name: str) -> str:
-        self._count(self._control_tokens.count_marks(name))
-        return self._control_tokens.escape_name(name)
+        if (escaped := self._names.get(name)) is None:
+            escaped = self._names[name] = self._control_tokens.escape_name(name)
+        if escaped != name:
+            self._count(len(escaped) - len(name))
+        return escaped
 
     def _count(self, items: int) -> None:
         self._items += items
