@@ -20,7 +20,8 @@ from segue_ingress.sharing import Budget, FairSemaphore
 
 T = TypeVar("T")
 
-BYTES_PER_TOKEN = 64  # a Python int, its list slot and the protobuf copies
+BYTES_PER_TOKEN = 64  # a Python int, its list slot and its JSON text
+_BYTES_PER_PROMPT_TOKEN = 16  # packed: in pieces, joined, followed by the answer, and in the router request
 PIPELINED_STEPS = 4
 """Large steps that are handed to the prompt thread, or to a tokenizer, at once. One at a time would leave it idle for
 several turns of a busy event loop after each step. Another tenant's step waits for at most this many."""
@@ -137,7 +138,7 @@ class PromptMeter:
         """
         self.tokens += tokens
         check_context(self.tokens, self.max_context, self.param)
-        self.memory.add(tokens * BYTES_PER_TOKEN)
+        self.memory.add(tokens * _BYTES_PER_PROMPT_TOKEN)
 
 
 def check_context(tokens: int, max_context: int, param: str) -> None:

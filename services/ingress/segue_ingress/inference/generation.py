@@ -215,7 +215,7 @@ class Generation:
             total_s=time.monotonic() - sink.submitted_at,
         )
         if self._exchange.request.headers.get("x-segue-token-ids") == "1":
-            details |= {"prompt_token_ids": prompt.ids.tolist(), "token_ids": output.ids}
+            details |= {"prompt_token_ids": prompt.id_list, "token_ids": output.ids}
         return Finished(
             message=output.message,
             finish_reason=output.finish_reason,
@@ -227,17 +227,17 @@ class Generation:
             cached_tokens=details["cached_tokens"],
             reasoning_tokens=output.reasoning_tokens,
             details=details,
-            turn_tokens=await self._cache_turn(choice),
+            turn_tokens=self._cache_turn(choice),
         )
 
-    async def _cache_turn(self, choice: _Choice) -> TurnTokens | None:
+    def _cache_turn(self, choice: _Choice) -> TurnTokens | None:
         """Keep a chat's exact token ids, which its next turn must repeat to hit the worker's prefix cache."""
         chat, output = choice.prompt.chat, choice.output
         if chat is None or chat.ids is not choice.prompt.ids:  # The worker saw other ids, such as truncated ones.
             return None
         scope = self.model.cache_scope(self._tenant.id)
         ids = output.turn_ids(self.model.tokenizer.chat_stop_ids)
-        return await cache_turn(self.model.tokenizer, self._api.token_cache, scope, chat, output.message, ids)
+        return cache_turn(self.model.tokenizer, self._api.token_cache, scope, chat, output.message, ids)
 
 
 @dataclass(frozen=True)

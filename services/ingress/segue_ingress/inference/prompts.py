@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cached_property
 
 from segue.token_ids import TokenIds
 from segue_ingress.errors import bad_request
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.request import InferenceRequest
-from segue_ingress.limits import PromptMeter, Reservation, check_context
+from segue_ingress.limits import BYTES_PER_TOKEN, PromptMeter, Reservation, check_context
 from segue_ingress.tenants import Tenant
 from segue_ingress.text.chat_prompt import ChatPrompt, NoChatTemplateError, build_chat_prompt
 from segue_ingress.text.chat_template import TemplateRenderError
@@ -26,11 +27,18 @@ class Prompt:
     """The token ids that a worker receives, and the chat that they came from, if any."""
 
     ids: TokenIds
+    memory: Reservation
     chat: ChatPrompt | None = None
+
+    @cached_property
+    def id_list(self) -> list[int]:
+        """The ids for a response. Unpacking them reserves memory, and so raises as `Reservation.add` does."""
+        self.memory.add(len(self.ids) * BYTES_PER_TOKEN)
+        return self.ids.tolist()
 
     @property
     def spliced_tokens(self) -> int:
-        """Leading ids that came from an earlier turn instead of the tokenizer."""
+        """The leading ids that end with the model's own ids for an earlier answer."""
         return self.chat.spliced_tokens if self.chat else 0
 
 
@@ -60,7 +68,7 @@ async def tokenize_input(
         except (NoChatTemplateError, TemplateRenderError) as error:
             raise bad_request(f"Invalid '{param}': {error}.", param, "invalid_value") from None
         ids = TokenIds(tokenizer.bos_ids) + chat.ids if request.add_special_tokens else chat.ids
-        return [Prompt(_truncate(ids, request, model.max_context), chat)]
+        return [Prompt(_truncate(ids, request, model.max_context), memory, chat)]
 
     encode = tokenizer.encode if request.add_special_tokens is False else tokenizer.encode_prompt
     prompts: list[Prompt] = []
@@ -68,12 +76,12 @@ async def tokenize_input(
         if prompts:
             await asyncio.sleep(0)  # Token ids are checked on the event loop, so yield to other streams.
         if isinstance(prompt, str):
-            ids = TokenIds(await encode(prompt, PromptMeter(limit, param, memory)))
+            ids = await encode(prompt, PromptMeter(limit, param, memory))
         else:
             check_context(len(prompt), limit, param)
             check_token_ids(prompt, model, param)
             ids = TokenIds(prompt)
-        prompts.append(Prompt(_truncate(ids, request, model.max_context)))
+        prompts.append(Prompt(_truncate(ids, request, model.max_context), memory))
     return prompts
 
 

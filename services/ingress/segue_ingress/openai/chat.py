@@ -58,7 +58,7 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
 def _prompt_fields(body: ChatBody, prompt: Prompt) -> Json:
     fields: Json = {}
     if body.return_token_ids:
-        fields["prompt_token_ids"] = prompt.ids.tolist()
+        fields["prompt_token_ids"] = prompt.id_list
     if body.return_prompt_text and prompt.chat:
         fields["prompt_text"] = prompt.chat.text.replace(MARK, "")
     return fields

@@ -177,5 +177,5 @@ class _CompletionFormat:
         elif body.logprobs is not None:
             choice["logprobs"] = self.logprobs(index, logprobs)
         if body.return_token_ids:
-            choice["prompt_token_ids"] = ids.tolist()
+            choice["prompt_token_ids"] = self._prompts[index].id_list
         return choice

@@ -56,7 +56,7 @@ class DetokenizeBody(Body):
 async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """Return exactly the ids that a chat or completion with the same input would send to the router.
 
-    For a chat, `spliced_tokens` counts the leading ids that came from the token cache of earlier turns.
+    For a chat, `spliced_tokens` counts the leading ids that end with the model's own ids for an earlier answer.
     """
     tenant = api.authenticate(exchange)
     body = await exchange.admit(TokenizeBody)
@@ -72,7 +72,7 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     return JsonResponse(
         {
             "model": model.name,
-            "tokens": prompt.ids.tolist(),
+            "tokens": prompt.id_list,
             "token_strs": token_strs,
             "count": len(prompt.ids),
             "spliced_tokens": prompt.spliced_tokens,

@@ -14,15 +14,15 @@ from __future__ import annotations
 import json
 import re
 import secrets
-import struct
 from dataclasses import dataclass
 
 from pydantic_core import to_json
 
+from segue.token_ids import TokenIds
 from segue_ingress.errors import ApiError, abbreviate
 from segue_ingress.http.json_limits import measure_json
 from segue_ingress.inference.events import Json
-from segue_ingress.limits import BYTES_PER_TOKEN, Reservation, offload
+from segue_ingress.limits import Reservation, offload
 from segue_ingress.responses.items import ID_PREFIXES, output_text
 from segue_ingress.text.messages import TurnTokens
 from segue_ingress.upstream.response_store import ResponseStoreClient
@@ -30,7 +30,6 @@ from segue_ingress.upstream.response_store import ResponseStoreClient
 _RESPONSE_ID = re.compile(r"resp_[0-9a-f]{32}")
 _ITEM_ID = re.compile(r"[a-z]+_([0-9a-f]{32})[0-9a-f]+")
 _MAX_RECORD_BYTES = 8 << 20  # The limit of Catalog.PutResponse.
-_TOKEN_ID_BYTES = 4
 # A record's JSON may take this much. Ordinary text needs about 5 bytes per token.
 _BASE_BYTES, _BYTES_PER_USED_TOKEN = 512 << 10, 32
 
@@ -57,7 +56,7 @@ class Record:
     Attributes:
         response: The response object that the client received.
         input: All items before the response's output, including those of earlier turns.
-        turn: The token ids of the input and the output, if the chat template allows their reuse.
+        turn: The token ids of the input and the output.
     """
 
     response: Json
@@ -109,7 +108,7 @@ class TenantRecords:
         if data is None:
             raise _not_found(response_id, param)
         header, _, ids = data.partition(b"\n")
-        self.memory.add(2 * len(data) + len(ids) // _TOKEN_ID_BYTES * BYTES_PER_TOKEN)
+        self.memory.add(2 * len(data))
         self.memory.add(await offload(lambda: measure_json(header).kept(), inline=self.memory.is_small))
         return await offload(lambda: _decode(header, ids), inline=self.memory.is_small)
 
@@ -131,17 +130,18 @@ def _not_found(response_id: str, param: str | None) -> ApiError:
 def _encode(record: Record) -> bytes | None:
     """Serialize a record, or return None if it would be too large to read back or out of proportion to its tokens."""
     max_header_bytes = _BASE_BYTES + _BYTES_PER_USED_TOKEN * record.response["usage"]["total_tokens"]
-    turn, ids = record.turn, record.turn.ids if record.turn else ()
+    turn = record.turn
     header = to_json(
         {
             "response": record.response | {"output": [_without_logprobs(item) for item in record.response["output"]]},
             "input": _without_old_reasoning(record.input, max_header_bytes // 2),
-            "turn": turn and {"digest": turn.digest.hex(), "text_length": turn.text_length},
+            "turn": turn
+            and {"digest": turn.digest.hex(), "text_length": turn.text_length, "answer": turn.answer_tokens},
         }
     )
     if len(header) > max_header_bytes:
         return None
-    data = header + b"\n" + struct.pack(f"<{len(ids)}I", *ids)
+    data = header + b"\n" + (turn.ids.data if turn else b"")
     try:
         measure_json(header)
     except ApiError:
@@ -152,8 +152,8 @@ def _encode(record: Record) -> bytes | None:
 def _decode(header: bytes, packed_ids: bytes) -> Record:
     fields = json.loads(header)  # A schema at the nesting limit of the request parser is one level deeper here.
     if turn := fields["turn"]:
-        ids = struct.unpack(f"<{len(packed_ids) // _TOKEN_ID_BYTES}I", packed_ids)
-        turn = TurnTokens(bytes.fromhex(turn["digest"]), turn["text_length"], ids)
+        ids = TokenIds.from_bytes(packed_ids)
+        turn = TurnTokens(bytes.fromhex(turn["digest"]), turn["text_length"], ids, turn.get("answer", 0))
     return Record(fields["response"], fields["input"], turn)
 
 

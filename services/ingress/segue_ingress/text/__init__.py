@@ -1,8 +1,9 @@
 """Conversion between text and token ids. Routers and workers see only the ids.
 
-Input: `model_files` parses a model's bundle for `tokenizer`. `chat_prompt` turns `messages` into ids, which
-`token_cache` keeps stable from turn to turn. It gets the text from `chat_template`, whose steps are `template_input`,
-`template_fallbacks` and `jinja`. `control_tokens` keeps a client's text from forging the template's tokens.
+Input: `model_files` parses a model's bundle for `tokenizer`. `chat_prompt` turns `messages` into ids. It gets the text
+from `chat_template`, whose steps are `template_input`, `template_fallbacks` and `jinja`. `control_tokens` keeps a
+client's text from forging the template's tokens. The `token_cache` holds the ids of known `stretches` of text, and the
+model's own ids for its `answers`.
 
 The files are untrusted, so `isolated_tokenizer` runs whatever interprets them in a `tokenizer_process`.
 

@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from segue.token_ids import TokenIds
+
 Role = Literal["system", "user", "assistant", "tool"]
 
 
@@ -47,13 +49,15 @@ class Message:
 class TurnTokens:
     """The ids that the model processed up to the end of a reply, in a form that can be stored and used elsewhere.
 
-    `digest` covers the tokenizer and the first `text_length` characters of the rendered conversation. A prompt that
-    starts differently, for example because its system message changed, ignores these ids.
+    `digest` covers the tokenizer, the prompt's text, which has `text_length` characters, and the reply. A prompt that
+    starts differently, for example because its system message changed, ignores these ids. The last `answer_tokens` of
+    them were generated.
     """
 
     digest: bytes
     text_length: int
-    ids: Sequence[int]
+    ids: TokenIds
+    answer_tokens: int
 
 
 @dataclass(frozen=True)

@@ -8,18 +8,22 @@ after some overlapping text, whose ids are dropped, because some tokenizers prep
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
-from typing import Any, TypeVar, cast
+from itertools import product
+from typing import Any, NamedTuple, TypeVar, cast
 
 from tokenizers import AddedToken
 
-from segue_ingress.errors import bad_request
+from segue.token_ids import TokenIds
+from segue_ingress.errors import ApiError, bad_request
 from segue_ingress.limits import PromptMeter
 from segue_ingress.text.chat_template import ChatTemplate, FormatReason
 from segue_ingress.text.control_tokens import ControlTokens, trie_pattern
 from segue_ingress.text.detokenizer import TokenBytes, UnsupportedDecoderError
-from segue_ingress.text.jinja import InvalidTemplateError
+from segue_ingress.text.jinja import InvalidTemplateError, TemplateRenderError
+from segue_ingress.text.messages import Conversation, Message, Role, Tool, ToolCall
 from segue_ingress.text.model_files import BundleError, ModelFiles
 from segue_ingress.tools.formats import CALL_FORMATS
 
@@ -29,6 +33,8 @@ T = TypeVar("T")
 _TURN_END_TOKENS = ("<end_of_turn>", "<|im_end|>", "<|eot_id|>", "<|eom_id|>")
 _SMALL_CHARACTERS = 8_192  # about 2 ms of encoding
 _PIECE_CHARACTERS = 16_384
+_USUAL_PIECE_CHARACTERS = _PIECE_CHARACTERS + 2_048
+_SPAN_CHARACTERS = 64  # Starting on a span costs as much as encoding this many characters.
 _STEP_CHARACTERS = 131_072  # A large step also costs about ten turns of the event loop, so it encodes several pieces.
 _MAX_PIECE_BYTES = 256 << 10
 _OVERLAP_CHARACTERS = 256
@@ -38,6 +44,35 @@ _MAX_SPLIT_TOKEN_CHARACTERS = 64
 _MAX_SPLIT_TOKENS = 4_096
 # A space after anything visible, or ASCII or CJK punctuation after a letter or digit.
 _WORD_END = re.compile(r'(?<=\S) |(?<=[^\W_])[\t\r\n,.;:"<+\u3001\u3002\uff0c]')
+
+
+class Piece(NamedTuple):
+    """The ids that stand for `length` characters of a text."""
+
+    ids: TokenIds
+    length: int
+
+    @property
+    def is_usual(self) -> bool:
+        """Whether the piece is so short that the `Span.surroundings` of its start determine it."""
+        return self.length < _USUAL_PIECE_CHARACTERS
+
+
+class Span(NamedTuple):
+    """The characters from `start` to `end` of a text, which is tokenized as if it began at `origin`."""
+
+    origin: int
+    start: int
+    end: int
+
+    def after(self, piece: Piece) -> Span:
+        """Return the rest of the span after its first piece."""
+        return Span(self.origin, self.start + piece.length, self.end)
+
+    def surroundings(self, length: int = _USUAL_PIECE_CHARACTERS) -> tuple[int, int]:
+        """Return the range of the text on which the pieces within the next `length` characters depend."""
+        first, last = self.start - _OVERLAP_CHARACTERS, self.start + length + _OVERLAP_CHARACTERS
+        return max(self.origin, first), min(self.end, last)
 
 
 @dataclass(kw_only=True, eq=False)
@@ -87,31 +122,42 @@ class ModelTokenizer:
         """
         return cast(T, await self.runner(step, arguments, small))
 
-    async def encode(self, text: str, meter: PromptMeter | None = None) -> list[int]:
+    async def encode(self, text: str, meter: PromptMeter | None = None) -> TokenIds:
         """Return the token ids of `text` without adding special tokens.
 
         Raises:
             ApiError: If `meter` rejects more tokens, or the text cannot be cut into pieces (400).
         """
-        ids: list[int] = []
-        start = 0
-        while start < len(text):
-            # The step gets only the text that its pieces can reach.
-            first = max(0, start - _OVERLAP_CHARACTERS)
-            window = text[first : start + _STEP_CHARACTERS + _MAX_PIECE_BYTES + _OVERLAP_CHARACTERS]
-            small = len(text) <= _SMALL_CHARACTERS
-            room = None if meter is None else meter.max_context - meter.tokens
-            more, end = await self.run(LocalTokenizer.encode_pieces, window, start - first, room, small=small)
-            start = first + end
-            if meter is not None:
-                meter.add(len(more))
-            ids += more
-        return ids
+        (pieces,) = await self.encode_spans(text, [Span(0, 0, len(text))], meter)
+        return TokenIds.from_bytes(b"".join(piece.ids.data for piece in pieces))
 
-    async def encode_prompt(self, text: str, meter: PromptMeter | None = None) -> list[int]:
+    async def encode_spans(self, text: str, spans: Sequence[Span], meter: PromptMeter | None) -> list[list[Piece]]:
+        """Return the pieces of each span. They take one step unless they are very long. Raises as `encode` does."""
+        pieces: list[list[Piece]] = [[] for _ in spans]
+        waiting = deque((span, found) for span, found in zip(spans, pieces, strict=True) if span.start < span.end)
+        small = sum(span.end - span.start + _SPAN_CHARACTERS for span in spans) <= _SMALL_CHARACTERS
+        while waiting:
+            windows, characters = [], _STEP_CHARACTERS
+            for span, _ in waiting:  # The step gets only the text that its pieces can reach.
+                first, last = span.surroundings(characters + _MAX_PIECE_BYTES)
+                windows.append((text[first:last], span.start - first))
+                if (characters := characters - (span.end - span.start)) <= 0:
+                    break
+            room = None if meter is None else meter.max_context - meter.tokens
+            more = await self.run(LocalTokenizer.encode_pieces, windows, room, small=small)
+            if meter is not None:
+                meter.add(sum(len(piece.ids) for piece in more))
+            for piece in more:
+                span, found = waiting.popleft()
+                found.append(piece)
+                if span.start + piece.length < span.end:
+                    waiting.appendleft((span.after(piece), found))
+        return pieces
+
+    async def encode_prompt(self, text: str, meter: PromptMeter | None = None) -> TokenIds:
         """Encode a completion prompt, prepending the model's BOS token unless the text already starts with it."""
         ids = await self.encode(text, meter)
-        return ids if ids[: len(self.bos_ids)] == self.bos_ids else self.bos_ids + ids
+        return ids if ids[: len(self.bos_ids)] == self.bos_ids else TokenIds(self.bos_ids) + ids
 
     async def decode(self, ids: Sequence[int], *, small: bool) -> str:
         """Decode ids as the start of a text, including special tokens."""
@@ -131,6 +177,7 @@ class LocalTokenizer(ModelTokenizer):
         backend: The tokenizer of the `tokenizers` library.
         control_tokens: The added tokens that only the chat template may write.
         template: The chat template, if the model has one.
+        roles_after_stop: The roles whose messages the template separates from the answer before them by a stop token.
 
     Raises:
         BundleError: If the decoder, the vocabulary or the chat template is unusable.
@@ -166,6 +213,7 @@ class LocalTokenizer(ModelTokenizer):
             split_pattern=_split_pattern([added[i] for i in sorted(added)]),
             runner=self._run_here,
         )
+        self.roles_after_stop = self._find_roles_after_stop()
 
     def facts(self) -> dict[str, Any]:
         """Return the plain data from which another process builds a `ModelTokenizer`."""
@@ -174,17 +222,18 @@ class LocalTokenizer(ModelTokenizer):
     async def _run_here(self, step: Callable[..., T], arguments: tuple[object, ...], _small: bool) -> T:
         return step(self, *arguments)
 
-    def encode_pieces(self, text: str, start: int, max_tokens: int | None) -> tuple[list[int], int]:
-        """Return the ids of one step's pieces from `start` on, and their end. Stop once they exceed `max_tokens`."""
-        ids: list[int] = []
-        stop = min(len(text), start + _STEP_CHARACTERS)
-        while start < stop and (max_tokens is None or len(ids) <= max_tokens):
-            piece, start = self._encode_piece(text, start)
-            ids += piece
-        return ids, start
+    def encode_pieces(self, windows: Sequence[tuple[str, int]], max_tokens: int | None) -> list[Piece]:
+        """Return one step's pieces of some texts, each from a position on. Stop once they exceed `max_tokens`."""
+        pieces, characters, tokens = [], 0, 0
+        for text, start in windows:
+            while start < len(text):
+                pieces.append(piece := self._encode_piece(text, start))
+                start, characters, tokens = start + piece.length, characters + piece.length, tokens + len(piece.ids)
+                if characters >= _STEP_CHARACTERS or (max_tokens is not None and tokens > max_tokens):
+                    return pieces
+        return pieces
 
-    def _encode_piece(self, text: str, start: int) -> tuple[list[int], int]:
-        """Return the ids of the piece that begins at `start`, and the position of its end."""
+    def _encode_piece(self, text: str, start: int) -> Piece:
         end = self._piece_end(text, start)
         if end - start > _MAX_PIECE_BYTES or len(text[start:end].encode(errors="surrogatepass")) > _MAX_PIECE_BYTES:
             raise bad_request(
@@ -194,7 +243,7 @@ class LocalTokenizer(ModelTokenizer):
             )
         overlap = text[max(0, start - _OVERLAP_CHARACTERS) : start]
         skipped = len(self.control_tokens.encode(overlap)) if overlap else 0
-        return self.control_tokens.encode(overlap + text[start:end])[skipped:], end
+        return Piece(TokenIds(self.control_tokens.encode(overlap + text[start:end])[skipped:]), end - start)
 
     def _piece_end(self, text: str, start: int) -> int:
         """Return the first safe cut after a piece's usual length, or the text's end if none is in reach."""
@@ -207,6 +256,25 @@ class LocalTokenizer(ModelTokenizer):
                 return cut
             position = cut + 4 * _OVERLAP_CHARACTERS  # keeps the checks cheaper than encoding the piece
         return len(text)
+
+    def _find_roles_after_stop(self) -> set[Role]:
+        if self.template is None or self.split_pattern is None:
+            return set()
+        call = ToolCall("123456789", "probe", '{"x": "probe-answer"}')
+        turns = [
+            (Message("assistant", "probe-answer"), Message("user", "probe-next")),
+            (Message("assistant", tool_calls=(call,)), Message("tool", "probe-next", tool_call_id=call.id)),
+        ]
+        roles = {following.role for _, following in turns}
+        for (reply, following), tools in product(turns, ([], [Tool("probe")])):
+            try:
+                text = self.template.render(Conversation([Message("user", "?"), reply, following], tools))
+            except (TemplateRenderError, ApiError):
+                continue
+            between = self.split_pattern.findall(text.partition("probe-answer")[2].rpartition("probe-next")[0])
+            if not any(self.control_tokens.ids.get(token) in self.chat_stop_ids for token in between):
+                roles.discard(following.role)
+        return roles
 
     def _find_bos_ids(self, files: ModelFiles) -> list[int]:
         """Return the ids that the post-processor prepends, or the BOS token if only `add_bos_token` requests it."""
@@ -239,6 +307,7 @@ def _split_pattern(added: Sequence[AddedToken]) -> re.Pattern[str] | None:
         if token.special
         and len(token.content) <= _MAX_SPLIT_TOKEN_CHARACTERS
         and not (token.normalized or token.lstrip or token.single_word)
+        and not re.match(r"[\w\s]", token.content)  # The token before it may strip spaces, or need a word's end.
     ][:_MAX_SPLIT_TOKENS]
     # An added token that contains a special token, or overlaps its start, could be matched in its place. The pattern's
     # own tokens may overlap, as MiniMax's `[e~[` does with itself, because it too prefers the leftmost match.

@@ -5,11 +5,15 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import replace
+from datetime import date
 from functools import cache
 from typing import Any
 
 import pytest
+from jinja2.sandbox import ImmutableSandboxedEnvironment
+from jinja2.utils import Namespace
 
+from segue_ingress.text import jinja
 from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
 from segue_ingress.text.tokenizer import LocalTokenizer
 from segue_ingress.tools.formats import CALL_FORMATS
@@ -106,6 +110,23 @@ def test_the_format_is_detected_and_no_history_loses_text(name: str) -> None:
     assert model.call_format == family.call_format
     assert model.backend.token_to_id(family.call_end or family.eos) in model.chat_stop_ids
     assert_renders_histories(model)
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        *(pytest.param(family.template, id=name) for name, family in MODELS.items()),
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ALL_TEMPLATES),
+    ],
+)
+def test_the_sandboxs_shortcuts_change_no_text(template: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    model = Family(template, "hermes", "</s>").model(template_date=date(2026, 1, 1))
+    messages = [replace(m, content=f" {m.content} </s>[é]") for m in history("SUTRPRRAUCR")]
+    texts = [render(model, messages, tools) for tools in (TOOLS, [])]
+    for method in ("getattr", "call"):
+        monkeypatch.setattr(jinja._Sandbox, method, getattr(ImmutableSandboxedEnvironment, method))
+    monkeypatch.setitem(jinja._ENVIRONMENT.globals, "namespace", Namespace)
+    assert texts == [render(model, messages, tools) for tools in (TOOLS, [])]
 
 
 def test_mistrals_two_array_formats_are_told_apart() -> None:
