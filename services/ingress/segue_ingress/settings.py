@@ -54,7 +54,7 @@ class IngressSettings(ServiceSettings):
     token_cache_bytes: ByteSize = Field(
         ByteSize(8 << 20),
         ge=0,
-        description="Memory per tenant and model that keeps a chat's token ids stable across turns; 0 disables it",
+        description="Memory per tenant and model for the token ids of earlier prompts and answers; 0 disables it",
     )
     token_cache_max_tenants: int = Field(
         256, ge=1, description="Maximum (tenant, model) pairs in that cache; the least recently used pair is evicted"

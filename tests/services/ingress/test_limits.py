@@ -7,7 +7,6 @@ import gc
 import json
 import random
 import sys
-from array import array
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ import pytest
 from pydantic import ValidationError
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
+from segue.token_ids import TokenIds
 from segue_ingress.errors import ApiError
 from segue_ingress.http import server as http_server
 from segue_ingress.http.json_limits import MAX_NODES, measure_json
@@ -190,9 +190,9 @@ async def test_silent_connections_are_dropped(folder: Path, monkeypatch: pytest.
 
 
 def test_token_cache_is_bounded_across_tenants() -> None:
-    cache, ids = token_cache.TokenCache(8 << 20, 256), array("I", bytes(7 << 20))
+    cache, ids = token_cache.TokenCache(8 << 20, 256), TokenIds.from_bytes(bytes(7 << 20))
     for tenant in range(12):
-        cache.put(token_cache.CacheScope(str(tenant), "m"), "text", ids, None)
+        cache.put(token_cache.CacheScope(str(tenant), "m"), b"text", tokenizer_module.Piece(ids, 1))
     assert 56 << 20 < cache.size_bytes <= 64 << 20
 
 

@@ -1,7 +1,7 @@
 """Recognize an answer of the model when it comes back in a prompt, so that the prompt can repeat its ids.
 
-A model may generate `[th, e]` where the tokenizer would produce `[the]`, and clients and templates respell the arguments
-of calls. Tokenizing such an answer again would miss the workers' prefix cache from there on.
+A model may generate `[th, e]` where the tokenizer would produce `[the]`, and clients and templates respell the
+arguments of calls. Tokenizing such an answer again would miss the workers' prefix cache from there on.
 
 How a template writes an answer depends on the messages after it. An answer therefore waits as `TurnTokens`, in the
 token cache or in a stored response, until a prompt repeats both the earlier prompt's text and the reply. `match_reply`

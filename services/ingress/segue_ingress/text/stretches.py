@@ -140,7 +140,7 @@ def _known_pieces(table: ScopeTable, text: str, span: Span, meter: PromptMeter |
 
 
 def _put_pieces(cache: TokenCache, scope: CacheScope, text: str, span: Span, pieces: Iterable[Piece]) -> bool:
-    """Cache the pieces of a span. Return False at one that cannot be found again, because it has no early word break."""
+    """Cache the pieces of a span. Return False at one that cannot be found again, for lack of an early word break."""
     for piece in pieces:
         if not piece.is_usual:
             return False

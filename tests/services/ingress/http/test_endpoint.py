@@ -14,6 +14,7 @@ import pytest
 
 from segue.tunnel import CloseReason
 from segue_ingress.http import connection
+from segue_ingress.text.messages import TurnTokens
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import Harness, eventually, parse_events, running, streamed_text
 from tests.services.ingress.support.models import byte_level
@@ -44,7 +45,8 @@ async def test_disconnect_cancels_the_request(folder: Path, delivered: int, stre
         assert call.closed.reason is CloseReason.CANCELLED
         await harness.wait_idle()
         assert harness.metric("requests_total", endpoint="/v1/chat/completions", code="499") == 1
-        assert harness.ingress.api.token_cache.size_bytes == 0
+        (table,) = harness.ingress.api.token_cache._tables.values()
+        assert not any(isinstance(entry, TurnTokens) for entry in table.entries.values())  # No answer was kept.
 
 
 async def test_disconnect_while_waiting_for_a_router(folder: Path) -> None:

@@ -52,12 +52,13 @@ class Family:
     def source(self) -> str:
         return trl_template(self.template) if self.is_real else self.template
 
-    def tokenizer(self, *, special_markers: bool = True) -> Tokenizer:
-        """Return a byte-level tokenizer with the family's control tokens.
+    def tokenizer(self, *, special_markers: bool = True, base: Tokenizer | None = None) -> Tokenizer:
+        """Return a tokenizer with the family's control tokens.
 
         Args:
             special_markers: Whether the markers of calls and reasoning are special tokens, or only added ones.
                 Real tokenizers have both kinds.
+            base: The tokenizer to which they are added, by default a byte-level one.
         """
         spelling = CALL_FORMATS[self.call_format]
         reasoning = find_markers(*vars(spelling.reasoning).values()) if spelling.reasoning else []
@@ -65,13 +66,13 @@ class Family:
         markers = [marker for marker in markers if not _PLAIN_TEXT.match(marker)]
         roles = [self.eos, *spelling.turn_ends, *_ROLE_TOKEN.findall(self.source)]
         special = dict.fromkeys(roles, True) | dict.fromkeys(markers, special_markers)
-        tokenizer = byte_level()
+        tokenizer = base or byte_level()
         tokenizer.add_tokens([AddedToken(text, special=flag, normalized=False) for text, flag in special.items()])
         return tokenizer
 
-    def model(self, *, special_markers: bool = True, **fields: Any) -> LocalTokenizer:
+    def model(self, *, special_markers: bool = True, base: Tokenizer | None = None, **fields: Any) -> LocalTokenizer:
         """Load the model in this process. `fields` are further fields of `ModelFiles`."""
-        tokenizer = self.tokenizer(special_markers=special_markers)
+        tokenizer = self.tokenizer(special_markers=special_markers, base=base)
         names, eos_ids = {"bos_token": "<bos>", "eos_token": self.eos}, frozenset({tokenizer.token_to_id(self.eos)})
         return LocalTokenizer(ModelFiles(tokenizer, names, eos_ids, chat_template=self.source, **fields))
 

@@ -145,7 +145,7 @@ async def test_add_bos_token_works_without_a_post_processor(tmp_path: Path) -> N
 async def test_long_and_short_texts_encode_alike(tmp_path: Path) -> None:
     model = load_model(write_folder(tmp_path, byte_level()))
     piece = "the hall é "
-    assert await model.encode(piece * 2_000) == (await model.encode(piece)) * 2_000
+    assert await model.encode(piece * 2_000) == (await model.encode(piece)).tolist() * 2_000
 
 
 @pytest.mark.parametrize("name", ["tokenizer.json", "config.json", "generation_config.json", "tokenizer_config.json"])

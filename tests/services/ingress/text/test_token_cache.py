@@ -10,10 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tokenizers import AddedToken
 
+from segue.token_ids import TokenIds
 from segue_ingress.text.chat_prompt import build_chat_prompt, cache_turn
 from segue_ingress.text.messages import Conversation, Message
-from segue_ingress.text.token_cache import CacheEntry, CacheScope, TokenCache
-from segue_ingress.text.tokenizer import LocalTokenizer, _split_pattern
+from segue_ingress.text.token_cache import CacheScope, TokenCache, _size_bytes
+from segue_ingress.text.tokenizer import LocalTokenizer, Piece, _split_pattern
 from tests.services.ingress.support.models import END, byte_level, decode, load_model, write_folder
 
 SCOPE = CacheScope("a", "m")
@@ -42,7 +43,7 @@ async def test_generated_ids_are_reused_when_retokenizing_differs(model: LocalTo
     cache = TokenCache(1 << 20, 8)
     first = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     generated = [*encode_unmerged("the hall"), END]
-    assert await cache_turn(model, cache, SCOPE, first, assistant("the hall"), generated)
+    assert cache_turn(model, cache, SCOPE, first, assistant("the hall"), generated)
     second = await build_chat_prompt(
         model, cache, SCOPE, Conversation([user("hi"), assistant("the hall"), user("the end")])
     )
@@ -66,7 +67,7 @@ async def test_each_turn_builds_on_the_one_before(model: LocalTokenizer) -> None
         assert prompt.ids[: len(expected)] == expected
         assert (prompt.spliced_tokens > 0) == (turn > 0)
         reply = encode_unmerged(f"the answer {turn}")
-        await cache_turn(model, cache, SCOPE, prompt, assistant(f"the answer {turn}"), [*reply, END])
+        cache_turn(model, cache, SCOPE, prompt, assistant(f"the answer {turn}"), [*reply, END])
         messages.append(assistant(f"the answer {turn}"))
         expected = [*prompt.ids, *reply]
     # A conversation that forks at an earlier turn reuses that turn's ids.
@@ -78,7 +79,7 @@ async def test_each_turn_builds_on_the_one_before(model: LocalTokenizer) -> None
 async def test_tenants_and_models_share_nothing(model: LocalTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
     prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
-    await cache_turn(model, cache, SCOPE, prompt, assistant("the hall"), encode_unmerged("the hall"))
+    cache_turn(model, cache, SCOPE, prompt, assistant("the hall"), encode_unmerged("the hall"))
     chat = [user("hi"), assistant("the hall"), user("x")]
     assert (await build_chat_prompt(model, cache, SCOPE, Conversation(chat))).spliced_tokens > 0
     for other in (CacheScope("b", "m"), CacheScope("a", "n")):
@@ -100,7 +101,7 @@ async def test_trimmed_reply_keeps_the_prompt_text_exact(
 ) -> None:
     cache = TokenCache(1 << 20, 8)
     prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
-    await cache_turn(model, cache, SCOPE, prompt, assistant(reply), encode_unmerged(generated))
+    cache_turn(model, cache, SCOPE, prompt, assistant(reply), encode_unmerged(generated))
     next_turn = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi"), assistant(reply), user("x")]))
     assert next_turn.spliced_tokens == (0 if found is None else len(prompt.ids) + len(encode_unmerged(found)))
     assert decode(model.token_bytes, next_turn.ids) == decode(model.token_bytes, await model.encode(next_turn.text))
@@ -109,20 +110,21 @@ async def test_trimmed_reply_keeps_the_prompt_text_exact(
 async def test_edited_reply_is_a_miss(model: LocalTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
     prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
-    await cache_turn(model, cache, SCOPE, prompt, assistant("the hall"), encode_unmerged("the hall"))
+    cache_turn(model, cache, SCOPE, prompt, assistant("the hall"), encode_unmerged("the hall"))
     for edited in ("the halls", "the hal", "The hall"):
         assert (
             await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi"), assistant(edited), user("x")]))
         ).spliced_tokens == 0
 
 
-async def test_reply_with_a_special_token_is_not_cached(model: LocalTokenizer) -> None:
+async def test_reply_with_a_special_token_is_not_reused(model: LocalTokenizer) -> None:
     cache = TokenCache(1 << 20, 8)
     prompt = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi")]))
     # The rendered reply lacks `<pad>`, so ids that contain it do not match the text.
-    assert not await cache_turn(
-        model, cache, SCOPE, prompt, assistant("the hall"), [*encode_unmerged("the "), 0, *encode_unmerged("hall")]
-    )
+    generated = [*encode_unmerged("the "), 0, *encode_unmerged("hall")]
+    cache_turn(model, cache, SCOPE, prompt, assistant("the hall"), generated)
+    second = await build_chat_prompt(model, cache, SCOPE, Conversation([user("hi"), assistant("the hall"), user("x")]))
+    assert (second.spliced_tokens, second.ids) == (0, await model.encode(second.text))
 
 
 pieces = st.sampled_from(
@@ -160,37 +162,27 @@ def test_context_dependent_special_tokens_are_not_split_points() -> None:
     assert kept.findall("<a></a>") == ["<a>", "</a>"]
 
 
-def test_size_is_bounded_and_leaves_are_evicted_first(model: LocalTokenizer) -> None:
+def test_size_is_bounded_and_the_least_recently_used_entry_is_evicted() -> None:
     limit, cache, rng = 6_000, TokenCache(6_000, 3), random.Random(7)
-    kept: dict[CacheScope, list[tuple[str, list[int], CacheEntry]]] = {}
-    for _ in range(900):
+    stored: dict[tuple[CacheScope, bytes], Piece] = {}
+    for step in range(900):
         scope = CacheScope(f"tenant {3 if rng.random() < 0.01 else rng.randrange(3)}", "m")
-        # Continue an earlier turn, which may have been evicted, or start a new chat.
-        text, ids, parent = "<bos>", [2], None
-        if kept.get(scope) and rng.random() < 0.8:
-            text, ids, parent = rng.choice(kept[scope])
-        part = f"<end_of_turn>{rng.randrange(3)}"
-        found = cache.longest_prefix(scope, text + part, model.split_pattern)
-        if found is not None:
-            assert found.ids == ids[: len(found.ids)]  # Eviction never corrupts a hit.
-            assert text.startswith(text[: found.length])
-        text, ids = text + part, [*ids, *encode_unmerged(part)]
-        cache.put(scope, text, ids, parent)
-        again = cache.longest_prefix(scope, text + "<end_of_turn>", model.split_pattern)
-        if again is not None and again.length == len(text):
-            assert again.ids == ids
-            assert again.entry is not None
-            kept.setdefault(scope, []).append((text, ids, again.entry))
+        key, used = bytes([rng.randrange(30)]), bytes([rng.randrange(30)])
+        found = cache.table(scope).get(used, Piece)
+        assert found is None or found == stored[scope, used]  # Eviction never corrupts a hit.
+        stored[scope, key] = Piece(TokenIds([step] * rng.randrange(100)), step)
+        cache.put(scope, key, stored[scope, key])
+        assert found is None or used in cache.table(scope).entries
+        assert cache.table(scope).get(key, Piece) == stored[scope, key]
         for table in cache._tables.values():
-            assert table.size_bytes == sum(entry.size_bytes for entry in table.entries.values()) <= limit
-            for entry in table.entries.values():
-                assert entry.parent is None or table.entries[entry.parent.digest] is entry.parent
+            assert table.size_bytes == sum(map(_size_bytes, table.entries.values())) <= limit
+        assert cache.size_bytes == sum(table.size_bytes for table in cache._tables.values())
         assert len(cache._tables) <= 3
     assert 0 < cache.size_bytes <= 3 * limit
 
 
-def test_zero_capacity_disables_the_cache(model: LocalTokenizer) -> None:
+def test_zero_capacity_disables_the_cache() -> None:
     cache = TokenCache(0, 2)
-    cache.put(SCOPE, "a", [1], None)
+    cache.put(SCOPE, b"a", Piece(TokenIds([1]), 1))
     assert cache.size_bytes == 0
-    assert cache.longest_prefix(SCOPE, "a<end_of_turn>", model.split_pattern) is None
+    assert cache.table(SCOPE).get(b"a", Piece) is None
