@@ -131,7 +131,7 @@ def _tojson(
     separators: tuple[str, str] | None = None,
     sort_keys: bool = False,
 ) -> str:
-    if not (ensure_ascii or sort_keys) and indent is separators is None:
+    if not (ensure_ascii or sort_keys) and indent is None and separators is None:
         return _ENCODER.encode(value)
     text = json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
     return restore_marks(text) if ensure_ascii else text
