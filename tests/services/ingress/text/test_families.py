@@ -122,11 +122,19 @@ def test_the_format_is_detected_and_no_history_loses_text(name: str) -> None:
 def test_the_sandboxs_shortcuts_change_no_text(template: str, monkeypatch: pytest.MonkeyPatch) -> None:
     model = Family(template, "hermes", "</s>").model(template_date=date(2026, 1, 1))
     messages = [replace(m, content=f" {m.content} </s>[é]") for m in history("SUTRPRRAUCR")]
-    texts = [render(model, messages, tools) for tools in (TOOLS, [])]
+
+    def outcome(tools: list[Tool]) -> str:
+        try:
+            return render(model, messages, tools)
+        except jinja.TemplateRenderError as error:
+            assert template == "llava_next"  # It fails on a system message that is a string.
+            return str(error)
+
+    texts = [outcome(TOOLS), outcome([])]
     for method in ("getattr", "call"):
         monkeypatch.setattr(jinja._Sandbox, method, getattr(ImmutableSandboxedEnvironment, method))
     monkeypatch.setitem(jinja._ENVIRONMENT.globals, "namespace", Namespace)
-    assert texts == [render(model, messages, tools) for tools in (TOOLS, [])]
+    assert texts == [outcome(TOOLS), outcome([])]
 
 
 def test_mistrals_two_array_formats_are_told_apart() -> None:
