@@ -10,7 +10,7 @@ import pytest
 
 from segue.simulation.traces.cluster import ReplayConfig
 from segue.simulation.traces.costs import DEFAULT_COSTS, ReportError, TierSet
-from segue.simulation.traces.generator import CHAT, generate_trace
+from segue.simulation.traces.generator import AGENT, CHAT, generate_trace
 from segue.simulation.traces.replay import PolicyName, replay, scale_to_load, summarize
 from segue.simulation.traces.trace_file import TraceRequest
 from tests.support.hash_seeds import outputs_with_hash_seeds
@@ -41,6 +41,12 @@ def test_every_prompt_token_is_either_cached_or_computed(policy: PolicyName, tie
 def test_a_repeated_prompt_may_be_shorter_than_a_block() -> None:
     requests = [TraceRequest(arrival_ms, 100, 1, (7,)) for arrival_ms in (0.0, 5_000.0)]
     assert len(replay(requests, ReplayConfig("segue", TierSet.LOCAL, ReportError.NONE, 0)).finished) == 2
+
+
+def test_agents_steps_rarely_compute_a_prefix_again() -> None:
+    requests = scale_to_load(generate_trace(AGENT, 100), 0.3, TierSet.OBJECT, 8)
+    summary = summarize(replay(requests, ReplayConfig("segue", TierSet.OBJECT, ReportError.REDRAWN, 0)))
+    assert summary.recomputed_tokens < 0.02 * sum(request.input_tokens for request in requests)
 
 
 def test_a_trace_is_scaled_to_the_requested_load() -> None:
