@@ -1,8 +1,9 @@
-"""Compare Segue with vLLM behind vllm-router, on conversations about long documents that two workers serve.
+"""Compare Segue with vLLM behind vllm-router, on agents whose histories grow with every step, served by two nodes.
 
-Every system gets the same requests, cores and device KV cache. Segue also has its RAM, SSD and MinIO tiers, and LMCache
-has its RAM. docs/benchmarks.md describes the workload. The report is saved after each condition, and a run with the
-same settings replaces only the systems and conditions that it measures.
+Every system gets the same requests, cores and device KV cache. Segue and LMCache also get the same RAM on each node,
+and a MinIO. Each system starts once, and is stopped with SIGSTOP while another one has its turn. docs/benchmarks.md
+describes the method. The report is saved after every turn, and a run with the same settings replaces only the systems
+that it measures.
 """
 
 from __future__ import annotations
@@ -13,12 +14,11 @@ import itertools
 import random
 import statistics
 import sys
-import time
 import traceback
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
-from dataclasses import asdict, dataclass, field
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -26,12 +26,11 @@ import httpx
 import numpy as np
 
 from benchmarks.support.flags import parse_flags
-from benchmarks.support.fleets import WORKERS, Fleet, segue_fleet, vllm_fleet
+from benchmarks.support.fleets import NODES, Fleet, segue_fleet, vllm_fleet
 from benchmarks.support.plots import Bar, Panel, plot
 from benchmarks.support.report import commit, earlier_systems, progress, save_report, spread
 from benchmarks.support.servers import log_file
 from benchmarks.support.streams import Client, OnToken, Stream, http_client
-from segue_cli.embedded.children import Sink
 from segue_cli.embedded.models import DEMO_MODEL, default_cache, served_name
 from segue_cli.embedded.polling import poll
 from segue_worker.models.source import resolve
@@ -45,340 +44,335 @@ SYSTEMS = {
     "vllm-lmcache": "vLLM + vllm-router + LMCache",
 }
 BASELINE = "vllm"
-# They run in this order, because the last one evicts the documents that the first two share.
-CONDITIONS = {"steady": "Steady", "restart": "Rolling restart, one kill -9", "overflow": "Working set over KV cache"}
-TARGET_P95_SPEEDUP = {"steady": 1, "restart": 5, "overflow": 5}
-PAUSE_S = 2.0
+CONDITIONS = {"steady": "Steady", "overflow": "Histories exceed the KV cache", "node_loss": "A node is lost"}
+SETTLE_S = 2.0
+"""Time for Segue and LMCache to store the histories that were just opened."""
 
 Summary = dict[str, Any]
-"""The figures of one run of a condition."""
+"""The figures of one round of a condition."""
 Results = dict[str, dict[str, list[Summary]]]
-"""The runs by system and condition."""
-Fault = Callable[[Callable[[], None]], Awaitable[None]]
-"""Restarts a worker. It calls its argument just before, to let the waiting clients start."""
+"""The rounds by system and condition."""
 
 
 @dataclass(frozen=True)
 class Settings:
-    """The workload and the workers' resources. Each field is a flag. In a round, each conversation has one turn."""
+    """The workload and each node's resources. Each field is a flag. Steps are counted per agent."""
 
     model: str = DEMO_MODEL
     threads: int = 1
-    kv_cache_bytes: str = "256MiB"  # 5,800 tokens of SmolLM2-135M, so one worker can hold the four conversations.
-    lmcache_gib: float = 2.0
+    kv_cache_bytes: str = "256MiB"  # 5,800 tokens of SmolLM2-135M, so one node can hold the agents of a lost one.
+    ram_bytes: str = "512MiB"
     vllm_args: str = ""  # For all three systems that run vLLM, which is eager unless these say --no-enforce-eager.
-    clients: int = 2
-    document_tokens: int = 1_000
-    question_tokens: int = 16
+    system_tokens: int = 384
+    task_tokens: int = 800  # Must exceed `system_tokens`, or vllm-router sends all agents to one node.
+    tool_tokens: int = 32  # This and the pause are means. Each is drawn from half to one and a half times its mean.
+    pause_s: float = 0.4
     answer_tokens: int = 16
-    conversations: int = 4
-    steady_rounds: int = 6
-    # In this condition the systems differ by less than a shared machine's speed drifts, so they take several turns.
-    steady_runs: int = 3
-    restart_rounds: int = 3  # For each of the two restarts.
-    overflow_conversations: int = 16  # 1.5 times the KV cache of both workers.
-    overflow_rounds: int = 2
+    agents: int = 4
+    # When steady, the systems differ by less than a shared machine's speed drifts, so they take several turns.
+    steady_rounds: int = 4
+    steady_steps: int = 4
+    overflow_agents: int = 14  # Their histories grow from 1.3 to 1.5 times the KV cache of both nodes.
+    overflow_steps: int = 2
+    node_loss_steps: int = 3
 
 
-@dataclass
-class Conversation:
-    """A transcript, and a lock that keeps its turns in order."""
-
-    text: str
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+@dataclass(eq=False)
+class Agent:
+    history: str
+    is_active: bool = False
 
 
 @dataclass(frozen=True)
-class Turn:
-    """A follow-up question and its answer."""
+class Step:
+    """A request that adds `new_tokens` to a history. It was first sent at `sent_s`, and sent again if it `broke`."""
 
     stream: Stream
-    question_tokens: int
+    new_tokens: int
+    sent_s: float
+    broke: bool
 
     @property
-    def resumes(self) -> Sequence[Mapping[str, Any]]:
-        """The attempts with which Segue continued the stream on another worker."""
-        return self.stream.served.get("attempt_details", [])[1:]
+    def attempts(self) -> Sequence[dict[str, Any]]:
+        """Segue's attempts. There are several if it continued the stream on another worker."""
+        return self.stream.served.get("attempt_details", [])
+
+    @property
+    def ttft_ms(self) -> float:
+        """The wait for the first token. A resumed stream counts its longest wait, as a retry counts its own."""
+        times_s = [self.stream.sent_s, *self.stream.arrivals_s[: None if self.attempts[1:] else 1]]
+        return max(later - earlier for earlier, later in itertools.pairwise(times_s)) * 1e3
 
     @property
     def recomputed_tokens(self) -> int:
-        """Tokens that were prefilled although the system had seen them before. A broken stream reports none."""
-        history = self.stream.usage.get("prompt_tokens", 0) - self.question_tokens
-        return max(0, history - self.stream.cached_tokens) + sum(resume["computed_tokens"] for resume in self.resumes)
+        """Tokens that were prefilled although the system had seen them before."""
+        missed = self.stream.usage["prompt_tokens"] - self.stream.cached_tokens - (0 if self.broke else self.new_tokens)
+        return max(0, missed) + sum(resume["computed_tokens"] for resume in self.attempts[1:])
+
+
+Script = list[tuple[Agent, float, str]]
+"""The steps to run: the agent, the seconds that its tool takes, and the tool's result."""
 
 
 class Workload:
-    """Drives one fleet with clients that each send their next request when the last one has ended."""
+    """Drives one system. The seeds give every system the same texts, pauses and order."""
 
     def __init__(self, settings: Settings, folder: Path, fleet: Fleet, client: Client) -> None:
-        self._settings, self._folder, self._fleet, self._client = settings, folder, fleet, client
-        self._documents = PromptGenerator(folder, seed=1)
-        self._first_turns: list[Conversation] = []
-
-    async def warm_up(self) -> None:
-        text = PromptGenerator(self._folder, seed=0)
-        await asyncio.gather(*(self._client.complete(text.text(text.prompt(64)), 4) for _ in range(2 * WORKERS)))
+        self._settings, self._fleet, self._client = settings, fleet, client
+        self._text, self._rng = PromptGenerator(folder, seed=1), random.Random(1)
+        self._system_prompt = self._passage(settings.system_tokens)
+        self._agents: list[Agent] = []
+        self._steps: list[Step] = []
 
     async def measure(self, condition: str) -> Summary:
-        """Run one condition. Its conversations continue from their first turns, which are not measured."""
+        """Wake the system, run one round of a condition, and stop the system again."""
         settings = self._settings
-        count = settings.overflow_conversations if condition == "overflow" else settings.conversations
-        await self._open_conversations(count)
-        await asyncio.sleep(PAUSE_S)
-        conversations = [Conversation(first.text) for first in self._first_turns[:count]]
-        run = Run(settings, self._client, conversations, self._folder, seed=2 + list(CONDITIONS).index(condition))
-        if condition == "restart":
-            await self._rolling_restart(run)
-        else:
-            await run.rounds(settings.overflow_rounds if condition == "overflow" else settings.steady_rounds)
-        return run.summary()
+        try:
+            await self._fleet.wake()
+            await asyncio.gather(*(self._client.complete(self._passage(8), 2) for _ in range(2 * NODES)))
+            if condition == "node_loss":
+                self._agents = []  # Each history must be in the KV cache of one node, and only there.
+            await self._open_agents(settings.overflow_agents if condition == "overflow" else settings.agents)
+            self._steps, before = [], await self._fleet.counters()
+            if condition == "node_loss":
+                await self._lose_node()
+            else:
+                steps = settings.steady_steps if condition == "steady" else settings.overflow_steps
+                await self._run(self._script(steps), settings.agents)
+            await self._fleet.settle()
+            return summarize(self._steps, await self._fleet.counters() - before)
+        finally:
+            self._fleet.stop()
 
-    async def _open_conversations(self, count: int) -> None:
-        text, missing = self._documents, count - len(self._first_turns)
-        if missing <= 0:
-            return
-        progress(f"  first turns of {missing} conversations")
-        new = [Conversation(text.text(text.prompt(self._settings.document_tokens))) for _ in range(missing)]
-        run = Run(self._settings, self._client, new, self._folder, seed=100 + count)
-        await run.rounds(1)
-        if errors := [turn.stream.error for turn in run.turns if turn.stream.error]:
-            raise RuntimeError(f"first turns failed: {errors}")
-        self._first_turns += new
+    async def _open_agents(self, count: int) -> None:
+        """Add agents until there are `count`, and prefill their tasks, one for each node at a time."""
+        tasks = [self._passage(self._settings.task_tokens) for _ in range(count - len(self._agents))]
+        new = [Agent(f"{self._system_prompt}\n\nTask:{task}") for task in tasks]
+        for first in range(0, len(new), NODES):
+            await asyncio.gather(*(self._client.complete(agent.history, 1) for agent in new[first : first + NODES]))
+        self._agents += new
+        await asyncio.sleep(SETTLE_S if new else 0)
 
-    async def _rolling_restart(self, run: Run) -> None:
-        """Kill the worker that is streaming an answer, then replace the other one gracefully, both under load."""
-        victim = -1
-
-        async def kill(resume_clients: Callable[[], None]) -> None:
-            nonlocal victim
-            victim = await self._busy_worker()
-            progress(f"  kill -9 of worker {victim}")
-            resume_clients()
-            await self._fleet.restart(victim, graceful=False)
-
-        async def replace(resume_clients: Callable[[], None]) -> None:
-            progress(f"  graceful restart of worker {1 - victim}")
-            resume_clients()
-            await self._fleet.restart(1 - victim, graceful=True)
-
-        for fault in (kill, replace):
-            await run.rounds(self._settings.restart_rounds, fault)
-        progress("  both workers are back")
-        await run.rounds(1)
-
-    async def _busy_worker(self) -> int:
-        async for _ in poll("a worker is streaming the answer (raise --answer-tokens if it is too short)", 10):
-            loads = await asyncio.gather(*(self._fleet.running_requests(worker) for worker in range(WORKERS)))
-            if any(loads):
-                break
-        return loads.index(max(loads))
-
-
-class Run:
-    """The turns of one condition. The seed fixes their order and their questions."""
-
-    def __init__(
-        self, settings: Settings, client: Client, conversations: Sequence[Conversation], folder: Path, seed: int
-    ) -> None:
-        self.turns: list[Turn] = []
-        self._settings, self._client, self._conversations = settings, client, conversations
-        self._text, self._rng = PromptGenerator(folder, seed), random.Random(seed)
-        self._load_s = 0.0
-
-    async def rounds(self, count: int, fault: Fault | None = None) -> None:
-        """Give each conversation `count` turns, in an order that is shuffled for each round.
-
-        A `fault` starts at the first token of the first answer. The other clients wait until it has found its victim,
-        so that it meets exactly one stream in every system. This returns when the turns and the fault have ended.
-        """
-        script = iter(
-            [
-                (conversation, self._question())
-                for _ in range(count)
-                for conversation in self._rng.sample(self._conversations, len(self._conversations))
-            ]
-        )
-        streaming, struck = asyncio.Event(), asyncio.Event()
-
-        async def inject(fault: Fault) -> None:
+    async def _lose_node(self) -> None:
+        """Lose the node that streams the first answer. The other agents wait for that, so it has exactly one stream."""
+        script, streaming = self._script(self._settings.node_loss_steps), asyncio.Event()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._run(script, 1, lambda _: streaming.set()))
             await streaming.wait()
-            await fault(struck.set)
+            async for _ in poll("a node is streaming the answer (raise --answer-tokens if it is too short)", 10):
+                loads = await asyncio.gather(*map(self._fleet.running_requests, range(NODES)))
+                if any(loads):
+                    break
+            tasks.create_task(self._fleet.lose(loads.index(max(loads))))
+            tasks.create_task(self._run(script, self._settings.agents - 1))
+        await self._run(self._script(1), self._settings.agents)
+
+    def _script(self, steps: int) -> Script:
+        """Give every agent `steps` steps, in an order that is shuffled for each."""
+        settings, rng = self._settings, self._rng
+        order = [agent for _ in range(steps) for agent in rng.sample(self._agents, len(self._agents))]
+        results = [self._passage(round(settings.tool_tokens * rng.uniform(0.5, 1.5))) for _ in order]
+        return list(zip(order, [settings.pause_s * rng.uniform(0.5, 1.5) for _ in order], results, strict=True))
+
+    async def _run(self, script: Script, clients: int, on_token: OnToken | None = None) -> None:
+        """Run the script with at most `clients` agents active. Each client takes the next step of an idle agent."""
+
+        async def run_client() -> None:
+            while entry := next((entry for entry in script if not entry[0].is_active), None):
+                script.remove(entry)
+                agent, pause_s, result = entry
+                agent.is_active = True
+                await asyncio.sleep(pause_s)
+                await self._step(agent, f"\n\nTool:{result}\n\nAgent:", on_token)
+                agent.is_active = False
 
         async with asyncio.TaskGroup() as tasks:
-            start_s = time.perf_counter()
-            clients = [tasks.create_task(self._converse(script, lambda _: streaming.set()))]
-            if fault:
-                clients[0].add_done_callback(lambda _: streaming.set())  # In case every request fails.
-                tasks.create_task(inject(fault))
-                await struck.wait()
-            clients += [tasks.create_task(self._converse(script)) for _ in range(self._settings.clients - 1)]
-            await asyncio.gather(*clients)
-            self._load_s += time.perf_counter() - start_s
+            for _ in range(clients):
+                tasks.create_task(run_client())
 
-    def summary(self) -> Summary:
-        """Summarize the turns. Throughput leaves out the time in which the clients waited for a restart to end."""
-        streams = [turn.stream for turn in self.turns]
-        ttfts_ms = [stream.ttft_ms for stream in streams if stream.arrivals_s]
-        gaps_s = [later - earlier for stream in streams for earlier, later in itertools.pairwise(stream.arrivals_s)]
-        return {
-            "turns": len(streams),
-            "ttft_mean_ms": round(statistics.mean(ttfts_ms)),
-            "ttft_median_ms": round(statistics.median(ttfts_ms)),
-            "ttft_p95_ms": round(float(np.percentile(ttfts_ms, 95))),
-            "output_tokens_per_s": round(sum(len(stream.arrivals_s) for stream in streams) / self._load_s, 2),
-            "recomputed_tokens": sum(turn.recomputed_tokens for turn in self.turns),
-            "broken_streams": sum(bool(stream.error) for stream in streams),
-            "resumed_streams": sum(bool(turn.resumes) for turn in self.turns),
-            "longest_token_gap_ms": round(max(gaps_s, default=0) * 1e3),
-            "errors": [stream.error for stream in streams if stream.error],
-            "tiers": Counter(stream.served["tier"] for stream in streams if stream.served),
-            "ttfts_ms": [round(ttft_ms) for ttft_ms in ttfts_ms],
-            "recomputed_by_turn": [turn.recomputed_tokens for turn in self.turns],
-            "commit": commit(),
-        }
+    async def _step(self, agent: Agent, text: str, on_token: OnToken | None) -> None:
+        """Extend a history and request its next answer. As agents do, send it again if the stream breaks."""
+        prompt, length = agent.history + text, self._settings.answer_tokens
+        first = await self._client.attempt(prompt, length, on_token)
+        stream = await self._client.complete(prompt, length, on_token) if first.error else first
+        agent.history = prompt + stream.text
+        self._steps.append(Step(stream, len(self._text.ids(text, special=False)), first.sent_s, bool(first.error)))
 
-    def _question(self) -> str:
-        return f"\n\nQuestion:{self._text.text(self._text.continuation(self._settings.question_tokens))}?\nAnswer:"
-
-    async def _converse(self, script: Iterator[tuple[Conversation, str]], on_token: OnToken | None = None) -> None:
-        for conversation, question in script:
-            async with conversation.lock:
-                conversation.text += question
-                stream = await self._client.attempt(conversation.text, self._settings.answer_tokens, on_token)
-                conversation.text += stream.text
-            self.turns.append(Turn(stream, len(self._text.ids(question, special=False))))
-            outcome = f"broken: {stream.error}" if stream.error else f"TTFT {stream.ttft_ms:,.0f} ms"
-            progress(f"    turn {len(self.turns)}: {outcome}, {stream.cached_tokens} tokens cached")
+    def _passage(self, tokens: int) -> str:
+        return self._text.text(self._text.continuation(tokens))
 
 
-def start(
-    system: str, settings: Settings, folder: Path, http: httpx.AsyncClient, sink: Sink
-) -> AbstractAsyncContextManager[Fleet]:
-    worker = {
+def summarize(steps: Sequence[Step], paths: Counter[str]) -> Summary:
+    """Summarize a round. Throughput is over the time that agents waited for answers, so pauses do not dilute it."""
+    for attempt in (attempt for step in steps for attempt in step.attempts):
+        paths[f"requests_on_{attempt['worker']}"] += 1
+        paths.update({f"tokens_from_{tier}": part["tokens"] for tier, part in attempt["restored_by_tier"].items()})
+    ttfts_ms = [round(step.ttft_ms) for step in steps]
+    waited_s = sum(step.stream.arrivals_s[-1] - step.sent_s for step in steps)
+    return {
+        "steps": len(steps),
+        "ttft_mean_ms": round(statistics.mean(ttfts_ms)),
+        "ttft_p95_ms": round(float(np.percentile(ttfts_ms, 95))),
+        "tokens_per_s": round(sum(len(step.stream.arrivals_s) for step in steps) / waited_s, 3),
+        "prompt_tokens": sum(step.stream.usage["prompt_tokens"] for step in steps),
+        "recomputed_tokens": sum(step.recomputed_tokens for step in steps),
+        "broken_streams": sum(step.broke for step in steps),
+        "resumed_streams": sum(len(step.attempts) > 1 for step in steps),
+        "paths": paths,
+        "ttfts_ms": ttfts_ms,
+        "commit": commit(),
+    }
+
+
+def failed_checks(system: str, condition: str, summary: Summary) -> list[str]:
+    """Return the claims about a round that its counters do not support."""
+    paths, steps, is_segue = Counter(summary["paths"]), summary["steps"], system.startswith("segue")
+    recomputed = summary["recomputed_tokens"] / summary["prompt_tokens"]
+    if condition == "steady":
+        claims = {"the histories hit the prefix cache": recomputed < 0.1}
+        if not is_segue:
+            claims["vllm-router routed every step by its prefix"] = paths["routed_by_prefix"] == steps
+            claims["vllm-router gave each node half of the steps"] = paths["requests_on_worker-0"] == steps / NODES
+    elif system == BASELINE:
+        claims = {"histories were lost from the KV cache": recomputed > 0.05}
+    elif condition == "overflow":
+        claims = {"histories were restored from RAM": paths["tokens_from_ram"] > 0}
+    else:
+        claims = {"histories were restored from S3": paths["tokens_from_object"] > 0}
+    interrupted = summary["broken_streams"] + summary["resumed_streams"]
+    claims["only a lost node interrupted a stream"] = interrupted == (condition == "node_loss")
+    return [claim for claim, holds in claims.items() if not holds]
+
+
+@asynccontextmanager
+async def start(system: str, settings: Settings, http: httpx.AsyncClient) -> AsyncIterator[Workload]:
+    """Start a system, and leave it stopped."""
+    folder = resolve(settings.model, default_cache(), lambda *_: None)
+    # vLLM gets the native engine's default lanes and batch size.
+    worker = vllm_settings(settings.vllm_args) | {"lanes": "8", "max_num_batched_tokens": "512"}
+    worker = ({} if system == "segue" else worker) | {
         "dtype": "float32",
         "threads": str(settings.threads),
         "kv_cache_bytes": settings.kv_cache_bytes,
-        "max_context": str(settings.document_tokens + 1_024),
+        "ram_bytes": settings.ram_bytes,
+        "max_context": "4096",
+        "engine_timeout_s": "900",  # The time for which a system is stopped must not count as a hang.
     }
-    if system != "segue":
-        # These are the native engine's defaults.
-        worker = vllm_settings(settings.vllm_args) | worker | {"lanes": "8", "max_num_batched_tokens": "512"}
-    if system.startswith("segue"):
-        return segue_fleet(settings.model, worker, sink)
-    lmcache_gib = settings.lmcache_gib if system == "vllm-lmcache" else 0
-    return vllm_fleet(http, folder, settings.model, worker, sink, lmcache_gib)
+    with log_file(f"headline-{system}") as sink:
+        async with (
+            segue_fleet(settings.model, worker, sink)
+            if system.startswith("segue")
+            else vllm_fleet(http, folder, settings.model, worker, sink, lmcache=system == "vllm-lmcache")
+        ) as fleet:
+            fleet.stop()
+            try:
+                yield Workload(settings, folder, fleet, Client(http, fleet.base_url, served_name(settings.model)))
+            finally:
+                fleet.resume()  # A stopped process would not act on SIGTERM.
 
 
-async def measure(system: str, number: int, conditions: Sequence[str], settings: Settings, results: Results) -> None:
-    """Start a system for the `number`th time, and run each condition once. The first run replaces saved ones."""
-    folder = resolve(settings.model, default_cache(), lambda *_: None)
-    progress(f"{SYSTEMS[system]}: starting")
-    with log_file(f"headline-{system}-{number}") as sink:
-        async with http_client() as http, start(system, settings, folder, http, sink) as fleet:
-            workload = Workload(settings, folder, fleet, Client(http, fleet.base_url, served_name(settings.model)))
-            await workload.warm_up()
-            for condition in conditions:
-                progress(f"{SYSTEMS[system]}: {condition}")
-                summary = await workload.measure(condition)
-                saved = results.setdefault(system, {})
-                saved[condition] = [*saved[condition], summary] if number > 1 else [summary]
+async def measure(systems: Sequence[str], settings: Settings, results: Results) -> list[str]:
+    """Add the systems' rounds to `results`, and return the problems. A system that fails takes no further turns."""
+    workloads, problems = {}, []
+    async with http_client() as http, AsyncExitStack() as stack:
+        for system in systems:
+            progress(f"{SYSTEMS[system]}: starting")
+            try:
+                workloads[system] = await stack.enter_async_context(start(system, settings, http))
+                results[system] = {}
+            except Exception:
+                traceback.print_exc()
+                problems.append(f"{system} did not start")
+        for number, condition in enumerate(["steady"] * settings.steady_rounds + ["overflow", "node_loss"]):
+            for system in list(workloads)[:: -1 if number % 2 else 1]:
+                try:
+                    summary = await workloads[system].measure(condition)
+                except Exception:
+                    traceback.print_exc()
+                    problems.append(f"{system} failed in {condition}")
+                    del workloads[system]
+                    continue
+                summary["failed_checks"] = failed = failed_checks(system, condition, summary)
+                problems += [f"{system}, {condition}: it is not true that {claim}" for claim in failed]
+                results[system].setdefault(condition, []).append(summary)
                 save_report("headline", {"settings": asdict(settings), "systems": results})
-                progress(table_row(system, condition, results))
+                progress(f"{table_row(system, condition, results)} {dict(summary['paths'])} {failed or ''}")
+        if results:
+            show(settings, results)
+    return problems
 
 
-def median(runs: Sequence[Summary], name: str) -> float:
-    return float(statistics.median(run[name] for run in runs))
+def speedups(system: str, condition: str, results: Results) -> list[float]:
+    """Return a system's throughput over the baseline's, within each round that both have run."""
+    baseline = results.get(BASELINE, {}).get(condition, []) if system != BASELINE else []
+    rounds = zip(results[system][condition], baseline, strict=False)
+    return [own["tokens_per_s"] / other["tokens_per_s"] for own, other in rounds]
 
 
 def table_row(system: str, condition: str, results: Results) -> str:
-    runs, baseline = results[system][condition], results.get(BASELINE, {}).get(condition)
+    rounds = results[system][condition]
 
-    def cell(name: str, style: str = ",.0f") -> str:
-        values = [run[name] for run in runs]
-        middle, low, high = (format(value, style) for value in (median(runs, name), min(values), max(values)))
+    def cell(values: Sequence[float], style: str = ",.0f") -> str:
+        middle, low, high = (format(value, style) for value in (statistics.median(values), min(values), max(values)))
         return middle if low == high else f"{middle} ({low}–{high})"
 
-    versus = ""
-    if baseline and system != BASELINE:
-        speedup, target = median(baseline, "ttft_p95_ms") / median(runs, "ttft_p95_ms"), TARGET_P95_SPEEDUP[condition]
-        versus = f"{speedup:.2f}x"
-        if system.startswith("segue"):
-            versus += f" (target {target}x: {'met' if speedup >= target else 'missed'})"
-    return (
-        f"| {condition} | {SYSTEMS[system]} | {cell('ttft_mean_ms')} | {cell('ttft_p95_ms')} | {versus} "
-        f"| {cell('output_tokens_per_s', '.1f')} | {cell('recomputed_tokens')} "
-        f"| {sum(run['broken_streams'] for run in runs)} of {sum(run['turns'] for run in runs)} |"
+    def column(name: str) -> list[float]:
+        return [summary[name] for summary in rounds]
+
+    ratios = speedups(system, condition, results)
+    cells = (
+        *(condition, SYSTEMS[system], cell(column("ttft_mean_ms")), cell(column("ttft_p95_ms"))),
+        *(cell(column("tokens_per_s"), ".1f"), cell(ratios, ".2f") if ratios else ""),
+        cell(column("recomputed_tokens")),
+        cell([summary["paths"].get("tokens_from_object", 0) for summary in rounds]),
+        f"{sum(column('broken_streams'))} of {sum(column('steps'))}",
     )
+    return f"| {' | '.join(cells)} |"
 
 
 def show(settings: Settings, results: Results) -> None:
     """Print the results as a Markdown table, and plot them."""
-    print("| Condition | System | Mean TTFT, ms | p95, ms | p95 speedup over vLLM | Tokens/s | Recomputed | Broken |")
-    print("|---" * 8 + "|")
-    cells = {
-        condition: {system: results[system][condition] for system in SYSTEMS if condition in results.get(system, {})}
-        for condition in CONDITIONS
-    }
-    for condition, systems in cells.items():
+    measured = {name: [system for system in SYSTEMS if name in results.get(system, {})] for name in CONDITIONS}
+    print("| Condition | System | Mean TTFT, ms | p95, ms | Tokens/s | Against vLLM | Recomputed | From S3 | Broken |")
+    print("|---" * 9 + "|")
+    for condition, systems in measured.items():
         for system in systems:
-            print(table_row(system, condition, results))
+            print(table_row(system, condition, results), flush=True)
 
-    def bar(runs: Sequence[Summary], name: str) -> Bar:
-        scale, style = (1e-3, ".2f") if name.endswith("_ms") else (1, ".1f")
-        middle, low, high = spread(run[name] * scale for run in runs).values()
-        broken = sum(run["broken_streams"] for run in runs)
-        note = f"\n{broken} broken" if broken and name == "ttft_p95_ms" else ""
-        return Bar(middle, f"{middle:{style}}{note}", (low, high) if len(runs) > 1 else None)
+    def ttft_bar(system: str, condition: str) -> Bar:
+        rounds = results[system][condition]
+        middle, low, high = spread(summary["ttft_p95_ms"] / 1e3 for summary in rounds).values()
+        broken = sum(summary["broken_streams"] for summary in rounds)
+        return Bar(middle, f"{middle:.1f} s" + (f"\n{broken} stream broke" if broken else ""), (low, high))
+
+    def speed_bar(system: str, condition: str) -> Bar:
+        middle, low, high = spread(summary["tokens_per_s"] for summary in results[system][condition]).values()
+        ratios = speedups(system, condition, results)
+        return Bar(middle, f"{middle:.1f}" + (f"  ({statistics.median(ratios):.2f}x)" if ratios else ""), (low, high))
 
     metrics = {
-        "p95 TTFT, s (lower is better)": "ttft_p95_ms",
-        "mean TTFT, s (lower is better)": "ttft_mean_ms",
-        "output tokens/s (higher is better)": "output_tokens_per_s",
+        "p95 time to first token (lower is better)": ttft_bar,
+        "tokens/s per agent (higher is better)": speed_bar,
     }
     rows = [
         [
-            Panel(
-                "" if row else CONDITIONS[condition],
-                unit,
-                {SYSTEMS[system]: bar(runs, name) for system, runs in systems.items()},
-            )
-            for condition, systems in cells.items()
+            Panel("" if row else CONDITIONS[condition], unit, {SYSTEMS[name]: bar(name, condition) for name in systems})
+            for condition, systems in measured.items()
         ]
-        for row, (unit, name) in enumerate(metrics.items())
+        for row, (unit, bar) in enumerate(metrics.items())
     ]
     title = (
-        f"Follow-up turns about {settings.document_tokens:,}-token documents: "
-        f"{served_name(settings.model).rpartition('/')[2]} in fp32 on two CPU workers\n"
-        f"Each worker has {settings.kv_cache_bytes} of KV cache. Segue adds RAM, SSD and S3, and LMCache adds RAM.\n"
-        f"The steady bars show the median and the range of {settings.steady_runs} runs."
+        f"Agents with growing histories on two CPU nodes, {served_name(settings.model).rpartition('/')[2]} in fp32\n"
+        "Segue and LMCache have the same RAM and an S3 store. A lost node takes its RAM and SSD with it.\n"
+        f"Ratios are to {SYSTEMS[BASELINE]} in the same round. Lines span {settings.steady_rounds} rounds."
     )
     plot("headline", title, [SYSTEMS[system] for system in SYSTEMS if system in results], rows, share_rows=True)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--conditions", nargs="+", choices=CONDITIONS, default=list(CONDITIONS))
-    settings, args = parse_flags(parser, Settings, SYSTEMS)
-    conditions = [condition for condition in CONDITIONS if condition in args.conditions]
-    results, failed = earlier_systems("headline", asdict(settings)), set[str]()
-    passes = [conditions, *[["steady"]] * (settings.steady_runs - 1)] if "steady" in conditions else [conditions]
-
-    async def measure_all() -> None:
-        for number, selected in enumerate(passes, start=1):
-            for system in args.systems[:: 1 if number % 2 else -1]:
-                if system in failed:
-                    continue
-                try:
-                    await measure(system, number, selected, settings, results)
-                except Exception:
-                    traceback.print_exc()
-                    failed.add(system)
-
-    asyncio.run(measure_all())
-    if results:
-        show(settings, results)
-    if failed:
-        sys.exit(f"not completed: {' '.join(sorted(failed))}. See reports/logs, and repeat them with --systems")
+    settings, args = parse_flags(argparse.ArgumentParser(description=__doc__), Settings, SYSTEMS)
+    if problems := asyncio.run(measure(args.systems, settings, earlier_systems("headline", asdict(settings)))):
+        sys.exit("\n".join([*problems, "See reports/logs, and repeat a system with --systems."]))
 
 
 if __name__ == "__main__":

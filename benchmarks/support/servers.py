@@ -8,6 +8,7 @@ import os
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import httpx
@@ -16,6 +17,7 @@ from benchmarks.support.report import REPORTS
 from segue_cli.demo.admin_client import describe
 from segue_cli.embedded.children import ChildSpec, Probe, Sink
 from segue_cli.embedded.cluster import Cluster, ClusterSpec, WorkerHandle, run_cluster
+from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.polling import poll
 from segue_worker.engines.vllm.factory import host_environment, vllm_arguments
 from segue_worker.settings import WorkerSettings
@@ -84,21 +86,45 @@ def plain_vllm(
 
 
 def vllm_router(http: httpx.AsyncClient, worker_urls: Sequence[str], port: int, metrics_port: int) -> ChildSpec:
-    """Describe a cache-aware `vllm-router` with its default thresholds and retries."""
+    """Describe a cache-aware `vllm-router` with its default load thresholds and retries."""
     argv = (
         *(_VLLM_ROUTER, "--policy", "cache_aware", "--host", "127.0.0.1", "--port", str(port)),
-        *("--prometheus-host", "127.0.0.1", "--prometheus-port", str(metrics_port)),
+        # With the default of 0.3, a shared system prompt would count as a hit, and send every agent to one worker.
+        *("--cache-threshold", "0.5", "--prometheus-host", "127.0.0.1", "--prometheus-port", str(metrics_port)),
         *("--worker-startup-check-interval", "1", "--worker-urls", *worker_urls),
     )
     return server_spec("vllm-router", argv, health_probe(http, port))
 
 
-def lmcache_server(port: int, size_gib: float) -> tuple[ChildSpec, tuple[str, ...]]:
-    """Describe an LMCache server that keeps KV cache in RAM, and return the arguments that connect vLLM to it."""
+def lmcache_store(folder: Path) -> tuple[ChildSpec, dict[str, object]]:
+    """Describe a MinIO server, and return the configuration of LMCache's S3 adapter for it."""
+    # LMCache can name a bucket only in the host name, and BUCKET.localhost does not resolve on every machine.
+    # These two parts together spell the loopback address.
+    bucket, domain = "127", "000.000.001"
+    minio = MinioServer.in_dir(folder, bucket=bucket)
+    adapter = {
+        "type": "s3",
+        "s3_endpoint": f"{bucket}.{domain}:{minio.s3_port}",
+        "s3_region": "us-east-1",
+        "s3_num_io_threads": 2,
+        "s3_prefer_http2": False,
+        "disable_tls": True,
+        "aws_access_key_id": minio.access_key,
+        "aws_secret_access_key": minio.secret_key,
+    }
+    spec = minio.spec(restart=False)
+    return replace(spec, env={**spec.env, "MINIO_DOMAIN": domain}), adapter
+
+
+def lmcache_server(port: int, ram_bytes: int, store: Mapping[str, object]) -> tuple[ChildSpec, tuple[str, ...]]:
+    """Describe one node's LMCache server, and return the arguments that connect vLLM to it."""
     argv = (
         *(LMCACHE_PYTHON, "-P", "-m", "lmcache.v1.multiprocess.server", "--host", "127.0.0.1", "--port", str(port)),
-        *("--l1-size-gb", str(size_gib), "--no-l1-use-lazy", "--eviction-policy", "LRU", "--max-workers", "2"),
+        *("--l1-size-gb", str(ram_bytes / 2**30), "--no-l1-use-lazy", "--eviction-policy", "LRU", "--max-workers", "2"),
+        # By default it would leave a fifth of its RAM unused, and would not keep what it reads from the store.
+        *("--eviction-trigger-watermark", "0.95", "--l2-prefetch-policy", "retain", "--l2-adapter", json.dumps(store)),
         *("--supported-transfer-mode", "engine_driven", "--shm-name", f"segue-bench-{port}"),
+        *("--worker-reap-timeout-seconds", "0"),  # A worker sends no heartbeats while its system is stopped.
         # With the default of 256, a restore would recompute up to 255 tokens, which takes seconds on a CPU.
         *("--chunk-size", str(VLLM_BLOCK_SIZE), "--disable-observability", "--disable-metrics"),
     )
@@ -117,7 +143,7 @@ def lmcache_server(port: int, size_gib: float) -> tuple[ChildSpec, tuple[str, ..
         writer.close()
         return True
 
-    spec = server_spec("lmcache", argv, is_listening, _NO_USAGE_REPORTS | {"OMP_NUM_THREADS": "1"})
+    spec = server_spec(f"lmcache-{port}", argv, is_listening, _NO_USAGE_REPORTS | {"OMP_NUM_THREADS": "1"})
     return spec, ("--kv-transfer-config", json.dumps(connector))
 
 
