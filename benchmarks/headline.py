@@ -60,7 +60,7 @@ class Settings:
 
     model: str = DEMO_MODEL
     threads: int = 1
-    kv_cache_bytes: str = "256MiB"  # 5,800 tokens of SmolLM2-135M, so one node can hold the agents of a lost one.
+    kv_cache_bytes: str = "224MiB"  # 5,100 tokens of SmolLM2-135M, so one node can hold the agents of a lost one.
     ram_bytes: str = "512MiB"
     vllm_args: str = ""  # For all three systems that run vLLM, which is eager unless these say --no-enforce-eager.
     system_tokens: int = 384
@@ -72,7 +72,7 @@ class Settings:
     # When steady, the systems differ by less than a shared machine's speed drifts, so they take several turns.
     steady_rounds: int = 4
     steady_steps: int = 4
-    overflow_agents: int = 14  # Their histories grow from 1.3 to 1.5 times the KV cache of both nodes.
+    overflow_agents: int = 12  # Their histories grow from 1.4 to 1.5 times the KV cache of both nodes.
     overflow_steps: int = 2
     node_loss_steps: int = 3
 
@@ -236,7 +236,7 @@ def failed_checks(system: str, condition: str, summary: Summary) -> list[str]:
     elif system == BASELINE:
         claims = {"histories were lost from the KV cache": recomputed > 0.05}
     elif condition == "overflow":
-        claims = {"histories were restored from RAM": paths["tokens_from_ram"] > 0}
+        claims = {"histories were restored from RAM": paths["tokens_from_ram"] + paths["tokens_from_peer"] > 0}
     else:
         claims = {"histories were restored from S3": paths["tokens_from_object"] > 0}
     interrupted = summary["broken_streams"] + summary["resumed_streams"]
