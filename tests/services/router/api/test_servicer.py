@@ -47,6 +47,30 @@ async def test_generate_needs_a_model_and_tokens_only() -> None:
         assert (await read(no_deadline))[-1].WhichOneof("event") == "completed"
 
 
+async def test_generate_delivers_token_runs_with_their_usage() -> None:
+    async with running(None) as harness:
+        call = harness.stub.Generate(generate_request(max_tokens=6), timeout=TIMEOUT_S)
+        job = await harness.worker.next()
+        job.accept()
+        deliveries = []
+        for count in (1, 2):  # The call reads each of these before the next is sent, so they cannot merge.
+            job.delta(count)
+            deliveries.append(await call.read())
+        job.delta()
+        job.finish()
+        while (end := await call.read()).HasField("tokens"):
+            deliveries.append(end)
+
+        received: list[int] = []
+        for delivery in deliveries:
+            assert (delivery.request_id, delivery.tokens.fingerprint) == (end.request_id, FINGERPRINT)
+            assert delivery.tokens.index == len(received)
+            received += delivery.tokens.tokens
+            assert (delivery.tokens.usage.prompt_tokens, delivery.tokens.usage.generated_tokens) == (8, len(received))
+        assert received == [100, 101, 102, 103, 104, 105] and end.completed.usage.generated_tokens == 6
+        assert [len(delivery.tokens.started) for delivery in deliveries[:2]] == [1, 0]
+
+
 async def test_a_terminal_error_is_delivered_and_ends_the_call_with_its_status() -> None:
     async with running(Job.run) as harness:
         for invalid, code in (
