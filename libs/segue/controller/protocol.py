@@ -382,7 +382,7 @@ class Delta:
     tokens: tuple[int, ...]
     logprobs: tuple[TokenLogprobs, ...] = ()
     usage: Usage = Usage()
-    timings: Timings = Timings()  # Set only in the attempt's first delta.
+    timings: Timings = Timings()
     prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
 
 

@@ -1,7 +1,7 @@
 """The bounded FIFO buffer of one tunnel route, which merges payloads when its consumer falls behind.
 
 Below the high watermark, `put` appends. Above it, the channel is *congested* and merges adjacent payloads (for example,
-two token deltas into one), which preserves order and content. Congestion ends only when the consumer brings the channel
+two token runs into one), which preserves order and content. Congestion ends only when the consumer brings the channel
 down to half the watermark. If merging could end it, a stalled consumer would never be detected.
 
 When `put` refuses a payload, the caller must drop the whole route, so that a stream never has a gap.

@@ -45,7 +45,7 @@ EXPECTED_ENDS = frozenset({CloseReason.DONE, CloseReason.RETIRED, CloseReason.SH
 class Closed:
     """How a route or a tunnel ended.
 
-    `by_peer` is true only if the peer sent a close frame. A broken connection is PEER_LOST with `by_peer` false.
+    `by_peer` is true only if the peer sent a close. A broken connection is PEER_LOST with `by_peer` false.
     """
 
     reason: CloseReason

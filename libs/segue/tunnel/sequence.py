@@ -1,7 +1,8 @@
 """Sequence numbers, acknowledgements and the send window for one direction of a tunnel.
 
 Frames of every kind are numbered consecutively from 1. Only data frames occupy the window until they are
-acknowledged. Acknowledgements, pings and pongs bypass it, so two full windows cannot deadlock.
+acknowledged. Acknowledgements, pings and pongs bypass it, so two full windows cannot deadlock. The receiver
+acknowledges by count alone, so `TunnelConfig` requires that a full window holds at least `ack_every` frames.
 """
 
 from collections import deque

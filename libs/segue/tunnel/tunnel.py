@@ -4,8 +4,8 @@ Both ends use this class. The dialing end opens routes with increasing ids (`con
 payload with a new highest id as a new route.
 
 `Tunnel.run` owns the reader, the writer task, and a monitor that pings the peer and drops congested routes.
-When the tunnel ends, it sends a close frame if it can, releases the stream and ends every route exactly once.
-Cancelling `run` does the same without the close frame.
+When the tunnel ends, it sends a close if it can, releases the stream and ends every route exactly once.
+Cancelling `run` does the same without the close.
 """
 
 import asyncio
@@ -267,7 +267,7 @@ class Tunnel:
         if self._closed is not None:
             return
         self._closed = closed
-        # The writer task accepts nothing more. It sends a close frame unless the peer closed first or is lost.
+        # The writer task accepts nothing more. It sends a close unless the peer closed first or is lost.
         notify_peer = not closed.by_peer and closed.reason is not CloseReason.PEER_LOST
         self.writer.end(closed, flush=notify_peer and closed.reason in EXPECTED_ENDS, notify_peer=notify_peer)
         self._stop.set()
@@ -322,9 +322,9 @@ class Tunnel:
             self.end_route(route, Closed(CloseReason.RESOURCE_EXHAUSTED, f"{side} channel: congested for too long"))
 
     async def _close_gracefully(self, reader: asyncio.Task[None], writer: asyncio.Task[None]) -> None:
-        """Wait until the peer ends the stream. Leaving earlier could discard the last payloads and the close frame.
+        """Wait until the peer ends the stream. Leaving earlier could discard the last payloads and the close.
 
-        There is no wait for a lost peer. After a failure, the accepting end waits only for its own close frame.
+        There is no wait for a lost peer. After a failure, the accepting end waits only for its own close.
         """
         closed = self._closed
         assert closed is not None

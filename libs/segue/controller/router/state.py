@@ -53,7 +53,7 @@ class Attempt:
     timings: Timings = NO_TIMINGS
 
     def report(self, ttft_ms: float) -> AttemptReport:
-        """Describe the attempt, given the delay of its first delta."""
+        """Describe the attempt, given the delay of its first tokens."""
         return AttemptReport(
             attempt=self.assignment.attempt,
             worker=self.candidate.worker,

@@ -154,12 +154,11 @@ class RouterServicer(router_pb2_grpc.RouterServicer):
     async def Explain(self, request: router_pb2.ExplainRequest, context: Any) -> router_pb2.ExplainResponse:
         if not request.tokens:
             raise InvalidRequestError("tokens is empty", remedy="give at least one token id")
-        tokens = tuple(request.tokens)
         hypothetical = GenerationRequest(
             request_id="explain",
             model=request.model,
-            tokens=TokenIds(tokens),
-            output_start=len(tokens),
+            tokens=TokenIds(request.tokens),
+            output_start=len(request.tokens),
             max_new_tokens=request.max_new_tokens,
             tenant_salt=request.tenant_salt or DEFAULT_TENANT_SALT,
         )
