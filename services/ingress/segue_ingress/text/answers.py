@@ -22,11 +22,15 @@ from segue_ingress.text.template_input import canonical_arguments
 from segue_ingress.text.tokenizer import LocalTokenizer
 
 
-def reply_digest(reply: Message, index: int, call_format: str) -> bytes:
-    """Hash the message at `index` of a conversation, leaving out the details that clients change."""
+def reply_digest(reply: Message, earlier: Sequence[Message], call_format: str) -> bytes:
+    """Hash a reply and its place after the `earlier` messages, leaving out the details that clients change.
+
+    Messages may be merged or dropped, so their number does not tell which of them follows the earlier prompt's text.
+    """
+    place = "".join([m.role[0] if m.content or m.tool_calls else m.role[0].upper() for m in earlier])
     has_ids = call_format.startswith("mistral")  # Only these prompts pair calls and results by the client's ids.
     calls = [(has_ids and call.id, call.name, canonical_arguments(call.arguments)) for call in reply.tool_calls]
-    return text_digest(repr((index, reply.content.strip(), (reply.reasoning or "").strip(), calls)))
+    return text_digest(repr((place, reply.content.strip(), (reply.reasoning or "").strip(), calls)))
 
 
 def match_reply(
@@ -53,7 +57,7 @@ def match_reply(
     if tokenizer.template.splits_calls and len(reply.tool_calls) > 1:
         return None
     stops = (end.start() for end in ends if tokenizer.control_tokens.ids.get(end[0]) in tokenizer.chat_stop_ids)
-    for stop in islice(stops, 2 if reply.content.strip() else 1):
+    for stop in islice(stops, 2 if tokenizer.stops_before_calls and reply.content.strip() else 1):
         if _reaches_calls(reply, text[:stop]):
             return (len(generated) - 1, stop) if _is_same_turn(tokenizer, generated, reply, text[:stop]) else None
     return None

@@ -101,7 +101,7 @@ def cache_turn(
     conversation = prompt.conversation
     if conversation.continue_final_message or not conversation.add_generation_prompt or not tokenizer.split_pattern:
         return None
-    digest = reply_digest(reply, len(conversation.messages), tokenizer.call_format)
+    digest = reply_digest(reply, conversation.messages, tokenizer.call_format)
     turn = TurnTokens(link(prompt.digest, digest), len(prompt.text), prompt.ids + generated, len(generated))
     prefix, start = prompt.last_stretch
     cache.put(scope, prefix + digest, replace(turn, ids=turn.ids[start:]))
@@ -130,7 +130,7 @@ def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> tuple[Stre
     text = tokenizer.template.render(conversation)  # This comes first because it limits the size of the arguments.
     messages = conversation.messages
     recent = islice((i for i in reversed(range(len(messages))) if messages[i].role == "assistant"), _RECENT_REPLIES)
-    replies = {reply_digest(messages[index], index, tokenizer.call_format): index for index in recent}
+    replies = {reply_digest(messages[index], messages[:index], tokenizer.call_format): index for index in recent}
     return Stretches.split(text, tokenizer.split_pattern, tokenizer.digest), replies
 
 

@@ -158,7 +158,11 @@ class _Namespace(Namespace):
 
 
 class _Sandbox(ImmutableSandboxedEnvironment):
-    """Jinja's sandbox, without its checks in the cases that always pass them. They took two thirds of a render."""
+    """Jinja's sandbox, without its checks in the cases that always pass them, which are most of a render's time.
+
+    Calling built-in methods unchecked is safe because Jinja refuses or wraps the dangerous ones, such as `str.format`,
+    when they are looked up. It has done so on every path since version 3.1.6.
+    """
 
     def getattr(self, obj: Any, attribute: str) -> Any:
         kind = type(obj)

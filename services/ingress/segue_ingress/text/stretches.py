@@ -1,7 +1,7 @@
 """Cut a rendered prompt into stretches, and join their cached ids.
 
-A *stretch* runs from one special token to the next. The tokenizer treats each on its own, so its ids are the same
-wherever it stands. The token cache holds three kinds of `Piece`:
+A *stretch* runs from one match of `split_pattern` to the next. The tokenizer treats each on its own, so its ids are the
+same wherever it stands. The token cache holds three kinds of `Piece`:
 
 - A stretch, under the digest of its text.
 - A piece of a long stretch, under the digest of the text around it. Such a stretch may grow from step to step, for
@@ -72,7 +72,7 @@ def text_digest(text: str) -> bytes:
 
 
 def link(prefix: bytes, digest: bytes) -> bytes:
-    """Extend a chain of digests. The result is longer than a `text_digest`, so the two kinds of key never collide."""
+    """Extend a chain of digests. The result is longer than the key of a stretch or piece, so it never equals one."""
     return blake2b(prefix + digest, digest_size=24).digest()
 
 

@@ -11,7 +11,6 @@ import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
-from itertools import product
 from typing import Any, NamedTuple, TypeVar, cast
 
 from tokenizers import AddedToken
@@ -178,6 +177,7 @@ class LocalTokenizer(ModelTokenizer):
         control_tokens: The added tokens that only the chat template may write.
         template: The chat template, if the model has one.
         roles_after_stop: The roles whose messages the template separates from the answer before them by a stop token.
+        stops_before_calls: Whether it also separates an answer's calls from the text before them by one.
 
     Raises:
         BundleError: If the decoder, the vocabulary or the chat template is unusable.
@@ -213,7 +213,15 @@ class LocalTokenizer(ModelTokenizer):
             split_pattern=_split_pattern([added[i] for i in sorted(added)]),
             runner=self._run_here,
         )
-        self.roles_after_stop = self._find_roles_after_stop()
+        call = ToolCall("123456789", "probe", '{"x": "probe-call"}')
+        result = Message("tool", "probe-next", tool_call_id=call.id)
+        text, text_and_call = Message("assistant", "probe-text"), Message("assistant", "probe-text", (call,))
+        stops: dict[Role, list[bool]] = {
+            "user": self._probe_stop(text, Message("user", "probe-next"), "probe-text", "probe-next"),
+            "tool": self._probe_stop(Message("assistant", tool_calls=(call,)), result, "probe-call", "probe-next"),
+        }
+        self.roles_after_stop = {role for role, found in stops.items() if all(found)}
+        self.stops_before_calls = any(self._probe_stop(text_and_call, result, "probe-text", "probe-call"))
 
     def facts(self) -> dict[str, Any]:
         """Return the plain data from which another process builds a `ModelTokenizer`."""
@@ -257,24 +265,19 @@ class LocalTokenizer(ModelTokenizer):
             position = cut + 4 * _OVERLAP_CHARACTERS  # keeps the checks cheaper than encoding the piece
         return len(text)
 
-    def _find_roles_after_stop(self) -> set[Role]:
+    def _probe_stop(self, reply: Message, following: Message, first: str, last: str) -> list[bool]:
+        """Return whether a stop token lies between two words, without and with tools, unless the template refuses."""
         if self.template is None or self.split_pattern is None:
-            return set()
-        call = ToolCall("123456789", "probe", '{"x": "probe-answer"}')
-        turns = [
-            (Message("assistant", "probe-answer"), Message("user", "probe-next")),
-            (Message("assistant", tool_calls=(call,)), Message("tool", "probe-next", tool_call_id=call.id)),
-        ]
-        roles = {following.role for _, following in turns}
-        for (reply, following), tools in product(turns, ([], [Tool("probe")])):
+            return [False]
+        found = []
+        for tools in ([], [Tool("probe")]):
             try:
                 text = self.template.render(Conversation([Message("user", "?"), reply, following], tools))
             except (TemplateRenderError, ApiError):
                 continue
-            between = self.split_pattern.findall(text.partition("probe-answer")[2].rpartition("probe-next")[0])
-            if not any(self.control_tokens.ids.get(token) in self.chat_stop_ids for token in between):
-                roles.discard(following.role)
-        return roles
+            between = self.split_pattern.findall(text.partition(first)[2].rpartition(last)[0])
+            found.append(any(self.control_tokens.ids.get(token) in self.chat_stop_ids for token in between))
+        return found
 
     def _find_bos_ids(self, files: ModelFiles) -> list[int]:
         """Return the ids that the post-processor prepends, or the BOS token if only `add_bos_token` requests it."""

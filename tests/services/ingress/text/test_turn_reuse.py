@@ -108,3 +108,22 @@ async def test_a_stored_turn_serves_another_replica_while_text_and_tokenizer_mat
     assert (await second.prompt(Message("user", "No."), call(), RESULT, stored=turn)).spliced_tokens == 0
     second.model.digest = b"another tokenizer"
     assert (await second.prompt(*history, stored=turn)).spliced_tokens == 0
+
+
+async def test_an_answer_never_stands_for_another_message() -> None:
+    replica, history = Replica(TEMPLATES["generic"]), (Message("user", "Go.\n\nGo.\n\nGo."), call('{"a": 2}'), RESULT)
+    expected = await replica.prompt(*history)
+    # These messages are merged into the history's first, but their answer is the fourth message.
+    await replica.answer(await replica.prompt(USER, USER, USER), call(), HERMES_CALL + "<end_of_turn>")
+    await replica.prompt(*history, call(), RESULT)
+    assert (await replica.prompt(*history)).ids == expected.ids
+
+
+async def test_an_answer_never_stands_for_the_result_after_it() -> None:
+    replica = Replica()
+    reply = Message("assistant", "Wait.", (ToolCall("call_1", "search", "{}"),), reasoning="search")
+    output = '<think>search</think>Wait.<tool_call>{"name": "search", "arguments": {}}</tool_call><eos>'
+    await replica.answer(await replica.prompt(USER), reply, output)
+    # The template drops the reasoning once a user's message follows.
+    prompt = await replica.prompt(USER, reply, replace(RESULT, content="The search is done."), USER)
+    assert "The search is done." in await replica.model.decode(prompt.ids, small=True)
