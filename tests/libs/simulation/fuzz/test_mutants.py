@@ -12,7 +12,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 # Without `--soak`: every fence, decline and rejection, but only a few of the table rows, some of which are rare.
 DEFAULT_MUTANTS = {
     *(name for name in MUTANTS if "transition/" not in name and "illegal/" not in name),
-    "router transition/streaming, delta",
+    "router transition/accepted, delta",
+    "router illegal/streaming, delta",
     "router illegal/accepted, plan-ranked",
     "worker transition/ending, quiesced",
     "worker illegal/fenced, tokens",
