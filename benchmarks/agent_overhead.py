@@ -56,7 +56,8 @@ TOOLS, EARLIER_CALLS, STEPS, STEP_TOKENS = 16, 140, 5, 16
 STREAMS, STREAM_TOKENS = 128, 400
 PAUSE_S = 0.3
 SETTLE_S = 1.5  # Long enough for checkpoints and batched records to be written.
-TIMEOUT_S = 120.0
+TIMEOUT_S = 60.0
+END_OF_BODY = b"\r\n0\r\n\r\n"
 WORDS = [word for word in demo_text().split() if word.isascii() and word.isalpha()]
 
 Json = dict[str, Any]
@@ -147,6 +148,7 @@ async def start(name: str, model: Path, state: Path) -> AsyncIterator[System]:
             "echo_prefill_ms": PREFILL_MS,
             "echo_decode_ms": STEP_MS,
             "lanes": LANES,
+            "max_requests": LANES,
             "max_context": MAX_CONTEXT,
             "max_num_batched_tokens": 16_384,
         }
@@ -218,12 +220,13 @@ async def chat(address: str, fields: Json, tokens: int) -> Answer:
             stream = await reader.readuntil(b"\r\n\r\n")
             if not stream.startswith(b"HTTP/1.1 200"):
                 raise RuntimeError(f"a request failed: {stream + await reader.read(1_000)!r}")
-            while not re.search(rb'"content":"[^"]', stream):
-                stream += await reader.readuntil(b"\n\n")
+            while not (re.search(rb'"content":"[^"]', stream) or stream.endswith(END_OF_BODY)):
+                stream += await reader.readuntil(b"\r\n")
             ttft_ms = 1_000 * (time.perf_counter() - started)
-            answer = Answer(stream + await reader.readuntil(b"data: [DONE]"), ttft_ms)
-            await reader.readuntil(b"\r\n0\r\n\r\n")
-    if answer.count("completion_tokens") != tokens:
+            while not stream.endswith(END_OF_BODY):
+                stream += await reader.readuntil(END_OF_BODY[2:])
+    answer = Answer(stream, ttft_ms)
+    if b"[DONE]" not in stream or answer.count("completion_tokens") != tokens:
         raise RuntimeError(f"a stream did not deliver {tokens} tokens; it ended with {answer.stream[-1_000:]!r}")
     return answer
 

@@ -171,7 +171,10 @@ class PagePool:
             return self._admission.pending_prefix(reservation, ignore) if reservation.can_switch_prefix else None
 
     def followers_to_recheck(self, followers: Mapping[AssignmentId, PendingPrefix]) -> list[AssignmentId]:
-        """Return the waiting requests whose prefix is now cached or whose leader has ended or was purged."""
+        """Return the waiting requests whose prefix is now cached, or whose leader has passed it, ended or was purged.
+
+        A leader can pass a prefix without leaving it cached, if its sliding window moves on within the same step.
+        """
         with self._lock:
             self._accounting.index_all_progress()
             return [
@@ -179,6 +182,7 @@ class PagePool:
                 for assignment, prefix in followers.items()
                 if (leader := self._accounting.reservations.get(prefix.leader)) is None
                 or leader.sequence.purged
+                or leader.sequence.end >= prefix.end
                 or prefix.hash in self._prefix_cache
             ]
 

@@ -1,0 +1,19 @@
+"""A request that waits for another's prefill stops waiting once that prefill has passed their shared prefix."""
+
+from __future__ import annotations
+
+from tests.libs.paging.fake_engine import FakeEngine, ids
+
+
+def test_a_follower_is_released_when_the_leaders_window_skips_their_prefix() -> None:
+    engine = FakeEngine(windows=(0, 64), step_tokens=2_048)
+    leader = engine.reserve(ids(400) + ids(1_000, 10_000), max_new_tokens=100)
+    follower = engine.reserve(ids(400) + ids(20, 20_000))
+    prefix = engine.pool.pending_prefix(follower.assignment)
+    assert prefix is not None and not engine.pool.followers_to_recheck({follower.assignment: prefix})
+
+    engine.run_until(leader, 1_401)
+
+    assert not engine.pool.is_cached(prefix.hash)
+    assert engine.pool.followers_to_recheck({follower.assignment: prefix}) == [follower.assignment]
+    assert engine.pool.pending_prefix(follower.assignment) is None
