@@ -12,7 +12,9 @@ def test_a_follower_is_released_when_the_leaders_window_skips_their_prefix() -> 
     prefix = engine.pool.pending_prefix(follower.assignment)
     assert prefix is not None and not engine.pool.followers_to_recheck({follower.assignment: prefix})
 
-    engine.run_until(leader, 1_401)
+    engine.run_until(leader, 1_400)
+    engine.settle_all()  # Pending checkpoints keep the pages that have left the window.
+    engine.run_until(leader, 1_420)
 
     assert not engine.pool.is_cached(prefix.hash)
     assert engine.pool.followers_to_recheck({follower.assignment: prefix}) == [follower.assignment]
