@@ -344,7 +344,7 @@ class Pages:
     loading: int = 0
     resident: int = 0
     evicting: int = 0
-    evictable: int = 0  # the part of resident that could be evicted now
+    evictable: int = 0  # the part of resident that could be evicted now, though a copy may keep it `evicting` briefly
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,7 +41,7 @@ class FaultKind(Enum):
     DRAIN = "drain"  # It drains with a grace period of `duration_ms`.
     SLOW = "slow"  # The operation named by `peer` takes `n` times as long for `duration_ms`.
     DEVICE_ERROR = "device-error"  # One request, selected by `n`, fails in the engine.
-    PRESSURE = "pressure"  # All evictable pages are evicted.
+    PRESSURE = "pressure"  # All evictable pages are evicted, unless a checkpoint is copying them.
     CHANGE_EPOCH = "change-epoch"  # If it is idle, it gets a new epoch but keeps its tunnels.
     BAD_WORKER_MESSAGE = "bad-worker-message"  # It receives message `n` of `faults.bad_messages`.
 

@@ -32,6 +32,7 @@ class KVCache:
         self._pool = PagePool([GroupSpec(GROUP, 0, spec.pages)], PageSizes(spec.page_tokens))
         self._checker = PageChecker(spec.page_tokens)
         self._restorable: dict[AssignmentId, tuple[ChunkEntry, ...]] = {}
+        self._captured_pages = 0
 
     def pages(self) -> Pages:
         return self._pool.pages()[GROUP]
@@ -66,11 +67,14 @@ class KVCache:
         return ranges
 
     def evict_all(self) -> bool:
-        """Evict every evictable page by briefly reserving all available pages. Return whether there were any."""
+        """Evict the idle sequences by briefly reserving all available pages. Return whether that took an eviction.
+
+        A capture's pages can be evicted, but are free only when it ends, so that many fewer are reserved.
+        """
         pages, assignment = self.pages(), AssignmentId("pressure", 1)
-        if not pages.evictable:
+        if pages.evictable <= self._captured_pages:
             return False
-        tokens = (pages.free + pages.evictable) * self._page_tokens
+        tokens = (pages.free + pages.evictable - self._captured_pages) * self._page_tokens
         self._pool.reserve(assignment, AllocationRequest(_NAMESPACE, TokenIds([0]), tokens), self._now_s())
         self._checker.allocated(self._table(assignment))
         self._pool.release(assignment, self._now_s())
@@ -136,11 +140,13 @@ class KVCache:
             return None
         pages = capture.groups[0].pages
         self._checker.use(token_range.hash, pages)
+        self._captured_pages += len(pages)
 
         def end_capture() -> None:
             self._checker.check_contents(pages, tuple(token_range.tokens))
             self._checker.quiesced(token_range.hash)
             self._pool.end_capture(capture)
+            self._captured_pages -= len(pages)
 
         return end_capture
 
