@@ -15,6 +15,8 @@ from segue.continuation.layout import DTYPES, STATE_WINDOW, OpaqueGroup
 MAX_CRASH_REPORTS = 256
 """The catalog and each router keep this many crash reports, and forget the oldest first."""
 MAX_PROMPTS_PER_CRASH = 1_024
+SHORT_HASH_DIGITS = 16
+"""Hex digits of a chunk hash in the catalog's lists of pinned and collected chunks (`ShortHashes`)."""
 REMOTE_DEVICE = "remote"
 """The first part of `Model.variant` if the model runs in a server whose KV cache Segue cannot reach."""
 

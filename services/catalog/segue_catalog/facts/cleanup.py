@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 
 from segue.contracts.v1 import chunks_pb2, cleanup_pb2, maintenance_pb2, registration_pb2
+from segue.controller.catalog_facts import SHORT_HASH_DIGITS
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Get, GetPrefix, Put
 from segue_catalog.facts.garbage import decode_garbage
@@ -17,7 +18,6 @@ from segue_catalog.facts.retention import Retentions, new_cleanup_version
 from segue_catalog.facts.schema import Keys, encode_proto, last_part
 from segue_catalog.facts.validation import check_filters, check_volume_id, check_worker_id
 
-_SHORT_HASH_DIGITS = 16
 _HASHES_PER_MESSAGE = 10_000
 _COLLECTED_CACHE_MS = 60_000
 
@@ -144,6 +144,6 @@ class Cleanup:
 
 
 def _short_hashes(hashes: Iterable[str]) -> Iterator[cleanup_pb2.ShortHashes]:
-    short = [chunk_hash[:_SHORT_HASH_DIGITS] for chunk_hash in hashes]
+    short = [chunk_hash[:SHORT_HASH_DIGITS] for chunk_hash in hashes]
     for start in range(0, len(short), _HASHES_PER_MESSAGE):
         yield cleanup_pb2.ShortHashes(hashes=bytes.fromhex("".join(short[start : start + _HASHES_PER_MESSAGE])))

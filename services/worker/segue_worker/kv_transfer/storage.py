@@ -103,6 +103,7 @@ class Storage:
         await self.restorer.aclose()
         await self._reads.aclose()
         await self.peer_server.aclose()
+        self.eraser.close()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

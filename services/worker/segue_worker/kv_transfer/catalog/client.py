@@ -10,7 +10,7 @@ from typing import TypeVar, cast
 import grpc
 
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, cleanup_pb2, registration_pb2
-from segue.controller.catalog_facts import Chunk
+from segue.controller.catalog_facts import SHORT_HASH_DIGITS, Chunk
 from segue.controller.wire.convert import to_proto
 from segue.service.errors import read_error
 from segue.service.logs import get_logger
@@ -25,7 +25,6 @@ T = TypeVar("T")
 ChunkId = tuple[str, str]
 """A model fingerprint and a chunk hash."""
 
-_SHORT_HASH_DIGITS = 16
 _LIST_TIMEOUT_S = 120.0
 _PERMANENT_CODES = frozenset(
     {
@@ -47,10 +46,10 @@ class ChunkSet:
 
     def add(self, message: cleanup_pb2.ShortHashes) -> None:
         digits = message.hashes.hex()
-        self._short.update(digits[at : at + _SHORT_HASH_DIGITS] for at in range(0, len(digits), _SHORT_HASH_DIGITS))
+        self._short.update(digits[at : at + SHORT_HASH_DIGITS] for at in range(0, len(digits), SHORT_HASH_DIGITS))
 
     def __contains__(self, chunk_hash: str) -> bool:
-        return chunk_hash[:_SHORT_HASH_DIGITS] in self._short
+        return chunk_hash[:SHORT_HASH_DIGITS] in self._short
 
     def __len__(self) -> int:
         return len(self._short)

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 import time
 from collections.abc import Callable, Container, Mapping
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from segue.chunks.daemon_executor import DaemonExecutor
 from segue.chunks.tiers import ssd_erasure
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import maintenance_pb2
@@ -39,13 +38,17 @@ class Eraser:
         self._ssd_path = ssd_path
         self._checkpointer = checkpointer
         self._reads = reads
-        self._disk_turn = asyncio.Lock()
+        self._disk = DaemonExecutor(1, "ssd-erase")
         self._applied: dict[str, int] = {}
 
     @property
     def volume_id(self) -> str:
         """The UUID of the chunk directory, or empty without one."""
         return self._cache.volume_id
+
+    def close(self) -> None:
+        """Let the disk thread end, without waiting for it."""
+        self._disk.shutdown()
 
     async def load_applied_purges(self) -> Mapping[str, int]:
         """Return the serial of the last purge that the SSD has applied, by owner id. Call it before `erase_ssd`."""
@@ -123,18 +126,4 @@ class Eraser:
 
     async def _on_disk(self, work: Callable[[], T]) -> T:
         """Run one piece of disk work at a time, on a daemon thread, which cannot keep the process from exiting."""
-        result: Future[T] = Future()
-        result.set_running_or_notify_cancel()
-
-        def run() -> None:
-            try:
-                result.set_result(work())
-            except Exception as error:
-                result.set_exception(error)
-
-        await self._disk_turn.acquire()
-        finished = asyncio.wrap_future(result)
-        # The turn ends with the thread, even if the caller is cancelled.
-        finished.add_done_callback(lambda _: self._disk_turn.release())
-        threading.Thread(target=run, name="ssd-erase", daemon=True).start()
-        return await asyncio.shield(finished)
+        return await asyncio.wrap_future(self._disk.submit(work))
