@@ -26,7 +26,7 @@ from segue.tunnel import (
 from segue.tunnel.frames import decode, encode, encode_u64
 from tests.libs.tunnel.support.callbacks import callback_failures
 from tests.libs.tunnel.support.harness import FAST, TIMEOUT_S, TunnelEnd, memory_tunnels, until, until_done
-from tests.libs.tunnel.support.virtual_time import virtual_time
+from tests.libs.tunnel.support.virtual_time import settle, virtual_time
 
 NO_PINGS = TunnelConfig(ping_interval_s=60, ping_jitter_s=0, close_timeout_s=0.3)
 
@@ -296,13 +296,13 @@ class TestSending:
     async def test_the_payloads_and_closes_of_one_turn_share_a_frame_and_need_no_answer(self) -> None:
         async with memory_tunnels(NO_PINGS) as pair:
             routes = [await pair.open() for _ in range(3)]
-            await asyncio.sleep(1)
+            await settle()
             carriers = (pair.dialing_carrier, pair.accepting_carrier)
             dialed, accepted = (len(carrier.written) for carrier in carriers)
             for _, far in routes:
                 far.post(b"last")
                 far.close()
-            await asyncio.sleep(1)
+            await settle()
             assert [len(carrier.written) for carrier in carriers] == [dialed, accepted + 1]
             for near, _ in routes:
                 assert await near.receive() == b"last" and near.closed is not None

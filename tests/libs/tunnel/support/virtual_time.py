@@ -31,6 +31,11 @@ class _VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self._jumping_selector.now
 
 
+async def settle() -> None:
+    """Return once every other task is waiting, which is the only way for virtual time to pass."""
+    await asyncio.sleep(1)
+
+
 def block_loop(seconds: float) -> None:
     """Let virtual time pass without running the event loop, as a pause or a long callback does."""
     loop = asyncio.get_running_loop()
