@@ -75,11 +75,11 @@ class Scenario:
         for request, entries in self._prompts:
             variant = make_variant(MODEL, request)
             tokens = device_prefix(request, variant, self._fleet, 0.0)
-            if self._on_device:
-                assert rest_is_new(request, variant, self._fleet, tokens)
-                assert plan_on_device(request, [variant], [tokens], self._fleet, 0.0)
+            if tokens and rest_is_new(request, variant, self._fleet, tokens):
+                plan = plan_on_device(request, [variant], [tokens], self._fleet, 0.0)
             else:
-                assert plan_request(request, [replace(variant, entries=entries)], self._fleet, 0.0).ranked
+                plan = plan_request(request, [replace(variant, entries=entries)], self._fleet, 0.0)
+            assert plan and plan.ranked and plan.is_fast_path == self._on_device
         return (time.thread_time() - started_s) * 1e3 / len(self._prompts)
 
 

@@ -44,7 +44,7 @@ async def run_dynamo(
 
     A worker's step takes `step_ms`, plus `prefill_ms` for each prompt token in it.
     """
-    address = ServiceAddress.allocate().target
+    address, profile = ServiceAddress.allocate().target, _write_profile(state, step_ms, prefill_ms)
     environment = {
         "HOME": str(state),
         "DYN_FILE_KV": str(state / "discovery"),
@@ -58,12 +58,7 @@ async def run_dynamo(
         *(_PYTHON, "-P", "-m", "dynamo.mocker", *_PLANES, "--model-path", str(model), "--model-name", "echo"),
         *("--num-workers", str(workers), "--max-num-seqs", str(lanes), "--max-model-len", str(max_context)),
         *("--block-size", "16", "--num-gpu-blocks-override", str(4 * max_context // 16)),
-        *(
-            "--max-num-batched-tokens",
-            "16384",
-            "--planner-profile-data",
-            str(_write_profile(state, step_ms, prefill_ms)),
-        ),
+        *("--max-num-batched-tokens", "16384", "--planner-profile-data", str(profile)),
     )
     front_end = (
         *(_PYTHON, "-P", "-m", "dynamo.frontend", *_PLANES, "--router-mode", "kv"),
@@ -78,6 +73,7 @@ async def run_dynamo(
             server_spec(name, argv, lists_model, environment)
             for name, argv in (("dynamo-front-end", front_end), ("dynamo-workers", mocker))
         ]
+        # The empty prefix drops every inherited variable, so the caller's environment cannot configure Dynamo.
         children = [supervisor.spawn(replace(spec, drop_env_prefixes=("",))) for spec in specs]
         for child in children:
             await child.wait_started()
