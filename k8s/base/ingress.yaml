@@ -60,11 +60,11 @@ spec:
           resources:
             requests:
               cpu: 500m
-              memory: 1Gi
+              memory: 1280Mi
             limits:
               cpu: 2
               # Loading a large tokenizer briefly takes several times the memory that it keeps.
-              memory: 2Gi
+              memory: 2304Mi
           # The ingress is ready once a router is connected and a model is served.
           startupProbe:
             httpGet:

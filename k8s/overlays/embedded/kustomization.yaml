@@ -18,5 +18,6 @@ configMapGenerator:
       - SEGUE_WORKER_KV_CACHE_BYTES=400MiB
       - SEGUE_WORKER_CHUNK_DIR_CAP=2GiB
       - SEGUE_ROUTER_FACT_CACHE_SIZE=20000
+      - SEGUE_INGRESS_TOKEN_CACHE_BYTES=16MiB
 patches:
   - path: sizes.yaml

@@ -52,9 +52,10 @@ class IngressSettings(ServiceSettings):
         description="Memory for the models' loaded tokenizers; beyond it, the least recently used are unloaded",
     )
     token_cache_bytes: ByteSize = Field(
-        ByteSize(8 << 20),
+        ByteSize(128 << 20),
         ge=0,
-        description="Memory per tenant and model for the token ids of earlier prompts and answers; 0 disables it",
+        description="Memory per tenant and model for the token ids of earlier prompts and answers; "
+        "all tenants share twice as much, and 0 disables it",
     )
     token_cache_max_tenants: int = Field(
         256, ge=1, description="Maximum (tenant, model) pairs in that cache; the least recently used pair is evicted"

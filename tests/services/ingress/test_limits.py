@@ -189,11 +189,15 @@ async def test_silent_connections_are_dropped(folder: Path, monkeypatch: pytest.
         writer.close()
 
 
-def test_token_cache_is_bounded_across_tenants() -> None:
-    cache, ids = token_cache.TokenCache(8 << 20, 256), TokenIds.from_bytes(bytes(7 << 20))
-    for tenant in range(12):
-        cache.put(token_cache.CacheScope(str(tenant), "m"), b"text", tokenizer_module.Piece(ids, 1))
-    assert 56 << 20 < cache.size_bytes <= 64 << 20
+def test_a_full_token_cache_takes_only_what_it_needs_from_the_least_recently_used_tenants() -> None:
+    cache, piece = token_cache.TokenCache(8 << 20, 256), tokenizer_module.Piece(TokenIds.from_bytes(bytes(1 << 20)), 1)
+    scopes = [token_cache.CacheScope(str(tenant), "m") for tenant in range(4)]
+    for scope in scopes:
+        for key in range(6):
+            cache.put(scope, bytes([key]), piece)
+            assert cache.size_bytes <= 16 << 20
+    kept = [list(b"".join(cache.table(scope).entries)) for scope in scopes]
+    assert kept == [[], [3, 4, 5], [*range(6)], [*range(6)]]
 
 
 @pytest.mark.parametrize("spare_connections", [0, 100])

@@ -16,7 +16,7 @@ from segue_ingress.text.tokenizer import Piece
 Entry = TypeVar("Entry", Piece, TurnTokens)
 
 _ENTRY_OVERHEAD_BYTES = 384  # An estimate for the key, the objects and the dictionary slot.
-_MAX_TOTAL_BYTES = 64 << 20
+_FULL_SCOPES = 2  # The whole cache is as large as this many full scopes.
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class TokenCache:
 
     Args:
         bytes_per_scope: Capacity per tenant and model; 0 disables the cache. All scopes together are limited to
-            64 MiB, or to this value if it is larger.
+            twice that, at the expense of the least recently used scope's oldest entries.
         max_scopes: Maximum number of scopes. The least recently used scope is evicted whole.
 
     Attributes:
@@ -79,9 +79,17 @@ class TokenCache:
         table.entries[key] = entry
         self._resize(table, _size_bytes(entry))
         while table.size_bytes > self._bytes_per_scope:
-            self._resize(table, -_size_bytes(table.entries.popitem(last=False)[1]))
-        while len(self._tables) > self._max_scopes or self.size_bytes > max(_MAX_TOTAL_BYTES, self._bytes_per_scope):
+            self._evict_oldest(scope)
+        if len(self._tables) > self._max_scopes:
             self.size_bytes -= self._tables.popitem(last=False)[1].size_bytes
+        while self.size_bytes > _FULL_SCOPES * self._bytes_per_scope:
+            self._evict_oldest(next(iter(self._tables)))
+
+    def _evict_oldest(self, scope: CacheScope) -> None:
+        table = self._tables[scope]
+        self._resize(table, -_size_bytes(table.entries.popitem(last=False)[1]))
+        if not table.entries:
+            del self._tables[scope]
 
     def _resize(self, table: ScopeTable, change_bytes: int) -> None:
         table.size_bytes += change_bytes
