@@ -6,6 +6,7 @@ requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
 - `step` resends a history of about 95,000 tokens with 16 tools and 140 tool calls. It adds the last answer and a tool
   result of about 400 tokens, and asks for 16 tokens.
 - `rewritten_step` does the same, but sends the last answer back in another form.
+- `busy_step` has eight agents take rewritten steps without a pause. Its TTFT is mostly queueing for two cores.
 - `short_step` is a step after a history of 2,000 tokens without tools, which shows the fixed cost of a request.
 - `token` streams 128 answers of 400 tokens at once. Its cost includes that of starting the requests.
 
@@ -53,6 +54,7 @@ SYSTEMS = ("segue", "dynamo", "segue-tls", "segue-traced")
 PREFILL_MS = 0.002  # For each token. If prefill were free, a router would have no reason to prefer a cached prefix.
 STEP_MS, LANES, MAX_CONTEXT = 20, 128, 131_072
 TOOLS, EARLIER_CALLS, STEPS, STEP_TOKENS = 16, 140, 5, 16
+BUSY_AGENTS = 8
 STREAMS, STREAM_TOKENS = 128, 400
 PAUSE_S = 0.3
 SETTLE_S = 1.5  # Long enough for checkpoints and batched records to be written.
@@ -231,25 +233,40 @@ async def chat(address: str, fields: Json, tokens: int) -> Answer:
     return answer
 
 
-async def measure_steps(system: System, history: Json, rng: random.Random, *, rewrite: bool) -> dict[str, float]:
-    """Branch off the history with one step that is not measured, and return the cost of each further step."""
-    messages = history["messages"] + tool_turn(rng, prose(rng, 20), 300)
-    answers = [await chat(system.address, history | {"messages": messages}, STEP_TOKENS)]
+async def measure_steps(
+    system: System, history: Json, rng: random.Random, *, rewrite: bool, agents: int = 1
+) -> dict[str, float]:
+    """Let each agent branch off the history with one step that is not measured, and return the cost of a further step.
+
+    A lone agent pauses between its steps. Several agents do not, so the processes' CPU caches stay warm.
+    """
+
+    async def step(messages: list[Json], text: str, rng: random.Random, *, calls: bool) -> Answer:
+        messages += tool_turn(rng, text, 300, calls=calls)
+        return await chat(system.address, history | {"messages": messages}, STEP_TOKENS)
+
+    async def go_on(messages: list[Json], answer: Answer, rng: random.Random) -> None:
+        for _ in range(STEPS):
+            answer = await step(messages, answer.text.upper() if rewrite else answer.text, rng, calls=rewrite)
+            if answer.computed_tokens > 1_024:
+                raise RuntimeError(f"a step missed the prefix cache: {answer.stream[-1_000:]!r}")
+            answers.append(answer)
+            await asyncio.sleep(PAUSE_S if agents == 1 else 0)
+
+    answers: list[Answer] = []
+    branches = []
+    for _ in range(agents):
+        messages = list(history["messages"])
+        branches.append((messages, await step(messages, prose(rng, 20), rng, calls=True), random.Random(rng.random())))
     await asyncio.sleep(SETTLE_S)
     with system.cpu_ms() as cpu_ms:
-        for _ in range(STEPS):
-            text = answers[-1].text
-            messages += tool_turn(rng, text.upper() if rewrite else text, 300, calls=rewrite)
-            answers.append(await chat(system.address, history | {"messages": messages}, STEP_TOKENS))
-            if answers[-1].computed_tokens > 1_024:
-                raise RuntimeError(f"a step missed the prefix cache: {answers[-1].stream[-1_000:]!r}")
-            await asyncio.sleep(PAUSE_S)
+        await asyncio.gather(*(go_on(*branch) for branch in branches))
         await asyncio.sleep(SETTLE_S)
     return {
-        "prompt_tokens": statistics.median(answer.count("prompt_tokens") for answer in answers[1:]),
-        "computed_tokens": statistics.mean(answer.computed_tokens for answer in answers[1:]),
-        "ttft_ms": statistics.median(answer.ttft_ms for answer in answers[1:]),
-        **{f"{name}_cpu_ms": used / STEPS for name, used in cpu_ms.items()},
+        "prompt_tokens": statistics.median(answer.count("prompt_tokens") for answer in answers),
+        "computed_tokens": statistics.mean(answer.computed_tokens for answer in answers),
+        "ttft_ms": statistics.median(answer.ttft_ms for answer in answers),
+        **{f"{name}_cpu_ms": used / len(answers) for name, used in cpu_ms.items()},
     }
 
 
@@ -284,6 +301,8 @@ async def measure(system: System, history: Json, cases: list[str], seed: int) ->
         elif case == "short_step":
             short = {"messages": [{"role": "system", "content": prose(rng, 800)}], "seed": 100}
             figures = await measure_steps(system, short, rng, rewrite=False)
+        elif case == "busy_step":
+            figures = await measure_steps(system, history, rng, rewrite=True, agents=BUSY_AGENTS)
         else:
             figures = await measure_steps(system, history, rng, rewrite=case == "rewritten_step")
         results |= {f"{case}.{name}": value for name, value in figures.items()}
@@ -333,7 +352,7 @@ async def run(names: list[str], cases: list[str], rounds: int) -> None:
 
 def main() -> None:
     """Run the benchmark."""
-    cases = ["step", "rewritten_step", "short_step", "token"]
+    cases = ["step", "rewritten_step", "busy_step", "short_step", "token"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3, help="Rounds, of about 35 s for each system.")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="The systems to run.")

@@ -37,6 +37,7 @@ from unittest.mock import Mock, patch
 
 import numpy as np
 import torch
+from segue_worker.malloc import keep_freed_memory
 
 from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.kv_baselines import Baselines
@@ -65,7 +66,6 @@ from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestorePlan
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.settings import StorageSettings, storage_settings
 from segue_worker.kv_transfer.storage import Storage, open_storage
-from segue_worker.malloc import keep_freed_memory
 from segue_worker.settings import WorkerSettings
 from tests.support.engines import vllm_settings
 from tests.support.paths import REPO_ROOT

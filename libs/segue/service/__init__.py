@@ -6,5 +6,6 @@ the `event_loop`.
 
 Clients use `channel` to connect and `watch` to follow a stream. `transport` holds the TLS and keepalive options that
 clients and servers must agree on. `access` lists the RPCs that each role may call, and `auth` enforces that list.
-`version` refuses a peer that speaks another version of the protocol. `machine` finds the usable cores and memory.
+`version` refuses a peer that speaks another version of the protocol. `machine` finds the usable cores and memory,
+and `malloc` tunes the C library's allocator.
 """

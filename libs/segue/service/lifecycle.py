@@ -43,6 +43,7 @@ from segue.service.errors import ServiceError, StartError
 from segue.service.event_loop import EventLoop, check_grpc_poller
 from segue.service.grpc_server import GrpcServer
 from segue.service.logs import get_logger
+from segue.service.malloc import keep_freed_memory
 from segue.service.metrics import Metrics
 from segue.service.settings import ServiceSettings, SettingsError, is_loopback, load
 from segue.service.transport import Transport
@@ -51,7 +52,7 @@ from segue.supervision import handle_crashes
 S = TypeVar("S", bound=ServiceSettings)
 T = TypeVar("T")
 
-Build = Callable[[S, "Service"], Awaitable[None]]
+Build = Callable[[S, "Service"], Awaitable[object]]
 Drain = Callable[[float], Awaitable[None]]
 
 EXIT_OK, EXIT_FAILED, EXIT_SETTINGS = 0, 1, 2
@@ -316,6 +317,7 @@ def run(settings: S, build: Build[S]) -> int:
     """Configure logging and run a service on a new event loop. Return the exit status."""
     logs.configure(settings.service, settings.log_level, settings.log_format)
     _raise_open_file_limit()
+    keep_freed_memory()
     with asyncio.Runner(loop_factory=EventLoop) as runner:
         return runner.run(serve(settings, build))
 

@@ -7,8 +7,6 @@ parsing, one at a time (`offload`). Rendering and tokenizing have their own proc
 from __future__ import annotations
 
 import asyncio
-import ctypes
-import platform
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
@@ -26,7 +24,6 @@ PIPELINED_STEPS = 4
 """Large steps that are handed to the prompt thread, or to a tokenizer, at once. One at a time would leave it idle for
 several turns of a busy event loop after each step. Another tenant's step waits for at most this many."""
 _SMALL_REQUEST_BYTES = 1 << 20
-_M_MMAP_THRESHOLD = -3  # malloc.h
 
 # The prompt thread. The default executor has many threads, and its DNS lookups must not queue behind prompts.
 # A request queues one step at a time, so `max_requests` bounds the steps that wait.
@@ -35,15 +32,6 @@ _TURNS = FairSemaphore(PIPELINED_STEPS)
 
 CURRENT_TENANT = ContextVar("tenant", default="")
 """The id of the tenant that is charged for this task's steps on the prompt thread and in tokenizer processes."""
-
-
-def pin_mmap_threshold() -> None:
-    """Make glibc return large buffers to the system when they are freed (see mallopt(3)).
-
-    By default it adapts to large buffers and keeps them in each thread's heap, so the peaks of separate bursts add up.
-    """
-    if platform.libc_ver()[0] == "glibc":
-        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 128 << 10)
 
 
 async def offload(step: Callable[[], T], *, inline: bool = False) -> T:

@@ -15,7 +15,6 @@ from segue.tunnel import Registry
 from segue_ingress.app import build_app
 from segue_ingress.http.server import HttpServer
 from segue_ingress.inference.context import ApiContext
-from segue_ingress.limits import pin_mmap_threshold
 from segue_ingress.metrics import RequestMetrics
 from segue_ingress.settings import IngressSettings
 from segue_ingress.sharing import Budget
@@ -79,13 +78,7 @@ class Ingress:
             await self.server.wait_stopped(max(0.1, deadline - loop.time()))
 
 
-async def build(settings: IngressSettings, service: Service) -> None:
-    """Start the ingress in its own process. This is the callback for `segue.service.lifecycle.main`."""
-    pin_mmap_threshold()
-    await assemble(settings, service)
-
-
-async def assemble(settings: IngressSettings, service: Service) -> Ingress:
+async def build(settings: IngressSettings, service: Service) -> Ingress:
     """Create and start all components under the supervision of `service`.
 
     Raises:

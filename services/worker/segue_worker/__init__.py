@@ -6,5 +6,4 @@
 - `models` downloads, converts and hashes model files for the engines. `prepare` is a command that fetches a model.
 
 `worker` connects these, and `server` runs them as a process, configured by `settings` and observed by `metrics`.
-`malloc` tunes the C library's allocator for that process.
 """

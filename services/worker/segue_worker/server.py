@@ -25,6 +25,7 @@ from segue.service.channel import open_channel
 from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
+from segue.service.malloc import TRANSFER_BUFFER_BYTES, keep_freed_memory
 from segue.tunnel.grpc_carrier import with_attach
 from segue_worker.endpoint.registration import CatalogUnreachableError, Registration
 from segue_worker.engines.base import Engine
@@ -33,7 +34,6 @@ from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError
 from segue_worker.kv_transfer.cleanup.cleaner import CacheCleaner
 from segue_worker.kv_transfer.null import NullStorage
 from segue_worker.kv_transfer.retry import RetryDelay
-from segue_worker.malloc import keep_freed_memory
 from segue_worker.metrics import export_metrics
 from segue_worker.models.tiny import write_tiny_without_weights
 from segue_worker.settings import WorkerSettings
@@ -178,7 +178,7 @@ async def _open_storage(
     from segue_worker.kv_transfer.settings import storage_settings
     from segue_worker.kv_transfer.storage import open_storage
 
-    keep_freed_memory()
+    keep_freed_memory(TRANSFER_BUFFER_BYTES)
     storage = await open_storage(
         storage_settings(settings, engine.describe().layout, worker_id),
         engine=engine,

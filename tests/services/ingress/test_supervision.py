@@ -11,7 +11,7 @@ import pytest
 
 from segue.service import lifecycle
 from segue_ingress.limits import offload
-from segue_ingress.server import Ingress, assemble
+from segue_ingress.server import Ingress, build
 from segue_ingress.settings import IngressSettings
 from tests.services.ingress.support.fakes import fake_catalog, fake_router, generates
 from tests.services.ingress.support.harness import SECRET, TIMEOUT_S, running
@@ -39,8 +39,8 @@ async def test_a_crash_turns_unready_and_exits(folder: Path, monkeypatch: pytest
     monkeypatch.setattr("segue_ingress.upstream.router_tunnels._DNS_REFRESH_S", 0.05)
     built: list[Ingress] = []
 
-    async def build(settings: IngressSettings, service: lifecycle.Service) -> None:
-        built.append(await assemble(settings, service))
+    async def build_and_crash(settings: IngressSettings, service: lifecycle.Service) -> None:
+        built.append(await build(settings, service))
         monkeypatch.setattr(f"segue_ingress.{step}", crash)
 
     async with fake_catalog(folder) as catalog, asyncio.timeout(TIMEOUT_S):
@@ -50,7 +50,7 @@ async def test_a_crash_turns_unready_and_exits(folder: Path, monkeypatch: pytest
             "catalog": catalog.address,
             "tenant_secret": SECRET,
         }
-        assert await lifecycle.serve(IngressSettings(**fields), build) == lifecycle.EXIT_FAILED
+        assert await lifecycle.serve(IngressSettings(**fields), build_and_crash) == lifecycle.EXIT_FAILED
     assert built[0].api.not_ready_reason == "stopping"
     for listener in built[0].server._server.servers:
         listener.close()  # a crashed server leaves this to the process's exit

@@ -27,8 +27,8 @@ from pathlib import Path
 
 from segue.models.bundle import unpack
 from segue.models.errors import ModelError
+from segue.service.malloc import keep_freed_memory
 from segue_ingress.errors import ApiError, abbreviate
-from segue_ingress.limits import pin_mmap_threshold
 from segue_ingress.text.chat_prompt import NoChatTemplateError
 from segue_ingress.text.jinja import TemplateRenderError
 from segue_ingress.text.model_files import BundleError, parse_model_files
@@ -125,7 +125,7 @@ def _main(load_cpu_s: float) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")  # The kernel must end this process before the ingress.
-    pin_mmap_threshold()
+    keep_freed_memory()
     control = socket.socket(fileno=0)
     if (tokenizer := _load(control, load_cpu_s)) is None:
         return

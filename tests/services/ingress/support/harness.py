@@ -18,7 +18,7 @@ import httpx
 from segue.models.bundle import unpack
 from segue.service.lifecycle import Service
 from segue_ingress.limits import offload
-from segue_ingress.server import Ingress, assemble
+from segue_ingress.server import Ingress, build
 from segue_ingress.settings import IngressSettings
 from segue_ingress.text.model_files import parse_model_files
 from segue_ingress.text.tokenizer import LocalTokenizer
@@ -143,7 +143,7 @@ async def running(folder: Path, *scripts: Script, isolated: bool = False, **over
         )
         async with asyncio.TaskGroup() as tasks:
             service = Service(settings, tasks)
-            ingress = await assemble(settings, service)
+            ingress = await build(settings, service)
             client = httpx.AsyncClient(base_url=f"http://127.0.0.1:{ingress.server.port}", timeout=TIMEOUT_S)
             try:
                 await eventually(lambda: ingress.tunnels.counters.up == len(routers), "routers connected")

@@ -11,6 +11,7 @@ from segue.controller.catalog_facts import Model
 from segue.models.errors import ModelError
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
+from segue.service.malloc import limit_arenas
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.grammar import load_grammar_tokenizer
 from segue_worker.engines.native.attention.kv_cache import KVCache, split_budget
@@ -18,7 +19,6 @@ from segue_worker.engines.native.device import choose_kv_cache_bytes, explain_cu
 from segue_worker.engines.native.engine import NativeEngine
 from segue_worker.engines.native.model.families import require_family
 from segue_worker.engines.native.model.load import LoadedModel, load, resolve_device
-from segue_worker.malloc import limit_arenas
 from segue_worker.models.source import progress_logger, resolve
 from segue_worker.settings import WorkerSettings
 

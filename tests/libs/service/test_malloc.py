@@ -9,11 +9,11 @@ import sys
 
 import pytest
 
-from segue_worker.malloc import MAX_ARENAS
+from segue.service.malloc import MAX_ARENAS, PROMPT_BUFFER_BYTES, TRANSFER_BUFFER_BYTES
 
 _COUNT_ARENAS = """
 import ctypes, os, sys, tempfile, threading
-from segue_worker.malloc import limit_arenas
+from segue.service.malloc import limit_arenas
 if sys.argv[1] == "limited" and not limit_arenas():
     sys.exit("not limited")
 libc = ctypes.CDLL(None)
@@ -35,12 +35,13 @@ with tempfile.NamedTemporaryFile() as report:
 """
 _COUNT_PAGE_FAULTS = """
 import resource, sys
-from segue_worker.malloc import keep_freed_memory
-if sys.argv[1] == "kept":
-    keep_freed_memory()
+from segue.service.malloc import keep_freed_memory
+threshold, count, size = map(int, sys.argv[1:])
+if threshold:
+    keep_freed_memory(threshold)
 for _ in range(3):
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-    pieces = [b"x" * (1 << 20) for _ in range(16)]
+    pieces = [b"x" * size for _ in range(count)]
     del pieces
 print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
@@ -48,9 +49,9 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 pytestmark = pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_info"), reason="unsupported here: no glibc")
 
 
-def _count(script: str, mode: str) -> int:
+def _count(script: str, *arguments: object) -> int:
     env = {name: value for name, value in os.environ.items() if not name.startswith("MALLOC_")}
-    command = [sys.executable, "-c", script, mode]
+    command = [sys.executable, "-c", script, *map(str, arguments)]
     return int(subprocess.run(command, env=env, check=True, capture_output=True, text=True, timeout=60).stdout)
 
 
@@ -59,5 +60,8 @@ def test_threads_share_the_arenas() -> None:
     assert _count(_COUNT_ARENAS, "default") > MAX_ARENAS
 
 
-def test_the_pieces_of_a_transfer_reuse_freed_memory() -> None:
-    assert 10 * _count(_COUNT_PAGE_FAULTS, "kept") < _count(_COUNT_PAGE_FAULTS, "default")
+@pytest.mark.parametrize(
+    ("threshold", "count", "size"), [(TRANSFER_BUFFER_BYTES, 16, 1 << 20), (PROMPT_BUFFER_BYTES, 8, 500_000)]
+)
+def test_buffers_reuse_freed_memory(threshold: int, count: int, size: int) -> None:
+    assert 10 * _count(_COUNT_PAGE_FAULTS, threshold, count, size) < _count(_COUNT_PAGE_FAULTS, 0, count, size)

@@ -1,4 +1,4 @@
-"""Tune glibc's malloc for a worker. With another C library, nothing changes."""
+"""Tune glibc's malloc for a service. With another C library, nothing changes."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import ctypes
 import os
 
 MAX_ARENAS = 2
-_MAX_HEAP_ALLOCATION_BYTES = 32 << 20
-_MAX_FREE_HEAP_BYTES = 64 << 20
+PROMPT_BUFFER_BYTES = 2 << 20
+"""Above the size of an agent's request, its text or its token ids."""
+TRANSFER_BUFFER_BYTES = 32 << 20
+"""The largest threshold that glibc accepts."""
+_MIN_KEPT_BYTES = 8 << 20
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # The parameter numbers for mallopt(3).
 
 
@@ -20,14 +23,15 @@ def limit_arenas() -> bool:
     return "MALLOC_ARENA_MAX" not in os.environ and _mallopt(_M_ARENA_MAX, MAX_ARENAS)
 
 
-def keep_freed_memory() -> None:
-    """Reuse the buffers of peer transfers, rather than return each to the kernel and fault its pages in again.
+def keep_freed_memory(buffer_bytes: int = PROMPT_BUFFER_BYTES) -> None:
+    """Reuse freed buffers of up to `buffer_bytes`, and return larger ones to the kernel (see mallopt(3)).
 
-    gRPC allocates several buffers for every piece of 1 MiB, and their page faults would take a third of the CPU time.
-    glibc reaches the same thresholds by itself, but only after the process has freed a buffer of 32 MiB.
+    A prompt or a piece of a peer transfer is copied several times, and each copy would fault its pages in again. That
+    takes a third of a transfer's CPU time. Fixed thresholds also keep glibc from adapting to the largest buffer so far,
+    after which the peaks of separate bursts would add up in each thread's heap.
     """
-    _mallopt(_M_MMAP_THRESHOLD, _MAX_HEAP_ALLOCATION_BYTES)
-    _mallopt(_M_TRIM_THRESHOLD, _MAX_FREE_HEAP_BYTES)
+    _mallopt(_M_MMAP_THRESHOLD, buffer_bytes)
+    _mallopt(_M_TRIM_THRESHOLD, max(2 * buffer_bytes, _MIN_KEPT_BYTES))
 
 
 def _mallopt(parameter: int, value: int) -> bool:
