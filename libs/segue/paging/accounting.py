@@ -268,7 +268,16 @@ class PageAccounting:
         return True
 
     def free_surplus(self, reservation: Reservation, group_id: int) -> None:
-        """Free the spare and out-of-window pages that a running request can no longer need, without waiting for it."""
+        """Free the spare and out-of-window pages that a running request can no longer need, without waiting for it.
+
+        A leader keeps them until its followers have started. Its next step begins before they can, and would otherwise
+        discard the window at the end of their shared prefix.
+        """
+        if reservation.followers:
+            followers = map(self.reservations.get, reservation.followers)
+            if any(follower and follower.can_switch_prefix for follower in followers):
+                return
+            reservation.followers.clear()
         sequence, first_mapped = reservation.sequence, reservation.sequence.first_mapped[group_id]
         needed = self.pages_left_to_map(reservation, group_id)
         recyclable = max(0, self._first_useful_page(sequence, group_id) - first_mapped)

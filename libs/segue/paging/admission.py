@@ -299,6 +299,7 @@ class Admission:
         match = self._find_prefix(sequence.namespace, sequence.tokens, sequence.chunk_hashes)
         if match and match.end >= end:
             return None
+        self._accounting.reservations[leader].followers.add(reservation.assignment)
         parent, tail = hashes[num_chunks - 1], sequence.tokens[num_chunks * chunk : end]
         return PendingPrefix(leader, node_hash(parent, tail) if tail else parent, end)
 

@@ -165,6 +165,7 @@ class PagePool:
         """Return the longest prefix that the request could reuse by delaying `begin`, if there is one.
 
         Only requests that were admitted earlier and are not in `ignore` count as leaders, so waits form no cycle.
+        The leader keeps the pages that leave its sliding windows for this request, unless it must recycle them.
         """
         with self._lock:
             reservation = self._reservation(assignment)
@@ -173,7 +174,7 @@ class PagePool:
     def followers_to_recheck(self, followers: Mapping[AssignmentId, PendingPrefix]) -> list[AssignmentId]:
         """Return the waiting requests whose prefix is now cached, or whose leader has passed it, ended or was purged.
 
-        A leader can pass a prefix without leaving it cached, if its sliding window moves on within the same step.
+        A leader can pass a prefix without leaving it cached, if it has to recycle the pages of its sliding window.
         """
         with self._lock:
             self._accounting.index_all_progress()

@@ -117,6 +117,7 @@ class Reservation:
         restoring: Whether a restore is in progress.
         loading: For each (group id, page) being restored, the page's generation when the load was planned.
         restored_end: The prefix length after a restore, or 0 if there was none.
+        followers: The requests that were told to wait for a prefix of this one.
     """
 
     assignment: AssignmentId
@@ -132,6 +133,7 @@ class Reservation:
     restoring: bool = False
     loading: dict[tuple[int, int], int] = field(default_factory=dict)
     restored_end: int = 0
+    followers: set[AssignmentId] = field(default_factory=set)
 
     @property
     def can_switch_prefix(self) -> bool:

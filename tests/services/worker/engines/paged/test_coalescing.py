@@ -68,6 +68,16 @@ async def test_a_hundred_followers_share_one_prefill_without_being_rechecked_eve
         await worker.wait_idle()
 
 
+async def test_followers_share_a_prefix_that_the_leaders_window_passes_within_one_step() -> None:
+    async with (
+        paused_worker(num_pages=20_000, max_num_batched_tokens=16_384, lanes=8) as worker,
+        connect(worker) as router,
+    ):
+        exchanges = [await router.offer((*PROMPT[:400], *[number] * 1_000)) for number in range(8)]
+        assert await computed_tokens(worker, *exchanges) == [1_400] + [1_000] * 7
+        await worker.wait_idle()
+
+
 async def test_an_offer_may_count_on_a_prefix_that_is_still_being_computed() -> None:
     async with paused_worker() as worker, connect(worker) as router:
         leader = await router.offer(PROMPT)
