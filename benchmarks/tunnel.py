@@ -13,7 +13,7 @@ import statistics
 import sys
 import time
 from collections import defaultdict
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from itertools import cycle
 from typing import Any
 
@@ -21,7 +21,7 @@ import grpc
 import uvloop
 
 from benchmarks.support.report import spread, write_report
-from segue.tunnel import Carrier, Handlers, Registry, Route, Side, Tunnel
+from segue.tunnel import Carrier, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
 from segue.tunnel.grpc_carrier import Context, dial, serve_tunnel
 from tests.support.attach_server import SERVICE, attach_server
 
@@ -84,7 +84,7 @@ class BareClient:
 
 
 class TunnelClient:
-    """Receives payloads through route listeners, as the router does."""
+    """Receives payloads through interceptors, as the router does."""
 
     def __init__(self, tunnel: Tunnel, stall: bool) -> None:
         self._tunnel = tunnel
@@ -93,11 +93,11 @@ class TunnelClient:
         self._remaining = 0
         self._done = asyncio.Event()
 
-    async def open_routes(self) -> None:
+    async def open_routes(self, group: asyncio.TaskGroup) -> None:
         """Wait for the tunnel and open the routes that are read."""
         await self._tunnel.ready(TIMEOUT_S)
         for _ in range(ROUTES):
-            (await self._tunnel.open(b"read")).listen(self._on_payloads)
+            group.create_task(self._read(await self._tunnel.open(b"read")))
 
     async def fetch(self, count: int, batch: int) -> None:
         """Request `count` payloads and wait for all of them. A stalled route that was dropped is reopened first."""
@@ -108,10 +108,16 @@ class TunnelClient:
         self._tunnel.try_control(b"%d %d" % (count, batch))
         await self._done.wait()
 
-    def _on_payloads(self, payloads: list[bytes]) -> None:
-        self._remaining -= len(payloads)
+    async def _read(self, route: Route) -> None:
+        with suppress(RouteClosedError):
+            while True:
+                self._count(await route.receive(intercept=self._count))
+
+    def _count(self, _payload: bytes) -> bool:
+        self._remaining -= 1
         if not self._remaining:
             self._done.set()
+        return True
 
 
 async def measure(client: BareClient | TunnelClient, payloads: int) -> dict[str, float]:
@@ -148,7 +154,7 @@ async def run(rounds: int, payloads: int) -> None:
             group.create_task(tunnel.run())
             stack.callback(tunnel.close)
             clients[name] = client = TunnelClient(tunnel, stall)
-            await client.open_routes()
+            await client.open_routes(group)
         samples: dict[str, list[dict[str, float]]] = defaultdict(list)
         for round_index in range(rounds + 1):
             for name in sorted(clients, reverse=bool(round_index % 2)):

@@ -1,7 +1,7 @@
 """A route: the bidirectional stream of payloads for one request on a tunnel.
 
-A route has one consumer. It is either a task (`receive`) or a callback (`listen`), which is cheaper when many routes
-each get small payloads. The two send methods differ in how they handle a full send queue:
+A route has one consumer, the task that calls `receive`. Token runs need not wake that task, because it can have the
+tunnel's reader pass them to an interceptor. The two send methods differ in how they handle a full send queue:
 
 - `try_send` raises, so that the caller can use another tunnel.
 - `post` buffers and merges on the route, and drops the route if that buffer overflows. Token streams use it.
@@ -20,8 +20,6 @@ from .errors import ChannelFullError, Closed, CloseReason, RouteClosedError, Tun
 from .writer import WriterTask
 
 OnClosed = Callable[["Route", Closed], None]
-# Receives the buffered payloads, oldest first. A final call with an empty list signals the end of the route.
-Listener = Callable[[list[bytes]], None]
 # Returns whether it has consumed a payload.
 Interceptor = Callable[[bytes], bool]
 
@@ -40,10 +38,6 @@ class RouteOwner(Protocol):
     def now(self) -> float: ...
 
     def end_route(self, route: "Route", closed: Closed) -> None: ...
-
-    def schedule_listener(self, route: "Route") -> None:
-        """Call `route.run_listener` in the next event loop iteration."""
-        ...
 
 
 class Permit:
@@ -64,19 +58,7 @@ class Permit:
 class Route:
     """One end of a route. It is returned by `Tunnel.open` or passed to the accept handler."""
 
-    __slots__ = (
-        "_intercept",
-        "_listener",
-        "_listener_scheduled",
-        "_owner",
-        "_waiter",
-        "closed",
-        "conn_id",
-        "inbound",
-        "on_closed",
-        "outbound",
-        "permit",
-    )
+    __slots__ = ("_intercept", "_owner", "_waiter", "closed", "conn_id", "inbound", "on_closed", "outbound", "permit")
 
     def __init__(
         self, conn_id: int, owner: RouteOwner, limits: ChannelLimits, merge: Merge, max_payload: int, permit: Permit
@@ -85,8 +67,6 @@ class Route:
         self._owner = owner
         self._waiter: asyncio.Future[None] | None = None
         self._intercept: Interceptor | None = None  # of the call that `_waiter` belongs to
-        self._listener: Listener | None = None
-        self._listener_scheduled = False
         self.inbound = Channel(limits, merge, max_payload)
         self.outbound = Channel(limits, merge, max_payload)
         self.permit = permit
@@ -147,38 +127,6 @@ class Route:
                 self._intercept = None
         return inbound.take()
 
-    def listen(self, listener: Listener) -> None:
-        """Deliver payloads to a callback instead of a task.
-
-        All listeners of a tunnel run in one event loop callback, so a frame with tokens for many requests costs one
-        wake-up. The listener must not block. If it raises, the route is closed with CANCELLED.
-
-        Raises:
-            RuntimeError: If the route already has a consumer.
-        """
-        if self._listener is not None or (self._waiter is not None and not self._waiter.done()):
-            raise RuntimeError(f"route {self.conn_id} already has a consumer")
-        self._listener = listener
-        if len(self.inbound) or self.closed is not None:
-            self._wake()
-
-    def stop_listening(self) -> None:
-        """Remove the listener, so that `receive` can be used again. Idempotent."""
-        self._listener = None
-
-    def run_listener(self) -> None:
-        """Pass the buffered payloads, and then the end of the route, to the listener. Called only by the tunnel."""
-        self._listener_scheduled = False
-        listener = self._listener
-        if listener is None:
-            return
-        payloads = self.inbound.take_all()
-        if payloads:
-            listener(payloads)
-        if self.closed is not None and self._listener is not None:
-            self._listener = None
-            listener([])
-
     def close(self, reason: CloseReason = CloseReason.DONE, detail: str = "") -> None:
         """Close the route and notify the peer. With DONE, all earlier payloads are sent first. Idempotent."""
         if self.closed is None:
@@ -194,9 +142,7 @@ class Route:
                 waiter.set_exception(error)
                 return _STORED
         put = self.inbound.put(payload, now)
-        # Wake the consumer only once, however many payloads arrive before it runs.
-        if self._waiter is not None or (self._listener is not None and not self._listener_scheduled):
-            self._wake()
+        self._wake()
         return put
 
     def finish(self, closed: Closed, keep_inbound: bool) -> bool:
@@ -214,15 +160,12 @@ class Route:
         waiter, self._waiter = self._waiter, None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
-        elif self._listener is not None and not self._listener_scheduled:
-            self._listener_scheduled = True
-            self._owner.schedule_listener(self)
 
     def _wait_for_payload(self, timeout_s: float | None) -> asyncio.Future[None]:
         """Return a future that completes when a payload arrives or the route ends."""
         if self.closed is not None:
             raise RouteClosedError(self.conn_id, self.closed)
-        if self._listener is not None or (self._waiter is not None and not self._waiter.done()):
+        if self._waiter is not None and not self._waiter.done():
             raise RuntimeError(f"route {self.conn_id} already has a consumer")
         loop = asyncio.get_running_loop()
         self._waiter = waiter = loop.create_future()

@@ -110,7 +110,6 @@ class Tunnel:
         self._running = False
         self._stop = asyncio.Event()
         self._connected = asyncio.Event()
-        self._routes_to_notify: list[Route] = []
 
     @property
     def tunnel_id(self) -> int:
@@ -243,20 +242,7 @@ class Tunnel:
         self._reader.tombstones.add(route.conn_id, CloseReason.CHANNEL_CLOSED)
         self._registry.drop(self.entry, route, closed, closed.by_peer, self.now())
 
-    def schedule_listener(self, route: Route) -> None:
-        """Run the route's listener in the next event loop iteration, in one batch with those of other routes."""
-        self._routes_to_notify.append(route)
-        if len(self._routes_to_notify) == 1:
-            asyncio.get_running_loop().call_soon(self._run_listeners)
-
     # --- Internals ---
-
-    def _run_listeners(self) -> None:
-        routes, self._routes_to_notify = self._routes_to_notify, []
-        for route in routes:
-            if not run_callback(route.run_listener):
-                route.stop_listening()
-                self.end_route(route, Closed(CloseReason.CANCELLED, "the listener failed"))
 
     def _new_route(self, conn_id: int) -> Route:
         permit = self._registry.reserve_permit()

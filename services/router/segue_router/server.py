@@ -134,7 +134,7 @@ class Router:
         # The gRPC API.
         self.ingress_routes = Registry(max_connections=settings.max_requests)
         self.requests = ActiveRequests(feed, self.spans, self.metrics)
-        self.attach = AttachServer(self.ingress_routes, self.requests)
+        self.attach = AttachServer(self.ingress_routes, self.requests, spawn)
         self.servicer = RouterServicer(
             self.machine,
             feed,

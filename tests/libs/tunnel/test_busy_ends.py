@@ -55,7 +55,7 @@ async def test_a_slow_reader_stays_within_one_window_of_a_fast_writer() -> None:
     async with memory_tunnels(CONFIG, depth=10_000) as pair:
         near, far = await pair.open()
         read_slowly(pair.dialing_carrier)
-        near.listen(lambda _payloads: None)
+        reading = asyncio.create_task(near.receive(intercept=lambda _payload: True))
         for _ in range(1_000):
             far.try_send(b"token")
             await asyncio.sleep(0.01)
@@ -63,6 +63,7 @@ async def test_a_slow_reader_stays_within_one_window_of_a_fast_writer() -> None:
         pair.accepting.tunnel.try_control(b"heartbeat")
         assert await pair.dialing.controls.get() == b"heartbeat"
         assert FRAME_S < now() - sent_at < 25 * FRAME_S
+        reading.cancel()
 
 
 @virtual_time

@@ -6,7 +6,6 @@ starts with a submission. If it closes before the request finishes, that request
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any, cast
 
 from segue.controller.errors import UnknownFieldError, WireError
@@ -28,6 +27,7 @@ from segue.tunnel import (
 )
 from segue.tunnel.grpc_carrier import serve_tunnel
 from segue_router.api.requests import ActiveRequests
+from segue_router.clock import Spawn
 
 log = get_logger(__name__)
 
@@ -56,10 +56,11 @@ class _RouteSink:
 class AttachServer:
     """Accept tunnels from ingresses and submit their requests."""
 
-    def __init__(self, registry: Registry, requests: ActiveRequests) -> None:
+    def __init__(self, registry: Registry, requests: ActiveRequests, spawn: Spawn) -> None:
         self.codec = AttachCodec()
         self._registry = registry
         self._requests = requests
+        self._spawn = spawn
         self._tunnels: dict[int, Tunnel] = {}
         self._draining = False
 
@@ -113,9 +114,8 @@ class AttachServer:
         if self._draining:
             self._refuse(route, message, "the router is shutting down")
             return
-        route.on_closed = self._on_route_closed
         origin = self._requests.submit(message, _RouteSink(route, self.codec), route.tunnel_id)
-        route.listen(partial(self._on_payloads, route, origin))
+        self._spawn(self._read_route(route, origin), "route reader")
 
     def _refuse(self, route: Route, submission: Submission, reason: str) -> None:
         """Hand a request back, so that the ingress tries another router."""
@@ -123,22 +123,18 @@ class AttachServer:
         refusal = ErrorDelivery(request_id, StatusCode.UNAVAILABLE, f"request {request_id}: {reason}", refused=True)
         _RouteSink(route, self.codec).deliver(refusal)
 
-    def _on_payloads(self, route: Route, origin: int, payloads: list[bytes]) -> None:
+    async def _read_route(self, route: Route, origin: int) -> None:
         """Cancel the request when the ingress sends a cancel message or the route closes."""
-        if not payloads:
-            self._requests.cancel(origin)
-        for payload in payloads:
+        while True:
             try:
-                message = self.codec.decode(payload)
-            except WireError as error:
-                route.close(CloseReason.PROTOCOL, str(error))
-                return
+                message = self.codec.decode(await route.receive())
+            except (RouteClosedError, WireError) as error:
+                route.close(CloseReason.PROTOCOL, str(error))  # This does nothing if the route has closed already.
+                break
             if isinstance(message, CancelRequest):
                 self._requests.cancel(origin)
             else:
                 self.codec.counts["out-of-place"] += 1
-
-    def _on_route_closed(self, route: Route, _closed: Closed) -> None:
-        tunnel = self._tunnels.get(route.tunnel_id)
-        if tunnel is not None:
+        self._requests.cancel(origin)
+        if tunnel := self._tunnels.get(route.tunnel_id):
             self._close_if_idle(tunnel)

@@ -9,7 +9,6 @@ the request can be retried or resumed.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
@@ -206,69 +205,28 @@ class Assignments:
         self._report_dropped(assignment, "the direct call ended without a result")
 
     async def _relay_route(self, assignment: _Assignment, route: Route) -> None:
-        backlog: deque[bytes] = deque()
-        # This repeats only if the state machine ignores a result, for example one with the wrong epoch.
-        while (result := await self._relay_until_result(assignment, route, backlog)) is not None:
-            await self._dispatch_after_heartbeat(assignment, result)
-            if assignment.closed.is_set():
-                return
-        closed = route.closed
-        if closed is None:
-            return
-        if closed.reason is CloseReason.PEER_LOST:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self.settle_s):
-                    await assignment.closed.wait()
-        self._report_dropped(assignment, f"route closed: {closed.reason.label} {closed.detail}".rstrip())
-
-    async def _relay_until_result(self, assignment: _Assignment, route: Route, backlog: deque[bytes]) -> Result | None:
-        """Dispatch messages up to the next result and return it, or return None if the route or assignment ends first.
-
-        This happens in a route listener, which avoids waking a task for every token. Payloads that arrived after the
-        result remain in `backlog`.
-        """
-        outcome: asyncio.Future[Result | None] = asyncio.get_running_loop().create_future()
-
-        def process_backlog() -> None:
-            while backlog and not outcome.done():
-                payload = backlog.popleft()
-                if assignment.relay(payload):
+        try:
+            while True:
+                payload = await route.receive(intercept=assignment.relay)
+                if assignment.relay(payload):  # A run is buffered if it arrives while this task has other work.
                     continue
-                message = self._decode(assignment, payload)
+                message = self._codec.decode(payload)
                 if isinstance(message, Result):
-                    outcome.set_result(message)
-                elif message is None or not self._dispatch(assignment, message):
-                    outcome.set_result(None)
-
-        def on_payloads(payloads: list[bytes]) -> None:
-            if outcome.done():
-                return
-            if not payloads:  # The route has closed.
-                outcome.set_result(None)
-            backlog.extend(payloads)
-            try:
-                process_backlog()
-            except Exception as error:
-                outcome.set_exception(error)  # Raise it in the supervised task rather than in the tunnel.
-            if outcome.done():
-                route.stop_listening()
-
-        process_backlog()
-        if not outcome.done():
-            route.listen(on_payloads)
-        try:
-            return await outcome
-        finally:
-            route.stop_listening()
-
-    def _decode(self, assignment: _Assignment, payload: bytes) -> TunnelValue | None:
-        """Decode a payload. If it is invalid, drop the assignment and return None."""
-        try:
-            return self._codec.decode(payload)
+                    await self._dispatch_after_heartbeat(assignment, message)
+                    if assignment.closed.is_set():  # The state machine may ignore a result, such as a stale one.
+                        return
+                elif not self._dispatch(assignment, message):
+                    return
         except WireError as error:
             log.warning("invalid message from worker", worker=assignment.worker, reason=error.reason)
             self._report_dropped(assignment, f"invalid message: {error.reason}")
-            return None
+        except RouteClosedError as error:
+            closed = error.closed
+            if closed.reason is CloseReason.PEER_LOST:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self.settle_s):
+                        await assignment.closed.wait()
+            self._report_dropped(assignment, f"route closed: {closed.reason.label} {closed.detail}".rstrip())
 
     async def _dispatch_after_heartbeat(self, assignment: _Assignment, result: Result) -> None:
         dispatched: asyncio.Future[None] = asyncio.get_running_loop().create_future()
