@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import nullcontext
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,13 +13,13 @@ from typing import Any
 import pytest
 
 from segue.contracts.v1 import decisions_pb2
-from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling, TokenLogprobs
+from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, Sampling, TokenLogprobs
 from segue.service.transport import Transport
 from segue.token_ids import TokenIds
 from segue.tunnel import Registry
 from segue_ingress.errors import ApiError
-from segue_ingress.upstream.progress import TokenBatch
-from segue_ingress.upstream.router_client import GenerationResult, RouterClient, SharedPrompt
+from segue_ingress.upstream.progress import Progress
+from segue_ingress.upstream.router_client import RouterClient, SharedPrompt
 from segue_ingress.upstream.router_tunnels import RouterTunnels
 from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, random_prompt, recorded_attempts
 from tests.support.deployment import Deployment
@@ -30,20 +31,23 @@ CONSTRAINED = {"grammar": "start: /([a-z]{3}[0-9])+/", "min_tokens": 9_999, "log
 class Output:
     """A `TokenSink` that keeps everything."""
 
+    result: Progress
     on_first_token: Callable[[], Awaitable[None]] | None = None
     tokens: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
     prompt_logprobs: list[float] = field(default_factory=list)
-    result: GenerationResult | None = None
     blocked = False
 
     async def drain(self) -> None:
         pass
 
-    async def start(self, first: TokenBatch) -> None:
+    def slice(self, max_tokens: int) -> nullcontext[None]:
+        return nullcontext()
+
+    async def start(self, prompt_logprobs: PromptLogprobs) -> None:
         if self.on_first_token:
             await self.on_first_token()
-        self.prompt_logprobs = [entry.logprob for entry in first.prompt_logprobs]
+        self.prompt_logprobs = list(prompt_logprobs.logprobs)
 
     def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
         self.tokens += tokens
@@ -82,11 +86,11 @@ class Client:
         shared: SharedPrompt | None = None,
         on_first_token: Callable[[], Awaitable[None]] | None = None,
     ) -> Output:
-        output = Output(on_first_token)
         client = RouterClient(self.tunnels, router_wait_s=TIMEOUT_S, slice_tokens=slice_tokens)
         options = copy(request)
         options.ClearField("tokens")
-        output.result = await client.generate(options, TokenIds(request.tokens), output, shared)
+        output = Output(Progress(options, TokenIds(request.tokens), slice_tokens), on_first_token)
+        await client.generate(output.result, output, shared or SharedPrompt())
         return output
 
 

@@ -27,8 +27,8 @@ class EventTemplate:
 
     TEXT = secrets.token_hex(16)  # Random, so that no other field can contain it.
 
-    def __init__(self, data: Mapping[str, object], name: str | None = None) -> None:
-        self.parts = _encode_event(data, name).split(to_json(self.TEXT))
+    def __init__(self, data: Mapping[str, object]) -> None:
+        self.parts = _encode_event(data, None).split(to_json(self.TEXT))
 
 
 class ResponseWriter:

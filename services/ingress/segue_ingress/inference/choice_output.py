@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
-from segue.contracts.v1.common_pb2 import TokenLogprobs
+from segue.contracts.v1.common_pb2 import PromptLogprobs, TokenLogprobs
 from segue_ingress.inference.events import (
     Delta,
     FinishReason,
@@ -56,25 +56,27 @@ class ChoiceOutput:
         self._calls: list[tuple[ToolCallStart, list[str]]] = []
         self._tokens_by_call_count: dict[int, int] = {}
 
-    def feed(self, token: int, logprobs: Sequence[TokenLogprobs] = ()) -> list[Delta]:
-        """Return the deltas of a token, whose entry is in `logprobs` if requested. A token after a stop is ignored."""
+    def feed(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs] = ()) -> Iterator[Delta]:
+        """Yield the deltas of each token in turn, up to a stop. If requested, `logprobs` has an entry for each."""
         request, parser = self._request, self._parser
-        if self._ended_by_token or self.ended_by_text or request.max_tokens == 0:
-            return []
-        self.ids.append(token)
-        if logprobs:
-            self.logprobs += decode_logprobs(self._token_bytes, [token], logprobs)
-        self._ended_by_token = token in self._stop_ids
-        is_plain = not self._ended_by_token and token not in self._token_bytes.special_ids
-        is_spelt = is_plain or self._is_spelt(token)
-        deltas = parser.feed(self._detokenizer.feed(token, spell_special=True) if is_spelt else "")
-        if request.stop:
-            deltas = self._apply_stop_strings(deltas)
-        self._record(deltas)
-        if parser.after_block:
-            self._tokens_by_call_count.setdefault(len(self._calls), len(self.ids))
-        self.ended_by_text = parser.stopped or self._stop_strings.matched is not None
-        return deltas
+        for position, token in enumerate(tokens):
+            if self._ended_by_token or self.ended_by_text or request.max_tokens == 0:
+                return
+            self.ids.append(token)
+            if position < len(logprobs):
+                item = logprobs[position]
+                self.logprobs.append(_logprob(self._token_bytes, token, item.logprob, item.top_ids, item.top_logprobs))
+            self._ended_by_token = token in self._stop_ids
+            is_plain = not self._ended_by_token and token not in self._token_bytes.special_ids
+            is_spelt = is_plain or self._is_spelt(token)
+            deltas = parser.feed(self._detokenizer.feed(token, spell_special=True) if is_spelt else "")
+            if request.stop:
+                deltas = self._apply_stop_strings(deltas)
+            self._record(deltas)
+            if parser.after_block:
+                self._tokens_by_call_count.setdefault(len(self._calls), len(self.ids))
+            self.ended_by_text = parser.stopped or self._stop_strings.matched is not None
+            yield from deltas
 
     def finish(self) -> list[Delta]:
         """Return the deltas of the text that is still buffered when generation ends."""
@@ -153,13 +155,17 @@ def _as_deltas(text: str) -> list[Delta]:
     return [TextDelta(text)] if text else []
 
 
-def decode_logprobs(token_bytes: TokenBytes, ids: Sequence[int], reported: Sequence[TokenLogprobs]) -> list[Logprob]:
-    """Pair tokens with their bytes and the worker's log probabilities. Without any of those, the result is empty."""
+def decode_prompt_logprobs(token_bytes: TokenBytes, prompt: Sequence[int], flat: PromptLogprobs) -> list[Logprob]:
+    """Return an entry for each token of the prompt but the first. `flat` must not be empty."""
+    width, entries = len(flat.top_ids) // len(flat.logprobs), []
+    for row, (token, logprob) in enumerate(zip(prompt[1:], flat.logprobs, strict=False)):
+        top = slice(row * width, (row + 1) * width)
+        entries.append(_logprob(token_bytes, token, logprob, flat.top_ids[top], flat.top_logprobs[top]))
+    return entries
 
-    def entry(token: int, logprob: float, top: Sequence[Logprob] = ()) -> Logprob:
-        return Logprob(token, token_bytes.spelling(token), max(_MIN_LOGPROB, logprob), top)
 
-    return [
-        entry(token, item.logprob, tuple(map(entry, item.top_ids, item.top_logprobs)))
-        for token, item in zip(ids, reported, strict=False)
-    ]
+def _logprob(
+    token_bytes: TokenBytes, token: int, logprob: float, top_ids: Sequence[int] = (), top_logprobs: Sequence[float] = ()
+) -> Logprob:
+    top = tuple(_logprob(token_bytes, *pair) for pair in zip(top_ids, top_logprobs, strict=False)) if top_ids else ()
+    return Logprob(token, token_bytes.spelling(token), max(_MIN_LOGPROB, logprob), top)

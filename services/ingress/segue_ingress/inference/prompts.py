@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import cached_property
 
 from segue.token_ids import TokenIds
 from segue_ingress.errors import bad_request
@@ -27,13 +26,11 @@ class Prompt:
     """The token ids that a worker receives, and the chat that they came from, if any."""
 
     ids: TokenIds
-    memory: Reservation
     chat: ChatPrompt | None = None
 
-    @cached_property
-    def id_list(self) -> list[int]:
-        """The ids for a response. Unpacking them reserves memory, and so raises as `Reservation.add` does."""
-        self.memory.add(len(self.ids) * BYTES_PER_TOKEN)
+    def unpack(self, memory: Reservation) -> list[int]:
+        """Return the ids for a response. Call this before generating, because it raises as `Reservation.add` does."""
+        memory.add(len(self.ids) * BYTES_PER_TOKEN)
         return self.ids.tolist()
 
     @property
@@ -68,7 +65,7 @@ async def tokenize_input(
         except (NoChatTemplateError, TemplateRenderError) as error:
             raise bad_request(f"Invalid '{param}': {error}.", param, "invalid_value") from None
         ids = TokenIds(tokenizer.bos_ids) + chat.ids if request.add_special_tokens else chat.ids
-        return [Prompt(_truncate(ids, request, model.max_context), memory, chat)]
+        return [Prompt(_truncate(ids, request, model.max_context), chat)]
 
     encode = tokenizer.encode if request.add_special_tokens is False else tokenizer.encode_prompt
     prompts: list[Prompt] = []
@@ -81,7 +78,7 @@ async def tokenize_input(
             check_context(len(prompt), limit, param)
             check_token_ids(prompt, model, param)
             ids = TokenIds(prompt)
-        prompts.append(Prompt(_truncate(ids, request, model.max_context), memory))
+        prompts.append(Prompt(_truncate(ids, request, model.max_context)))
     return prompts
 
 

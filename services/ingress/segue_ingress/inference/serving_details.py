@@ -12,20 +12,20 @@ from segue.contracts.v1.common_pb2 import Tier, Usage
 from segue.contracts.v1.router_pb2 import AttemptReport
 from segue_ingress.inference.events import Json
 from segue_ingress.inference.prompts import Prompt
-from segue_ingress.upstream.router_client import GenerationResult
+from segue_ingress.upstream.progress import Progress
 
 
-def serving_details(request_id: str, prompt: Prompt, result: GenerationResult, ttft_s: float, total_s: float) -> Json:
+def serving_details(prompt: Prompt, progress: Progress, ttft_s: float, total_s: float) -> Json:
     """Return the `segue` object of one choice. Times are measured from its submission to a router."""
-    attempts, usage = result.attempts, result.usage or Usage()
+    attempts, usage = progress.attempts, progress.usage
     details: Json = {
-        "request_id": request_id,
-        "routers": result.routers_used,
+        "request_id": progress.request.request_id,
+        "routers": progress.routers_used,
         "ttft_ms": round(1_000 * ttft_s, 3),
         "total_ms": round(1_000 * total_s, 3),
         "prompt_tokens": len(prompt.ids),
         **_token_counts(usage),
-        "cached_tokens": min(usage.cached_tokens, len(prompt.ids)),
+        "cached_tokens": progress.cached_tokens,
         "spliced_tokens": prompt.spliced_tokens,
     }
     if attempts:

@@ -19,7 +19,7 @@ from segue_ingress.inference.events import (
 )
 from segue_ingress.inference.generation import prepare
 from segue_ingress.inference.prompts import Prompt
-from segue_ingress.limits import offload
+from segue_ingress.limits import Reservation, offload
 from segue_ingress.openai.chat_fields import ChatBody
 from segue_ingress.openai.envelope import (
     BYTES_PER_ECHOED_CHARACTER,
@@ -38,12 +38,12 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
     body = await exchange.admit(ChatBody)
     request = await exchange.offload(body.to_request)
     generation = await prepare(api, exchange, tenant, request)
-    chat_format, prompt_fields = _ChatFormat(body), _prompt_fields(body, generation.prompts[0])
+    chat_format, prompt_fields = _ChatFormat(body), _prompt_fields(body, generation.prompts[0], exchange.memory)
     if body.echo:
         exchange.memory.add(body.n * len(chat_format.echo) * BYTES_PER_ECHOED_CHARACTER)
     if body.stream:
         header = response_header(exchange, generation, "chatcmpl", "chat.completion.chunk")
-        await ChunkStream(exchange, body, header, chat_format).run(generation, prompt_fields)
+        await ChunkStream(generation, body, header, chat_format, prompt_fields).run()
         return None
     header = response_header(exchange, generation, "chatcmpl", "chat.completion")
     finished = await generation.run(header["id"])
@@ -55,10 +55,10 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
     return JsonResponse({**header, "choices": choices, **usage_fields(finished, body.n), **prompt_fields})
 
 
-def _prompt_fields(body: ChatBody, prompt: Prompt) -> Json:
+def _prompt_fields(body: ChatBody, prompt: Prompt, memory: Reservation) -> Json:
     fields: Json = {}
     if body.return_token_ids:
-        fields["prompt_token_ids"] = prompt.id_list
+        fields["prompt_token_ids"] = prompt.unpack(memory)
     if body.return_prompt_text and prompt.chat:
         fields["prompt_text"] = prompt.chat.text.replace(MARK, "")
     return fields

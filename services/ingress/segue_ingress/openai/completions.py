@@ -96,7 +96,7 @@ async def create_completion(api: ApiContext, exchange: Exchange) -> JsonResponse
     header = response_header(exchange, generation, "cmpl", "text_completion")
     text_format = _CompletionFormat(body, generation, await _echoes(body, generation, exchange.memory))
     if body.stream:
-        await ChunkStream(exchange, body, header, text_format).run(generation)
+        await ChunkStream(generation, body, header, text_format).run()
         return None
     finished = await generation.run(header["id"])
     small = body.logprobs is None and body.prompt_logprobs is None
@@ -123,6 +123,8 @@ class _CompletionFormat:
     def __init__(self, body: CompletionBody, generation: Generation, echoes: Sequence[str]) -> None:
         self._body = body
         self._prompts = generation.prompts
+        returned = generation.prompts[:: body.candidates] if body.return_token_ids else []
+        self._prompt_ids = [prompt.unpack(generation.exchange.memory) for prompt in returned]
         self._token_bytes = generation.model.tokenizer.token_bytes
         self._echoes = echoes
         self._logprobs = [CompletionLogprobs(body.return_tokens_as_token_ids) for _ in echoes]
@@ -177,5 +179,5 @@ class _CompletionFormat:
         elif body.logprobs is not None:
             choice["logprobs"] = self.logprobs(index, logprobs)
         if body.return_token_ids:
-            choice["prompt_token_ids"] = self._prompts[index].id_list
+            choice["prompt_token_ids"] = self._prompt_ids[index // body.candidates]
         return choice

@@ -9,10 +9,10 @@ from typing import Protocol
 
 from segue_ingress.http.endpoint import Exchange
 from segue_ingress.http.responses import EventTemplate
-from segue_ingress.inference.choice_output import ChoiceOutput
-from segue_ingress.inference.events import Delta, Event, Finished, Json, KeepAlive, Logprob, Started, ToolCallStart
+from segue_ingress.inference.events import Delta, Event, Finished, Json, KeepAlive, Logprob, Started
 from segue_ingress.inference.generation import Generation
 from segue_ingress.openai.request_fields import GenerationBody
+from segue_ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
 
 BYTES_PER_ECHOED_CHARACTER = 12  # up to four each in the choice, the JSON text and its encoding
 
@@ -67,8 +67,6 @@ def _usage(prompt_tokens: int, completion_tokens: int) -> Json:
 
 @dataclass
 class _StreamedChoice:
-    prompt_tokens: int
-    output: ChoiceOutput
     # A token's text may be held back, or be markup. Its id and log probability then go with the next chunk.
     reported_tokens: int = 0
     # The type of the latest delta, and the chunk for more deltas of that type.
@@ -77,40 +75,44 @@ class _StreamedChoice:
 
 
 class ChunkStream:
-    """Send a generation's events as chunks."""
+    """Send a generation's events as chunks. Only the first chunk has `first_fields`."""
 
-    def __init__(self, exchange: Exchange, body: GenerationBody, header: Json, chunks: ChunkFormat) -> None:
-        self._response = exchange.response
+    def __init__(
+        self,
+        generation: Generation,
+        body: GenerationBody,
+        header: Json,
+        chunks: ChunkFormat,
+        first_fields: Json | None = None,
+    ) -> None:
+        self._generation = generation
+        self._response = generation.exchange.response
         self._body = body
         self._header = header
         self._chunks = chunks
-        self._choices: list[_StreamedChoice] = []
-        self._first_chunk_fields: Json = {}
-        self._only_text_varies = False
-
-    async def run(self, generation: Generation, first_chunk_fields: Json | None = None) -> None:
-        """Run the generation and end the stream."""
-        body, options = self._body, self._body.stream_options
-        pairs = zip(generation.prompts, generation.outputs, strict=True)
-        self._choices = [_StreamedChoice(len(prompt.ids), output) for prompt, output in pairs]
-        self._first_chunk_fields = first_chunk_fields or {}
+        self._first_fields = first_fields or {}
+        self._choices = [_StreamedChoice() for _ in generation.choices]
+        options = body.stream_options
         has_counts = body.return_token_ids or (options.include_usage and options.continuous_usage_stats)
         self._only_text_varies = generation.request.logprobs is None and not has_counts
-        finished = await generation.run(self._header["id"], self._on_event, stream=True, on_start=self._open_choice)
+
+    async def run(self) -> None:
+        """Run the generation and end the stream."""
+        body, options = self._body, self._body.stream_options
+        finished = await self._generation.run(self._header["id"], self._on_event, stream=True, on_start=self._open)
         if options.include_usage:
             self._response.add_event({**self._header, "choices": [], **usage_fields(finished, body.n)})
         self._response.add_event("[DONE]")
         await self._response.end_stream()
 
-    async def _open_choice(self, index: int, started: Started) -> None:
+    async def _open(self, index: int, started: Started) -> None:
         self._send(index, await self._chunks.opening(index, started))
 
     def _on_event(self, index: int, event: Event) -> None:
         state = self._choices[index]
-        if type(event) is state.kind and state.template:
-            self._response.add_text(state.template, event.text)  # type: ignore[union-attr]
-            return
         match event:
+            case TextDelta() | ReasoningDelta() | ToolCallArguments() if type(event) is state.kind and state.template:
+                self._response.add_text(state.template, event.text)
             case Started():
                 pass
             case KeepAlive() if self._body.stream_options.include_usage:
@@ -136,21 +138,21 @@ class ChunkStream:
             self._response.add_event(self._chunk(index, [self._choice(index, fields)]))
 
     def _choice(self, index: int, fields: Json) -> Json:
-        state = self._choices[index]
+        state, output = self._choices[index], self._generation.choices[index].output
         choice = {"index": index, "logprobs": None, "finish_reason": None, **fields}
-        if logprobs := state.output.logprobs[state.reported_tokens :]:
+        if logprobs := output.logprobs[state.reported_tokens :]:
             choice["logprobs"] = self._chunks.logprobs(index, logprobs)
         if self._body.return_token_ids:
-            choice["token_ids"] = state.output.ids[state.reported_tokens :]
-        state.reported_tokens = len(state.output.ids)
+            choice["token_ids"] = output.ids[state.reported_tokens :]
+        state.reported_tokens = len(output.ids)
         return choice
 
     def _chunk(self, index: int, choices: list[Json]) -> Json:
-        state, options = self._choices[index], self._body.stream_options
-        chunk = {**self._header, "choices": choices, **self._first_chunk_fields}
-        self._first_chunk_fields = {}
+        choice, options = self._generation.choices[index], self._body.stream_options
+        chunk = {**self._header, "choices": choices, **self._first_fields}
+        self._first_fields = {}
         if options.include_usage:
             # OpenAI sends the field in every chunk and fills it only in the last.
-            so_far = _usage(state.prompt_tokens, len(state.output.ids))
+            so_far = _usage(len(choice.prompt.ids), len(choice.output.ids))
             chunk["usage"] = so_far if options.continuous_usage_stats else None
         return chunk

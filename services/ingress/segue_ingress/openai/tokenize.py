@@ -72,7 +72,7 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     return JsonResponse(
         {
             "model": model.name,
-            "tokens": prompt.id_list,
+            "tokens": prompt.unpack(exchange.memory),
             "token_strs": token_strs,
             "count": len(prompt.ids),
             "spliced_tokens": prompt.spliced_tokens,

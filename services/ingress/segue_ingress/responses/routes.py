@@ -40,7 +40,7 @@ async def create_response(api: ApiContext, exchange: Exchange) -> JsonResponse |
     tokenize = partial(prepare, api, exchange, tenant)
     generation, history, tools = await _fit_context(exchange, body, history, tokenize, _leaves_room)
     parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
-    builder = ResponseBuilder(response_id, body, parameters, tools, generation.outputs[0].logprobs)
+    builder = ResponseBuilder(response_id, body, parameters, tools, generation.choices[0].output.logprobs)
     finished = await _generate(exchange, body, generation, builder)
     # The client may continue on another replica as soon as it sees the end, so the response is stored first.
     if body.store and (reason := await records.save(Record(builder.response, history.items, finished.turn_tokens))):

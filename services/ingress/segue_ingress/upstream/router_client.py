@@ -2,7 +2,7 @@
 
 Each request is one route on a tunnel to a router. If the route or tunnel breaks, the
 request is resubmitted together with the tokens received so far. Each slice of a long output continues the same way.
-A router that cannot serve a request refuses it, and the next one is tried (see `_Refusals`).
+A router that cannot serve a request refuses it, and the next one is tried (see `_run_with_failover`).
 Every submission has a `generate` span, which links to the span of the submission before it.
 
 The request's task handles the first tokens of each attempt and the end. The token runs in between go from the tunnel's
@@ -14,21 +14,20 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass, field
 from typing import Protocol
 
 import grpc
 from google.protobuf.message import DecodeError
 from opentelemetry.trace import Span
 
-from segue.contracts.v1.common_pb2 import GenerationRequest, TokenLogprobs, Usage
-from segue.contracts.v1.router_pb2 import AttachMessage, AttemptReport, CancelRequest, ErrorDelivery, TokensDelivery
+from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue.contracts.v1.router_pb2 import AttachMessage, Delivery, ErrorDelivery, TokensDelivery
 from segue.counters import counter
 from segue.service import telemetry
 from segue.service.logs import get_logger
-from segue.token_ids import TokenIds
 from segue.tunnel import (
     ChannelFullError,
     CloseReason,
@@ -40,11 +39,8 @@ from segue.tunnel import (
     TunnelClosedError,
 )
 from segue_ingress import errors
-from segue_ingress.upstream.progress import DeliveryGapError, Progress, TokenBatch
+from segue_ingress.upstream.progress import DeliveryGapError, Progress
 from segue_ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
-
-SliceGate = Callable[[int], AbstractAsyncContextManager[object]]
-"""Encloses each slice, given its most tokens. Entering may wait, and the slice's deadline starts afterwards."""
 
 # The router enforces the deadline too. The slack lets its more specific error arrive first.
 _DEADLINE_SLACK_S = 0.5
@@ -67,22 +63,14 @@ class TokenSink(Protocol):
     async def drain(self) -> None:
         """Wait until the sink is not blocked."""
 
-    async def start(self, first: TokenBatch) -> None:
-        """Learn the usage and the prompt's log probabilities. The batch's tokens are passed to `add` afterwards."""
+    def slice(self, max_tokens: int) -> AbstractAsyncContextManager[None]:
+        """Enclose a slice. Entering may wait, and the slice's deadline starts afterwards."""
+
+    async def start(self, prompt_logprobs: PromptLogprobs) -> None:
+        """Prepare for the first tokens. The prompt's log probabilities are empty unless they were requested."""
 
     def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
         """Take new tokens without waiting. Returning False stops the generation."""
-
-
-@dataclass(frozen=True)
-class GenerationResult:
-    """How a successful generation was served."""
-
-    usage: Usage | None
-    attempts: Sequence[AttemptReport]
-    """The runs on workers that delivered tokens, in order, across all routers."""
-    routers_used: int
-    """One plus the number of failovers."""
 
 
 @dataclass
@@ -97,7 +85,7 @@ class SharedPrompt:
     computed: asyncio.Event = field(default_factory=asyncio.Event)
     worker: str = ""
     tunnel: Tunnel | None = None
-    logprobs: Sequence[TokenLogprobs] = ()
+    logprobs: PromptLogprobs | None = None
 
 
 @dataclass
@@ -120,22 +108,6 @@ class _RouterRefusedError(Exception):
     """This router cannot serve the request, but another one may."""
 
 
-@dataclass
-class _Refusals:
-    """The routers that have refused one slice.
-
-    The routers are asked in up to two rounds. In the first, a router also refuses if it reaches no worker of the model.
-    If none reaches one, the second round finds a router that holds the request until a worker is ready.
-    """
-
-    tunnels: set[Tunnel] = field(default_factory=set)
-    second_round: bool = False
-
-
-class _SliceTooLongError(Exception):
-    """No worker can hold the slice, which must be submitted again with fewer tokens."""
-
-
 class _StoppedError(Exception):
     """The sink wants no more tokens."""
 
@@ -151,142 +123,118 @@ class _Call:
     """Receives the number of new tokens, if the current slice's deadline depends on them."""
     previous_span: tuple[Span, ...] = ()
 
-    @contextmanager
-    def submitting(self) -> Iterator[None]:
-        attributes: telemetry.Attributes = {
-            "segue.request_id": self.progress.request.request_id,
-            "segue.resumed_at": len(self.progress.delivered),
-        }
-        with telemetry.span("generate", attributes, links=self.previous_span) as span:
-            self.previous_span = (span,)
-            yield
-
     async def take_delivery(self, delivery: TokensDelivery) -> None:
         progress, shared = self.progress, self.shared
-        batch = progress.add_delivery(delivery)
-        if not batch.tokens:
-            return
-        if len(progress.delivered) == len(batch.tokens):
+        tokens, logprobs = progress.add(delivery)
+        if 0 < len(tokens) == len(progress.delivered):
             if not shared.computed.is_set():
                 shared.worker = progress.attempts[-1].worker if progress.attempts else ""
-                shared.logprobs = batch.prompt_logprobs
+                shared.logprobs = delivery.prompt_logprobs
                 shared.computed.set()
-            await self.sink.start(replace(batch, prompt_logprobs=shared.logprobs or batch.prompt_logprobs))
-        self._pass_on(batch.tokens, batch.logprobs)
+            await self.sink.start(shared.logprobs or delivery.prompt_logprobs)
+        self._pass_on(tokens, logprobs)
 
     def take_run(self, payload: bytes) -> bool:
         """Pass the payload's tokens on if it is a token run and the sink is not blocked. Return whether it did."""
         run = AttachMessage.FromString(payload).run
         if not run.tokens or self.sink.blocked:
             return False
-        self._pass_on(self.progress.add_run(run), run.logprobs)
+        self._pass_on(*self.progress.add(run))
         return True
 
     def _pass_on(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> None:
         if self.on_tokens is not None:
             self.on_tokens(len(tokens))
-        if not self.sink.add(tokens, logprobs):
+        if tokens and not self.sink.add(tokens, logprobs):
             raise _StoppedError
 
 
+@dataclass
 class RouterClient:
     """Submit generation requests to the connected routers.
 
-    Args:
+    Attributes:
         tunnels: The connections to the routers.
         router_wait_s: Maximum wait for a connection when no router is connected.
         slice_tokens: Maximum output tokens of one submission.
     """
 
-    def __init__(self, tunnels: RouterTunnels, *, router_wait_s: float, slice_tokens: int) -> None:
-        self.counters = RouterClientCounters()
-        self._tunnels = tunnels
-        self._router_wait_s = router_wait_s
-        self._slice_tokens = slice_tokens
+    tunnels: RouterTunnels
+    router_wait_s: float
+    slice_tokens: int
+    counters: RouterClientCounters = field(default_factory=RouterClientCounters)
 
-    async def generate(
-        self,
-        request: GenerationRequest,
-        prompt: TokenIds,
-        sink: TokenSink,
-        shared_prompt: SharedPrompt | None = None,
-        *,
-        gate: SliceGate = nullcontext,
-        max_slice_tokens: int | None = None,
-        admitted: bool = False,
-    ) -> GenerationResult:
-        """Run `request`, whose own `tokens` must be empty, on `prompt` and pass the output to `sink`.
+    async def generate(self, progress: Progress, sink: TokenSink, shared: SharedPrompt) -> None:
+        """Generate the tokens that `progress` still lacks, and pass them to `sink`.
 
         The request's deadline applies to each slice, so a long answer that keeps advancing does not time out. A sliced
         output ends early if it outgrows every worker's KV cache. Cancelling this coroutine cancels the request at the
-        router and its worker. `max_slice_tokens` can make this request's slices shorter than the configured ones.
-        `admitted` marks a later choice of a client's request, which the router must not shed.
+        router and its worker.
 
         Raises:
             ApiError: If the request is rejected, fails, misses its deadline or loses too many routers.
         """
-        shared = shared_prompt or SharedPrompt()
         if shared.claimed:
             await shared.computed.wait()  # The first choice's deadline bounds this wait.
-            request = _following(request, shared)
+            progress.request.preferred_worker = shared.worker
+            if shared.logprobs is not None:
+                progress.request.sampling.prompt_logprobs = 0
         shared.claimed = True
-        slice_tokens = min(self._slice_tokens, max_slice_tokens or self._slice_tokens)
-        progress = Progress(request, prompt, slice_tokens, admitted=admitted)
         call = _Call(progress, sink, shared)
         try:
-            more = True
-            while more:
-                async with gate(progress.slice_remaining):
-                    more = await self._run_slice(call) and progress.next_slice()
+            while not progress.finished:
+                async with sink.slice(progress.slice_remaining):
+                    await self._run_slice(call)
+                progress.next_slice()
         finally:
             shared.computed.set()
-        return GenerationResult(progress.usage, progress.attempts, progress.routers_used)
 
-    async def _run_slice(self, call: _Call) -> bool:
-        """Run the current slice within the deadline. Return False if the sink stopped the generation.
+    async def _run_slice(self, call: _Call) -> None:
+        """Run the current slice within the deadline.
 
         The single slice of an unresumable answer gets a new deadline wherever another slice would have begun.
         """
         progress = call.progress
         timeout_s, now = progress.request.deadline_ms / 1_000, asyncio.get_running_loop().time
-        deadlines = math.ceil(progress.slice_remaining / self._slice_tokens)
+        deadlines = math.ceil(progress.slice_remaining / self.slice_tokens)
         last_deadline = now() + min(deadlines * timeout_s, _MAX_DEADLINE_S)
 
         def renew_deadline(new_tokens: int) -> None:
-            if len(progress.delivered) % self._slice_tokens < new_tokens and not timeout.expired():
+            if len(progress.delivered) % self.slice_tokens < new_tokens and not timeout.expired():
                 timeout.reschedule(now() + timeout_s + _DEADLINE_SLACK_S)
 
         call.on_tokens = renew_deadline if deadlines > 1 else None
         try:
             async with asyncio.timeout(timeout_s + _DEADLINE_SLACK_S) as timeout:
-                return await self._run_with_failover(call, last_deadline)
+                await self._run_with_failover(call, last_deadline)
         except TimeoutError:
             if timeout.expired():
                 raise errors.deadline_exceeded(timeout_s) from None
             raise
 
-    async def _run_with_failover(self, call: _Call, deadline: float) -> bool:
+    async def _run_with_failover(self, call: _Call, deadline: float) -> None:
+        """Submit the slice until a router has finished it.
+
+        The routers are asked in up to two rounds. In the first, a router also refuses if it reaches no worker of the
+        model. If none reaches one, the second round finds a router that holds the request until a worker is ready.
+        """
         progress, shared = call.progress, call.shared
         tunnel: Tunnel | None = None
-        lost_router = False
-        refusals, refused_for_s = _Refusals(), 0.0
+        refused: set[Tunnel] = set()
+        lost_router, second_round, refused_for_s = False, False, 0.0
         while not progress.slice_finished:
             if (losses := progress.routers_used - 1) > _MAX_ROUTER_LOSSES:
                 raise errors.unavailable(f"The request lost its router {losses} times; it may be tried again.")
             try:
-                tunnel = await self._tunnels.pick(self._router_wait_s, tunnel, refusals.tunnels, prefer=shared.tunnel)
+                tunnel = await self.tunnels.pick(self.router_wait_s, tunnel, refused, prefer=shared.tunnel)
                 shared.tunnel = tunnel
             except NoRouterError as error:
                 raise errors.unavailable(f"No router is connected: {error}.") from None
             if lost_router:
                 self.counters.resubmissions += 1
-            has_alternative = not refusals.second_round and self._tunnels.has_other({tunnel})
+            has_alternative = not second_round and self.tunnels.has_other({tunnel})
             try:
-                with call.submitting():
-                    route = await self._submit(tunnel, progress, deadline, has_alternative=has_alternative)
-                    return await self._receive_deliveries(route, call)
-            except _SliceTooLongError:
-                continue
+                await self._submit(tunnel, call, deadline, has_alternative=has_alternative)
             except (_RouterLostError, TunnelClosedError) as error:
                 log.warning(
                     "request lost its router",
@@ -299,14 +247,14 @@ class RouterClient:
             except _RouterRefusedError as error:
                 log.debug("router refused a request", router=tunnel.peer, reason=str(error))
                 progress.router_refused()
-                refusals.tunnels.add(tunnel)
-                if self._tunnels.has_other(refusals.tunnels):
+                refused.add(tunnel)
+                if self.tunnels.has_other(refused):
                     continue
-                refusals = _Refusals(second_round=has_alternative)
-                if refusals.second_round:
+                refused, second_round = set(), has_alternative
+                if second_round:
                     continue
                 # A stream that has begun waits for a usable router as long as it would for a connected one.
-                if not progress.delivered or refused_for_s >= self._router_wait_s:
+                if not progress.delivered or refused_for_s >= self.router_wait_s:
                     raise errors.unavailable(f"No router can serve the request: {error}.") from None
                 delay_s = random.uniform(*_REFUSED_RETRY_RANGE_S)  # noqa: S311
                 refused_for_s += delay_s
@@ -316,35 +264,40 @@ class RouterClient:
                     raise errors.overloaded(str(error), 1.0) from None
                 # All streams of a lost router reach the others at once. They retry, with jitter, until their deadline.
                 await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
-        return True
 
-    async def _submit(self, tunnel: Tunnel, progress: Progress, deadline: float, *, has_alternative: bool) -> Route:
-        remaining_ms = int(1_000 * (deadline - asyncio.get_running_loop().time()))
-        message = progress.submission(remaining_ms)
+    async def _submit(self, tunnel: Tunnel, call: _Call, deadline: float, *, has_alternative: bool) -> None:
+        """Submit the rest of the slice to one router, and receive its tokens."""
+        progress = call.progress
+        attributes: telemetry.Attributes = {
+            "segue.request_id": progress.request.request_id,
+            "segue.resumed_at": len(progress.delivered),
+        }
+        with telemetry.span("generate", attributes, links=call.previous_span) as span:
+            call.previous_span = (span,)
+            route = await self._open_route(tunnel, progress, deadline, has_alternative=has_alternative)
+            await self._receive_deliveries(route, call)
+
+    async def _open_route(self, tunnel: Tunnel, progress: Progress, deadline: float, *, has_alternative: bool) -> Route:
+        """Send the submission, waiting briefly for room in the send queue, which a burst of prompts can fill."""
+        now = asyncio.get_running_loop().time
+        message = progress.submission(int(1_000 * (deadline - now())))
         message.submit.has_alternative = has_alternative
         trace = message.submit.request.trace
         trace.traceparent, trace.tracestate = telemetry.inject()
-        try:
-            return await self._open_route(tunnel, message.SerializeToString())
-        except PayloadTooLargeError as error:
-            raise errors.bad_request(f"The prompt is too large: {error}.", code="context_length_exceeded") from None
-        except (ChannelFullError, TooManyRoutesError) as error:
-            raise _RouterFullError(f"The router's tunnel is full: {error}.") from None
-
-    async def _open_route(self, tunnel: Tunnel, payload: bytes) -> Route:
-        """Open a route, waiting briefly for room in the send queue, which one tenant's burst of prompts can fill."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._router_wait_s
-        while loop.time() < deadline:
-            with suppress(ChannelFullError):
+        payload, give_up_at = message.SerializeToString(), now() + self.router_wait_s
+        while True:
+            try:
                 return await tunnel.open(payload)
+            except PayloadTooLargeError as error:
+                raise errors.bad_request(f"The prompt is too large: {error}.", code="context_length_exceeded") from None
+            except (ChannelFullError, TooManyRoutesError) as error:
+                if isinstance(error, TooManyRoutesError) or now() >= give_up_at:
+                    raise _RouterFullError(f"The router's tunnel is full: {error}.") from None
             await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
-        return await tunnel.open(payload)
 
-    async def _receive_deliveries(self, route: Route, call: _Call) -> bool:
-        """Read the route until the slice ends (True) or the sink stops it (False), then close the route."""
-        progress, ended_at_router = call.progress, False
-        delivered_before = len(progress.delivered)
+    async def _receive_deliveries(self, route: Route, call: _Call) -> None:
+        """Read the route until the router or the sink ends the submission, then close the route."""
+        progress, delivered_before = call.progress, len(call.progress.delivered)
         try:
             while True:
                 payload = await route.receive(intercept=call.take_run)
@@ -352,38 +305,22 @@ class RouterClient:
                 if call.take_run(payload):
                     continue
                 delivery = AttachMessage.FromString(payload).delivery
-                match delivery.WhichOneof("event"):  # Unknown message types from a newer router are ignored.
-                    case "tokens":
-                        await call.take_delivery(delivery.tokens)
-                    case "completed":
-                        ended_at_router = True
-                        progress.update_usage(delivery.completed.usage)
-                        return True
-                    case "error":
-                        ended_at_router = True
-                        if delivery.error.served.attempts:
-                            progress.update_lost_workers(delivery.error.served.lost_workers)
-                        if delivery.error.refused:
-                            raise _RouterRefusedError(delivery.error.message)
-                        too_long = _STATUS_CODES.get(delivery.error.code) is grpc.StatusCode.OUT_OF_RANGE
-                        if too_long and progress.shorten_slices():
-                            raise _SliceTooLongError
-                        raise _to_api_error(delivery.error, progress.request)
-                    case "cancelled":
-                        ended_at_router = True
-                        raise errors.cancelled_by_operator()
+                if delivery.HasField("tokens"):
+                    await call.take_delivery(delivery.tokens)
+                elif delivery.WhichOneof("event"):  # Unknown message types from a newer router are ignored.
+                    route.close(CloseReason.DONE)
+                    return _end_submission(progress, delivery)
         except _StoppedError as stop:
             stop.__traceback__ = None  # Its cycle with the route's future would keep the prompt alive.
-            return False
+            progress.stopped = True
         except RouteClosedError as error:
-            ended_at_router = True
             raise self._classify_close(error, received_tokens=len(progress.delivered) > delivered_before) from None
         except (DecodeError, DeliveryGapError) as error:
             raise _RouterLostError(str(error)) from None
         finally:
-            if not ended_at_router:
-                self._send_cancel(route, progress.request.request_id)
-            route.close(CloseReason.DONE if ended_at_router else CloseReason.CANCELLED)
+            with suppress(RouteClosedError, ChannelFullError):  # Closing an open route also cancels the request.
+                route.try_send(AttachMessage(cancel={"request_id": progress.request.request_id}).SerializeToString())
+            route.close(CloseReason.CANCELLED)
 
     def _classify_close(self, error: RouteClosedError, *, received_tokens: bool) -> Exception:
         if error.closed.reason is not CloseReason.RESOURCE_EXHAUSTED:
@@ -394,20 +331,21 @@ class RouterClient:
         self.counters.slow_clients += 1
         return errors.slow_client()
 
-    def _send_cancel(self, route: Route, request_id: str) -> None:
-        message = AttachMessage(cancel=CancelRequest(request_id=request_id))
-        with suppress(RouteClosedError, ChannelFullError):  # Closing the route also cancels the request.
-            route.try_send(message.SerializeToString())
 
-
-def _following(request: GenerationRequest, shared: SharedPrompt) -> GenerationRequest:
-    """Return a copy of a later choice's request that reuses the work of the first choice."""
-    follower = GenerationRequest()
-    follower.CopyFrom(request)
-    follower.preferred_worker = shared.worker
-    if shared.logprobs:
-        follower.sampling.prompt_logprobs = 0
-    return follower
+def _end_submission(progress: Progress, delivery: Delivery) -> None:
+    """Record a submission's last delivery, and raise if it is a failure. A slice that is too long gets shorter."""
+    error = delivery.error
+    if error.served.attempts:
+        progress.lost_workers = error.served.lost_workers
+    if delivery.HasField("completed"):
+        progress.update_usage(delivery.completed.usage)
+        progress.stopped = not progress.slice_finished
+    elif delivery.HasField("cancelled"):
+        raise errors.cancelled_by_operator()
+    elif error.refused:
+        raise _RouterRefusedError(error.message)
+    elif _STATUS_CODES.get(error.code) is not grpc.StatusCode.OUT_OF_RANGE or not progress.shorten_slices():
+        raise _to_api_error(error, progress.request)
 
 
 def _to_api_error(error: ErrorDelivery, request: GenerationRequest) -> errors.ApiError:

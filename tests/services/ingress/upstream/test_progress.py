@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.contracts.v1.common_pb2 import FinishReason, GenerationRequest, Sampling, Usage
+from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling, TokenRun, Usage
 from segue.contracts.v1.router_pb2 import TokensDelivery
 from segue.token_ids import TokenIds
 from segue_ingress.upstream.progress import DeliveryGapError, Progress
@@ -29,51 +30,60 @@ def test_each_token_is_accepted_once_and_in_order(arrivals: list[tuple[int, int,
             assert sent.request.max_new_tokens + sent.delivered == 10
             assert (sent.request.deadline_ms, sent.request.sampling.seed) == (50, 4)
         try:
-            received += progress.add_delivery(TokensDelivery(index=index, tokens=OUTPUT[index : index + count])).tokens
+            received += progress.add(TokensDelivery(index=index, tokens=OUTPUT[index : index + count]))[0]
         except DeliveryGapError:
             assert index > len(received)
         assert received == progress.delivered == OUTPUT[: len(received)]
     assert not REQUEST.tokens, "the first submission is never changed"
 
 
-def test_finish_reason_follows_from_the_tokens() -> None:
+def test_the_end_follows_from_the_tokens() -> None:
     progress = Progress(REQUEST, PROMPT, 10)
-    assert progress.finish_reason is None
-    progress.add_delivery(TokensDelivery(index=0, tokens=OUTPUT))
-    assert progress.finish_reason == FinishReason.FINISH_REASON_LENGTH
+    assert not progress.finished
+    progress.add(TokensDelivery(index=0, tokens=OUTPUT))
+    assert progress.finished
     stopped = Progress(REQUEST, PROMPT, 10)
-    stopped.add_delivery(TokensDelivery(index=0, tokens=[20, 1]))
-    assert stopped.finish_reason == FinishReason.FINISH_REASON_STOP
+    stopped.add(TokensDelivery(index=0, tokens=[20, 1]))
+    assert stopped.finished
+
+
+def test_a_run_must_follow_a_delivery_without_a_gap() -> None:
+    progress = Progress(REQUEST, PROMPT, 10)
+    with pytest.raises(DeliveryGapError):
+        progress.add(TokenRun(index=0, tokens=[20]))
+    progress.add(TokensDelivery(index=0, tokens=[20]))
+    with pytest.raises(DeliveryGapError):
+        progress.add(TokenRun(index=2, tokens=[22]))
+    assert progress.add(TokenRun(index=0, tokens=[20, 21])) == ([21], [])
 
 
 def test_usage_comes_from_the_first_router_that_delivered() -> None:
     progress = Progress(REQUEST, PROMPT, 10)
     progress.update_usage(Usage(cached_tokens=1))
     progress.router_lost()  # No token has arrived, so the next router's usage counts.
-    progress.add_delivery(TokensDelivery(index=0, tokens=[20], usage=Usage(cached_tokens=2)))
-    progress.add_delivery(TokensDelivery(index=1, tokens=[21], usage=Usage(cached_tokens=3)))
+    progress.add(TokensDelivery(index=0, tokens=[20], usage=Usage(cached_tokens=2)))
+    progress.add(TokensDelivery(index=1, tokens=[21], usage=Usage(cached_tokens=3)))
     progress.router_lost()
-    progress.add_delivery(TokensDelivery(index=2, tokens=[22], usage=Usage(cached_tokens=4)))
+    progress.add(TokensDelivery(index=2, tokens=[22], usage=Usage(cached_tokens=4)))
     progress.update_usage(Usage(cached_tokens=5))
-    assert progress.usage is not None
     assert progress.usage.cached_tokens == 3
 
 
 def test_resubmission_pins_the_model_variant() -> None:
     progress = Progress(REQUEST, PROMPT, 10)
     assert progress.submission(50).submit.fingerprint == ""
-    progress.add_delivery(TokensDelivery(index=0, tokens=[20], fingerprint="f1"))
+    progress.add(TokensDelivery(index=0, tokens=[20], fingerprint="f1"))
     progress.router_lost()
     assert progress.submission(50).submit.fingerprint == "f1"
-    progress.add_delivery(TokensDelivery(index=0, tokens=[20], fingerprint="f2"))  # A duplicate is ignored.
+    progress.add(TokensDelivery(index=0, tokens=[20], fingerprint="f2"))  # A duplicate is ignored.
     assert progress.submission(50).submit.fingerprint == "f1"
 
 
 def test_lost_workers_are_carried_across_slices_and_routers() -> None:
     progress = Progress(REQUEST, PROMPT, 2)
     for index in (0, 1):
-        progress.add_delivery(TokensDelivery(index=index, tokens=[20], lost_workers=2 + index))
-    assert progress.next_slice()
+        progress.add(TokensDelivery(index=index, tokens=[20], lost_workers=2 + index))
+    progress.next_slice()
     progress.router_lost()
     assert progress.submission(50).submit.lost_workers == 3
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue.contracts.v1.common_pb2 import GenerationRequest, TokenLogprobs
 from segue.contracts.v1.router_pb2 import AttemptReport, TokensDelivery
 from segue.token_ids import TokenIds
 from segue_ingress.upstream.progress import Progress
@@ -103,8 +103,10 @@ def test_only_moves_and_failures_count_as_attempts() -> None:
     for worker, tokens in (("a", 2), ("a", 2), ("a", 1), ("a", 1), ("a", 2), ("b", 2)):
         sent = progress.submission(1).submit
         report = AttemptReport(attempt=sent.last_attempt + 1, worker=worker, resumed_at=sent.delivered)
-        progress.add_delivery(TokensDelivery(index=sent.delivered, tokens=[7] * tokens, started=[report]))
-        if not progress.next_slice():
+        progress.add(TokensDelivery(index=sent.delivered, tokens=[7] * tokens, started=[report]))
+        if progress.slice_finished:
+            progress.next_slice()
+        else:
             progress.router_lost()
     assert [(report.attempt, report.resumed_at) for report in progress.attempts] == [(1, 0), (2, 5), (3, 8)]
     assert progress.submission(1).submit.last_attempt == 5
@@ -113,9 +115,7 @@ def test_only_moves_and_failures_count_as_attempts() -> None:
 def test_logprobs_are_passed_on_once_across_a_failover() -> None:
     progress = Progress(GenerationRequest(max_new_tokens=9), TokenIds(), 9)
     entries = [TokenLogprobs(logprob=-1), TokenLogprobs(logprob=-2)]
-    scores = PromptLogprobs(logprobs=[-3, -4], top_ids=[1, 2, 3, 4], top_logprobs=[-5, -6, -7, -8])
-    first = progress.add_delivery(TokensDelivery(tokens=[7], logprobs=entries[:1], prompt_logprobs=scores))
+    _, first = progress.add(TokensDelivery(tokens=[7], logprobs=entries[:1]))
     progress.router_lost()
-    second = progress.add_delivery(TokensDelivery(tokens=[7, 8], logprobs=entries, prompt_logprobs=scores))
-    assert [*first.logprobs, *second.logprobs] == entries and not second.prompt_logprobs
-    assert first.prompt_logprobs[1:] == [TokenLogprobs(logprob=-4, top_ids=[3, 4], top_logprobs=[-7, -8])]
+    _, second = progress.add(TokensDelivery(tokens=[7, 8], logprobs=entries))
+    assert [*first, *second] == entries
