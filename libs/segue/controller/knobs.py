@@ -54,7 +54,8 @@ class WorkerKnobs:
         step_tokens: The engine's maximum tokens in one step.
         page_tokens: The engine's tokens per KV cache page.
         queue_margin_ratio: An offer is declined with QUEUE_LONGER if the real queue exceeds the router's prediction
-            by more than this fraction and also by more than `queue_margin_ms`.
+            by more than this fraction, by more than `queue_margin_ms`, and by more than the prefill time that
+            the worker's own copy of the prefix saves.
         queue_margin_ms: The absolute part of that margin.
         attempts_remembered: Finished requests whose last attempt number is kept to detect duplicate offers.
     """

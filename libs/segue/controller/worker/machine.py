@@ -54,6 +54,7 @@ from segue.controller.protocol import (
     Pages,
     Result,
     ResultStatus,
+    Tier,
     TokenLogprobs,
     TokenRun,
 )
@@ -392,8 +393,10 @@ class WorkerMachine:
         if self._has_other_suspect(offer):
             # If both ran and this worker crashed, routers could not tell which of them to quarantine.
             return DeclineReason.QUEUE_FULL, "another prompt that may have crashed a worker is being tried"
-        predicted = offer.candidate.queue_ms
-        margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms)
+        candidate, predicted = offer.candidate, offer.candidate.queue_ms
+        # After a decline, the router ranks this worker last, even if no other worker can get the prefix.
+        saved_ms = candidate.cached_tokens * candidate.prefill_ms_per_token if candidate.tier < Tier.PEER else 0.0
+        margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms, saved_ms)
         # A stream that has begun is not sent on, because it would wait for another plan and lose its cached prefix.
         if event.queue_ms > predicted + margin and not (request.resumed or self.draining):
             return DeclineReason.QUEUE_LONGER, f"the queue is {event.queue_ms:.0f} ms, predicted {predicted:.0f}"

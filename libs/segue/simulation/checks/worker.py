@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from segue.controller.protocol import AssignmentId, DeclineReason, ResultStatus
+from segue.controller.protocol import AssignmentId, DeclineReason, ResultStatus, Tier
 from segue.controller.worker import events
 from segue.controller.worker.effects import (
     EmitDelta,
@@ -147,6 +147,8 @@ class WorkerChecker:
         offer, spec = event.offer, self._spec
         answers = [effect for effect in effects if isinstance(effect, Reply) or effect == Reserve(offer)]
         margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
+        if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD):
+            margin_ms = max(margin_ms, offer.candidate.cached_tokens * offer.candidate.prefill_ms_per_token)
         is_new = len(offer.request.tokens) == offer.request.output_start and not self._draining
         suspects = {state.suspect for state in self.assignments.values()}
         has_other_suspect = bool(offer.suspect and suspects - {0, offer.suspect})

@@ -107,6 +107,17 @@ def test_worker_state_checks_run_in_order() -> None:
     assert declined(Driver().offer(make_offer(candidate=long), 1_501.0)).reason is DeclineReason.QUEUE_LONGER
 
 
+@pytest.mark.parametrize(
+    ("tier", "queue_ms", "is_accepted"),
+    [(Tier.GPU, 5_100.0, True), (Tier.SSD, 5_100.0, True), (Tier.GPU, 5_101.0, False), (Tier.PEER, 301.0, False)],
+)
+def test_a_longer_queue_is_accepted_while_the_workers_own_prefix_saves_more(
+    tier: Tier, queue_ms: float, is_accepted: bool
+) -> None:
+    candidate = replace(make_offer().candidate, tier=tier, cached_tokens=1_000, prefill_ms_per_token=5.0)
+    assert isinstance(Driver().offer(make_offer(candidate=candidate), queue_ms)[0], effects.Reserve) is is_accepted
+
+
 @pytest.mark.parametrize("reason", [DeclineReason.INSUFFICIENT_PAGES, DeclineReason.PREFIX_GONE])
 def test_refused_reservation_declines_the_offer(reason: DeclineReason) -> None:
     driver = Driver()
