@@ -48,6 +48,8 @@ def _reason(record: decisions_pb2.DecisionRecord, chosen: common_pb2.Candidate) 
     times = f"{chosen.ttft_ms:,.0f} ms against {rival.ttft_ms:,.0f} ms on {rival.worker}"
     if rival.ttft_ms > tie_limit_ms(chosen.ttft_ms):
         return f"{worker} had the lowest predicted TTFT: {times}."
+    if rival.ttft_ms + rival.penalty_ms > tie_limit_ms(chosen.ttft_ms + chosen.penalty_ms):
+        return f"{worker} was chosen because a longer prefill would delay other requests on {rival.worker} ({times})."
     if rival.worker in record.avoid and worker not in record.avoid:
         return f"{worker} was chosen because {rival.worker} had just failed this request ({times})."
     if record.ranked[0].worker != worker:

@@ -276,6 +276,12 @@ class Candidate:
     needed_pages: int = 0
     max_context: int = 0
     prefix_hash: str = ""
+    penalty_ms: int = 0
+
+    @property
+    def score_ms(self) -> float:
+        """The value by which candidates are ranked, lowest first."""
+        return self.ttft_ms + self.penalty_ms
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,12 @@ def test_reason(record: decisions_pb2.DecisionRecord, reason: str) -> None:
     assert explain(record)[0].startswith(reason)
 
 
+def test_a_penalty_is_named_as_the_reason() -> None:
+    record = decision([900, 500])
+    record.ranked[1].penalty_ms = 800
+    assert "would delay other requests on w1" in explain(record)[0]
+
+
 def test_a_plan_of_only_device_hits_is_recognized() -> None:
     record = decision([50])
     record.ranked[0].tier = common_pb2.TIER_GPU

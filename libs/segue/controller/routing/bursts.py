@@ -124,7 +124,7 @@ class BurstPolicy:
             return None
         window_ms = _SPREAD_SLACK * tokens * best.prefill_ms_per_token
         if self.held is None and (extra := self._extra_leader(burst, tokens, window_ms)):
-            return TieBreak(burst.key, window_ms=tie_limit_ms(extra.ttft_ms) - best.ttft_ms)
+            return TieBreak(burst.key, window_ms=tie_limit_ms(extra.score_ms) - best.score_ms)
         return TieBreak(burst.key, window_ms=window_ms, min_cached_tokens=tokens)
 
     def _extra_leader(self, burst: Burst, tokens: int, window_ms: float) -> Candidate | None:
@@ -137,7 +137,7 @@ class BurstPolicy:
         serving = {
             candidate.worker
             for candidate in self.ranked
-            if candidate.cached_tokens >= tokens and candidate.ttft_ms <= best.ttft_ms + window_ms
+            if candidate.cached_tokens >= tokens and candidate.score_ms <= best.score_ms + window_ms
         }
         if len(serving | self._prefixes_beyond(tokens - 1).keys()) >= self._max_copies():
             return None

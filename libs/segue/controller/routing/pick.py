@@ -55,7 +55,7 @@ def favor_least_used(
 
 
 def tie_limit_ms(best_ms: float) -> float:
-    """Return the highest TTFT that still ties with `best_ms`."""
+    """Return the highest score that still ties with `best_ms`."""
     return best_ms + max(best_ms * NEAR_TIE_RATIO, NEAR_TIE_MS)
 
 
@@ -84,17 +84,17 @@ def _split_ties(
 
     def sort_key(candidate: Candidate) -> tuple[bool, float, str, Tier, int, str]:
         identity = (candidate.worker, candidate.tier, candidate.cached_tokens, candidate.fingerprint)
-        return (candidate.worker in avoid, candidate.ttft_ms, *identity)
+        return (candidate.worker in avoid, candidate.score_ms, *identity)
 
     if not candidates:
         return [], []
     ordered = sorted(candidates, key=sort_key)
     best = ordered[0]
-    limit_ms = max(tie_limit_ms(best.ttft_ms), best.ttft_ms + tiebreak.window_ms)
+    limit_ms = max(tie_limit_ms(best.score_ms), best.score_ms + tiebreak.window_ms)
     tied, others = [], []
     for candidate in ordered:
         if (
-            candidate.ttft_ms <= limit_ms
+            candidate.score_ms <= limit_ms
             and candidate.cached_tokens >= tiebreak.min_cached_tokens
             and (candidate.worker in avoid) == (best.worker in avoid)
         ):

@@ -19,7 +19,7 @@ from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import PrefixMatch, Variant
 from segue.controller.routing.pick import favor_least_used, rank
 from segue.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix, Obstacle, ObstacleKind, Plan
-from segue.controller.routing.score import Scorer, shortlist, worker_terms
+from segue.controller.routing.score import Scorer, penalize_recomputation, shortlist, worker_terms
 
 
 def plan_request(
@@ -86,6 +86,7 @@ def _plan_on_all_workers(
     if not candidates:
         demand = next(filter(None, (estimate_demand(match, fleet, None) for match in matches)), None)
         return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, variants, pruned), demand=demand)
+    candidates = penalize_recomputation(candidates, fleet, avoid)
 
     # Pick.
     ranked = rank(request.request_id, candidates, avoid, tiebreak)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from heapq import nsmallest
 
 from segue.controller.catalog_facts import ChunkEntry
@@ -22,6 +22,7 @@ from segue.controller.routing.pick import rendezvous_hash, tie_limit_ms
 from segue.controller.routing.restore import OfferChains, Restore, possible_restores
 
 _MIN_FIRST_STEP_SHARE = 0.1  # A negative overhead never removes the whole first decode step.
+_MAX_DELAYED_REQUESTS = 4  # Bounds how long a request waits for its prefix in order to spare a large batch.
 
 
 def predict_ttft_ms(
@@ -46,6 +47,21 @@ def predict_ttft_ms(
     """
     wait_ms = queue_ms if queue_ms > load_ms else load_ms
     return wait_ms + restore_ms + compute_tokens * prefill_ms_per_token + first_token_ms
+
+
+def penalize_recomputation(candidates: Sequence[Candidate], fleet: Fleet, avoid: Collection[str]) -> list[Candidate]:
+    """Charge each candidate for the prefill that another one avoids, once for each request that it would delay.
+
+    By TTFT alone, a request leaves a busy worker as soon as it can compute its history elsewhere a little sooner. In a
+    busy fleet that adds work and lengthens every queue. A new prompt and an idle worker are never charged.
+    """
+    longest = max((candidate.cached_tokens for candidate in candidates if candidate.worker not in avoid), default=0)
+    views, charged = fleet.views(), []
+    for candidate in candidates:
+        delayed = min(views[candidate.worker].batch_size, _MAX_DELAYED_REQUESTS)
+        penalty_ms = int(delayed * (longest - candidate.cached_tokens) * candidate.prefill_ms_per_token)
+        charged.append(replace(candidate, penalty_ms=penalty_ms) if penalty_ms > 0 else candidate)
+    return charged
 
 
 @dataclass(slots=True)

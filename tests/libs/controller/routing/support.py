@@ -82,6 +82,17 @@ def observe(fleet: Fleet, *heartbeats: Heartbeat, now_ms: float = 0.0) -> Fleet:
     return fleet
 
 
+def fleet_of(*heartbeats: Heartbeat, now_ms: float = 0.0) -> Fleet:
+    """Return a new fleet of the workers that sent these heartbeats."""
+    return observe(Fleet(), *heartbeats, now_ms=now_ms)
+
+
+def device_pages(request: GenerationRequest, tokens: int) -> tuple[Resident, ...]:
+    """Return the heartbeat entries for a prompt's first `tokens` in device pages, which may end inside a chunk."""
+    nodes = chains.plan(make_variant(MODEL, request).chain.base, request.tokens[:tokens]).nodes
+    return tuple(Resident(node.hash, node.end, Tier.GPU, MODEL.fingerprint) for node in nodes)
+
+
 def cached_chunks(
     request: GenerationRequest, *tiers: Tier, count: int | None = None, **fields: Any
 ) -> tuple[Resident, ...]:

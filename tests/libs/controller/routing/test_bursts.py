@@ -20,6 +20,7 @@ from tests.libs.controller.routing.support import (
     MODEL,
     best_of,
     cached_chunks,
+    device_pages,
     heartbeat,
     make_request,
     observe,
@@ -78,7 +79,7 @@ def test_planning_alone_starts_no_burst() -> None:
 def test_a_hold_names_a_whole_chunk_even_if_the_leader_has_more_pages() -> None:
     request = make_request(2_101)
     chain = make_variant(MODEL, request).chain
-    resident = tuple(Resident(node.hash, node.end, Tier.GPU, MODEL.fingerprint) for node in chain.nodes)
+    resident = device_pages(request, request.processed)
     hold = plan_for(observe(idle_fleet(), heartbeat("w0", tiers=TIERS, resident=resident)), request, held=HELD).hold
     assert hold is not None and (hold.prefix, hold.tokens) == (chain.head, 2_048)
 

@@ -13,7 +13,15 @@ from segue.controller.protocol import AssignmentId, Candidate, Load, PrefillCost
 from segue.controller.routing import calibration
 from segue.controller.routing.calibration import CostModel, OverheadEstimator, snap_to_median
 from segue.controller.routing.fleet import Fleet
-from tests.libs.controller.routing.support import MODEL, best_of, heartbeat, make_request, observe, plan_for
+from tests.libs.controller.routing.support import (
+    MODEL,
+    best_of,
+    fleet_of,
+    heartbeat,
+    make_request,
+    observe,
+    plan_for,
+)
 
 HIT = Candidate("w", 1, "f", Tier.GPU, compute_tokens=40, prefill_ms_per_token=0.1)
 
@@ -50,7 +58,7 @@ def test_reports_are_averaged_until_their_buckets_change() -> None:
 def test_a_persistent_error_is_learned_within_bounds_and_not_in_overload(
     true_rate: float, queue_ms: float, learned: float
 ) -> None:
-    fleet = observe(Fleet(), heartbeat("w", load=Load(queue_ms)))
+    fleet = fleet_of(heartbeat("w", load=Load(queue_ms)))
     for _ in range(100):
         best = best_of(plan_for(fleet, make_request(500)))
         complete(fleet, best, Timings(prefill_ms=500 * true_rate))
@@ -58,7 +66,7 @@ def test_a_persistent_error_is_learned_within_bounds_and_not_in_overload(
 
 
 def test_a_worker_may_report_zero_costs() -> None:
-    fleet = observe(Fleet(), heartbeat("w", prefill=(PrefillCost(8_192, 0.0),)))
+    fleet = fleet_of(heartbeat("w", prefill=(PrefillCost(8_192, 0.0),)))
     complete(fleet, best_of(plan_for(fleet, make_request(500))), Timings(prefill_ms=600))
     assert fleet.views()["w"].costs.prefill_correction == 1.0
 
@@ -83,7 +91,7 @@ def test_equal_workers_share_new_prompts_despite_wrong_reports_and_a_slow_one_ge
 
 
 def test_overhead_makes_predictions_converge_despite_outliers() -> None:
-    fleet = observe(Fleet(), heartbeat("w"))
+    fleet = fleet_of(heartbeat("w"))
     for index in range(60):
         best = best_of(plan_for(fleet, make_request(10)))
         complete(fleet, best, Timings(queue_ms=2, prefill_ms=10, first_token_ms=27 if index % 10 else 500))
@@ -102,7 +110,7 @@ def test_overhead_is_bounded_and_ignores_a_mispredicted_queue() -> None:
 
 
 def test_a_negative_overhead_leaves_part_of_the_first_step() -> None:
-    fleet = observe(Fleet(), heartbeat("w"))
+    fleet = fleet_of(heartbeat("w"))
     train(fleet.overhead, replace(HIT, fingerprint=MODEL.fingerprint, compute_tokens=900), Timings(0, 0, 1, 5))
     assert best_of(plan_for(fleet, make_request(10))).first_token_ms == 2.0
 

@@ -9,9 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
-from segue.continuation import chain as chains
 from segue.controller.feedback import LoadAssumed
-from segue.controller.protocol import AssignmentId, Load, PrefillCost, Resident, Tier, TierCost
+from segue.controller.protocol import AssignmentId, Load, PrefillCost, Tier, TierCost
 from segue.controller.routing.fast_path import device_prefix, plan_on_device, rest_is_new
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import make_variant
@@ -20,6 +19,8 @@ from tests.libs.controller.routing.support import (
     MODEL,
     best_of,
     cached_chunks,
+    device_pages,
+    fleet_of,
     heartbeat,
     make_request,
     observe,
@@ -32,16 +33,11 @@ VARIANT = make_variant(MODEL, REQUEST)
 PEERS = (TierCost(Tier.RAM, 0.1, 1e7), TierCost(Tier.PEER, 1.0, 1e4), TierCost(Tier.OBJECT, 9.0, 1e3))
 
 
-def on_device(tokens: int) -> tuple[Resident, ...]:
-    nodes = chains.plan(VARIANT.chain.base, REQUEST.tokens[:tokens]).nodes
-    return tuple(Resident(node.hash, node.end, Tier.GPU, MODEL.fingerprint) for node in nodes)
-
-
 def fleet_with(tokens: int, **changes: Any) -> Fleet:
     """Return a fleet in which one worker has a prefix in its pages and its RAM, and another has the first chunk."""
-    resident = on_device(tokens) + cached_chunks(REQUEST, Tier.RAM, count=tokens // 256)
+    resident = device_pages(REQUEST, tokens) + cached_chunks(REQUEST, Tier.RAM, count=tokens // 256)
     holder = heartbeat("holder", resident=resident, tiers=PEERS, **changes)
-    return observe(Fleet(), holder, heartbeat("other", resident=on_device(256), tiers=PEERS))
+    return fleet_of(holder, heartbeat("other", resident=device_pages(REQUEST, 256), tiers=PEERS))
 
 
 def prefix_in(fleet: Fleet, avoid: Sequence[str] = ()) -> int:
@@ -60,13 +56,13 @@ def test_a_device_prefix_may_end_inside_a_chunk_and_must_cover_half_of_the_promp
 @pytest.mark.parametrize("length", [2, 17, 40, 300])
 def test_a_short_uncached_prompt_has_no_device_prefix(length: int) -> None:
     request = make_request(length)
-    assert not device_prefix(request, make_variant(MODEL, request), observe(Fleet(), heartbeat("w")), 0.0)
+    assert not device_prefix(request, make_variant(MODEL, request), fleet_of(heartbeat("w")), 0.0)
 
 
 def test_only_the_pages_of_a_usable_worker_count() -> None:
     assert not prefix_in(fleet_with(5_200, draining=True))
     assert not prefix_in(fleet_with(5_200), avoid=["holder"])
-    assert not prefix_in(observe(Fleet(), heartbeat("w", resident=cached_chunks(REQUEST, Tier.RAM))))
+    assert not prefix_in(fleet_of(heartbeat("w", resident=cached_chunks(REQUEST, Tier.RAM))))
 
 
 @pytest.mark.parametrize(("queue_ms", "worker"), [(0.0, "holder"), (400.0, "holder"), (3_000.0, "other")])
@@ -100,5 +96,7 @@ def test_the_plan_offers_only_the_holder_and_reads_no_older_chunk_from_the_tiers
 
 def test_there_is_no_plan_if_another_candidate_wins() -> None:
     assert fast_plan(fleet_with(5_200, prefill=(PrefillCost(8_192, 50.0),))) is None
-    longer_in_ram = heartbeat("holder", resident=on_device(4_608) + cached_chunks(REQUEST, Tier.RAM), tiers=PEERS)
-    assert fast_plan(observe(Fleet(), longer_in_ram)) is None
+    longer_in_ram = heartbeat(
+        "holder", resident=device_pages(REQUEST, 4_608) + cached_chunks(REQUEST, Tier.RAM), tiers=PEERS
+    )
+    assert fast_plan(fleet_of(longer_in_ram)) is None

@@ -13,7 +13,13 @@ from segue.controller.routing import filters
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.plan import ObstacleKind
 from segue.controller.routing.planner import plan_request
-from tests.libs.controller.routing.support import heartbeat, make_request, observe, plan_for, pruned_counts
+from tests.libs.controller.routing.support import (
+    fleet_of,
+    heartbeat,
+    make_request,
+    plan_for,
+    pruned_counts,
+)
 
 
 @pytest.mark.parametrize(
@@ -29,7 +35,7 @@ from tests.libs.controller.routing.support import heartbeat, make_request, obser
 def test_a_rejection_determines_the_obstacle(
     changes: dict[str, Any], kind: ObstacleKind, pruned: dict[str, int]
 ) -> None:
-    plan = plan_for(observe(Fleet(), heartbeat("w", **changes)), make_request(100))
+    plan = plan_for(fleet_of(heartbeat("w", **changes)), make_request(100))
     assert plan.obstacle is not None and plan.obstacle.kind is kind
     assert pruned_counts(plan) == pruned
 
@@ -43,7 +49,7 @@ def test_impossible_requests_fail_even_without_workers() -> None:
 def test_a_new_filter_only_needs_to_be_listed(monkeypatch: pytest.MonkeyPatch) -> None:
     canary = filters.Filter("canary", lambda view, _match: view.worker != "canary")
     monkeypatch.setattr(filters, "FILTERS", (*filters.FILTERS, canary))
-    plan = plan_for(observe(Fleet(), heartbeat("w"), heartbeat("canary")), make_request(100))
+    plan = plan_for(fleet_of(heartbeat("w"), heartbeat("canary")), make_request(100))
     assert [option.candidate.worker for option in plan.ranked] == ["w"]
     assert pruned_counts(plan) == {"canary": 1}
 

@@ -9,8 +9,16 @@ import pytest
 from segue.controller.discovery import WorkerRemoved
 from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.protocol import AssignmentId, Candidate, Load, OfferReply, Pages, Resident, Tier, Timings
-from segue.controller.routing.fleet import Fleet
-from tests.libs.controller.routing.support import best_of, heartbeat, holders, make_request, observe, offer, plan_for
+from tests.libs.controller.routing.support import (
+    best_of,
+    fleet_of,
+    heartbeat,
+    holders,
+    make_request,
+    observe,
+    offer,
+    plan_for,
+)
 
 FIRST, SECOND = AssignmentId("a", 1), AssignmentId("b", 1)
 # This candidate adds 25 ms of work.
@@ -20,7 +28,7 @@ CANDIDATE = Candidate(
 
 
 def test_the_queue_drains_between_heartbeats() -> None:
-    fleet = observe(Fleet(), heartbeat("w", load=Load(100.0)), now_ms=1_000.0)
+    fleet = fleet_of(heartbeat("w", load=Load(100.0)), now_ms=1_000.0)
     view = fleet.views()["w"]
     assert [view.queue_ms(now_ms) for now_ms in (1_000, 1_060, 1_500)] == [100, 40, 0]
     fleet.account(LoadAssumed(FIRST, CANDIDATE), 2_000)
@@ -28,7 +36,7 @@ def test_the_queue_drains_between_heartbeats() -> None:
 
 
 def test_load_is_assumed_until_a_heartbeat_must_include_it() -> None:
-    fleet = observe(Fleet(), heartbeat("w", load=Load(10.0, pages=Pages(100, 50))))
+    fleet = fleet_of(heartbeat("w", load=Load(10.0, pages=Pages(100, 50))))
     view = fleet.views()["w"]
     for assignment in (FIRST, SECOND):
         fleet.account(LoadAssumed(assignment, CANDIDATE), 0)
@@ -44,7 +52,7 @@ def test_load_is_assumed_until_a_heartbeat_must_include_it() -> None:
 
 
 def test_a_reply_includes_earlier_work_and_its_own_pages() -> None:
-    fleet = observe(Fleet(), heartbeat("w"))
+    fleet = fleet_of(heartbeat("w"))
     view = fleet.views()["w"]
     for assignment in (FIRST, SECOND):
         fleet.account(LoadAssumed(assignment, CANDIDATE), 0)
@@ -58,7 +66,7 @@ def test_a_reply_includes_earlier_work_and_its_own_pages() -> None:
 
 
 def test_the_batch_counts_own_assignments_at_once_and_others_from_heartbeats() -> None:
-    fleet = observe(Fleet(), heartbeat("w", load=Load(active=2)))
+    fleet = fleet_of(heartbeat("w", load=Load(active=2)))
     view = fleet.views()["w"]
     fleet.account(LoadAssumed(FIRST, CANDIDATE), 0)
     assert view.batch_size == 3
@@ -72,7 +80,7 @@ def test_the_batch_counts_own_assignments_at_once_and_others_from_heartbeats() -
 
 @pytest.mark.parametrize("ending", ["release", "heartbeat", "restart"])
 def test_an_offered_prompt_is_assumed_to_be_in_flight(ending: str) -> None:
-    fleet, follower = observe(Fleet(), heartbeat("w")), make_request(1_100, "b")
+    fleet, follower = fleet_of(heartbeat("w")), make_request(1_100, "b")
     offer(fleet, make_request(1_100, "a"))
     fleet.observe_reply("w", OfferReply(SECOND, 1, False, load=Load(900.0)), 200)
     best = best_of(plan_for(fleet, follower, 200))
@@ -86,7 +94,7 @@ def test_an_offered_prompt_is_assumed_to_be_in_flight(ending: str) -> None:
 
 @pytest.mark.parametrize("tier", [Tier.GPU, Tier.INFLIGHT])
 def test_only_the_current_process_can_invalidate_its_prefix(tier: Tier) -> None:
-    fleet = observe(Fleet(), heartbeat("w", epoch=2, resident=(Resident("p", 256, tier, "f"),)))
+    fleet = fleet_of(heartbeat("w", epoch=2, resident=(Resident("p", 256, tier, "f"),)))
     candidate = replace(CANDIDATE, tier=tier, prefix_hash="p")
     fleet.invalidate_prefix("r", candidate)
     assert holders(fleet.index, "p") == {("w", tier)}
@@ -95,7 +103,7 @@ def test_only_the_current_process_can_invalidate_its_prefix(tier: Tier) -> None:
 
 
 def test_a_restarted_worker_starts_from_scratch() -> None:
-    fleet = observe(Fleet(), heartbeat("w"))
+    fleet = fleet_of(heartbeat("w"))
     fleet.account(LoadAssumed(FIRST, CANDIDATE), 0)
     fleet.account(AttemptMeasured(FIRST, CANDIDATE, Timings(prefill_ms=40)), 0)
     assert fleet.views()["w"].costs.prefill_correction > 1

@@ -8,15 +8,14 @@ from typing import Any
 import pytest
 
 from segue.controller.protocol import Load, Pages
-from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.handover import Movable, fitting_elsewhere
-from tests.libs.controller.routing.support import MODEL, heartbeat, make_request, observe
+from tests.libs.controller.routing.support import MODEL, fleet_of, heartbeat, make_request
 
 
 def fitting(lengths: list[int], *others: dict[str, Any]) -> list[int]:
     """Return the indices of the prompts that fit on these workers. Each request also has 16 tokens of output."""
     leaving = heartbeat("leaving", draining=True, handing_over=True)
-    fleet = observe(Fleet(), leaving, *(heartbeat(f"w{n}", **changes) for n, changes in enumerate(others)))
+    fleet = fleet_of(leaving, *(heartbeat(f"w{n}", **changes) for n, changes in enumerate(others)))
     requests = [replace(make_request(length, str(n)), tokenizer="t") for n, length in enumerate(lengths)]
     return [int(name) for name in fitting_elsewhere(fleet, [Movable(one, MODEL.fingerprint) for one in requests])]
 

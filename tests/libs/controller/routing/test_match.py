@@ -14,10 +14,10 @@ from segue.controller.routing.planner import plan_request
 from tests.libs.controller.routing.support import (
     MODEL,
     best_of,
+    fleet_of,
     heartbeat,
     held_objects,
     make_request,
-    observe,
     stored_variant,
 )
 
@@ -39,7 +39,7 @@ def stored(*states: int) -> Variant:
 
 
 def fleet_with(*resident: Resident) -> Fleet:
-    return observe(Fleet(), heartbeat("w", tiers=(TierCost(Tier.OBJECT, 1.0, 1e6),), resident=resident))
+    return fleet_of(heartbeat("w", tiers=(TierCost(Tier.OBJECT, 1.0, 1e6),), resident=resident))
 
 
 def resident(end: int, tier: Tier) -> Resident:
@@ -60,7 +60,7 @@ def test_chunks_without_a_state_are_shared_but_not_reused() -> None:
 def test_ram_counts_up_to_its_last_state() -> None:
     chunks = UNSTORED.chain.chunks
     held = (held_objects(Tier.RAM, FULL, *chunks[:2]), held_objects(Tier.RAM, STATE, chunks[0]))
-    match = PrefixMatch(REQUEST, UNSTORED, observe(Fleet(), heartbeat("w", held=held)))
+    match = PrefixMatch(REQUEST, UNSTORED, fleet_of(heartbeat("w", held=held)))
     assert (match.local_tokens, match.stored_tokens, match.shared_tokens) == ({"w": 400}, 400, 800)
 
 

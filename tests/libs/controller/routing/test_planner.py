@@ -10,13 +10,13 @@ import pytest
 from segue.continuation import chain as chains
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.controller.protocol import Load, PrefillCost, Resident, Tier
-from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import make_variant
 from segue.controller.routing.planner import plan_request
 from tests.libs.controller.routing.support import (
     MODEL,
     SALT,
     best_of,
+    fleet_of,
     heartbeat,
     make_request,
     observe,
@@ -39,20 +39,20 @@ def plans_digest() -> str:
 
 def test_a_match_extends_into_the_next_chunk_page_by_page() -> None:
     holder = heartbeat("w0", resident=(prefix_of(32), prefix_of(256), prefix_of(336)))
-    best = best_of(plan_for(observe(Fleet(), holder, heartbeat("w1")), REQUEST))
+    best = best_of(plan_for(fleet_of(holder, heartbeat("w1")), REQUEST))
     assert (best.worker, best.cached_tokens, best.needed_pages) == ("w0", 336, 45 - 21)
 
 
 def test_one_cached_page_attracts_a_request_in_a_large_fast_fleet() -> None:
     fast = (PrefillCost(8_192, 0.005),)
-    fleet = observe(Fleet(), *(heartbeat(f"w{index}", prefill=fast) for index in range(100)))
+    fleet = fleet_of(*(heartbeat(f"w{index}", prefill=fast) for index in range(100)))
     observe(fleet, heartbeat("holder", prefill=fast, resident=(prefix_of(16),)))
     assert {best_of(plan_for(fleet, make_request(700, name))).worker for name in "abcde"} == {"holder"}
 
 
 def test_all_variants_of_a_model_compete() -> None:
     other = replace(MODEL, fingerprint="ef" * 32)
-    fleet = observe(Fleet(), heartbeat("busy", load=Load(500.0)), heartbeat("idle", models=(other.fingerprint,)))
+    fleet = fleet_of(heartbeat("busy", load=Load(500.0)), heartbeat("idle", models=(other.fingerprint,)))
     plan = plan_request(REQUEST, [make_variant(model, REQUEST) for model in (MODEL, other)], fleet, 0.0)
     assert [option.candidate.fingerprint for option in plan.ranked] == [other.fingerprint, MODEL.fingerprint]
 
@@ -70,7 +70,7 @@ def test_plans_do_not_depend_on_pythons_hash_seed() -> None:
 
 
 def test_the_preferred_worker_wins_unless_it_is_unusable() -> None:
-    fleet = observe(Fleet(), heartbeat("idle"), heartbeat("busy", load=Load(500)), heartbeat("leaving", draining=True))
+    fleet = fleet_of(heartbeat("idle"), heartbeat("busy", load=Load(500)), heartbeat("leaving", draining=True))
     plan = plan_for(fleet, replace(REQUEST, preferred_worker="busy"))
     assert best_of(plan).worker == "busy" and plan.is_fast_path
     for worker in ("busy", "leaving", "unknown"):

@@ -22,6 +22,7 @@ from tests.libs.controller.routing.support import (
     Case,
     best_of,
     cached_chunks,
+    fleet_of,
     heartbeat,
     make_request,
     observe,
@@ -140,7 +141,7 @@ def test_each_workers_best_candidate_matches_a_brute_force_search(monkeypatch: p
 def test_a_running_prefill_counts_from_its_arrival_time() -> None:
     request = make_request(600)
     worker = heartbeat("w", resident=cached_chunks(request, Tier.INFLIGHT, arrival_ms=90.0))
-    best = best_of(plan_for(observe(Fleet(), worker, now_ms=1_000.0), request, 1_030.0))
+    best = best_of(plan_for(fleet_of(worker, now_ms=1_000.0), request, 1_030.0))
     assert (best.tier, best.load_ms, best.ttft_ms) == (Tier.INFLIGHT, 60, 60 + 88 + 20)
 
 
@@ -148,9 +149,36 @@ def test_a_running_prefill_counts_from_its_arrival_time() -> None:
 def test_a_decoding_batch_delays_and_slows_a_prefill(batch_tokens: int, extra_steps: int) -> None:
     decode = (DecodeCost(1, 10.0), DecodeCost(8, 24.0))
     worker = heartbeat("w", max_num_batched_tokens=batch_tokens, load=Load(active=1), decode=decode)
-    best = best_of(plan_for(observe(Fleet(), worker), make_request(8_000)))
+    best = best_of(plan_for(fleet_of(worker), make_request(8_000)))
     assert (best.queue_ms, best.first_token_ms) == (5.0, 24.0)
     assert best.prefill_ms_per_token * 8_000 == pytest.approx(8_000 + extra_steps * 10)
+
+
+@pytest.mark.parametrize(
+    ("queue_ms", "running", "worker"),
+    [
+        (1_500.0, 0, "other"),
+        (1_500.0, 1, "holder"),
+        (2_500.0, 1, "other"),
+        (5_000.0, 7, "holder"),
+        (5_500.0, 7, "other"),
+    ],
+)
+def test_recomputing_a_prefix_must_pay_for_up_to_four_delayed_requests(
+    queue_ms: float, running: int, worker: str
+) -> None:
+    request = make_request(1_100)  # The holder saves 1,024 ms of prefill.
+    holder = heartbeat("holder", resident=cached_chunks(request, Tier.GPU), load=Load(queue_ms))
+    fleet = fleet_of(holder, heartbeat("other", load=Load(active=running)))
+    assert best_of(plan_for(fleet, request)).worker == worker
+
+
+def test_a_prefill_that_no_usable_worker_avoids_has_no_penalty() -> None:
+    request = make_request(1_100)
+    fleet = fleet_of(heartbeat("w0", load=Load(active=7)), heartbeat("w1", load=Load(100.0)))
+    assert not any(option.candidate.penalty_ms for option in plan_for(fleet, request).ranked)
+    observe(fleet, heartbeat("failed", resident=cached_chunks(request, Tier.GPU)))
+    assert not any(option.candidate.penalty_ms for option in plan_for(fleet, request, avoid=["failed"]).ranked)
 
 
 @pytest.mark.slow
@@ -168,7 +196,7 @@ def test_the_shortlist_loses_little_against_scoring_every_worker() -> None:
 @pytest.mark.parametrize("tier", [Tier.GPU, Tier.INFLIGHT, Tier.RAM])
 def test_the_shortlist_includes_the_only_worker_with_the_prefix(tier: Tier) -> None:
     request = make_request(600)
-    fleet = observe(Fleet(), *(heartbeat(f"w{index}") for index in range(399)))
+    fleet = fleet_of(*(heartbeat(f"w{index}") for index in range(399)))
     plan = plan_for(observe(fleet, heartbeat("holder", resident=cached_chunks(request, tier))), request)
     assert best_of(plan).worker == "holder"
     assert pruned_counts(plan)["shortlist"] == 400 - ROUTING_KNOBS.shortlist_size
@@ -177,7 +205,7 @@ def test_the_shortlist_includes_the_only_worker_with_the_prefix(tier: Tier) -> N
 
 def test_the_shortlist_breaks_ties_as_the_full_ranking_does() -> None:
     workers = [heartbeat(f"w{index}") for index in range(200)]
-    short, full = observe(Fleet(), *workers), observe(Fleet(SCORE_ALL), *workers)
+    short, full = fleet_of(*workers), observe(Fleet(SCORE_ALL), *workers)
     requests = [make_request(200, f"r{index}") for index in range(60)]
     chosen = [best_of(plan_for(short, request)).worker for request in requests]
     assert chosen == [best_of(plan_for(full, request)).worker for request in requests]

@@ -12,7 +12,7 @@ from segue.simulation.traces.cluster import ReplayConfig
 from segue.simulation.traces.costs import DEFAULT_COSTS, ReportError, TierSet
 from segue.simulation.traces.generator import AGENT, CHAT, generate_trace
 from segue.simulation.traces.replay import PolicyName, replay, scale_to_load, summarize
-from segue.simulation.traces.trace_file import TraceRequest
+from segue.simulation.traces.trace_file import TraceRequest, scale_time
 from tests.support.hash_seeds import outputs_with_hash_seeds
 
 
@@ -47,6 +47,12 @@ def test_agents_steps_rarely_compute_a_prefix_again() -> None:
     requests = scale_to_load(generate_trace(AGENT, 100), 0.3, TierSet.OBJECT, 8)
     summary = summarize(replay(requests, ReplayConfig("segue", TierSet.OBJECT, ReportError.REDRAWN, 0)))
     assert summary.recomputed_tokens < 0.02 * sum(request.input_tokens for request in requests)
+
+
+def test_overloaded_workers_do_not_recompute_each_others_histories() -> None:
+    requests = scale_time(generate_trace(AGENT, 70), 0.5)
+    summary = summarize(replay(requests, ReplayConfig("segue", TierSet.LOCAL, ReportError.NONE, 0)))
+    assert summary.recomputed_tokens < 0.01 * sum(request.input_tokens for request in requests)
 
 
 def test_a_trace_is_scaled_to_the_requested_load() -> None:
