@@ -46,8 +46,7 @@ async def serve_routes(carrier: Carrier, context: Context) -> None:
             route.post(PAYLOAD)
             if index % batch == 0:
                 for stalled in routes[b"stalled"][-1:]:
-                    if stalled.closed is None:
-                        stalled.post(PAYLOAD)
+                    stalled.post(PAYLOAD)
                 await asyncio.sleep(0)
 
     async with Registry() as registry, asyncio.TaskGroup() as group:

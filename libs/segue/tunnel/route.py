@@ -16,7 +16,7 @@ from typing import Protocol
 
 from .channel import Channel, Merge, PutResult
 from .config import ChannelLimits
-from .errors import ChannelFullError, Closed, CloseReason, RouteClosedError, TunnelClosedError
+from .errors import ChannelFullError, Closed, CloseReason, PayloadTooLargeError, RouteClosedError, TunnelClosedError
 from .writer import WriterTask
 
 OnClosed = Callable[["Route", Closed], None]
@@ -92,40 +92,42 @@ class Route:
     def post(self, payload: bytes) -> None:
         """Queue a payload, or buffer it on this route if the tunnel's send queue is full.
 
-        Raises:
-            PayloadTooLargeError: If the payload does not fit in a frame.
-            RouteClosedError: If the route has ended, or is dropped now because its buffer overflowed.
+        This never raises. An overflow or a payload too large for a frame closes the route, which its consumer learns
+        from `receive`. A closed route discards the payload.
         """
         try:
             self.try_send(payload)
-            return
+        except RouteClosedError:
+            pass
+        except PayloadTooLargeError as error:
+            self.close(CloseReason.PROTOCOL, str(error))
         except ChannelFullError:
             put = self.outbound.put(payload, self._owner.now())
-        if put is PutResult.OVERFLOW or put is PutResult.EXPIRED:
-            closed = Closed(CloseReason.RESOURCE_EXHAUSTED, f"outbound channel: {put.name.lower()}")
-            self._owner.end_route(self, closed)
-            raise RouteClosedError(self.conn_id, closed)
-        self._owner.writer.add_backlog(self)
+            if put is PutResult.OVERFLOW or put is PutResult.EXPIRED:
+                self.close(CloseReason.RESOURCE_EXHAUSTED, f"outbound channel: {put.name.lower()}")
+            else:
+                self._owner.writer.add_backlog(self)
 
-    async def receive(self, timeout_s: float | None = None, *, intercept: Interceptor | None = None) -> bytes:
-        """Return the next payload. Even without a timeout, the wait ends if the tunnel loses its peer.
+    async def receive(self, *, intercept: Interceptor | None = None) -> bytes:
+        """Return the next payload. The wait ends if the tunnel loses its peer.
 
         While this call waits, the tunnel's reader offers each arriving payload to `intercept`, which must not block.
         A payload that it consumes is never buffered and wakes no task. If it raises, this call raises the same error.
 
         Raises:
             RouteClosedError: If the route has ended and its buffer is empty.
-            TimeoutError: If no payload arrives within `timeout_s`.
         """
-        inbound = self.inbound
-        while not len(inbound):
-            waiter = self._wait_for_payload(timeout_s)
-            self._intercept = intercept
+        while not len(self.inbound):
+            if self.closed is not None:
+                raise RouteClosedError(self.conn_id, self.closed)
+            if self._waiter is not None and not self._waiter.done():
+                raise RuntimeError(f"route {self.conn_id} already has a consumer")
+            self._waiter, self._intercept = asyncio.get_running_loop().create_future(), intercept
             try:
-                await waiter
+                await self._waiter
             finally:
                 self._intercept = None
-        return inbound.take()
+        return self.inbound.take()
 
     def close(self, reason: CloseReason = CloseReason.DONE, detail: str = "") -> None:
         """Close the route and notify the peer. With DONE, all earlier payloads are sent first. Idempotent."""
@@ -160,21 +162,3 @@ class Route:
         waiter, self._waiter = self._waiter, None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
-
-    def _wait_for_payload(self, timeout_s: float | None) -> asyncio.Future[None]:
-        """Return a future that completes when a payload arrives or the route ends."""
-        if self.closed is not None:
-            raise RouteClosedError(self.conn_id, self.closed)
-        if self._waiter is not None and not self._waiter.done():
-            raise RuntimeError(f"route {self.conn_id} already has a consumer")
-        loop = asyncio.get_running_loop()
-        self._waiter = waiter = loop.create_future()
-        if timeout_s is not None:
-            # A timer handle is much cheaper than `asyncio.timeout`.
-            expiry = loop.call_later(timeout_s, self._expire, waiter)
-            waiter.add_done_callback(lambda _waiter: expiry.cancel())
-        return waiter
-
-    def _expire(self, waiter: asyncio.Future[None]) -> None:
-        if not waiter.done():
-            waiter.set_exception(TimeoutError(f"timed out waiting for a payload on route {self.conn_id}"))

@@ -16,7 +16,7 @@ from tests.libs.tunnel.support.harness import TIMEOUT_S, TOLERANT, until
 
 async def echo(harness: Harness, target: WorkerTarget, payload: bytes = b"hello") -> Route:
     route = await harness.pool.bind(target, payload, harness.events.on_closed)
-    assert await route.receive(TIMEOUT_S) == payload
+    assert await asyncio.wait_for(route.receive(), TIMEOUT_S) == payload
     return route
 
 
@@ -45,13 +45,13 @@ async def test_worker_crash_closes_its_routes_once_and_is_redialed() -> None:
         await victim.kill()
         for route in lost:
             with pytest.raises(RouteClosedError):
-                await route.receive(TIMEOUT_S)
+                await asyncio.wait_for(route.receive(), TIMEOUT_S)
         await until(lambda: len(harness.events.closes) == 8)
         assert {closes[0].reason for closes in harness.events.closes.values()} == {CloseReason.PEER_LOST}
         assert all(len(closes) == 1 for closes in harness.events.closes.values())
         assert all(not loss.orderly for _, loss in harness.events.lost)
         kept.try_send(b"still here")
-        assert await kept.receive(TIMEOUT_S) == b"still here"
+        assert await asyncio.wait_for(kept.receive(), TIMEOUT_S) == b"still here"
         await victim.start()
         await harness.wait_connected()
         (await echo(harness, WorkerTarget("w0"))).close()
@@ -134,7 +134,7 @@ async def test_swap_lets_open_routes_finish() -> None:
         await harness.wait_connected()
         (await echo(harness, WorkerTarget("w0"))).close()
         route.try_send(b"on the old tunnel")
-        assert await route.receive(TIMEOUT_S) == b"on the old tunnel"
+        assert await asyncio.wait_for(route.receive(), TIMEOUT_S) == b"on the old tunnel"
         route.try_send(b"bye")
         await until(lambda: not old & {writer.writer for writer in published(harness.pool)})
         assert harness.events.closes[route.conn_id][0].reason is CloseReason.DONE
@@ -147,7 +147,7 @@ async def test_close_covered_ends_routes_as_retired() -> None:
         route = await echo(harness, WorkerTarget("w0"))
         harness.pool.swap()
         with pytest.raises(RouteClosedError) as caught:
-            await route.receive(TIMEOUT_S)
+            await asyncio.wait_for(route.receive(), TIMEOUT_S)
         assert caught.value.closed.reason is CloseReason.RETIRED
         await harness.wait_connected()
         await harness.assert_no_leaks()
@@ -190,7 +190,7 @@ async def test_stalled_consumer_is_dropped_alone() -> None:
         for _ in range(50):
             for route in others:
                 route.try_send(b"x")
-                assert await route.receive(TIMEOUT_S) == b"x"
+                assert await asyncio.wait_for(route.receive(), TIMEOUT_S) == b"x"
         await until(lambda: stopped.conn_id in harness.events.closes)
         assert harness.events.closes[stopped.conn_id][0].reason is CloseReason.RESOURCE_EXHAUSTED
         assert harness.pool.status().route_ends == {"resource_exhausted": 1}
@@ -221,7 +221,7 @@ async def test_shutdown_refuses_new_routes_and_waits_for_open_ones() -> None:
         with pytest.raises(PoolClosingError):
             await harness.pool.bind(WorkerTarget("w1"), b"x")
         route.try_send(b"open routes may finish")
-        assert await route.receive(TIMEOUT_S) == b"open routes may finish"
+        assert await asyncio.wait_for(route.receive(), TIMEOUT_S) == b"open routes may finish"
         route.close()
         assert await shutdown
         assert not published(harness.pool)

@@ -168,14 +168,14 @@ async def test_idle_route_stays_open_until_either_end_closes_it(closer: str) -> 
         assert sum(len(carrier.written) for carrier in harness.carriers) > 2 * 600 / 10, "the tunnels keep pinging"
         (far,) = harness.accepted
         far.post(b"down")
-        assert await near.receive(1) == b"down"
+        assert await asyncio.wait_for(near.receive(), 1) == b"down"
         near.try_send(b"up")
-        assert await far.receive(1) == b"up"
+        assert await asyncio.wait_for(far.receive(), 1) == b"up"
 
         closing, other = (near, far) if closer == "router" else (far, near)
         closing.close(CloseReason.CANCELLED)
         with pytest.raises(RouteClosedError) as caught:
-            await other.receive(5)
+            await asyncio.wait_for(other.receive(), 5)
         assert caught.value.closed.reason is CloseReason.CANCELLED
         for registry in (harness.registry, harness.worker_registry):
             await registry.wait_idle(5)

@@ -111,7 +111,8 @@ async def test_buffer_below_the_watermark_never_expires() -> None:
             far.post(b"x")
         await asyncio.sleep(SMALL.congested_s * 3)
         assert near.closed is None
-        assert [await near.receive(TIMEOUT_S) for _ in range(SMALL.high_items)] == [b"x"] * SMALL.high_items
+        received = [await asyncio.wait_for(near.receive(), TIMEOUT_S) for _ in range(SMALL.high_items)]
+        assert received == [b"x"] * SMALL.high_items
 
 
 @virtual_time
@@ -158,16 +159,15 @@ class TestPost:
             pair.accepting_carrier.flowing.clear()
             bystander_far.post(b"first")
             posted = 0
-            with pytest.raises(RouteClosedError) as caught:
-                while posted < 1000:
-                    far.post(b"x")
-                    posted += 1
+            while far.closed is None and posted < 1000:
+                far.post(b"x")
+                posted += 1
             assert posted <= self.CONFIG.command_items + SMALL.max_items + 1
-            assert caught.value.closed.reason is CloseReason.RESOURCE_EXHAUSTED
+            assert far.closed is not None and far.closed.reason is CloseReason.RESOURCE_EXHAUSTED
             bystander_far.post(b"second")
             pair.accepting_carrier.flowing.set()
-            assert await bystander_near.receive(TIMEOUT_S) == b"first"
-            assert await bystander_near.receive(TIMEOUT_S) == b"second"
+            assert await asyncio.wait_for(bystander_near.receive(), TIMEOUT_S) == b"first"
+            assert await asyncio.wait_for(bystander_near.receive(), TIMEOUT_S) == b"second"
             await until(lambda: near.closed is not None)
             assert (
                 near.closed is not None and near.closed.reason is CloseReason.RESOURCE_EXHAUSTED and near.closed.by_peer
@@ -205,6 +205,6 @@ async def test_stalled_consumer_does_not_block_the_tunnel() -> None:
             if stopped_far.closed is None:
                 stopped_far.post(b"x")
             far.post(b"%d" % index)
-            assert await near.receive(TIMEOUT_S) == b"%d" % index
+            assert await asyncio.wait_for(near.receive(), TIMEOUT_S) == b"%d" % index
         assert stopped.closed is not None
         assert stopped.closed == Closed(CloseReason.RESOURCE_EXHAUSTED, stopped.closed.detail)

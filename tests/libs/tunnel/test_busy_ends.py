@@ -29,7 +29,7 @@ async def test_frames_keep_a_tunnel_open_without_pongs() -> None:
         pair.accepting.tunnel.writer.pong = lambda nonce: None  # type: ignore[method-assign]
         for _ in range(40):
             far.try_send(b"token")
-            assert await near.receive(TIMEOUT_S) == b"token"
+            assert await asyncio.wait_for(near.receive(), TIMEOUT_S) == b"token"
             await asyncio.sleep(1)
         assert pair.dialing.tunnel.health.awaiting_pong and pair.dialing.tunnel.closed is None
 

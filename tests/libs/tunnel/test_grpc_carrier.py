@@ -70,8 +70,8 @@ async def test_round_trip_over_grpc() -> None:
         payload = bytes(range(256)) * 4096
         far.post(payload)
         near.try_send(b"up")
-        assert await near.receive(TIMEOUT_S) == payload
-        assert await far.receive(TIMEOUT_S) == b"up"
+        assert await asyncio.wait_for(near.receive(), TIMEOUT_S) == payload
+        assert await asyncio.wait_for(far.receive(), TIMEOUT_S) == b"up"
         far.close()
         assert [piece async for piece in until_done(near)] == []
 
@@ -124,7 +124,7 @@ async def test_server_shutdown_reason_reaches_the_client() -> None:
         async with asyncio.timeout(TIMEOUT_S):
             assert await end.run == Closed(CloseReason.SHUTDOWN, "leaving", by_peer=True)
         with pytest.raises(RouteClosedError) as caught:
-            await near.receive(TIMEOUT_S)
+            await asyncio.wait_for(near.receive(), TIMEOUT_S)
         assert caught.value.closed.reason is CloseReason.SHUTDOWN
 
 
@@ -143,7 +143,7 @@ async def test_graceful_close_delivers_queued_payloads(closer: str) -> None:
         received: list[bytes] = []
         with pytest.raises(RouteClosedError) as caught:
             while True:
-                received.append(await receiver.receive(TIMEOUT_S))
+                received.append(await asyncio.wait_for(receiver.receive(), TIMEOUT_S))
         assert b"".join(received) == b"".join(payloads)
         assert caught.value.closed == Closed(CloseReason.RETIRED, "", by_peer=True)
 

@@ -38,6 +38,18 @@ async def test_buffered_payloads_arrive_before_a_tunnel_loss() -> None:
 
 
 @virtual_time
+async def test_posting_too_large_a_payload_ends_the_route_for_both_consumers() -> None:
+    async with memory_tunnels(CONFIG) as pair:
+        near, far = await pair.open()
+        far.post(bytes(CONFIG.max_frame_bytes))
+        far.post(b"discarded")
+        for route in (far, near):
+            with pytest.raises(RouteClosedError) as caught:
+                await route.receive()
+            assert caught.value.closed.reason is CloseReason.PROTOCOL
+
+
+@virtual_time
 async def test_an_interceptor_gets_nothing_after_the_payload_that_it_declined() -> None:
     async with memory_tunnels(CONFIG) as pair:
         near, far = await pair.open()

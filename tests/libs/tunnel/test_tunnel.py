@@ -59,7 +59,7 @@ async def test_close_is_idempotent_and_reported_once() -> None:
         near.close(CloseReason.CANCELLED, "client left")
         near.close(CloseReason.DONE)
         with pytest.raises(RouteClosedError) as caught:
-            await far.receive(TIMEOUT_S)
+            await asyncio.wait_for(far.receive(), TIMEOUT_S)
         assert caught.value.closed == Closed(CloseReason.CANCELLED, "client left", by_peer=True)
         far.close()
         with pytest.raises(RouteClosedError):
@@ -87,9 +87,9 @@ async def test_buffered_payloads_are_read_before_a_cancellation() -> None:
         near, far = await pair.open()
         far.try_send(b"some")
         far.close(CloseReason.CANCELLED)
-        assert await near.receive(TIMEOUT_S) == b"some"
+        assert await asyncio.wait_for(near.receive(), TIMEOUT_S) == b"some"
         with pytest.raises(RouteClosedError):
-            await near.receive(TIMEOUT_S)
+            await asyncio.wait_for(near.receive(), TIMEOUT_S)
 
 
 @virtual_time
@@ -97,11 +97,11 @@ async def test_receive_timeout_leaves_the_route_usable() -> None:
     async with memory_tunnels() as pair:
         near, far = await pair.open()
         with pytest.raises(TimeoutError):
-            await near.receive(0.02)
+            await asyncio.wait_for(near.receive(), 0.02)
         far.try_send(b"late")
-        assert await near.receive(TIMEOUT_S) == b"late"
+        assert await asyncio.wait_for(near.receive(), TIMEOUT_S) == b"late"
         with pytest.raises(TimeoutError):
-            await near.receive(0.02)
+            await asyncio.wait_for(near.receive(), 0.02)
 
 
 @virtual_time
@@ -122,7 +122,7 @@ async def test_payloads_of_one_loop_iteration_share_a_frame() -> None:
         for _, far in routes:
             far.post(b"delta")
         for near, _ in routes:
-            await near.receive(TIMEOUT_S)
+            await asyncio.wait_for(near.receive(), TIMEOUT_S)
         assert len(pair.accepting_carrier.written) == sent + 1
 
 
@@ -180,7 +180,7 @@ class TestUnknownRoutes:
             object.__setattr__(pair.accepting.tunnel._handlers, "accept", fail)
             bad = await pair.dialing.tunnel.open(b"x")
             with callback_failures() as failures, pytest.raises(RouteClosedError) as caught:
-                await bad.receive(TIMEOUT_S)
+                await asyncio.wait_for(bad.receive(), TIMEOUT_S)
             assert caught.value.closed.reason is CloseReason.CANCELLED
             object.__setattr__(pair.accepting.tunnel._handlers, "accept", handler)
             assert failures.call_count == 1 and good.closed is None
@@ -192,7 +192,7 @@ class TestUnknownRoutes:
             await pair.open()
             third = await pair.dialing.tunnel.open(b"x")
             with pytest.raises(RouteClosedError) as caught:
-                await third.receive(TIMEOUT_S)
+                await asyncio.wait_for(third.receive(), TIMEOUT_S)
             assert caught.value.closed.reason is CloseReason.RESOURCE_EXHAUSTED
             assert pair.accepting.registry.counters.dropped["too_many_routes"] == 1
             first.close()
@@ -326,9 +326,9 @@ class TestSending:
             assert pair.dialing.tunnel.health.reasons == {Degraded.CHANNEL_FULL}
             assert pair.dialing.registry.counters.dropped["channel_full"] == 2
             pair.dialing_carrier.flowing.set()
-            assert [await far.receive(TIMEOUT_S) for _ in range(5)] == [b"in flight"] + [b"x"] * 4
+            assert [await asyncio.wait_for(far.receive(), TIMEOUT_S) for _ in range(5)] == [b"in flight"] + [b"x"] * 4
             near.try_send(b"there is room again")
-            assert await far.receive(TIMEOUT_S) == b"there is room again"
+            assert await asyncio.wait_for(far.receive(), TIMEOUT_S) == b"there is room again"
 
     @virtual_time
     async def test_window_limits_unacknowledged_frames(self) -> None:
@@ -354,7 +354,7 @@ class TestSending:
             writer.ack(take_ack)
             received: list[bytes] = []
             while len(received) < 40:
-                received.append(await far.receive(TIMEOUT_S))
+                received.append(await asyncio.wait_for(far.receive(), TIMEOUT_S))
             assert received == [b"%d" % index for index in range(40)]
 
     @virtual_time
@@ -374,7 +374,7 @@ class TestSending:
                 near.try_send(payload)
             received: list[bytes] = []
             while len(received) < len(payloads):
-                received.append(await far.receive(TIMEOUT_S))
+                received.append(await asyncio.wait_for(far.receive(), TIMEOUT_S))
             assert received == payloads
             assert max(map(len, pair.dialing_carrier.written)) <= 4096
 
@@ -407,7 +407,7 @@ class TestClosing:
             received: list[bytes] = []
             with pytest.raises(RouteClosedError) as caught:
                 while True:
-                    received.append(await receiver.receive(TIMEOUT_S))
+                    received.append(await asyncio.wait_for(receiver.receive(), TIMEOUT_S))
             assert received == [b"%d" % index for index in range(10)]
             assert caught.value.closed.reason is CloseReason.RETIRED
 
@@ -425,7 +425,7 @@ class TestClosing:
             received: list[bytes] = []
             with pytest.raises(RouteClosedError) as caught:
                 while True:
-                    received.append(await far.receive(TIMEOUT_S))
+                    received.append(await asyncio.wait_for(far.receive(), TIMEOUT_S))
             assert received == [b"%d" % index for index in range(10)]
             assert caught.value.closed.reason is CloseReason.RETIRED
 
@@ -504,7 +504,7 @@ class TestClosing:
             await until(lambda: len(pair.dialing_carrier.written) > pings + 20)
             assert near.closed is None
             far.try_send(b"still here")
-            assert await near.receive(TIMEOUT_S) == b"still here"
+            assert await asyncio.wait_for(near.receive(), TIMEOUT_S) == b"still here"
 
 
 def assert_one_close_each(end: TunnelEnd, conn_ids: list[int], reason: CloseReason) -> None:

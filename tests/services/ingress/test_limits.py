@@ -145,6 +145,17 @@ async def test_a_refused_body_is_freed_without_the_garbage_collector(folder: Pat
             gc.enable()
 
 
+@pytest.mark.parametrize("by_header", [False, True])
+async def test_memory_for_returned_ids_is_refused_before_generating(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, by_header: bool
+) -> None:
+    monkeypatch.setattr("segue_ingress.inference.prompts.BYTES_PER_TOKEN", 1 << 40)
+    async with running(folder, generates([50])) as harness:
+        body, headers = {"prompt": "hi", "return_token_ids": not by_header}, {"x-segue-token-ids": str(int(by_header))}
+        response = await harness.http.post("/v1/completions", json=body, headers=headers)
+        assert response.status_code == 413 and not harness.router.calls
+
+
 async def test_stalled_uploads_hold_bounded_memory_and_small_requests_pass(folder: Path) -> None:
     async with running(folder, generates([50]), request_memory_bytes=4 << 20) as harness:
         budget, port = harness.ingress.api.memory, harness.ingress.server.port

@@ -153,7 +153,9 @@ class Exchange:
 
     async def finish(self) -> Result:
         """Collect the delta and the token runs until the result arrives."""
-        while isinstance(message := CODEC.decode(await self.route.receive(TIMEOUT_S)), Delta | TokenRun):
+        while isinstance(
+            message := CODEC.decode(await asyncio.wait_for(self.route.receive(), TIMEOUT_S)), Delta | TokenRun
+        ):
             self.deltas.append(message)
         assert isinstance(message, Result)
         return message
@@ -166,7 +168,7 @@ async def close_reason(route: Route) -> CloseReason:
     """Discard a route's remaining messages and return why it closed."""
     try:
         while True:
-            await route.receive(TIMEOUT_S)
+            await asyncio.wait_for(route.receive(), TIMEOUT_S)
     except RouteClosedError as error:
         return error.closed.reason
 
@@ -294,7 +296,7 @@ class FakeRouter:
         candidate = Candidate("w", epoch, fingerprint, tier, cached_tokens=cached_tokens, queue_ms=queue_ms)
         offer = Offer(AssignmentId(request_id, attempt), epoch, request, fingerprint, candidate, chain)
         route = await self.tunnel.open(CODEC.encode(offer))
-        reply = CODEC.decode(await route.receive(TIMEOUT_S))
+        reply = CODEC.decode(await asyncio.wait_for(route.receive(), TIMEOUT_S))
         assert isinstance(reply, OfferReply)
         return Exchange(route, offer, reply)
 

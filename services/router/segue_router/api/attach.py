@@ -18,7 +18,6 @@ from segue.tunnel import (
     Closed,
     CloseReason,
     Handlers,
-    PayloadTooLargeError,
     Registry,
     Route,
     RouteClosedError,
@@ -45,12 +44,7 @@ class _RouteSink:
 
     def forward(self, payload: bytes, /) -> None:
         """Queue a payload. If the queue overflows, the tunnel closes the route, which cancels the request."""
-        try:
-            self._route.post(payload)
-        except RouteClosedError:
-            return
-        except PayloadTooLargeError:
-            self._route.close(CloseReason.PROTOCOL, "a delivery exceeds the tunnel's frame size")
+        self._route.post(payload)
 
 
 class AttachServer:

@@ -17,7 +17,7 @@ from segue.controller.protocol import Delta, OfferReply, Result, TokenRun
 from segue.controller.wire.codec import TunnelCodec
 from segue.controller.wire.convert import to_proto
 from segue.controller.wire.merging import extend_run
-from segue.tunnel import CloseReason, PayloadTooLargeError, Route, RouteClosedError
+from segue.tunnel import CloseReason, Route
 from segue_worker.endpoint.heartbeats import HeartbeatSender
 
 Response = OfferReply | Delta | TokenRun | Result
@@ -50,12 +50,7 @@ class TunnelSink:
         if isinstance(response, Result):
             # The result may overtake a heartbeat on another tunnel. This number lets the router wait for it.
             response = replace(response, heartbeat=self._heartbeats.last_sequence(self._route.tunnel_id))
-        try:
-            self._route.post(self._codec.encode(response))
-        except RouteClosedError:
-            return
-        except PayloadTooLargeError:
-            self._route.close(CloseReason.PROTOCOL, "a message exceeds the tunnel's frame size")
+        self._route.post(self._codec.encode(response))
 
     def close(self) -> None:
         self._route.close(CloseReason.DONE)

@@ -203,16 +203,10 @@ class FakeRouter:
         route.on_closed = on_closed
         self.calls.append(call)
         self.arrived.put_nowait(call)
-        for work in (self._run(self.script, call), self._listen(call)):
+        for work in (self.script(call), self._listen(call)):
             task = asyncio.create_task(work)
             self._scripts.add(task)
             task.add_done_callback(self._scripts.discard)
-
-    async def _run(self, script: Script, call: RouterCall) -> None:
-        try:
-            await script(call)
-        except RouteClosedError:
-            return
 
     async def _listen(self, call: RouterCall) -> None:
         try:

@@ -25,7 +25,7 @@ from tests.services.router.support.harness import Stream, eventually, ingress_to
 async def closed(stream: Stream) -> Closed:
     """Check that the route closes without another message, and return the reason."""
     with pytest.raises(RouteClosedError) as caught:
-        await stream.route.receive(TIMEOUT_S)
+        await asyncio.wait_for(stream.route.receive(), TIMEOUT_S)
     reason: Closed = caught.value.closed
     return reason
 

@@ -249,7 +249,7 @@ async def test_a_run_reaches_the_ingress_as_the_same_bytes_and_without_an_event(
         run.run.MergeFromString(b"\xf8\x07\x01")  # A field from a newer release.
         with patch.object(harness.router.machine, "handle", side_effect=AssertionError):
             job.route.post(run.SerializeToString())
-            assert await stream.route.receive(30) == run.SerializeToString()
+            assert await asyncio.wait_for(stream.route.receive(), 30) == run.SerializeToString()
         stream.cancel()
         assert (await stream.end()).usage.generated_tokens == 2
         job.result(ResultStatus.CANCELLED)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections import Counter
 from dataclasses import replace
@@ -50,7 +51,7 @@ async def test_invalid_input_is_counted_and_changes_nothing(soak: bool) -> None:
 
         for _ in range(rounds):
             await worker.engine.step()
-            exchange.deltas.append(CODEC.decode(await exchange.route.receive(TIMEOUT_S)))
+            exchange.deltas.append(CODEC.decode(await asyncio.wait_for(exchange.route.receive(), TIMEOUT_S)))
             # The worker also counts the loss of a tunnel that has no assignments.
             attacks = frame_attacks(channel, SERVICE, rng, extra_counters=["fence/no-tunnel"])
             attacks += message_attacks(exchange, attacker.tunnel, rng)
