@@ -50,7 +50,8 @@ def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedMod
     with explain_cuda_errors(model.device):
         context = _max_context(settings, model, kv)
         name = settings.model_name
-        log.info("model loaded", model=name, device=str(model.device), context=context, kv_cache_bytes=kv.bytes)
+        numerics = {"device": str(model.device), "quantization": model.identity.variant.quant}
+        log.info("model loaded", model=name, **numerics, context=context, kv_cache_bytes=kv.bytes)
         info = EngineInfo(
             _catalog_model(model, context),
             name,
