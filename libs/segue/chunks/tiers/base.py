@@ -6,6 +6,7 @@ following, which tests/libs/chunks/tiers/test_conformance.py checks:
 - Methods are blocking and thread-safe.
 - A call returns or raises a `TierError` within `timeout_s`, plus at most one stalled system call.
 - Writes are atomic: a concurrent read sees the whole object or none of it.
+- A read reports its bytes to its `Transfer` as they arrive.
 - Nothing writes to a buffer after its read has returned or raised.
 - Reads deliver unchecked bytes. Use `segue.chunks.verification.read_into_ram` to get bytes that are safe to use.
 """
@@ -14,10 +15,11 @@ from __future__ import annotations
 
 import enum
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from segue.chunks.cost import CostMeter
 from segue.chunks.errors import SizeMismatchError
@@ -85,16 +87,32 @@ class ExpectedObject:
         return object_format(self.metadata, self.group).size
 
 
+class Progress(NamedTuple):
+    """The bytes that have arrived, and when the last of them did, in seconds on the monotonic clock."""
+
+    size: int = 0
+    at: float = 0.0
+
+
 class Transfer(threading.Event):
-    """A handle for cancelling a read from another thread.
+    """A handle for following and cancelling a read from another thread.
 
     Setting the event makes the read raise `AbortedError`.
+
+    Attributes:
+        progress: What the read has received. Bytes that a retry receives again count twice.
     """
 
     def __init__(self) -> None:
         super().__init__()
+        self.progress = Progress()
         self._callbacks: list[Callable[[], object]] = []
         self._lock = threading.Lock()
+
+    def advance(self, size: int) -> None:
+        """Record the arrival of `size` more bytes."""
+        with self._lock:
+            self.progress = Progress(self.progress.size + size, time.monotonic())
 
     def set(self) -> None:
         """Cancel the read. Idempotent."""
@@ -133,7 +151,7 @@ class Source(Protocol):
             key: The object to read.
             buffer: Writable bytes of the object's expected size.
             timeout_s: Time limit for the whole call.
-            abort: Lets another thread cancel the read.
+            abort: Lets another thread follow and cancel the read.
 
         Raises:
             MissingObjectError: If the tier does not have the object.

@@ -373,6 +373,7 @@ def _receive(download: Download, buffer: memoryview, operation: _Operation) -> N
         if not count:
             raise UnreachableError(f"{operation.name} was cut off", remedy="retry")
         offset += count
+        operation.transfer.advance(count)
 
 
 def _tier_error_type(error: StoreError) -> type[TierError]:

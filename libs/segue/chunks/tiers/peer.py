@@ -208,13 +208,14 @@ class Peer:
         self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
     ) -> ObjectKey:
         """Download an object, or with `ANY_CONTENT` any copy of it."""
-        target, offset = np.frombuffer(buffer, np.uint8), 0
+        target, offset, transfer = np.frombuffer(buffer, np.uint8), 0, abort or Transfer()
         try:
-            with closing(self._client.responses(self, key, timeout_s, abort or Transfer())) as responses:
+            with closing(self._client.responses(self, key, timeout_s, transfer)) as responses:
                 for response in responses:
                     key, data = self._check_piece(response, key, offset, buffer.nbytes)
                     target[offset : offset + data.nbytes] = np.frombuffer(data, np.uint8)  # numpy releases the GIL.
                     offset += data.nbytes
+                    transfer.advance(data.nbytes)
         except TierTimeoutError:
             self._client.counts.errors["timeout"] += 1
             raise

@@ -179,11 +179,11 @@ class SsdTier:
         self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
     ) -> ObjectKey:
         """Read an object's file. Raises `SizeMismatchError` unless it is as long as the buffer."""
-        deadline = time.monotonic() + timeout_s
+        deadline, transfer = time.monotonic() + timeout_s, abort or Transfer()
         with self.open(key) as (file, size):
             done = 0
             while size == buffer.nbytes and done < size:
-                if abort is not None and abort.is_set():
+                if transfer.is_set():
                     raise AbortedError(f"read of {key.text} was cancelled")
                 if time.monotonic() > deadline:
                     self.counts.errors["timeout"] += 1
@@ -191,6 +191,7 @@ class SsdTier:
                 if not (count := file.read(buffer[done:])):
                     size = done
                 done += count
+                transfer.advance(count)
         if size != buffer.nbytes:
             raise SizeMismatchError(f"{key.text} has {size} bytes, expected {buffer.nbytes}", remedy="try another tier")
         self.counts.record_read(size)

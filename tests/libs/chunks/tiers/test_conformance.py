@@ -240,6 +240,13 @@ def test_writes_are_atomic_for_readers(harness, chunk):
     assert seen and not failures, failures
 
 
+def test_read_reports_its_progress(harness, chunk):
+    encoded, expected = chunk
+    put(harness, encoded)
+    read(harness.source, expected, abort=(transfer := Transfer()))
+    assert transfer.progress.size == encoded.size
+
+
 def test_cancelled_read_raises(harness, chunk):
     encoded, expected = chunk
     put(harness, encoded)

@@ -1,16 +1,16 @@
 """Limits how long a KV cache restore may take before the worker prefills instead. This module does no I/O.
 
-A restore is abandoned when it is more than a fixed *slack* behind both its predicted duration and prefill. It is behind
-prefill if computing the positions that it has reached would have been faster, counting only those from which prefill
-could resume. That test alone would end healthy restores: chunks are fetched concurrently and so arrive together, and a
-model with sliding windows can resume only near the end.
+A restore is abandoned when it is more than a *slack* behind all of these:
 
-Restoring, and then prefilling whatever was not restored, therefore takes at most the prediction and the slack longer
-than prefilling everything. Time spent on earlier plans counts against the slack, and a source that has never been
-measured is predicted to take no time.
+- Its predicted duration. A source that has never been measured is predicted to take no time.
+- Prefill of the positions that it has loaded, counting only those from which prefill could resume.
+- Its latest bytes, provided that they arrive faster than prefill would compute them.
 
-Giving up between resumable positions wastes what was loaded since the last one. There, the prediction therefore
-follows the restore's own pace, provided that this pace beats prefill.
+The last keeps a healthy restore alive when its prediction is too low, as after a probe of an idle tier. Chunks are
+fetched concurrently and so are complete only together, and a model with sliding windows can resume only near the end.
+
+A source that delivers nothing therefore wastes at most the prediction and the slack. One that stops halfway is given
+up a slack after its last bytes. Time spent on earlier plans counts against the slack.
 
 Positions are token offsets in the prompt. A plan restores [`plan.start`, `plan.boundary`).
 """
@@ -79,13 +79,15 @@ class RestoreBudget:
         restore_ms = self._spent_ms + self._predicted_ms
         return not self._full_prefill_ms or restore_ms <= self._full_prefill_ms + self._slack_ms
 
-    def observe_pace(self, elapsed_ms: float, fraction_loaded: float) -> None:
-        """Raise the prediction to the total time at the pace so far, unless prefill would be faster than that."""
-        if fraction_loaded and (total_ms := elapsed_ms / fraction_loaded) <= self._full_prefill_ms:
-            self._predicted_ms = max(self._predicted_ms, total_ms)
+    def limit_ms(self, position: int, arrived: float = 0.0, arrived_ms: float = 0.0) -> float | None:
+        """Return the total time allowed to the restore, or None if it is unlimited.
 
-    def limit_ms(self, position: int) -> float | None:
-        """Return the total time allowed to a restore that has reached a resumable `position`, or None if unlimited."""
+        Args:
+            position: The last resumable position that it has loaded.
+            arrived: The fraction of its bytes that have arrived, including parts of objects.
+            arrived_ms: Its total time when the last of them did.
+        """
         if not self._full_prefill_ms:
             return None
-        return self._slack_ms + max(self._predicted_ms, predict_prefill_ms(self._prefill, self._start, position))
+        loaded_ms = predict_prefill_ms(self._prefill, self._start, position)
+        return self._slack_ms + max(self._predicted_ms, loaded_ms, min(arrived_ms, arrived * self._full_prefill_ms))

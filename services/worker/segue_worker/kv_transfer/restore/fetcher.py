@@ -47,10 +47,14 @@ class FetchEstimate(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class SharedFetch:
-    """A running or finished fetch, with its share of a byte limit and a count of the restores that use it."""
+    """A running or finished fetch, with its share of a byte limit and a count of the restores that use it.
+
+    `read` is None for an object that was in RAM.
+    """
 
     id: ObjectId
     future: asyncio.Future[FetchResult]
+    read: HedgedRead | None = None
     gate: ByteGate | None = None
     reserved_bytes: int = 0
     users: int = 0
@@ -146,7 +150,7 @@ class ObjectFetcher:
         read = HedgedRead(self._pool, request, self._tiers.candidates(request))
         # An error in this task reaches the restores that await it, which fall back to prefill.
         task = asyncio.create_task(read.run(), name=f"fetch {request.metadata.hash[:12]}")
-        fetch = self._joinable[request.id] = SharedFetch(request.id, task, gate, request.size, users=1)
+        fetch = self._joinable[request.id] = SharedFetch(request.id, task, read, gate, request.size, users=1)
         self._running.add(fetch)
         task.add_done_callback(partial(self._on_done, fetch))
         return fetch

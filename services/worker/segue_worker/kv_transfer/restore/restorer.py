@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Self
 
-from segue.chunks.tiers.base import TierKind
+from segue.chunks.tiers.base import Progress, TierKind
 from segue.continuation.errors import IdentityError
 from segue.continuation.layout import Layout
 from segue.continuation.object_format import ObjectMetadata
@@ -98,12 +98,16 @@ class ChunkRestorer:
 
         position = fallback = plan.start  # Prefill would resume at `fallback`.
         resumable = resumable_positions(plan, self._layout)
-        limit_ms = budget.limit_ms(position)
         total_bytes = sum(request.size for chunk_requests in requests for request in chunk_requests)
         bytes_by_tier: Counter[Tier] = Counter()
 
         def report(chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> None:
             on_loaded(self._account(plan, chunk, objects))
+
+        def remaining_s(arrived: Progress) -> float | None:
+            origin = started - plan.spent_ms / 1e3
+            limit_ms = budget.limit_ms(fallback, arrived.size / max(1, total_bytes), (arrived.at - origin) * 1e3)
+            return None if limit_ms is None else origin + limit_ms / 1e3 - time.monotonic()
 
         async with (
             _Prefetcher(self._fetcher, requests, estimate.farthest, (stop, self._closing)) as prefetcher,
@@ -111,11 +115,8 @@ class ChunkRestorer:
         ):
             for chunk in plan.chunks[: len(requests)]:
                 await loader.wait_for_turn()
-                elapsed_ms = plan.spent_ms + (time.monotonic() - started) * 1e3
                 try:
-                    objects = await prefetcher.wait_for_chunk(
-                        None if limit_ms is None else (limit_ms - elapsed_ms) / 1e3
-                    )
+                    objects = await prefetcher.wait_for_chunk(remaining_s)
                 except TimeoutError:
                     return RestoreOutcome(RestoreEnd.UNAVAILABLE, position, _TOO_SLOW)
                 if isinstance(objects, FetchFailure):
@@ -125,9 +126,6 @@ class ChunkRestorer:
                 position = chunk.entry.chunk.end
                 if position in resumable:
                     fallback = position
-                elif total_bytes:
-                    budget.observe_pace((time.monotonic() - started) * 1e3, bytes_by_tier.total() / total_bytes)
-                limit_ms = budget.limit_ms(fallback)
         if invalid_entry is not None:
             return RestoreOutcome(RestoreEnd.GONE, position, f"invalid catalog entry: {invalid_entry}")
         self._costs.observe(bytes_by_tier, (time.monotonic() - started) * 1e3)
@@ -247,6 +245,7 @@ class _Prefetcher:
         # The chunks that are acquired and not yet taken. The first is the current chunk.
         self._held: deque[list[tuple[ObjectRequest, SharedFetch]]] = deque()
         self._acquired = asyncio.Semaphore(0)
+        self._taken = Progress()
 
     async def __aenter__(self) -> Self:
         self._acquire_task = asyncio.create_task(self._acquire_all(), name="restore prefetch")
@@ -263,15 +262,24 @@ class _Prefetcher:
             while self._held:
                 self._release(self._held.popleft())
 
-    async def wait_for_chunk(self, timeout_s: float | None) -> list[FetchedObject] | FetchFailure:
+    async def wait_for_chunk(
+        self, remaining_s: Callable[[Progress], float | None]
+    ) -> list[FetchedObject] | FetchFailure:
         """Wait for the current chunk's objects. A stop event ends the wait with a STOPPED failure.
+
+        Args:
+            remaining_s: Returns the time that is left after some progress of the whole plan, or None for no limit.
 
         Raises:
             TimeoutError: If the objects do not arrive in time. Objects that are already there are always returned.
         """
         collect = asyncio.create_task(self._collect(), name="restore chunk")
         try:
-            await asyncio.wait([collect, *self._stop_tasks], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            tasks, timeout_s = [collect, *self._stop_tasks], remaining_s(self._taken)
+            while not (await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED))[0]:
+                timeout_s = remaining_s(self._progress())
+                if timeout_s is not None and timeout_s <= 0:
+                    break
             result = collect.result() if collect.done() else None
         finally:
             collect.cancel()
@@ -283,7 +291,15 @@ class _Prefetcher:
 
     def take_chunk(self) -> Callable[[], None]:
         """Move on to the next chunk, and return the function that frees the current one's objects."""
-        return partial(self._release, self._held.popleft())
+        chunk = self._held.popleft()
+        self._taken = Progress(self._taken.size + sum(request.size for request, _ in chunk), time.monotonic())
+        return partial(self._release, chunk)
+
+    def _progress(self) -> Progress:
+        parts = [self._taken]
+        for chunk in self._held:
+            parts += (fetch.read.progress if fetch.read else Progress(request.size) for request, fetch in chunk)
+        return Progress(sum(part.size for part in parts), max(part.at for part in parts))
 
     def _release(self, chunk: Sequence[tuple[ObjectRequest, SharedFetch]]) -> None:
         for _, fetch in chunk:

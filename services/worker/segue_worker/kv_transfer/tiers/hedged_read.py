@@ -32,7 +32,7 @@ from segue.chunks.errors import (
     TierFullError,
 )
 from segue.chunks.hedging import HedgeDelay
-from segue.chunks.tiers.base import Source, TierKind, Transfer
+from segue.chunks.tiers.base import Progress, Source, TierKind, Transfer
 from segue.chunks.tiers.peer import Peer
 from segue.chunks.tiers.ram import BorrowedObject, RamTier
 from segue.chunks.verification import read_into_ram
@@ -181,8 +181,15 @@ class HedgedRead:
         self._request = request
         self._untried = deque(sorted(candidates, key=lambda candidate: pool.in_cooldown(candidate.source)))
         self._attempts: dict[asyncio.Future[BorrowedObject], _Attempt] = {}
+        self._transfers: list[Transfer] = []  # Also those of attempts that have ended.
         self._hedge_slots = 0
         self._failures: list[FetchFailure] = []
+
+    @property
+    def progress(self) -> Progress:
+        """The progress of the attempt that has come furthest."""
+        size, at = max((transfer.progress for transfer in self._transfers), default=Progress())
+        return Progress(min(size, self._request.size), at)
 
     async def run(self) -> FetchResult:
         """Return the object, which the caller must release. Storage failures are returned, never raised.
@@ -211,6 +218,7 @@ class HedgedRead:
             is_hedge = bool(self._attempts)
             future, attempt = self._pool.submit(candidate, self._request.size, is_hedge=is_hedge)
             self._attempts[future] = attempt
+            self._transfers.append(attempt.transfer)
             self._counts.hedged += is_hedge
             self._hold_hedge_slots(len(self._attempts) - 1)
             return True

@@ -76,9 +76,9 @@ def test_a_restore_may_start_only_if_predicted_within_the_slack():
     assert not RestoreBudget(plan, 1_024 + 301, costs, SETTINGS).allows()
 
 
-def test_the_prediction_follows_a_pace_that_beats_prefill() -> None:
-    budget = RestoreBudget(make_plan(MIXED, 16), 100.0, [PrefillCost(1 << 20, 0.5)], SETTINGS)
-    budget.observe_pace(600.0, 0.25)  # Prefill takes 2,048 ms in all.
+@pytest.mark.parametrize("layout", [FULL, MIXED])
+def test_bytes_that_arrive_faster_than_prefill_extend_the_limit(layout) -> None:
+    budget = RestoreBudget(make_plan(layout, 16), 100.0, [PrefillCost(1 << 20, 0.5)], SETTINGS)  # 2,048 ms of prefill.
     assert budget.limit_ms(0) == 100 + 300
-    budget.observe_pace(600.0, 0.5)
-    assert budget.limit_ms(0) == 1_200 + 300
+    assert budget.limit_ms(0, 0.5, 600.0) == 600 + 300, "a stall ends the restore a slack after its last bytes"
+    assert budget.limit_ms(0, 0.25, 800.0) == 512 + 300, "a trickle earns only the prefill time of its bytes"

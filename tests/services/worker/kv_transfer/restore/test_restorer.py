@@ -240,6 +240,20 @@ async def test_a_restore_that_keeps_to_its_prediction_is_not_abandoned(start_wor
     assert worker.store.counts.transfers["read"] == RESTORED_OBJECTS
 
 
+async def test_a_restore_far_behind_its_prediction_goes_on_while_it_beats_prefill(start_worker, stored, monkeypatch):
+    monkeypatch.setattr(budget, "_SLACK_FRACTION", 0)
+    worker = await start_worker(prefill_ms_per_token=10_000.0, restore=replace(RESTORE, slack_ms=1_000))
+    read_into, complete_at = worker.store.read_into, time.monotonic() + 1.3
+
+    def read_slowly(key, buffer, *, timeout_s, abort):
+        while time.monotonic() < complete_at and not abort.wait(0.02):
+            abort.advance(500)
+        return read_into(key, buffer, timeout_s=timeout_s, abort=abort)
+
+    with patch.object(worker.store, "read_into", read_slowly):
+        assert await worker.try_restore(stored) == COMPLETE
+
+
 async def test_a_restore_predicted_to_be_slower_than_prefill_is_not_started(start_worker, stored):
     worker = await start_worker(prefill_ms_per_token=0.01)
     fix_latency(worker.store.meter, 5_000.0)
