@@ -272,7 +272,11 @@ async def start(system: str, settings: Settings, http: httpx.AsyncClient) -> Asy
 
 
 async def measure(systems: Sequence[str], settings: Settings, results: Results) -> list[str]:
-    """Add the systems' rounds to `results`, and return the problems. A system that fails takes no further turns."""
+    """Add the systems' rounds to `results`, and return the problems. A system that fails takes no further turns.
+
+    Any error counts as that system's failure, because the others' rounds take minutes and can only be compared within
+    one run. Its traceback is printed, and the benchmark exits with an error.
+    """
     workloads, problems = {}, []
     async with http_client() as http, AsyncExitStack() as stack:
         for system in systems:
