@@ -6,6 +6,7 @@
 - `paged` holds what those two share: admission and prefix caching on `segue.paging`, and the batch scheduler.
 - `vllm` runs vLLM in a child process.
 - `remote` sends requests to a running `vllm serve`, and stores no KV cache.
+- `vllm_sampling` has the sampling parameters that both of those pass to vLLM.
 - `costs` turns measured step times into the predictions that routers use.
 - `grammar` and `validation` make every engine follow the same grammars and reject the same sampling parameters.
 

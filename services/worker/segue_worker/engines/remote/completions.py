@@ -7,10 +7,8 @@ penalty and `min_tokens`, but not for a grammar or for presence and frequency pe
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import math
-import struct
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -19,10 +17,10 @@ from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason, Generati
 from segue_worker.engines.base import MIN_LOGPROB
 from segue_worker.engines.remote.lark import to_lark
 from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
+from segue_worker.engines.vllm_sampling import choice_seed, clamped_bias, distribution_parameters
 
 Json = dict[str, Any]
 
-_MIN_TEMPERATURE = 0.01  # vLLM supports nothing between greedy decoding and this.
 _MAX_BIAS = 100.0  # vLLM's API clamps to this, and JSON has no infinity.
 _FINISH_REASONS = {None: FinishReason.UNSPECIFIED, "stop": FinishReason.STOP, "length": FinishReason.LENGTH}
 
@@ -65,15 +63,7 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
         "prompt": request.tokens.tolist(),
         "max_tokens": request.max_new_tokens,
         "min_tokens": min(max(0, sampling.min_tokens - earlier_tokens), request.max_new_tokens),
-        "temperature": 0.0
-        if sampling.temperature < _MIN_TEMPERATURE / 2
-        else max(sampling.temperature, _MIN_TEMPERATURE),
-        "top_p": sampling.top_p or 1.0,
-        "top_k": sampling.top_k if sampling.top_k < vocab else 0,
-        "min_p": sampling.min_p,
-        "repetition_penalty": sampling.repetition_penalty or 1.0,
-        "presence_penalty": sampling.presence_penalty,
-        "frequency_penalty": sampling.frequency_penalty,
+        **distribution_parameters(sampling, vocab),
         "stop_token_ids": stop_token_ids,
         "ignore_eos": True,
         "cache_salt": cache_salt(request.tenant_salt),
@@ -82,9 +72,9 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
         "stream_options": {"include_usage": True},
     }
     if seeded:
-        body["seed"] = _choice_seed(sampling.seed, request.choice_index)
+        body["seed"] = choice_seed(request)
     if sampling.logit_bias:
-        body["logit_bias"] = {token: min(max(bias, -_MAX_BIAS), _MAX_BIAS) for token, bias in sampling.logit_bias}
+        body["logit_bias"] = clamped_bias(sampling, _MAX_BIAS)
     if sampling.grammar:
         body["structured_outputs"] = {"grammar": to_lark(sampling.grammar, stop_token_ids)}
     if width := max(sampling.logprobs, sampling.prompt_logprobs if request.scores_prompt else 0):
@@ -131,11 +121,6 @@ def _validate(request: GenerationRequest, vocab: int) -> None:
     if request.resumed and (sampling.grammar or sampling.presence_penalty or sampling.frequency_penalty):
         # The ingress sliced the answer before it learned that the model has such a worker.
         raise ServerError("the remote engine cannot resume an answer with a grammar or penalties")
-
-
-def _choice_seed(seed: int, choice_index: int) -> int:
-    """Return a 63-bit seed, because vLLM's are signed and -1 means none. A sum would make adjacent seeds overlap."""
-    return int.from_bytes(hashlib.sha256(struct.pack("<QQ", seed, choice_index)).digest()[:8], "little") >> 1
 
 
 def _logprobs(table: Mapping[str, Any], row: int, width: int) -> TokenLogprobs:

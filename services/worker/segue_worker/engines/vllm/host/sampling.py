@@ -10,8 +10,6 @@ A resumed job enters vLLM like a preempted request, with its earlier output in p
 
 from __future__ import annotations
 
-import hashlib
-import struct
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -36,6 +34,7 @@ from segue_worker.engines.vllm.host.internals.requests import (
 from segue_worker.engines.vllm.host.internals.speculation import DraftCounter
 from segue_worker.engines.vllm.host.masks import JobMasks
 from segue_worker.engines.vllm.host.protocol import Ended, Output, Submit
+from segue_worker.engines.vllm_sampling import choice_seed, clamped_bias, distribution_parameters
 
 ENGINE_ARGUMENTS: Mapping[str, Any] = {
     "logprobs_mode": "raw_logprobs",
@@ -46,7 +45,6 @@ ENGINE_ARGUMENTS: Mapping[str, Any] = {
     "override_generation_config": {},
 }
 
-_MIN_TEMPERATURE = 0.01  # vLLM supports nothing between greedy decoding and this.
 _MAX_BIAS = 1e6  # An infinite bias would turn masked logits into NaN.
 
 
@@ -143,29 +141,16 @@ def _sampling_parameters(request: GenerationRequest, vocab: int) -> dict[str, An
     """Return the arguments of vLLM's `SamplingParams`, whose token counts include the output of earlier attempts."""
     sampling = request.sampling
     max_tokens = len(request.tokens) - request.output_start + request.max_new_tokens
-    greedy = sampling.temperature < _MIN_TEMPERATURE / 2
     return {
-        "temperature": 0.0 if greedy else max(sampling.temperature, _MIN_TEMPERATURE),
-        "top_p": sampling.top_p or 1.0,
-        "top_k": sampling.top_k if sampling.top_k < vocab else 0,
-        "min_p": sampling.min_p,
-        "repetition_penalty": sampling.repetition_penalty or 1.0,
-        "presence_penalty": sampling.presence_penalty,
-        "frequency_penalty": sampling.frequency_penalty,
-        "logit_bias": {token: min(max(bias, -_MAX_BIAS), _MAX_BIAS) for token, bias in sampling.logit_bias} or None,
-        "seed": _choice_seed(sampling.seed, request.choice_index),
+        **distribution_parameters(sampling, vocab),
+        "logit_bias": clamped_bias(sampling, _MAX_BIAS) or None,
+        "seed": choice_seed(request),
         "max_tokens": max_tokens,
         "min_tokens": min(sampling.min_tokens, max_tokens),  # A slice may end before the minimum.
         "stop_token_ids": list(request.stop_token_ids),
         "logprobs": sampling.logprobs - 1 if sampling.logprobs else None,
         "prompt_logprobs": sampling.prompt_logprobs - 1 if request.scores_prompt else None,
     }
-
-
-def _choice_seed(seed: int, choice_index: int) -> int:
-    """Return a 63-bit seed, because vLLM's are signed and -1 means none. A sum would make adjacent seeds overlap."""
-    digest = hashlib.sha256(struct.pack("<QQ", seed, choice_index)).digest()
-    return int.from_bytes(digest[:8], "little") >> 1
 
 
 def _split(scores: Any, width: int) -> tuple[npt.NDArray[Any], ...]:
