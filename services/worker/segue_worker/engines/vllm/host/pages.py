@@ -30,6 +30,9 @@ class BlockPool(Protocol):
     def find(self, name: BlockName) -> int | None:
         """Return the block that a new request would reuse."""
 
+    def find_pages(self, cache_groups: Sequence[int], keys: Sequence[bytes]) -> list[int | None]:
+        """Return what `find` would for all `names` of these pages, page by page, at a fraction of the cost."""
+
     def name_of(self, block: int) -> BlockName | None:
         """Return the name under which a block is cached."""
 
@@ -77,6 +80,7 @@ class PageCache:
         self._written: set[int] = set()
         self._unwritten: dict[int, BlockName] = {}  # Cached blocks that `take_unwritten` has not returned yet.
         self._held: defaultdict[int, list[int]] = defaultdict(list)
+        self._doubtful: set[int] = set()  # Holders whose pins may not add up to a usable prefix.
         self._waiting: deque[Load | Capture] = deque()
         self._copies: deque[_PendingCopy] = deque()
         self._changed: dict[BlockName, None] = {}  # An ordered set.
@@ -84,18 +88,30 @@ class PageCache:
     # --- Pins ---
 
     def pin(self, command: Pin) -> None:
-        found = map(self._pool.find, self._names(command.pages))
-        self.hold(command.holder, [block for block in found if block is not None])
+        found: list[int | None] = []
+        for group, keys in command.pages.items():
+            found += self._pool.find_pages(self._cache_groups[group], keys)
+        blocks = [block for block in found if block is not None]
+        if len(blocks) < len(found):
+            self._doubtful.add(command.holder)
+        self.hold(command.holder, blocks)
 
     def hold(self, holder: int, blocks: Sequence[int]) -> None:
         self._pool.pin(blocks)
         self._held[holder] += blocks
 
     def release(self, holder: int) -> None:
+        self._doubtful.discard(holder)
         self._pool.unpin(self._held.pop(holder, []))
 
-    def release_others(self, holder: int, needed: Container[int]) -> None:
-        """Unpin those of a holder's blocks that are not `needed`."""
+    def release_unusable(self, holder: int, reusable: Callable[[], Container[int]]) -> None:
+        """Unpin those of a holder's blocks that its job must compute again, because they are not `reusable`.
+
+        That takes a pin that found a gap, or a restore, which can fail before its window or state.
+        """
+        if holder not in self._doubtful:
+            return
+        needed = reusable()
         held = self._held[holder]
         self._pool.unpin([block for block in held if block not in needed])
         self._held[holder] = [block for block in held if block in needed]
@@ -132,6 +148,7 @@ class PageCache:
                     self._written.add(block)
                     del self._unwritten[block]
                 self._changed[name] = None
+            self._doubtful.add(copy.command.holder)
             self.pin(Pin(copy.command.holder, copy.command.pages))
         self._pool.unpin(list(copy.blocks.values()))
         return Copied(copy.command.id, () if error else copy.groups, error)

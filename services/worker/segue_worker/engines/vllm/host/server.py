@@ -19,6 +19,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -92,7 +93,7 @@ class Server:
         self._last_step_end = 0.0
         self._events: list[protocol.Event] = []
         self._prefilled_rows = 0
-        core.observe_steps(self._lock, self._on_scheduled, self._on_preempted, self._on_step_done)
+        core.observe_steps(self._lock, self._on_scheduled, self._pages.hold, self._on_step_done)
         core.pool.observe(self._pages.on_cached, self._pages.on_evicting)
         core.connector.has_pending_block_frees = self._pages.is_copying
         worker.send(core.describe())
@@ -181,8 +182,7 @@ class Server:
     def _between_steps(self, item: _Job | protocol.Cancel | protocol.Ping) -> None:
         match item:
             case _Job():
-                # A restore that failed before its window or state has pinned pages that the job must compute again.
-                self._pages.release_others(item.submit.job, self._core.reusable_blocks(item.request))
+                self._pages.release_unusable(item.submit.job, partial(self._core.reusable_blocks, item.request))
                 self._core.add(item.request, item.submit.shared_tokens)
             case protocol.Cancel():
                 if self._core.abort(item.job):
@@ -195,21 +195,14 @@ class Server:
 
     def _on_scheduled(self, rows: Sequence[Rows]) -> None:
         self._steps.append(_Step(rows, time.monotonic(), self._pages.take_unwritten()))
-        page = self._core.page_size
-        for job_id, start, end in rows:
+        for job_id, start, _ in rows:
             job = self._jobs[job_id]
             job.steps_in_flight += 1
             if not job.started:
                 job.started = True
                 self._events.append(protocol.Started(job_id, start, self._core.shared_tokens(job.request)))
-                self._pages.release(job_id)  # vLLM now holds the prefix that it reuses.
-                self._pages.hold(job_id, self._core.full_attention_blocks(job_id, range(start // page)))
-            if filled := range(start // page, end // page):
-                self._pages.hold(job_id, self._core.full_attention_blocks(job_id, filled))
+                self._pages.release(job_id)  # vLLM holds the job's blocks until it ends.
         self._report()
-
-    def _on_preempted(self, job_id: int) -> None:
-        self._pages.release(job_id)  # Otherwise the preemption would free nothing.
 
     def _on_step_done(self, sampled: Mapping[int, Any], finished: Sequence[int]) -> None:
         step = self._steps.popleft()

@@ -140,6 +140,19 @@ class InternalsTest(unittest.TestCase):
             step = scheduler.schedule()
         assert (scheduler.requests, core.preemptions) == ({}, 0)
 
+    def test_a_job_that_joins_others_looks_up_its_prefix_once(self) -> None:
+        core = core_without_a_model(blocks=100)
+        scheduler = core.engine.scheduler
+        pool = scheduler.kv_cache_manager.block_pool
+        for job, pages in enumerate((20, 21)):
+            tokens = (7,) * (32 * pages + 1)
+            request = JobRequest(GenerationRequest(str(job), "", tokens, len(tokens), 4), {"max_tokens": 4}, None)
+            core.pool.use_page_keys(request, bytes(32))
+            core.add(request)
+            with patch.object(pool, "get_cached_block", wraps=pool.get_cached_block) as lookups:
+                step = scheduler.schedule()
+        assert (step.num_scheduled_tokens["1"], lookups.call_count) == (33, 21)
+
     def assert_refused(self, name: str, function, *arguments) -> None:
         with self.subTest(name), self.assertRaisesRegex(HostStartError, name):
             function(*arguments)

@@ -2,9 +2,10 @@
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from unittest.mock import Mock
 
 from segue_worker.engines.vllm.host.pages import BlockName, Copy, PageCache
-from segue_worker.engines.vllm.host.protocol import Capture, Copied, Load
+from segue_worker.engines.vllm.host.protocol import Capture, Copied, Load, Pin
 
 
 class Pool:
@@ -23,6 +24,9 @@ class Pool:
 
     def find(self, name: BlockName) -> int | None:
         return self.cached.get(name)
+
+    def find_pages(self, cache_groups: Sequence[int], keys: Sequence[bytes]) -> list[int | None]:
+        return [self.find((index, key)) for key in keys for index in cache_groups]
 
     def name_of(self, block: int) -> BlockName | None:
         return next((name for name, found in self.cached.items() if found == block), None)
@@ -89,6 +93,17 @@ def test_only_one_capture_at_a_time_takes_blocks_that_running_jobs_need() -> Non
     assert begin(cache, pool, capture(0), capture(1)) == [Copy]
     cache.finish_copy()
     assert begin(cache, pool) == [Copy]
+
+
+def test_pins_are_compared_with_the_reusable_prefix_only_after_a_restore_or_a_gap() -> None:
+    cache, pool = with_loaded_pages(3)
+    cache.pin(Pin(2, {"full": [b"\0", b"\1", b"\2"]}))
+    cache.pin(Pin(3, {"full": [b"\0", b"evicted", b"\2"]}))
+    cache.release_unusable(2, Mock(side_effect=AssertionError("a whole prefix was looked up again")))
+    cache.release(2)
+    for holder in (1, 3):
+        cache.release_unusable(holder, lambda: {0})
+    assert +pool.references == {0: 2}
 
 
 def test_a_failed_load_caches_and_holds_nothing() -> None:

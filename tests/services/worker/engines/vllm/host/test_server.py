@@ -163,6 +163,16 @@ def test_generated_pages_are_cached_for_their_own_tenant_only(host: Host) -> Non
         assert host.wait(protocol.Started, job=job).cached_tokens == cached
 
 
+def test_an_ended_job_keeps_its_full_attention_pages_until_its_release(host: Host) -> None:
+    job, tokens = next(job_ids), prompt(3 * PAGE + 1)
+    host.send(protocol.Submit(job, ROOT, tokens, len(tokens), 1))
+    host.wait(protocol.Ended, job=job)
+    clear_cache(host)
+    (full,) = (group.name for group in host.ready.model.layout.groups if not group.window)
+    assert host.resident == {(full, key) for key in protocol.page_keys(ROOT, tokens, PAGE)}
+    host.ask(protocol.Release(job), protocol.Released)
+
+
 @pytest.mark.parametrize(("length", "blocks"), [(400, 13 + 13), (1200, 38 + 17)])
 def test_a_short_window_keeps_two_chunks_and_no_more(host: Host, length: int, blocks: int) -> None:
     job = submit(host, prompt(length), 8)

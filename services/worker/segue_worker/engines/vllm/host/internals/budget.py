@@ -49,6 +49,10 @@ class BlockBudget:
         self._steps_in_flight: int = engine.batch_queue_size
         self._lookahead: int = self._steps_in_flight * scheduler.num_spec_tokens + scheduler.num_lookahead_tokens
         self._owed: list[int] = []  # By running request.
+        # The scheduler looks up a request's prefix right after `fits` has, and gets the same result without the work.
+        self._last_lookup: dict[Any, Any] = {}
+        self._look_up = scheduler.kv_cache_manager.get_computed_blocks
+        scheduler.kv_cache_manager.get_computed_blocks = self._look_up_once
         stored = {index: group for group in model.layout.groups for index in model.cache_groups[group.name]}
         managers = scheduler.kv_cache_manager.coordinator.single_type_managers
         self._groups = [self._measure(manager, stored.get(index)) for index, manager in enumerate(managers)]
@@ -66,6 +70,7 @@ class BlockBudget:
     def invalidate(self) -> None:
         """Record that the scheduler is about to change its running requests."""
         self._owed.clear()
+        self._last_lookup = {}
 
     def spare_blocks(self) -> int:
         """Return the free blocks that the running requests will not need, however long their answers get."""
@@ -81,12 +86,17 @@ class BlockBudget:
         """
         if not self._scheduler.running:
             return True
-        reused = self._scheduler.kv_cache_manager.get_computed_blocks(request)[0].blocks
+        self._last_lookup = {request: self._look_up(request)}
+        reused = self._last_lookup[request][0].blocks
         needed: int = sum(
             self._blocks_to_finish(request, group, table) + group.manager._get_num_evictable_blocks(table)
             for group, table in zip(self._groups, reused, strict=True)
         )
         return needed <= self.spare_blocks()
+
+    def _look_up_once(self, request: Any, *limit: int | None) -> Any:
+        found = self._last_lookup.pop(request, None)
+        return found if found and limit in ((), (None,)) else self._look_up(request, *limit)
 
     def _blocks_to_finish(self, request: Any, group: _CacheGroup, table: Sequence[Any]) -> int:
         size: int = group.manager.block_size

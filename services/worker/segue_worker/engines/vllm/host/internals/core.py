@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing.connection
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 from typing import Any, NoReturn
 
 from vllm.config import KVTransferConfig as KVTransferConfig
@@ -113,15 +114,17 @@ class Core:
         self,
         lock: threading.Lock,
         on_scheduled: Callable[[Sequence[Rows]], None],
-        on_preempted: Callable[[int], None],
+        on_freeing: Callable[[int, Sequence[int]], None],
         on_done: Callable[[Mapping[int, Any], Sequence[int]], None],
     ) -> None:
         """Make the scheduler work under `lock` and report each step. The next may be scheduled before one is done.
 
+        `on_freeing` receives a finished or aborted job and its full-attention blocks, just before vLLM frees them.
         `on_done` receives vLLM's `EngineCoreOutput` for each job that has new tokens, and the jobs that have finished.
         """
         scheduler = self._scheduler
         schedule, preempt, update = scheduler.schedule, scheduler._preempt_request, scheduler.update_from_output
+        free = scheduler._free_request
 
         def observed_schedule(*args: Any) -> Any:
             with lock:
@@ -132,8 +135,11 @@ class Core:
 
         def observed_preempt(request: Any, *args: Any, **kwargs: Any) -> None:
             self.preemptions += 1
-            on_preempted(int(request.request_id))
             preempt(request, *args, **kwargs)
+
+        def observed_free(request: Any, *args: Any, **kwargs: Any) -> Any:
+            on_freeing(int(request.request_id), self._full_attention_blocks(request))
+            return free(request, *args, **kwargs)
 
         def observed_update(*args: Any) -> Any:
             with lock:
@@ -146,6 +152,7 @@ class Core:
 
         scheduler.schedule = observed_schedule
         scheduler._preempt_request = observed_preempt
+        scheduler._free_request = observed_free
         scheduler.update_from_output = observed_update
 
     def add(self, request: Any, shared_tokens: int = 0) -> None:
@@ -166,18 +173,6 @@ class Core:
         _, executed = self.engine.step_fn()
         self.engine.post_step(executed)
         return bool(executed)
-
-    def full_attention_blocks(self, job: int, pages: range) -> list[int]:
-        """Return a running job's blocks for these pages, in token order."""
-        tables = [
-            (manager.req_to_blocks[str(job)], self.page_size // manager.block_size) for manager in self._full_managers
-        ]
-        return [
-            block.block_id
-            for page in pages
-            for table, count in tables
-            for block in table[page * count : (page + 1) * count]
-        ]
 
     def reusable_blocks(self, request: Any) -> set[int]:
         """Return the cached blocks from which a request would start now."""
@@ -214,6 +209,14 @@ class Core:
             return split(request, count, cached, external)
 
         scheduler._mamba_block_aligned_split = split_at_states
+
+    def _full_attention_blocks(self, request: Any) -> list[int]:
+        """Return a request's blocks in token order, so that eviction takes all groups from the end."""
+        columns = []  # Each has one block of every page.
+        for manager in self._full_managers:
+            table, count = manager.req_to_blocks.get(request.request_id, ()), self.page_size // manager.block_size
+            columns += [table[first::count] for first in range(count)]
+        return [block.block_id for block in chain.from_iterable(zip(*columns, strict=False))]
 
     def _rows(self, request_id: str, count: int) -> Rows:
         end = self._scheduler.requests[request_id].num_computed_tokens

@@ -25,6 +25,7 @@ class VllmBlockPool:
         require(
             self._pool, "hash_block_size", "get_cached_block", "get_new_blocks", "touch", "free_blocks", "evict_blocks"
         )
+        require(self._pool.cached_block_hash_to_block, "get_one_block")
         self._page_size: int = scheduler.block_size
         self._block_sizes: Sequence[int] = scheduler.kv_cache_manager.coordinator.group_block_sizes
         self._stored_offsets: dict[int, list[bytes]] = {}
@@ -74,6 +75,14 @@ class VllmBlockPool:
         found = self._pool.get_cached_block(digest, [cache_group])
         return found[0].block_id if found else None
 
+    def find_pages(self, cache_groups: Sequence[int], keys: Sequence[bytes]) -> list[int | None]:
+        # vLLM appends the cache group to a hash, so all pages share the ends of their blocks' names.
+        ends = [
+            make_block_hash_with_group_id(end, index) for index in cache_groups for end in self._stored_offsets[index]
+        ]
+        found = map(self._pool.cached_block_hash_to_block.get_one_block, [key + end for key in keys for end in ends])
+        return [block and block.block_id for block in found]
+
     def name_of(self, block: int) -> tuple[int, bytes] | None:
         packed = self._pool.blocks[block].block_hash
         return None if packed is None else (get_group_id(packed), get_block_hash(packed))
@@ -87,10 +96,10 @@ class VllmBlockPool:
         self._pool._insert_block_hash(packed, self._pool.blocks[block], num_tokens=None)
 
     def pin(self, blocks: Sequence[int]) -> None:
-        self._pool.touch([self._pool.blocks[block] for block in blocks])
+        self._pool.touch(list(map(self._pool.blocks.__getitem__, blocks)))
 
     def unpin(self, blocks: Sequence[int]) -> None:
-        self._pool.free_blocks(self._pool.blocks[block] for block in reversed(blocks))
+        self._pool.free_blocks(map(self._pool.blocks.__getitem__, reversed(blocks)))
 
     def count_unused(self, blocks: Iterable[int]) -> int:
         return sum(not self._pool.blocks[block].ref_cnt for block in blocks)
