@@ -229,6 +229,7 @@ def test_an_argument_of_the_http_server_is_refused(tmp_path: Path) -> None:
 def test_a_release_waits_for_the_load(host: Host) -> None:
     rank = host.children()[-1]
     os.kill(rank, signal.SIGSTOP)
+    wait_until(lambda: all("State:\tT" in task.read_text() for task in Path(f"/proc/{rank}/task").glob("*/status")))
     host.send(load(host, prompt(256)))
     host.send(protocol.Release(0))
     first = host.ask(protocol.Release(-1), protocol.Released)
