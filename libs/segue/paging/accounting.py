@@ -20,7 +20,7 @@ from segue.paging.eviction import EvictionReason
 from segue.paging.prefix_cache import Match, PrefixCache
 from segue.paging.ranges import CheckpointRange
 from segue.paging.sequence import UNMAPPED, CachedSequence, Capture, Namespace, Reservation
-from segue.paging.sizing import GroupSpec, PageSizes
+from segue.paging.sizing import GroupSpec, PageSizes, window_start
 from segue.paging.tables import PageCopy
 
 # Overflow is harmless: the checkpointer also notices an eviction when it tries to capture the pages.
@@ -309,6 +309,13 @@ class PageAccounting:
         return self.sizes.first_kept_page(self.groups[group_id].window, sequence.end)
 
     def _first_useful_page(self, sequence: CachedSequence, group_id: int) -> int:
-        """Return the first page table index that is needed to continue the sequence or to checkpoint it."""
-        first_pending = min(sequence.pending_checkpoints, default=sequence.end) // self.sizes.page
-        return min(self.first_window_page(sequence, group_id), first_pending)
+        """Return the first page table index that is needed to continue the sequence or to checkpoint it.
+
+        If the answer comes back rewritten, the next turn continues from the prompt's end. That window is kept too,
+        unless the answer has already recycled some of its pages.
+        """
+        window, page = self.groups[group_id].window, self.sizes.page
+        keeps_prompt = sequence.first_mapped[group_id] <= window_start(window, sequence.prompt_end) // page
+        branch = min(sequence.prompt_end, sequence.end) if keeps_prompt else sequence.end
+        first_pending = min(sequence.pending_checkpoints, default=sequence.end) // page
+        return min(self.sizes.first_kept_page(window, branch), first_pending)

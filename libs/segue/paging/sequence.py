@@ -45,6 +45,7 @@ class CachedSequence:
         first_mapped: For each layer group, the table index below which pages have left the sliding window.
         last_used_s: When a request last started or ended on this sequence.
         end: Number of computed tokens.
+        prompt_end: Length of the last request's prompt.
         reservation: The request that is extending the sequence, if any.
         pending_copies: Number of branches that have yet to copy a partial page from it.
         protected: The value of `in_use` that the allocators' counts currently reflect.
@@ -67,6 +68,7 @@ class CachedSequence:
     first_mapped: list[int]
     last_used_s: float
     end: int = 0
+    prompt_end: int = 0
 
     reservation: Reservation | None = None
     pending_copies: int = 0

@@ -98,3 +98,13 @@ def test_a_shared_template_page_does_not_skip_the_catalog_lookup() -> None:
     assert not device_prefix(request, make_variant(MODEL, request), worker.fleet(), 0.0)
     worker.generate(request.tokens)
     assert device_prefix(request, make_variant(MODEL, request), worker.fleet(), 0.0)
+
+
+@pytest.mark.parametrize("answer_tokens", [40, 300, 500])
+@pytest.mark.parametrize("window", [128, 1_024])
+def test_a_rewritten_answer_continues_from_the_window_at_its_prompts_end(window: int, answer_tokens: int) -> None:
+    engine, prompt = FakeEngine(windows=(0, window), pages=2_000), ids(4_080)
+    for step in range(1, 4):
+        cached = engine.generate(history := prompt + ids(688, 10_000 * step), ids(answer_tokens, 90_000))
+        assert cached == (len(prompt) if step > 1 else 0)
+        prompt = history
