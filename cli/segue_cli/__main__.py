@@ -208,6 +208,8 @@ def up(
     """Run a whole cluster on this machine until Ctrl-C."""
     engine_name, settings = _choose_engine(engine, echo, vllm_python, vllm_args)
     ingress_settings = {"keys_file": str(keys.absolute())} if keys else {}
+    # There is only one router, so streams must outlast its restart.
+    ingress_settings["router_wait_s"] = os.environ.get("SEGUE_INGRESS_ROUTER_WAIT_S") or "30"
     if engine_name == "native":
         settings = {**settings, "quantization": os.environ.get("SEGUE_WORKER_QUANTIZATION") or "auto"}
     if chat_template_date:
