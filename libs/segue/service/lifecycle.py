@@ -32,8 +32,8 @@ import resource
 import signal
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from typing import Any, NoReturn, TypeVar
 
 from segue.service import logs, telemetry
@@ -298,7 +298,8 @@ async def serve(settings: S, build: Build[S]) -> int:
             service.stop(signum.name)
 
         async def build_and_freeze(service: Service) -> None:
-            await build(settings, service)
+            with _rare_collections():
+                await build(settings, service)
             _freeze_heap()
 
         for signum in signals:
@@ -337,6 +338,17 @@ def _raise_open_file_limit() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):  # macOS reports a hard limit that it does not grant.
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+@contextmanager
+def _rare_collections() -> Iterator[None]:
+    """Collect garbage rarely. Importing torch and transformers would spend a second on scanning objects that stay."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(1_000_000)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 def _freeze_heap() -> None:
