@@ -97,15 +97,14 @@ async def run_workload(
 async def _plan_stream(
     deployment: Deployment, sampling: Sampling, stops: bool, max_tokens: int, seed: int
 ) -> WorkloadStream:
-    """Find a prompt that the model does not end early and, if asked, a stop string in its output's last quarter."""
+    """Run a random prompt undisturbed and, if asked, find a stop string in its output's last quarter."""
     rng = random.Random(seed)
-    fields = {**sampling, "max_tokens": max_tokens}
+    fields = {**sampling, "max_tokens": max_tokens, "ignore_eos": True}
     while True:
         prompt = random_prompt(rng.randint(24, 400), rng.getrandbits(32))
         expected = await record_stream(deployment, prompt, fields)
         expected.assert_complete()
-        if expected.finish_reasons != ["length"]:
-            continue
+        assert expected.finish_reasons == ["length"]
         if not stops:
             return WorkloadStream(sampling, fields, expected)
         text = expected.text
