@@ -38,6 +38,7 @@ def assert_restored(previous: Answer, answer: Answer, tiers: set[str]) -> None:
     assert all(share.bytes > 0 for share in shares.values())
 
 
+@pytest.mark.slow
 async def test_conversation_continues_from_the_object_store_and_from_ssd(reference: ReferenceModel) -> None:
     # A new cluster, because load times that workers measured in other tests could make recomputing look cheaper.
     async with deploy_tiny() as deployment:

@@ -66,6 +66,7 @@ def test_it_has_every_file_of_its_packages(source: Path, wheel: Path) -> None:
     assert files - set(zipfile.ZipFile(wheel).namelist()) == set()
 
 
+@pytest.mark.slow
 async def test_segue_up_answers_a_chat_and_imports_nothing_from_the_users_folder(segue: Path, tmp_path: Path) -> None:
     for name in (*SOURCES, *PACKAGES, "grpc", "asyncio"):
         (tmp_path / name).mkdir()
