@@ -49,11 +49,10 @@ BURSTS: dict[str, AbstractContextManager[object]] = {
 BUSY_LOADS = (0.6, 0.8)
 BUSY_SEEDS = 5
 BUSY_CASES = (
-    *(
-        BurstCase(prefix_tokens, arrival_window_ms, fetch_speedup)
-        for arrival_window_ms, fetch_speedup in ((20.0, 20.0), (20.0, 5.0), (500.0, 5.0))
-        for prefix_tokens in (15_000, 50_000, 100_000)
-    ),
+    BurstCase(15_000, 20.0, 20.0),
+    BurstCase(100_000, 20.0, 20.0),
+    BurstCase(100_000, 20.0, 5.0),
+    BurstCase(100_000, 500.0, 5.0),
     BurstCase(100_000, 20.0, 0.75),  # An 8B model on H100s with a network of 25 Gbit/s (docs/sizing.md).
 )
 

@@ -127,14 +127,19 @@ class _SharedNetworkStorage(ClusterStorage):
 
 
 class _SharedNetworkWorker(Worker):
-    """A worker that sends one prefix at a time."""
+    """A worker that sends one prefix at a time, and fetches a prefix only once however long its sender takes."""
 
     _storage: _SharedNetworkStorage
 
     def _plan_load(self, job: Job, now_ms: float) -> None:
         super()._plan_load(job, now_ms)
-        if "peer" in job.sources:
-            last_block, until_ms = job.request.blocks[job.planned_blocks - 1], self._storage.sending_until_ms
+        if "peer" not in job.sources:
+            return
+        last_block, until_ms = job.request.blocks[job.planned_blocks - 1], self._storage.sending_until_ms
+        if leader := next((other for other in self._waiting if last_block in other.request.blocks), None):
+            job.resident_blocks, job.sources, job.load_ms = job.planned_blocks, [], 0.0
+            job.loaded_ms = max(now_ms, leader.loaded_ms)
+        else:
             holders = [cache for cache in self._storage.caches if last_block in cache.ssd]
             sender = min(holders, key=lambda cache: until_ms.get(cache, 0.0))
             job.loaded_ms = until_ms[sender] = max(now_ms, until_ms.get(sender, 0.0)) + job.load_ms
