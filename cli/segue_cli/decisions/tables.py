@@ -39,7 +39,11 @@ def print_decision(record: decisions_pb2.DecisionRecord) -> None:
     console.print(_summary(record))
     console.print("\nAttempts (measured, ms)", _attempts(record))
     console.print("\nCandidates, best first (predicted, ms; → marks an attempt)", _candidates(record))
-    console.print("TTFT = max(queue, load) + restore + prefill + first\n")
+    console.print("TTFT = max(queue, load) + restore + prefill + first")
+    if any(candidate.penalty_ms for candidate in record.ranked):
+        penalties = ", ".join(str(candidate.penalty_ms) for candidate in record.ranked)
+        console.print(f"Penalties for recomputing a prefix, added to each TTFT above: {penalties}")
+    console.print()
 
 
 def print_replay(replayed: int, different: Sequence[ReplayResult], skipped: Mapping[str, int]) -> None:

@@ -44,6 +44,14 @@ def initial_tiebreak(
     return TieBreak(next(chunk.hash for chunk in chain.chunks if chunk.end > cached))
 
 
+def burst_tokens(match: PrefixMatch, fleet: Fleet, now_ms: float) -> int:
+    """Return the length of the prefix that a prompt shares with the first request of an active burst, or 0."""
+    chunks = match.variant.chain.chunks
+    if (burst := fleet.active_burst(chunks, now_ms)) is None:
+        return 0
+    return max((chunk.end for chunk in chunks if chunk.hash in burst.chunk_hashes), default=0)
+
+
 @dataclass(frozen=True)
 class BurstPolicy:
     """Decides whether one request is held or spread.
@@ -123,14 +131,14 @@ class BurstPolicy:
         if best.cached_tokens < tokens or not self._is_long(tokens):
             return None
         window_ms = _SPREAD_SLACK * tokens * best.prefill_ms_per_token
-        if self.held is None and (extra := self._extra_leader(burst, tokens, window_ms)):
+        if self.held is None and (extra := self._extra_leader(tokens, window_ms)):
             return TieBreak(burst.key, window_ms=tie_limit_ms(extra.score_ms) - best.score_ms)
         return TieBreak(burst.key, window_ms=window_ms, min_cached_tokens=tokens)
 
-    def _extra_leader(self, burst: Burst, tokens: int, window_ms: float) -> Candidate | None:
+    def _extra_leader(self, tokens: int, window_ms: float) -> Candidate | None:
         """Return an idle worker that should prefill the prefix again because too few have it and fetching is slow."""
-        best, chunks = self.ranked[0], self.match.variant.chain.chunks
-        if tokens > max((chunk.end for chunk in chunks if chunk.hash in burst.chunk_hashes), default=0):
+        best = self.ranked[0]
+        if tokens > burst_tokens(self.match, self.fleet, self.now_ms):
             return None  # The request continues its own conversation, which the rest of the burst does not share.
         if self._is_worth_fetching(tokens, [self.fleet.views()[best.worker].heartbeat]):
             return None

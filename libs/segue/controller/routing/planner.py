@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 
 from segue.controller.feedback import PlannedPrompt
 from segue.controller.protocol import Candidate, GenerationRequest, Pruned
-from segue.controller.routing.bursts import BurstPolicy, initial_tiebreak
+from segue.controller.routing.bursts import BurstPolicy, burst_tokens, initial_tiebreak
 from segue.controller.routing.demand import estimate_demand
 from segue.controller.routing.filters import FILTERS, filter_workers
 from segue.controller.routing.fleet import Fleet
@@ -86,7 +86,8 @@ def _plan_on_all_workers(
     if not candidates:
         demand = next(filter(None, (estimate_demand(match, fleet, None) for match in matches)), None)
         return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, variants, pruned), demand=demand)
-    candidates = penalize_recomputation(candidates, fleet, avoid)
+    shared_tokens = max(burst_tokens(match, fleet, now_ms) for match in matches)
+    candidates = penalize_recomputation(candidates, fleet, avoid, shared_tokens)
 
     # Pick.
     ranked = rank(request.request_id, candidates, avoid, tiebreak)

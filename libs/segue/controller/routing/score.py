@@ -49,17 +49,21 @@ def predict_ttft_ms(
     return wait_ms + restore_ms + compute_tokens * prefill_ms_per_token + first_token_ms
 
 
-def penalize_recomputation(candidates: Sequence[Candidate], fleet: Fleet, avoid: Collection[str]) -> list[Candidate]:
+def penalize_recomputation(
+    candidates: Sequence[Candidate], fleet: Fleet, avoid: Collection[str], burst_tokens: int
+) -> list[Candidate]:
     """Charge each candidate for the prefill that another one avoids, once for each request that it would delay.
 
     By TTFT alone, a request leaves a busy worker as soon as it can compute its history elsewhere a little sooner. In a
-    busy fleet that adds work and lengthens every queue. A new prompt and an idle worker are never charged.
+    busy fleet that adds work and lengthens every queue. A new prompt and an idle worker are never charged. Neither are
+    the first `burst_tokens`, because the rules in `bursts` decide how many workers compute a burst's prefix.
     """
     longest = max((candidate.cached_tokens for candidate in candidates if candidate.worker not in avoid), default=0)
     views, charged = fleet.views(), []
     for candidate in candidates:
         delayed = min(views[candidate.worker].batch_size, _MAX_DELAYED_REQUESTS)
-        penalty_ms = int(delayed * (longest - candidate.cached_tokens) * candidate.prefill_ms_per_token)
+        avoidable_tokens = longest - max(candidate.cached_tokens, burst_tokens)
+        penalty_ms = int(delayed * avoidable_tokens * candidate.prefill_ms_per_token)
         charged.append(replace(candidate, penalty_ms=penalty_ms) if penalty_ms > 0 else candidate)
     return charged
 

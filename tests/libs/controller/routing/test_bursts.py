@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from segue.controller.feedback import LoadAssumed, LoadReleased
-from segue.controller.protocol import AssignmentId, GenerationRequest, Gone, PrefillCost, Resident, Tier, TierCost
+from segue.controller.protocol import AssignmentId, GenerationRequest, Gone, Load, PrefillCost, Resident, Tier, TierCost
 from segue.controller.routing.bursts import HOLD_GRACE_MS, updated_prefixes
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
@@ -21,6 +21,7 @@ from tests.libs.controller.routing.support import (
     best_of,
     cached_chunks,
     device_pages,
+    fleet_of,
     heartbeat,
     make_request,
     observe,
@@ -68,6 +69,12 @@ def test_two_routers_choose_the_same_leaders_and_hold_further_requests() -> None
     assert {worker for worker, _ in plan.hold.leaders} == leaders
     assert plan.hold.wait_ms <= plan.hold.max_wait_ms == 2_088 + 20
     assert pruned_counts(plan)["held"] >= 6
+
+
+def test_a_burst_on_busy_workers_also_gets_two_leaders_and_is_held() -> None:
+    fleet = fleet_of(*(heartbeat(f"w{index}", tiers=TIERS, load=Load(active=4)) for index in range(8)))
+    assert len({offer(fleet, member(index)).worker for index in (0, 1)}) == 2
+    assert plan_for(fleet, member(2)).hold is not None
 
 
 def test_planning_alone_starts_no_burst() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from dataclasses import replace
 from functools import cache
 
@@ -12,7 +13,7 @@ from segue.simulation.traces.cluster import ReplayConfig
 from segue.simulation.traces.costs import DEFAULT_COSTS, ReportError, TierSet
 from segue.simulation.traces.generator import AGENT, CHAT, generate_trace
 from segue.simulation.traces.replay import PolicyName, replay, scale_to_load, summarize
-from segue.simulation.traces.trace_file import TraceRequest, scale_time
+from segue.simulation.traces.trace_file import BLOCK_TOKENS, TraceRequest, scale_time
 from tests.support.hash_seeds import outputs_with_hash_seeds
 
 
@@ -51,8 +52,16 @@ def test_agents_steps_rarely_compute_a_prefix_again() -> None:
 
 def test_overloaded_workers_do_not_recompute_each_others_histories() -> None:
     requests = scale_time(generate_trace(AGENT, 70), 0.5)
-    summary = summarize(replay(requests, ReplayConfig("segue", TierSet.LOCAL, ReportError.NONE, 0)))
-    assert summary.recomputed_tokens < 0.01 * sum(request.input_tokens for request in requests)
+    results = replay(requests, ReplayConfig("segue", TierSet.LOCAL, ReportError.NONE, 0)).finished
+    # The first prompt starts a burst, so several workers may compute it. It has the system prompt and one history.
+    burst_blocks = set(requests[0].blocks)
+    computed = Counter(
+        block
+        for result in results
+        for block in result.job.request.blocks[result.job.hits.total() // BLOCK_TOKENS :]
+        if block not in burst_blocks
+    )
+    assert computed.total() < 1.05 * len(computed)
 
 
 def test_a_trace_is_scaled_to_the_requested_load() -> None:
