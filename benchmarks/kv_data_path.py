@@ -37,7 +37,6 @@ from unittest.mock import Mock, patch
 
 import numpy as np
 import torch
-from segue_worker.malloc import keep_freed_memory
 
 from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.kv_baselines import Baselines
@@ -51,6 +50,7 @@ from segue.controller.protocol import AssignmentId, GenerationRequest, Tier
 from segue.service import machine
 from segue.service.channel import open_channel
 from segue.service.event_loop import EventLoop
+from segue.service.malloc import TRANSFER_BUFFER_BYTES, keep_freed_memory
 from segue.service.transport import Transport
 from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.etcd import EtcdServer
@@ -480,7 +480,7 @@ def main() -> None:
     args = parser.parse_args()
     if args.lmcache and not LMCACHE.exists():
         parser.error(f"{LMCACHE} is missing: run make bench NAME=kv_data_path, or pass --no-lmcache")
-    keep_freed_memory()  # As a worker does.
+    keep_freed_memory(TRANSFER_BUFFER_BYTES)  # As a worker does.
     with tempfile.TemporaryDirectory(prefix="segue-kv-") as scratch, asyncio.Runner(loop_factory=EventLoop) as runner:
         results = runner.run(measure(args, Path(scratch)))
     save_report("kv_data_path", {"settings": vars(args), **results})
