@@ -4,7 +4,8 @@
 
 1. `match` finds how much of the prompt's KV cache each worker holds.
 2. `filters` removes workers that cannot run the request. Add a new hard constraint there.
-3. `score` predicts TTFT for a shortlist of workers. `restore` prices loading from RAM, SSD, peers and S3.
+3. `score` predicts TTFT for a shortlist of workers, and adds a penalty for recomputing a prefix on a busy one.
+   `restore` prices loading from RAM, SSD, peers and S3.
 4. `pick` orders the candidates and breaks near ties.
 5. `bursts` holds or spreads requests that share a new prefix.
 6. `demand` estimates the request's device time, from which the router predicts queue waits.

@@ -23,6 +23,7 @@ from segue.controller.routing.restore import OfferChains, Restore, possible_rest
 
 _MIN_FIRST_STEP_SHARE = 0.1  # A negative overhead never removes the whole first decode step.
 _MAX_DELAYED_REQUESTS = 4  # Bounds how long a request waits for its prefix in order to spare a large batch.
+_MAX_PENALTY_MS = 2**32 - 1  # The penalty must fit its protobuf field, whatever rate a worker reports.
 
 
 def predict_ttft_ms(
@@ -63,8 +64,8 @@ def penalize_recomputation(
     for candidate in candidates:
         delayed = min(views[candidate.worker].batch_size, _MAX_DELAYED_REQUESTS)
         avoidable_tokens = longest - max(candidate.cached_tokens, burst_tokens)
-        penalty_ms = int(delayed * avoidable_tokens * candidate.prefill_ms_per_token)
-        charged.append(replace(candidate, penalty_ms=penalty_ms) if penalty_ms > 0 else candidate)
+        penalty_ms = min(delayed * avoidable_tokens * candidate.prefill_ms_per_token, _MAX_PENALTY_MS)
+        charged.append(replace(candidate, penalty_ms=int(penalty_ms)) if penalty_ms >= 1 else candidate)
     return charged
 
 

@@ -12,11 +12,12 @@ import pytest
 
 from segue.continuation import layout as layouts
 from segue.controller.catalog_facts import Chunk, ChunkEntry
-from segue.controller.protocol import DecodeCost, Heartbeat, Load, Tier, TierCost, short_hash
+from segue.controller.protocol import DecodeCost, Heartbeat, Load, PrefillCost, Tier, TierCost, short_hash
 from segue.controller.routing import calibration
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
 from segue.controller.routing.score import predict_ttft_ms
+from segue.controller.wire.convert import to_proto
 from tests.libs.controller.routing.support import (
     MODEL,
     Case,
@@ -171,6 +172,14 @@ def test_recomputing_a_prefix_must_pay_for_up_to_four_delayed_requests(
     holder = heartbeat("holder", resident=cached_chunks(request, Tier.GPU), load=Load(queue_ms))
     fleet = fleet_of(holder, heartbeat("other", load=Load(active=running)))
     assert best_of(plan_for(fleet, request)).worker == worker
+
+
+@pytest.mark.parametrize("rate", [1e9, math.inf, math.nan])
+def test_one_workers_absurd_prefill_rate_leaves_plans_that_can_be_recorded(rate: float) -> None:
+    request = make_request(1_100)
+    broken = heartbeat("broken", prefill=(PrefillCost(8_192, rate),), load=Load(active=1))
+    plan = plan_for(fleet_of(heartbeat("holder", resident=cached_chunks(request, Tier.GPU)), broken), request)
+    assert {to_proto(option.candidate).worker for option in plan.ranked} == {"holder", "broken"}
 
 
 def test_a_prefill_that_no_usable_worker_avoids_has_no_penalty() -> None:
