@@ -74,15 +74,8 @@ class Channel:
 
     def take_all(self) -> list[bytes]:
         """Remove and return all payloads, oldest first."""
-        queue = self._queue
-        if not queue:
-            return []
-        payloads = list(queue)
-        # `clear` is inlined because this runs for every delivery.
-        queue.clear()
-        self._compacted = False
-        self.size = 0
-        self.congested_since = None
+        payloads = list(self._queue)
+        self.clear()
         return payloads
 
     def peek_size(self) -> int:

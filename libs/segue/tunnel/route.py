@@ -135,7 +135,7 @@ class Route:
             self._owner.end_route(self, Closed(reason, detail))
 
     def deliver(self, payload: bytes, now: float) -> PutResult:
-        """Buffer a received payload without waiting. Called only by the tunnel's reader."""
+        """Pass a received payload to the interceptor, or else buffer it. Called only by the tunnel's reader."""
         if self._intercept is not None and (waiter := self._waiter) is not None and not waiter.done():
             try:
                 if self._intercept(payload):

@@ -61,7 +61,7 @@ class TokenSink(Protocol):
         """Whether further tokens must wait for `drain`."""
 
     async def drain(self) -> None:
-        """Wait until the sink is not blocked."""
+        """Wait until the sink is not blocked. Returning while it is blocked would lose the next token run."""
 
     def slice(self, max_tokens: int) -> AbstractAsyncContextManager[None]:
         """Enclose a slice. Entering may wait, and the slice's deadline starts afterwards."""
@@ -124,6 +124,7 @@ class _Call:
     previous_span: tuple[Span, ...] = ()
 
     async def take_delivery(self, delivery: TokensDelivery) -> None:
+        """Pass on the first tokens of an attempt. The request's very first ones also start the sink."""
         progress, shared = self.progress, self.shared
         tokens, logprobs = progress.add(delivery)
         if 0 < len(tokens) == len(progress.delivered):

@@ -107,7 +107,8 @@ class PageCache:
     def release_unusable(self, holder: int, reusable: Callable[[], Container[int]]) -> None:
         """Unpin those of a holder's blocks that its job must compute again, because they are not `reusable`.
 
-        That takes a pin that found a gap, or a restore, which can fail before its window or state.
+        Such blocks exist only if a pin found a gap, or after a restore, which can fail before its window or state.
+        Other holders skip the lookup.
         """
         if holder not in self._doubtful:
             return
