@@ -48,13 +48,7 @@ BURSTS: dict[str, AbstractContextManager[object]] = {
 }
 BUSY_LOADS = (0.6, 0.8)
 BUSY_SEEDS = 5
-BUSY_CASES = (
-    BurstCase(15_000, 20.0, 20.0),
-    BurstCase(100_000, 20.0, 20.0),
-    BurstCase(100_000, 20.0, 5.0),
-    BurstCase(100_000, 500.0, 5.0),
-    BurstCase(100_000, 20.0, 0.75),  # An 8B model on H100s with a network of 25 Gbit/s (docs/sizing.md).
-)
+BUSY_CASES = (BurstCase(100_000, 20.0, 20.0), BurstCase(100_000, 20.0, 5.0), BurstCase(100_000, 500.0, 5.0))
 
 
 def measure_trace(requests: Sequence[TraceRequest], error: ReportError, seeds: int) -> dict[str, object]:
