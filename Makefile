@@ -12,7 +12,7 @@ REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12 prime-pydantic-config==0.4
 include services/worker/vllm.mk benchmarks/benchmarks.mk k8s/images.mk
 
 .DEFAULT_GOAL := help
-.PHONY: help setup up demo test test-slow test-full test-ci test-clients test-agents $(addprefix test-,$(SERVICES)) k8s-check lint format protos docs lock clean
+.PHONY: help setup up demo test test-slow test-full test-clients test-agents $(addprefix test-,$(SERVICES)) k8s-check lint format protos docs lock clean
 
 help:  ## List the targets.
 	@grep -hE '^[a-z0-9%-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | awk -F'\t' '{printf "  %-12s %s\n", $$1, $$2}'
@@ -53,10 +53,6 @@ test-slow: setup  ## Run only the slow fault suites.
 
 test-full: setup  ## Run both of these (ARGS=--soak for their full sizes).
 	@$(PYTEST) -m "not vllm" $(ARGS)
-
-# One session collects the tests and starts the shared servers only once.
-test-ci: setup setup-vllm  ## Run both, and the tests on vLLM that are not slow.
-	@$(PYTEST) -m "not (vllm and slow)" --durations 25 $(ARGS)
 
 .venv-clients/.installed: tests/clients/requirements.txt
 .venv-aider/.installed: tests/agents/requirements.txt
