@@ -1,7 +1,7 @@
 """Measure what an agent's step and a streamed token cost around the model, beside NVIDIA Dynamo.
 
-Both systems have two simulated workers whose steps take 20 ms, plus 2 ms for 1,000 prefilled tokens. They get the same
-requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
+Both systems have two simulated workers that take 20 ms for a decode step and 2 ms for 1,000 prefilled tokens. They get
+the same requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
 
 - `step` resends a history of about 95,000 tokens with 16 tools and 140 tool calls. It adds the last answer and a tool
   result of about 400 tokens, and asks for 16 tokens.
@@ -56,7 +56,7 @@ STEP_MS, LANES, MAX_CONTEXT = 20, 128, 131_072
 TOOLS, EARLIER_CALLS, STEPS, STEP_TOKENS = 16, 140, 5, 16
 BUSY_AGENTS = 8
 STREAMS, STREAM_TOKENS = 128, 400
-PAUSE_S = 0.3
+PAUSE_S, IDLE_S = 0.3, 2.0
 SETTLE_S = 1.5  # Long enough for checkpoints and batched records to be written.
 TIMEOUT_S = 60.0
 END_OF_BODY = b"\r\n0\r\n\r\n"
@@ -83,6 +83,17 @@ class System:
         for name, total in self._total_ms().items():
             used[name] = total - before[name] - self.idle_ms_per_s.get(name, 0.0) * elapsed_s
         used["front"] = sum(ms for name, ms in used.items() if name not in ("workers", "minio"))
+
+    async def measure_idle(self) -> None:
+        """Set the idle use to the median of three periods, because one of them may hold a rare task."""
+        self.idle_ms_per_s, periods = {}, []
+        for _ in range(3):
+            with self.cpu_ms() as used:
+                await asyncio.sleep(IDLE_S)
+            periods.append(used)
+        self.idle_ms_per_s = {
+            name: statistics.median(used[name] for used in periods) / IDLE_S for name in self.services
+        }
 
     def _total_ms(self) -> dict[str, float]:
         return {
@@ -290,11 +301,8 @@ async def measure_tokens(system: System, rng: random.Random) -> dict[str, float]
 
 async def measure(system: System, history: Json, cases: list[str], seed: int) -> dict[str, float]:
     """Run one round on a system. Equal seeds give equal requests, apart from the system's own answers."""
-    rng, results, idle_s = random.Random(seed), {}, 2 * SETTLE_S
-    system.idle_ms_per_s = {}
-    with system.cpu_ms() as idle_ms:
-        await asyncio.sleep(idle_s)
-    system.idle_ms_per_s = {name: used / idle_s for name, used in idle_ms.items()}
+    rng, results = random.Random(seed), {}
+    await system.measure_idle()
     for case in cases:
         if case == "token":
             figures = await measure_tokens(system, rng)
@@ -354,7 +362,7 @@ def main() -> None:
     """Run the benchmark."""
     cases = ["step", "rewritten_step", "busy_step", "short_step", "token"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3, help="Rounds, of about 35 s for each system.")
+    parser.add_argument("--rounds", type=int, default=3, help="Rounds, of about 50 s for each system.")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="The systems to run.")
     parser.add_argument("--cases", nargs="+", choices=cases, default=cases, help="The cases to run.")
     args = parser.parse_args()

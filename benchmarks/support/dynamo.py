@@ -42,7 +42,7 @@ async def run_dynamo(
 ) -> AsyncIterator[Dynamo]:
     """Serve the tokenizer and template in the folder `model` as "echo".
 
-    A worker's step takes `step_ms`, plus `prefill_ms` for each prompt token in it.
+    As in an echo worker, a step takes `step_ms` if it decodes, plus `prefill_ms` for each prompt token in it.
     """
     address, profile = ServiceAddress.allocate().target, _write_profile(state, step_ms, prefill_ms)
     environment = {
@@ -87,7 +87,7 @@ def _write_profile(folder: Path, step_ms: float, prefill_ms: float) -> Path:
     np.savez(
         path,
         prefill_isl=sizes,
-        prefill_ttft_ms=step_ms + prefill_ms * sizes,
+        prefill_ttft_ms=prefill_ms * sizes,
         decode_active_kv_tokens=sizes,
         decode_context_length=sizes,
         decode_itl=np.full((2, 2), float(step_ms)),
