@@ -25,7 +25,7 @@ from segue_catalog.etcd.client import Tls
 from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.facts.decisions import DECISIONS_PREFIX
 from segue_catalog.gc.ownership import MARKER_KEY, BucketOwnership
-from segue_catalog.responses import RESPONSES_PREFIX
+from segue_catalog.responses.store import RESPONSES_PREFIX
 from segue_catalog.settings import CatalogSettings
 from segue_cli.embedded.binaries import find
 from segue_cli.embedded.children import ChildSpec

@@ -73,6 +73,7 @@ class ClusterSpec:
         models: Hugging Face ids, model folders, GGUF files, or `tiny`.
         workers: Number of workers per model.
         routers: Number of routers.
+        ingresses: Number of ingresses. Only the first listens on `port`.
         device: `auto`, `cpu`, `cuda` or `cuda:N`.
         threads: Compute threads per worker. None divides the available cores equally.
         port: Port of the HTTP API. 0 chooses a free one.
@@ -92,6 +93,7 @@ class ClusterSpec:
     models: tuple[str, ...] = (DEFAULT_MODEL,)
     workers: int = 2
     routers: int = 1
+    ingresses: int = 1
     device: str = "auto"
     threads: int | None = None
     port: int = 0
@@ -132,11 +134,11 @@ class Cluster:
     etcd: Child
     s3: Child
     catalog: Child
-    ingress: Child
 
     def __init__(self, spec: ClusterSpec, supervisor: Supervisor, progress: Progress) -> None:
         self.spec = spec
         self.routers: list[Child] = []
+        self.ingresses: list[Child] = []
         self.workers: dict[str, WorkerHandle] = {}
         self.model_folders: dict[str, Path] = {}
         self.tenant_secret = load_tenant_secret(spec.state)
@@ -152,13 +154,26 @@ class Cluster:
         self._supervisor = supervisor
         self._progress = progress
         self._catalog_address = ServiceAddress.allocate()
-        self._ingress_address = ServiceAddress.allocate(spec.port)
+        self._ingress_addresses = [ServiceAddress.allocate(0 if i else spec.port) for i in range(spec.ingresses)]
         self._router_addresses = [ServiceAddress.allocate() for _ in range(spec.routers)]
 
     @property
+    def ingress(self) -> Child:
+        """The first ingress."""
+        return self.ingresses[0]
+
+    @property
     def base_url(self) -> str:
-        """The URL of the OpenAI-compatible API, ending in `/v1`."""
-        return f"http://{self._ingress_address.target}/v1"
+        """The URL of the OpenAI-compatible API on the first ingress, ending in `/v1`."""
+        return self.base_urls[0]
+
+    @property
+    def base_urls(self) -> list[str]:
+        return [f"http://{address.target}/v1" for address in self._ingress_addresses]
+
+    @property
+    def ingress_metrics_urls(self) -> list[str]:
+        return [address.metrics_url for address in self._ingress_addresses]
 
     @property
     def catalog_target(self) -> str:
@@ -179,11 +194,11 @@ class Cluster:
 
     @property
     def metrics_urls(self) -> dict[str, str]:
-        """The `/metrics` URLs of the catalog, the first router and the ingress."""
+        """The `/metrics` URLs of the catalog, the first router and the first ingress."""
         return {
             "catalog": self._catalog_address.metrics_url,
             "router": self.router_metrics_urls[0],
-            "ingress": self._ingress_address.metrics_url,
+            "ingress": self.ingress_metrics_urls[0],
         }
 
     def open_channel(self, target: str, server: Role) -> grpc.aio.Channel:
@@ -215,13 +230,13 @@ class Cluster:
                 # vLLM sizes its KV cache by watching free GPU memory, which a second start would disturb.
                 self._progress(f"{name} is starting vLLM, which can take minutes", 0.5)
                 await self.workers[name].child.wait_started()
-        self._spawn_ingress()
+        self._spawn_ingresses()
         for count, worker in enumerate(self.workers.values(), 1):
             await worker.child.wait_started()
             self._progress(f"{worker.name} is ready", 0.5 + 0.4 * count / len(self.workers))
 
         self._progress("waiting for the API", 0.95)
-        for child in (*self.routers, self.ingress):
+        for child in (*self.routers, *self.ingresses):
             await child.wait_started()
         await self._wait_for_discovery()
         self._progress("ready", 1.0)
@@ -288,14 +303,15 @@ class Cluster:
         child = self._spawn("worker", address, {**settings, **spec.worker_settings}, name)
         self.workers[name] = WorkerHandle(name, model, address.target, address.metrics_url, chunk_dir, child)
 
-    def _spawn_ingress(self) -> None:
+    def _spawn_ingresses(self) -> None:
         settings = {
             "routers": ",".join(self.router_targets),
             "catalog": self.catalog_target,
             "tenant_secret": self.tenant_secret,
             **self.spec.ingress_settings,
         }
-        self.ingress = self._spawn("ingress", self._ingress_address, settings)
+        for index, address in enumerate(self._ingress_addresses):
+            self.ingresses.append(self._spawn("ingress", address, settings, f"ingress-{index}" if index else "ingress"))
 
     def _spawn(self, service: str, address: ServiceAddress, settings: Mapping[str, str], name: str = "") -> Child:
         if self.spec.otlp_endpoint:
@@ -311,9 +327,10 @@ class Cluster:
             async for _ in poll(f"the router at {target} receives heartbeats from {', '.join(self.workers)}"):
                 if await _connected_workers(self, target) >= set(self.workers):
                     break
-        async for _ in poll(f"the API lists {', '.join(self.model_folders)}"):
-            if await asyncio.to_thread(_count_served_models, self.metrics_urls["ingress"]) >= len(self.model_folders):
-                break
+        for url in self.ingress_metrics_urls:
+            async for _ in poll(f"the API lists {', '.join(self.model_folders)}"):
+                if await asyncio.to_thread(_count_served_models, url) >= len(self.model_folders):
+                    break
 
 
 @asynccontextmanager

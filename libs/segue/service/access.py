@@ -93,6 +93,15 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/segue.v1.Catalog/GetResponseUsage": {Role.INGRESS},
     "/segue.v1.Catalog/GetResponse": {Role.INGRESS},
     "/segue.v1.Catalog/DeleteResponse": {Role.INGRESS},
+    # Catalog: background responses. An ingress can write only to those that it holds, and claim only those whose
+    # lease has expired or been released.
+    "/segue.v1.Catalog/RenewBackgroundLease": {Role.INGRESS},
+    "/segue.v1.Catalog/ReleaseBackgroundLease": {Role.INGRESS},
+    "/segue.v1.Catalog/StartBackground": {Role.INGRESS},
+    "/segue.v1.Catalog/SyncBackground": {Role.INGRESS},
+    "/segue.v1.Catalog/FinishBackground": {Role.INGRESS},
+    "/segue.v1.Catalog/CancelBackground": {Role.INGRESS},
+    "/segue.v1.Catalog/ReadBackground": {Role.INGRESS},
 }
 
 HIDDEN_FROM_VIEWERS = frozenset(

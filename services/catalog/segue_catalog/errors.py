@@ -254,6 +254,24 @@ class QuotaExceededError(ServiceError):
         )
 
 
+class BackgroundLeaseLostError(ServiceError):
+    """The caller's lease for background responses has expired or been released."""
+
+    code = grpc.StatusCode.FAILED_PRECONDITION
+
+    def __init__(self) -> None:
+        super().__init__("the holder's lease has ended", remedy="stop its responses, and ask for a new lease")
+
+
+class BackgroundConflictError(ServiceError):
+    """Another call changed a background response's record or journal first."""
+
+    code = grpc.StatusCode.ABORTED
+
+    def __init__(self) -> None:
+        super().__init__("a background response was changed during the call", remedy="call again")
+
+
 class UnknownBundleError(ServiceError):
     """The bucket has no intact bundle with this digest."""
 

@@ -24,6 +24,7 @@ from segue_catalog.facts.cleanup import Cleanup
 from segue_catalog.facts.crashes import CrashLog
 from segue_catalog.facts.decisions import DecisionLog
 from segue_catalog.facts.endpoints import EndpointWatcher
+from segue_catalog.facts.holders import Holders
 from segue_catalog.facts.lookup import PrefixLookup
 from segue_catalog.facts.models import ModelRegistry
 from segue_catalog.facts.publish import Publisher
@@ -35,7 +36,9 @@ from segue_catalog.gc.collector import Collector, collect_periodically
 from segue_catalog.gc.ownership import OWNER_MISMATCH_WARNING, BucketOwnership
 from segue_catalog.gc.run import GcPolicy
 from segue_catalog.metrics import CatalogMetrics
-from segue_catalog.responses import ResponseStore
+from segue_catalog.responses.background import BackgroundResponses
+from segue_catalog.responses.journals import JournalStore
+from segue_catalog.responses.store import ResponseStore
 from segue_catalog.settings import CatalogSettings
 
 log = get_logger(__name__)
@@ -67,6 +70,8 @@ def create_servicer(
     cleanup = Cleanup(etcd, keys, retentions, now_ms=now_ms)
     response_ms = round(settings.response_days * MS_PER_DAY)
     policy = GcPolicy(settings.decision_days, response_ms)
+    holders = Holders(etcd, keys)
+    responses = ResponseStore(store, ResponseBytes(etcd, keys), holders, response_ms, now_ms=now_ms)
     return CatalogServicer(
         etcd=etcd,
         keys=keys,
@@ -83,7 +88,10 @@ def create_servicer(
         usage=UsageRecorder(etcd, keys, now_ms=now_ms),
         retentions=retentions,
         collector=Collector(etcd, keys, store, metrics, retentions, cleanup, policy, now_ms=now_ms),
-        responses=ResponseStore(store, ResponseBytes(etcd, keys), response_ms, now_ms=now_ms),
+        responses=responses,
+        background=BackgroundResponses(
+            holders, JournalStore(store), responses, settings.background_lease_s, now_ms=now_ms
+        ),
         crashes=CrashLog(etcd, keys, now_ms=now_ms),
         decisions=DecisionLog(etcd, keys, store, now_ms=now_ms),
     )

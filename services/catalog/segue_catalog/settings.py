@@ -23,6 +23,9 @@ class CatalogSettings(ServiceSettings):
     lease_ttl_s: int = Field(
         15, ge=2, le=3_600, description="Seconds that a worker stays registered after its last keepalive."
     )
+    background_lease_s: int = Field(
+        5, ge=2, le=3_600, description="Seconds after an ingress's last renewal until others take its background work."
+    )
 
     etcd_endpoint: Annotated[str, ETCD] = Field(
         "127.0.0.1:2379", description="Address of etcd, as HOST:PORT or a gRPC name such as dns:///etcd:2379."

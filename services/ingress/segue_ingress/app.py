@@ -19,12 +19,13 @@ from segue_ingress.http.routes import HttpRoute, openapi_document
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.limits import offload
 from segue_ingress.openai.routes import ROUTES as OPENAI_ROUTES
+from segue_ingress.responses.background.handlers import ResponsesContext
 from segue_ingress.responses.routes import ROUTES as RESPONSES_ROUTES
 
 _VERSION = version("segue")
 
 
-def build_app(api: ApiContext) -> Starlette:
+def build_app(api: ResponsesContext) -> Starlette:
     """Build the ASGI application."""
     app = Starlette(exception_handlers={HTTPException: _unknown_route})
     for route in _routes():
@@ -37,7 +38,7 @@ def build_app(api: ApiContext) -> Starlette:
     return app
 
 
-def _routes() -> list[HttpRoute[ApiContext]]:
+def _routes() -> list[HttpRoute[ResponsesContext]]:
     return [
         *OPENAI_ROUTES,
         *RESPONSES_ROUTES,

@@ -103,10 +103,15 @@ class Reservation:
         self._bytes = total
         budget.add(self.tenant, size)
 
+    def shrink_to(self, size: int) -> None:
+        """Give back the bytes beyond `size`."""
+        surplus = max(0, self._bytes - size)
+        self._budget.add(self.tenant, -surplus)
+        self._bytes -= surplus
+
     def release(self) -> None:
         """Give all reserved bytes back to the budget."""
-        self._budget.add(self.tenant, -self._bytes)
-        self._bytes = 0
+        self.shrink_to(0)
 
 
 @dataclass

@@ -14,14 +14,15 @@ from segue.service.logs import get_logger
 from segue.tunnel import Registry
 from segue_ingress.app import build_app
 from segue_ingress.http.server import HttpServer
-from segue_ingress.inference.context import ApiContext
 from segue_ingress.metrics import RequestMetrics
+from segue_ingress.responses.background.handlers import ResponsesContext
 from segue_ingress.settings import IngressSettings
 from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenants
 from segue_ingress.tenants.keys_file import KeysFileError
 from segue_ingress.text.token_cache import TokenCache
 from segue_ingress.tools.compiler import GrammarCompiler
+from segue_ingress.upstream.background_store import BackgroundStoreClient
 from segue_ingress.upstream.model_directory import ModelDirectory
 from segue_ingress.upstream.response_store import ResponseStoreClient
 from segue_ingress.upstream.router_client import RouterClient
@@ -38,7 +39,7 @@ log = get_logger(__name__)
 class Ingress:
     """The components of a running ingress."""
 
-    api: ApiContext
+    api: ResponsesContext
     tunnels: RouterTunnels
     tokenizers: TokenizerCache
     registry: Registry
@@ -64,13 +65,18 @@ class Ingress:
                     await self.tunnels.wait_for_change()
 
     async def drain(self, grace_s: float) -> None:
-        """Stop accepting connections and let running requests finish. Fail those that outlast `grace_s`."""
+        """Stop accepting connections and let running requests finish. Fail those that outlast `grace_s`.
+
+        Background responses and their readers do not wait, because they can continue on another ingress.
+        """
         self.api.not_ready_reason = "stopping"
         loop = asyncio.get_running_loop()
         deadline = loop.time() + grace_s
         # Load balancers keep sending requests until they notice that the ingress is not ready.
         await asyncio.sleep(min(self.api.settings.shutdown_delay_s, grace_s / 2))
         self.server.stop()
+        self.api.feeds.close()
+        await self.api.holder.release()
         if not await self.server.wait_stopped(max(0.0, deadline - loop.time() - _ABORT_MARGIN_S)):
             unfinished = self.api.metrics.counters.requests_in_flight
             log.warning("shutdown grace period is over; aborting requests", requests=unfinished)
@@ -89,7 +95,8 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
     tunnels = RouterTunnels(settings.routers, service.transport, registry)
     catalog = await service.enter(open_channel(settings.catalog, service.transport, Role.CATALOG))
     tokenizers = await service.enter(aclosing(TokenizerCache(catalog, int(settings.tokenizer_memory_bytes))))
-    api = ApiContext(
+    response_store = ResponseStoreClient(catalog)
+    api = ResponsesContext(
         settings=settings,
         metrics=RequestMetrics(service.metrics.registry),
         memory=Budget(int(settings.request_memory_bytes), tenants.are_several),
@@ -99,7 +106,8 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
         router_client=RouterClient(
             tunnels, router_wait_s=settings.router_wait_s, slice_tokens=settings.output_slice_tokens
         ),
-        response_store=ResponseStoreClient(catalog),
+        response_store=response_store,
+        background_store=BackgroundStoreClient(catalog, response_store),
         token_cache=TokenCache(int(settings.token_cache_bytes), settings.token_cache_max_tenants),
         grammars=await service.enter(aclosing(GrammarCompiler())),
         tenants=tenants,
@@ -112,6 +120,7 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
     service.metrics.export("upstream", api.router_client.counters)
     service.metrics.export("models", api.directory.counters)
     service.metrics.export("response_store", api.response_store.counters)
+    service.metrics.export("background", api.holder.counters)
     service.metrics.export("keys", tenants.key_counters)
     service.metrics.export("", tenants.rate_limit_counters)
 
@@ -119,6 +128,10 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
     service.spawn(tunnels.run(), "router tunnels")
     await api.directory.load(settings.startup_wait_s, settings.catalog)
     service.spawn(api.directory.run(), "model refresh")
+    service.on_close("background lease", api.holder.release)
+    service.spawn(api.holder.keep_lease(), "background lease")
+    service.spawn(api.holder.sync_periodically(), "background writes")
+    service.spawn(api.feeds.run(), "background reads")
     service.on_drain(ingress.drain)
     service.spawn(server.run(), "http server")
     await server.wait_started()

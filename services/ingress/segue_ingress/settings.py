@@ -90,6 +90,12 @@ class IngressSettings(ServiceSettings):
     stream_keep_alive_s: Annotated[float, LIMITS] = Field(
         15.0, gt=0, le=86_400, description="Seconds of silence after which a stream gets a keep-alive event"
     )
+    background_deadline_s: Annotated[float, LIMITS] = Field(
+        7_200.0, gt=0, le=604_800, description="Maximum seconds from accepting a background response to its end"
+    )
+    background_batch_s: Annotated[float, LIMITS] = Field(
+        0.2, ge=0.01, le=60, description="Seconds between the writes that store all background responses' new tokens"
+    )
 
     @property
     def tenant_secret_bytes(self) -> bytes:

@@ -13,7 +13,7 @@ from segue.s3.errors import StoreUnavailableError
 from segue_catalog.etcd.errors import EtcdUnavailableError
 from segue_catalog.etcd.transaction import DeletePrefix
 from segue_catalog.facts import response_bytes
-from segue_catalog.responses import MAX_BODY_BYTES
+from segue_catalog.responses.store import MAX_BODY_BYTES
 from tests.services.catalog.support.factories import DAY_MS, TOKENS, Tenant
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field, job_result
 

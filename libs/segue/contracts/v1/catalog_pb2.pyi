@@ -1,3 +1,4 @@
+from segue.contracts.v1 import background_pb2 as _background_pb2
 from segue.contracts.v1 import chunks_pb2 as _chunks_pb2
 from segue.contracts.v1 import cleanup_pb2 as _cleanup_pb2
 from segue.contracts.v1 import crashes_pb2 as _crashes_pb2

@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from segue.contracts.v1 import background_pb2 as segue_dot_v1_dot_background__pb2
 from segue.contracts.v1 import chunks_pb2 as segue_dot_v1_dot_chunks__pb2
 from segue.contracts.v1 import cleanup_pb2 as segue_dot_v1_dot_cleanup__pb2
 from segue.contracts.v1 import crashes_pb2 as segue_dot_v1_dot_crashes__pb2
@@ -214,6 +215,41 @@ class CatalogStub:
                 '/segue.v1.Catalog/GetResponseUsage',
                 request_serializer=segue_dot_v1_dot_responses__pb2.GetResponseUsageRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_responses__pb2.GetResponseUsageResponse.FromString,
+                _registered_method=True)
+        self.RenewBackgroundLease = channel.unary_unary(
+                '/segue.v1.Catalog/RenewBackgroundLease',
+                request_serializer=segue_dot_v1_dot_background__pb2.RenewBackgroundLeaseRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_background__pb2.RenewBackgroundLeaseResponse.FromString,
+                _registered_method=True)
+        self.ReleaseBackgroundLease = channel.unary_unary(
+                '/segue.v1.Catalog/ReleaseBackgroundLease',
+                request_serializer=segue_dot_v1_dot_background__pb2.ReleaseBackgroundLeaseRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_background__pb2.ReleaseBackgroundLeaseResponse.FromString,
+                _registered_method=True)
+        self.StartBackground = channel.unary_unary(
+                '/segue.v1.Catalog/StartBackground',
+                request_serializer=segue_dot_v1_dot_background__pb2.StartBackgroundRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_background__pb2.StartBackgroundResponse.FromString,
+                _registered_method=True)
+        self.SyncBackground = channel.unary_unary(
+                '/segue.v1.Catalog/SyncBackground',
+                request_serializer=segue_dot_v1_dot_background__pb2.SyncBackgroundRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_background__pb2.SyncBackgroundResponse.FromString,
+                _registered_method=True)
+        self.FinishBackground = channel.unary_unary(
+                '/segue.v1.Catalog/FinishBackground',
+                request_serializer=segue_dot_v1_dot_background__pb2.FinishBackgroundRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_background__pb2.FinishBackgroundResponse.FromString,
+                _registered_method=True)
+        self.CancelBackground = channel.unary_unary(
+                '/segue.v1.Catalog/CancelBackground',
+                request_serializer=segue_dot_v1_dot_background__pb2.CancelBackgroundRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_background__pb2.CancelBackgroundResponse.FromString,
+                _registered_method=True)
+        self.ReadBackground = channel.unary_unary(
+                '/segue.v1.Catalog/ReadBackground',
+                request_serializer=segue_dot_v1_dot_background__pb2.ReadBackgroundRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_background__pb2.ReadBackgroundResponse.FromString,
                 _registered_method=True)
 
 
@@ -482,7 +518,7 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DeleteResponse(self, request, context):
-        """DeleteResponse deletes one of an owner's responses if it exists.
+        """DeleteResponse deletes one of an owner's responses if it exists. For a background response, it does need etcd.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -490,6 +526,58 @@ class CatalogServicer:
 
     def GetResponseUsage(self, request, context):
         """GetResponseUsage returns the size of an owner's stored responses, without listing them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RenewBackgroundLease(self, request, context):
+        """Background responses (background.proto). A call fails with FAILED_PRECONDITION if its holder's lease has ended.
+
+        RenewBackgroundLease creates a holder, or extends its lease by `background_lease_s`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseBackgroundLease(self, request, context):
+        """ReleaseBackgroundLease ends a lease, so that other holders can claim its responses at once.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def StartBackground(self, request, context):
+        """StartBackground stores a new response as PutResponse does, and gives it to the caller. A retry needs a new id.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SyncBackground(self, request, context):
+        """SyncBackground stores new output in one write, claims responses whose holder has no lease, and lists all that the
+        caller holds. It fails with ABORTED, and changes nothing, if another call changed the same records.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FinishBackground(self, request, context):
+        """FinishBackground stores the result of a response that the caller holds, after which no one holds it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CancelBackground(self, request, context):
+        """CancelBackground sets RunningResponse.cancelled, if the response is running.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadBackground(self, request, context):
+        """ReadBackground returns the stored output of running responses. It never changes once it has been returned.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -667,6 +755,41 @@ def add_CatalogServicer_to_server(servicer, server):
                     servicer.GetResponseUsage,
                     request_deserializer=segue_dot_v1_dot_responses__pb2.GetResponseUsageRequest.FromString,
                     response_serializer=segue_dot_v1_dot_responses__pb2.GetResponseUsageResponse.SerializeToString,
+            ),
+            'RenewBackgroundLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewBackgroundLease,
+                    request_deserializer=segue_dot_v1_dot_background__pb2.RenewBackgroundLeaseRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_background__pb2.RenewBackgroundLeaseResponse.SerializeToString,
+            ),
+            'ReleaseBackgroundLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseBackgroundLease,
+                    request_deserializer=segue_dot_v1_dot_background__pb2.ReleaseBackgroundLeaseRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_background__pb2.ReleaseBackgroundLeaseResponse.SerializeToString,
+            ),
+            'StartBackground': grpc.unary_unary_rpc_method_handler(
+                    servicer.StartBackground,
+                    request_deserializer=segue_dot_v1_dot_background__pb2.StartBackgroundRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_background__pb2.StartBackgroundResponse.SerializeToString,
+            ),
+            'SyncBackground': grpc.unary_unary_rpc_method_handler(
+                    servicer.SyncBackground,
+                    request_deserializer=segue_dot_v1_dot_background__pb2.SyncBackgroundRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_background__pb2.SyncBackgroundResponse.SerializeToString,
+            ),
+            'FinishBackground': grpc.unary_unary_rpc_method_handler(
+                    servicer.FinishBackground,
+                    request_deserializer=segue_dot_v1_dot_background__pb2.FinishBackgroundRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_background__pb2.FinishBackgroundResponse.SerializeToString,
+            ),
+            'CancelBackground': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelBackground,
+                    request_deserializer=segue_dot_v1_dot_background__pb2.CancelBackgroundRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_background__pb2.CancelBackgroundResponse.SerializeToString,
+            ),
+            'ReadBackground': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadBackground,
+                    request_deserializer=segue_dot_v1_dot_background__pb2.ReadBackgroundRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_background__pb2.ReadBackgroundResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1592,6 +1715,195 @@ class Catalog:
             '/segue.v1.Catalog/GetResponseUsage',
             segue_dot_v1_dot_responses__pb2.GetResponseUsageRequest.SerializeToString,
             segue_dot_v1_dot_responses__pb2.GetResponseUsageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RenewBackgroundLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/RenewBackgroundLease',
+            segue_dot_v1_dot_background__pb2.RenewBackgroundLeaseRequest.SerializeToString,
+            segue_dot_v1_dot_background__pb2.RenewBackgroundLeaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseBackgroundLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/ReleaseBackgroundLease',
+            segue_dot_v1_dot_background__pb2.ReleaseBackgroundLeaseRequest.SerializeToString,
+            segue_dot_v1_dot_background__pb2.ReleaseBackgroundLeaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StartBackground(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/StartBackground',
+            segue_dot_v1_dot_background__pb2.StartBackgroundRequest.SerializeToString,
+            segue_dot_v1_dot_background__pb2.StartBackgroundResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SyncBackground(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/SyncBackground',
+            segue_dot_v1_dot_background__pb2.SyncBackgroundRequest.SerializeToString,
+            segue_dot_v1_dot_background__pb2.SyncBackgroundResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FinishBackground(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/FinishBackground',
+            segue_dot_v1_dot_background__pb2.FinishBackgroundRequest.SerializeToString,
+            segue_dot_v1_dot_background__pb2.FinishBackgroundResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CancelBackground(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/CancelBackground',
+            segue_dot_v1_dot_background__pb2.CancelBackgroundRequest.SerializeToString,
+            segue_dot_v1_dot_background__pb2.CancelBackgroundResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadBackground(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/ReadBackground',
+            segue_dot_v1_dot_background__pb2.ReadBackgroundRequest.SerializeToString,
+            segue_dot_v1_dot_background__pb2.ReadBackgroundResponse.FromString,
             options,
             channel_credentials,
             insecure,

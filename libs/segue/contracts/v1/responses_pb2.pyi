@@ -5,26 +5,30 @@ from typing import ClassVar as _ClassVar, Optional as _Optional
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class StoredResponse(_message.Message):
-    __slots__ = ("key", "stored_ms", "body")
+    __slots__ = ("key", "stored_ms", "body", "job")
     KEY_FIELD_NUMBER: _ClassVar[int]
     STORED_MS_FIELD_NUMBER: _ClassVar[int]
     BODY_FIELD_NUMBER: _ClassVar[int]
+    JOB_FIELD_NUMBER: _ClassVar[int]
     key: str
     stored_ms: int
     body: bytes
-    def __init__(self, key: _Optional[str] = ..., stored_ms: _Optional[int] = ..., body: _Optional[bytes] = ...) -> None: ...
+    job: bytes
+    def __init__(self, key: _Optional[str] = ..., stored_ms: _Optional[int] = ..., body: _Optional[bytes] = ..., job: _Optional[bytes] = ...) -> None: ...
 
 class PutResponseRequest(_message.Message):
-    __slots__ = ("owner", "id", "body", "quota_bytes")
+    __slots__ = ("owner", "id", "body", "quota_bytes", "job")
     OWNER_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     BODY_FIELD_NUMBER: _ClassVar[int]
     QUOTA_BYTES_FIELD_NUMBER: _ClassVar[int]
+    JOB_FIELD_NUMBER: _ClassVar[int]
     owner: str
     id: str
     body: bytes
     quota_bytes: int
-    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ..., body: _Optional[bytes] = ..., quota_bytes: _Optional[int] = ...) -> None: ...
+    job: bytes
+    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ..., body: _Optional[bytes] = ..., quota_bytes: _Optional[int] = ..., job: _Optional[bytes] = ...) -> None: ...
 
 class PutResponseResponse(_message.Message):
     __slots__ = ("stored",)
@@ -41,10 +45,12 @@ class GetResponseRequest(_message.Message):
     def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
 
 class GetResponseResponse(_message.Message):
-    __slots__ = ("body",)
+    __slots__ = ("body", "job")
     BODY_FIELD_NUMBER: _ClassVar[int]
+    JOB_FIELD_NUMBER: _ClassVar[int]
     body: bytes
-    def __init__(self, body: _Optional[bytes] = ...) -> None: ...
+    job: bytes
+    def __init__(self, body: _Optional[bytes] = ..., job: _Optional[bytes] = ...) -> None: ...
 
 class DeleteResponseRequest(_message.Message):
     __slots__ = ("owner", "id")

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from segue.contracts.v1 import (
+    background_pb2,
     catalog_pb2_grpc,
     chunks_pb2,
     cleanup_pb2,
@@ -36,7 +37,8 @@ from segue_catalog.facts.workers import WorkerRegistrar
 from segue_catalog.gc.collector import Collector
 from segue_catalog.gc.rebuild import Rebuild
 from segue_catalog.metrics import CatalogMetrics
-from segue_catalog.responses import ResponseStore
+from segue_catalog.responses.background import BackgroundResponses
+from segue_catalog.responses.store import ResponseStore
 
 # ruff: noqa: N802 - gRPC determines the method names
 
@@ -63,6 +65,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     crashes: CrashLog
     decisions: DecisionLog
     responses: ResponseStore
+    background: BackgroundResponses
 
     # Workers and models
 
@@ -290,3 +293,47 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     ) -> responses_pb2.GetResponseUsageResponse:
         with rpc_scope(self.metrics, "GetResponseUsage"):
             return await self.responses.usage(request)
+
+    # Background responses
+
+    async def RenewBackgroundLease(
+        self, request: background_pb2.RenewBackgroundLeaseRequest, context: Any
+    ) -> background_pb2.RenewBackgroundLeaseResponse:
+        with rpc_scope(self.metrics, "RenewBackgroundLease"):
+            return await self.background.renew_lease(request)
+
+    async def ReleaseBackgroundLease(
+        self, request: background_pb2.ReleaseBackgroundLeaseRequest, context: Any
+    ) -> background_pb2.ReleaseBackgroundLeaseResponse:
+        with rpc_scope(self.metrics, "ReleaseBackgroundLease"):
+            return await self.background.release_lease(request)
+
+    async def StartBackground(
+        self, request: background_pb2.StartBackgroundRequest, context: Any
+    ) -> background_pb2.StartBackgroundResponse:
+        with rpc_scope(self.metrics, "StartBackground"):
+            return await self.background.start(request)
+
+    async def SyncBackground(
+        self, request: background_pb2.SyncBackgroundRequest, context: Any
+    ) -> background_pb2.SyncBackgroundResponse:
+        with rpc_scope(self.metrics, "SyncBackground"):
+            return await self.background.sync(request)
+
+    async def FinishBackground(
+        self, request: background_pb2.FinishBackgroundRequest, context: Any
+    ) -> background_pb2.FinishBackgroundResponse:
+        with rpc_scope(self.metrics, "FinishBackground"):
+            return await self.background.finish(request)
+
+    async def CancelBackground(
+        self, request: background_pb2.CancelBackgroundRequest, context: Any
+    ) -> background_pb2.CancelBackgroundResponse:
+        with rpc_scope(self.metrics, "CancelBackground"):
+            return await self.background.cancel(request)
+
+    async def ReadBackground(
+        self, request: background_pb2.ReadBackgroundRequest, context: Any
+    ) -> background_pb2.ReadBackgroundResponse:
+        with rpc_scope(self.metrics, "ReadBackground"):
+            return await self.background.read(request)

@@ -17,6 +17,10 @@
     confirmations/workers/<id>                 the same, for a worker without a volume    7 days
     response-bytes/<owner>                     JSON {used, written}                       while it has responses
     deleted-responses/<owner>/<id>             empty                                      lease
+    background/leases/<holder>                 empty                                      lease
+    background/journals/<holder>               the key of its journal in the bucket       until all is claimed
+    background/held/<holder>/<id>              protobuf RunningResponse                   until it ends or is claimed
+    background/responses/<owner>/<id>          the same, or empty after a deletion        until it ends, or lease
     decisions/<day>/<batch>                    JSON summary of a batch in the bucket      decision_days
     crashes/<worker>/<epoch>/<router>          protobuf StoredCrashReport                 lease
     buckets/<name>                             the bucket's ownership marker              permanent
@@ -133,6 +137,32 @@ class Keys:
 
     def deleted_response(self, owner: str, response_id: str) -> bytes:
         return self._join("deleted-responses", owner, response_id)
+
+    def holder_lease(self, holder: str) -> bytes:
+        return self._join("background", "leases", holder)
+
+    @property
+    def holder_leases(self) -> bytes:
+        return self._join("background", "leases", "")
+
+    def journal(self, holder: str) -> bytes:
+        return self._join("background", "journals", holder)
+
+    @property
+    def journals(self) -> bytes:
+        return self._join("background", "journals", "")
+
+    def held_response(self, holder: str, response_id: str) -> bytes:
+        return self._join("background", "held", holder, response_id)
+
+    def held_responses(self, holder: str) -> bytes:
+        return self._join("background", "held", holder, "")
+
+    def running_response(self, owner: str, response_id: str) -> bytes:
+        return self._join("background", "responses", owner, response_id)
+
+    def running_responses(self, owner: str) -> bytes:
+        return self._join("background", "responses", owner, "")
 
     def decision(self, day: str, batch: str) -> bytes:
         return self._join("decisions", day, batch)

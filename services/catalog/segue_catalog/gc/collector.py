@@ -39,7 +39,7 @@ from segue_catalog.gc.objects import CHUNK_OBJECTS_PREFIX, abort_stale_uploads, 
 from segue_catalog.gc.obsolete import remove_obsolete_records
 from segue_catalog.gc.ownership import OWNER_MISMATCH_WARNING, BucketOwnership
 from segue_catalog.gc.repair import MissingObjectSearch
-from segue_catalog.gc.responses import remove_responses
+from segue_catalog.gc.responses import remove_responses, remove_unused_journals
 from segue_catalog.gc.run import GcPolicy, Phase, Run, Step
 from segue_catalog.gc.tails import find_superseded_tails
 from segue_catalog.metrics import CatalogMetrics
@@ -113,6 +113,7 @@ class Collector:
         if owns_bucket:
             yield "decisions", remove_unindexed_decisions(run)
             yield "responses", remove_responses(run)
+            yield "responses", remove_unused_journals(run)
             yield "uploads", abort_stale_uploads(run)
         yield "confirmations", remove_old_confirmations(run)
         yield "obsolete", remove_obsolete_records(run)

@@ -64,14 +64,22 @@ class Connection(FlowControl):
         serving: Whether its request holds one of the `max_requests` slots.
         lost: Whether it is closed or evicted.
         on_lost: Called when that happens.
+        drop: Closes it at once, so that the client sees an unfinished response as an error.
     """
 
-    def __init__(self, transport: asyncio.Transport, parser: _BoundedParser, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        transport: asyncio.Transport,
+        parser: _BoundedParser,
+        on_change: Callable[[], None],
+        drop: Callable[[], None],
+    ) -> None:
         super().__init__(transport)
         self.tenant = ""
         self.serving = False
         self.lost = False
         self.on_lost: Callable[[], None] | None = None
+        self.drop = drop
         self._parser = parser
         self._on_change = on_change
 
@@ -82,7 +90,7 @@ class Connection(FlowControl):
 
     def mark_lost(self) -> None:
         self.lost = True
-        self._on_change = lambda: None  # The reference cycle would keep the connection's buffers alive.
+        self._on_change = self.drop = lambda: None  # The reference cycle would keep the connection's buffers alive.
         if self.on_lost is not None:
             self.on_lost()
 
@@ -177,7 +185,7 @@ class BoundedProtocol(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         transport.set_write_buffer_limits(_WRITE_BUFFER_BYTES)
-        self.flow = Connection(transport, self.conn, self._update_table)
+        self.flow = Connection(transport, self.conn, self._update_table, self._evict)
         self.app_state = {_STATE_KEY: self.flow}
         self._start_idle_timer()
         if len(self.connections) > self._table.max_connections:

@@ -96,6 +96,7 @@ class Exchange:
     Attributes:
         errors: The route's error format. A handler may replace it, if its error event depends on the stream so far.
         resources: Closed when the request ends, however it ends.
+        tenant_slot: One of them, which counts the request against its tenant's concurrency limit.
     """
 
     def __init__(self, context: HttpContext, request: Request, send: Send, errors: ErrorFormat = OPENAI_ERRORS) -> None:
@@ -107,6 +108,7 @@ class Exchange:
         self.resources = ExitStack()
         self.resources.callback(self.memory.release)
         self.resources.callback(self._release_slot)
+        self.tenant_slot = self.resources.enter_context(ExitStack())
         self._context = context
         self._connection = connection_of(request.scope)
         self._tenant = ""

@@ -76,6 +76,10 @@ class ResponseWriter:
         """Add an event to the next write. A mapping is encoded as JSON, and a string is sent verbatim."""
         self._events.append(_encode_event(data, name))
 
+    def add_comment(self, text: str) -> None:
+        """Add a line that clients skip, but that keeps proxies from closing an idle connection."""
+        self._events.append(b": %b\n\n" % text.encode())
+
     def add_text(self, template: EventTemplate, text: str) -> None:
         """Add the template's event with this text to the next write."""
         self._events.append(to_json(text).join(template.parts))

@@ -12,11 +12,11 @@ from pydantic.json_schema import models_json_schema
 from segue_ingress.http.endpoint import OPENAI_ERRORS, ErrorFormat, Exchange, HttpContext, JsonResponse
 from segue_ingress.http.fields import Body
 
-ContextT = TypeVar("ContextT", bound=HttpContext)
+Context_contra = TypeVar("Context_contra", bound=HttpContext, contravariant=True)
 
 
 @dataclass(frozen=True)
-class HttpRoute(Generic[ContextT]):
+class HttpRoute(Generic[Context_contra]):
     """One operation of an API.
 
     Attributes:
@@ -30,7 +30,7 @@ class HttpRoute(Generic[ContextT]):
 
     method: str
     path: str
-    handler: Callable[[ContextT, Exchange], Awaitable[JsonResponse | None]]
+    handler: Callable[[Context_contra, Exchange], Awaitable[JsonResponse | None]]
     body: type[Body] | None = None
     errors: ErrorFormat = OPENAI_ERRORS
 

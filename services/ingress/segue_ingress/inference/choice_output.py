@@ -7,7 +7,9 @@ from collections.abc import Collection, Iterator, Sequence
 from segue.contracts.v1.common_pb2 import PromptLogprobs, TokenLogprobs
 from segue_ingress.inference.events import (
     Delta,
+    Finished,
     FinishReason,
+    Json,
     Logprob,
     ReasoningDelta,
     TextDelta,
@@ -28,6 +30,7 @@ class ChoiceOutput:
     """The output of one choice so far: tokens become text, the parser splits it, and stop strings end the content.
 
     Tokens are processed one at a time, so neither the events nor the token count depend on how they were batched.
+    The ids of tool calls are derived from `id_seed`, which must be unique to the choice.
 
     Attributes:
         ids: The generated ids, up to and including the one that triggered a stop.
@@ -37,7 +40,12 @@ class ChoiceOutput:
     """
 
     def __init__(
-        self, request: InferenceRequest, plan: OutputPlan, token_bytes: TokenBytes, stop_ids: Collection[int]
+        self,
+        request: InferenceRequest,
+        plan: OutputPlan,
+        token_bytes: TokenBytes,
+        stop_ids: Collection[int],
+        id_seed: str = "",
     ) -> None:
         self.ids: list[int] = []
         self.logprobs: list[Logprob] = []
@@ -48,7 +56,7 @@ class ChoiceOutput:
         self._stop_ids = frozenset(stop_ids)
         self._marker_ids = frozenset(plan.marker_ids.values())
         self._detokenizer = Detokenizer(token_bytes)
-        self._parser = OutputParser(plan)
+        self._parser = OutputParser(plan, id_seed)
         self._stop_strings = StopMatcher(request.stop, include_stop=request.include_stop_str_in_output)
         self._ended_by_token = False
         self._content: list[str] = []
@@ -86,6 +94,20 @@ class ChoiceOutput:
         deltas = self._apply_stop_strings(rest) + _as_deltas(self._stop_strings.finish())
         self._record(deltas)
         return deltas
+
+    def summarize(self, prompt_tokens: int, cached_tokens: int, details: Json) -> Finished:
+        """Return the choice's last event, after `finish`. The arguments are attributes of that event."""
+        return Finished(
+            message=self.message,
+            finish_reason=self.finish_reason,
+            stop_reason=self.stop_reason,
+            token_ids=self.ids,
+            logprobs=self.logprobs,
+            prompt_tokens=prompt_tokens,
+            cached_tokens=cached_tokens,
+            reasoning_tokens=self.reasoning_tokens,
+            details=details,
+        )
 
     def turn_ids(self, stop_ids: Sequence[int]) -> list[int]:
         """Return the ids that stand for `message` in later prompts. A stop token replaces a surplus tool call."""

@@ -12,6 +12,7 @@ from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenant, Tenants
 from segue_ingress.text.token_cache import TokenCache
 from segue_ingress.tools.compiler import GrammarCompiler
+from segue_ingress.upstream.background_store import BackgroundStoreClient
 from segue_ingress.upstream.model_directory import ModelDirectory, ServedModel
 from segue_ingress.upstream.response_store import ResponseStoreClient
 from segue_ingress.upstream.router_client import RouterClient
@@ -24,6 +25,7 @@ class ApiContext(HttpContext):
     directory: ModelDirectory
     router_client: RouterClient
     response_store: ResponseStoreClient
+    background_store: BackgroundStoreClient
     token_cache: TokenCache
     grammars: GrammarCompiler
     tenants: Tenants
@@ -59,7 +61,7 @@ class ApiContext(HttpContext):
         quota = self.tenants.quota(tenant)
         if generates:
             quota.check_rates(0, exchange.response.headers)
-        exchange.resources.enter_context(quota.request_slot(exchange.response.headers))
+        exchange.tenant_slot.enter_context(quota.request_slot(exchange.response.headers, generates=generates))
         exchange.take_slot()
         return tenant
 

@@ -78,12 +78,12 @@ class Finished:
     stop_reason: str | int | None
     token_ids: Sequence[int]
     logprobs: Sequence[Logprob]
-    prompt_logprobs: Sequence[Logprob]
+    prompt_logprobs: Sequence[Logprob] = ()
     prompt_tokens: int
     cached_tokens: int
     reasoning_tokens: int
     details: Json
-    turn_tokens: TurnTokens | None
+    turn_tokens: TurnTokens | None = None
 
     @property
     def completion_tokens(self) -> int:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue.token_ids import TOKEN_BYTES
@@ -22,7 +22,7 @@ from segue_ingress.inference.router_request import build_router_request
 from segue_ingress.inference.serving_details import serving_details
 from segue_ingress.inference.tracing import inference_span, record_response
 from segue_ingress.limits import offload
-from segue_ingress.metrics import RequestCounters
+from segue_ingress.metrics import RequestCounters, RequestMetrics
 from segue_ingress.tenants import Tenant
 from segue_ingress.tenants.quota import Allowance
 from segue_ingress.text.chat_prompt import ChatPrompt, cache_turn
@@ -59,13 +59,12 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
     quota.check_rates(sum(len(prompt.ids) for prompt in prompts), exchange.response.headers)
     plan = _plan_output(request, model, prompts[0].chat)
     grammar = await api.grammars.compile(plan, tenant.id, request.constraint_param)
-    slice_tokens = min(api.router_client.slice_tokens, quota.max_slice_tokens or api.router_client.slice_tokens)
     choices: list[Choice] = []
     for prompt in prompts:
         if prompt.chat:
             _count_cache_lookup(api.metrics.counters, prompt.chat)
         shared = build_router_request(request, prompt.ids, grammar, model, tenant, api.settings)
-        exchange.memory.add(request.n * _choice_bytes(request, shared))
+        exchange.memory.add(request.n * choice_bytes(shared))
         prefill = SharedPrompt()
         reported_ids = prompt.unpack(exchange.memory) if exchange.request.headers.get(_IDS_HEADER) == "1" else None
         for choice_index in range(request.n):
@@ -73,10 +72,10 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
             request_id = f"{exchange.request_id}-{index}" if index else exchange.request_id
             routed = GenerationRequest(request_id=request_id, choice_index=choice_index)
             routed.MergeFrom(shared)
-            progress = Progress(routed, prompt.ids, slice_tokens, admitted=index > 0)
-            output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, shared.stop_token_ids)
+            progress = Progress(routed, prompt.ids, slice_tokens(api, tenant), admitted=index > 0)
+            output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, shared.stop_token_ids, request_id)
             choices.append(Choice(index, prompt, progress, output, prefill, reported_ids))
-    return Generation(api, exchange, tenant, request, model, choices)
+    return Generation(api, exchange, tenant, request, model, plan, choices)
 
 
 @dataclass(frozen=True)
@@ -100,6 +99,7 @@ class Generation:
     tenant: Tenant
     request: InferenceRequest
     model: ServedModel
+    plan: OutputPlan
     choices: Sequence[Choice]
 
     @property
@@ -193,10 +193,7 @@ class _ChoiceRun:
         self.submitted_at = time.monotonic()
         await api.router_client.generate(choice.progress, self, choice.prefill)
         rest, finished = choice.output.finish(), self._summarize()
-        api.metrics.counters.prompt_tokens += finished.prompt_tokens
-        api.metrics.counters.generation_tokens += finished.completion_tokens
-        restored = {tier: part["tokens"] for tier, part in finished.details["restored_by_tier"].items()}
-        api.metrics.count_cache_hits(finished.cached_tokens, restored)
+        count_finished(api.metrics, finished)
         self.finished = True
         if self.stream:
             await self.generation.exchange.response.open_stream()
@@ -255,31 +252,20 @@ class _ChoiceRun:
     def _summarize(self) -> Finished:
         prompt, progress, output = self.choice.prompt, self.choice.progress, self.choice.output
         ttft_s, total_s = max(0.0, self.first_token_at - self.submitted_at), time.monotonic() - self.submitted_at
-        details = serving_details(prompt, progress, ttft_s, total_s)
+        details = serving_details(progress, prompt.spliced_tokens, ttft_s, total_s)
         if self.choice.reported_prompt_ids is not None:
             details |= {"prompt_token_ids": self.choice.reported_prompt_ids, "token_ids": output.ids}
-        return Finished(
-            message=output.message,
-            finish_reason=output.finish_reason,
-            stop_reason=output.stop_reason,
-            token_ids=output.ids,
-            logprobs=output.logprobs,
-            prompt_logprobs=self.prompt_logprobs,
-            prompt_tokens=len(prompt.ids),
-            cached_tokens=progress.cached_tokens,
-            reasoning_tokens=output.reasoning_tokens,
-            details=details,
-            turn_tokens=self._cache_turn(),
-        )
+        finished = output.summarize(len(prompt.ids), progress.cached_tokens, details)
+        return replace(finished, prompt_logprobs=self.prompt_logprobs, turn_tokens=self._cache_turn())
 
     def _cache_turn(self) -> TurnTokens | None:
         """Keep a chat's exact token ids, which its next turn must repeat to hit the worker's prefix cache."""
-        generation, prompt, output = self.generation, self.choice.prompt, self.choice.output
-        if prompt.chat is None or prompt.chat.ids is not prompt.ids:  # The worker saw other (truncated) ids.
+        generation, chat, output = self.generation, self.choice.prompt.whole_chat, self.choice.output
+        if chat is None:
             return None
         tokenizer, scope = generation.model.tokenizer, generation.model.cache_scope(generation.tenant.id)
         ids = output.turn_ids(tokenizer.chat_stop_ids)
-        return cache_turn(tokenizer, generation.api.token_cache, scope, prompt.chat, output.message, ids)
+        return cache_turn(tokenizer, generation.api.token_cache, scope, chat, output.message, ids)
 
 
 def _plan_output(request: InferenceRequest, model: ServedModel, chat: ChatPrompt | None) -> OutputPlan:
@@ -295,9 +281,23 @@ def _plan_output(request: InferenceRequest, model: ServedModel, chat: ChatPrompt
     )
 
 
-def _choice_bytes(request: InferenceRequest, routed: GenerationRequest) -> int:
+def slice_tokens(api: ApiContext, tenant: Tenant) -> int:
+    """Return the most output tokens of one submission for this tenant."""
+    longest = api.router_client.slice_tokens
+    return min(longest, api.tenants.quota(tenant).max_slice_tokens or longest)
+
+
+def count_finished(metrics: RequestMetrics, finished: Finished) -> None:
+    """Add a choice's tokens and cache hits to the metrics."""
+    metrics.counters.prompt_tokens += finished.prompt_tokens
+    metrics.counters.generation_tokens += finished.completion_tokens
+    restored = {tier: part["tokens"] for tier, part in finished.details["restored_by_tier"].items()}
+    metrics.count_cache_hits(finished.details["cached_tokens"], restored)
+
+
+def choice_bytes(routed: GenerationRequest) -> int:
     """Estimate the memory that one choice needs before its output, beyond the prompt that it shares."""
-    prompt_logprobs = 0 if request.prompt_logprobs is None else routed.output_start * (request.prompt_logprobs + 1)
+    prompt_logprobs = routed.output_start * routed.sampling.prompt_logprobs
     request_bytes = routed.ByteSize() + routed.output_start * TOKEN_BYTES
     return _BYTES_PER_CHOICE + request_bytes * _REQUEST_COPIES + prompt_logprobs * _BYTES_PER_LOGPROB
 

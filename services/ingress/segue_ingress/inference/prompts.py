@@ -34,6 +34,11 @@ class Prompt:
         return self.ids.tolist()
 
     @property
+    def whole_chat(self) -> ChatPrompt | None:
+        """The chat, unless the worker sees other (truncated) ids than the chat's."""
+        return self.chat if self.chat is not None and self.chat.ids is self.ids else None
+
+    @property
     def spliced_tokens(self) -> int:
         """The leading ids that end with the model's own ids for an earlier answer."""
         return self.chat.spliced_tokens if self.chat else 0

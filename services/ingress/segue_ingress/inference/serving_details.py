@@ -11,11 +11,10 @@ from itertools import groupby
 from segue.contracts.v1.common_pb2 import Tier, Usage
 from segue.contracts.v1.router_pb2 import AttemptReport
 from segue_ingress.inference.events import Json
-from segue_ingress.inference.prompts import Prompt
 from segue_ingress.upstream.progress import Progress
 
 
-def serving_details(prompt: Prompt, progress: Progress, ttft_s: float, total_s: float) -> Json:
+def serving_details(progress: Progress, spliced_tokens: int, ttft_s: float, total_s: float) -> Json:
     """Return the `segue` object of one choice. Times are measured from its submission to a router."""
     attempts, usage = progress.attempts, progress.usage
     details: Json = {
@@ -23,10 +22,10 @@ def serving_details(prompt: Prompt, progress: Progress, ttft_s: float, total_s: 
         "routers": progress.routers_used,
         "ttft_ms": round(1_000 * ttft_s, 3),
         "total_ms": round(1_000 * total_s, 3),
-        "prompt_tokens": len(prompt.ids),
+        "prompt_tokens": progress.request.output_start,
         **_token_counts(usage),
         "cached_tokens": progress.cached_tokens,
-        "spliced_tokens": prompt.spliced_tokens,
+        "spliced_tokens": spliced_tokens,
     }
     if attempts:
         attempt_details, last = [_attempt_details(report) for report in attempts], attempts[-1]

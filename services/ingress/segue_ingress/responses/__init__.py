@@ -7,4 +7,5 @@ This API describes a conversation as a list of *items*: messages, reasoning, too
 - `history`: assembles the conversation from the request and from stored responses.
 - `output`: turns a generation's events into stream events and the response object.
 - `records`: response ids, and the stored form of a response.
+- `background`: responses that are generated without a client.
 """

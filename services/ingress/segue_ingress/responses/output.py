@@ -1,6 +1,6 @@
 """Turn a generation's events into the Responses API's stream events and response object, without I/O.
 
-    response.created, response.in_progress
+    response.created, response.queued if in the background, response.in_progress
     for each item: response.output_item.added, its content events, response.output_item.done
     response.completed, response.incomplete, or error and response.failed
     [DONE]
@@ -14,7 +14,7 @@ replace those of the content, because a client that reads both kinds would show 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 
@@ -24,10 +24,12 @@ from segue_ingress.errors import ApiError
 from segue_ingress.inference.events import Event, Finished, Json, KeepAlive, Logprob, Started
 from segue_ingress.inference.packed_reasoning import pack_reasoning
 from segue_ingress.responses.items import output_text
-from segue_ingress.responses.records import new_item_id
-from segue_ingress.responses.request_fields import ResponsesBody
-from segue_ingress.responses.tools import CustomInputStream, ToolSet, custom_input
+from segue_ingress.responses.records import output_item_id
+from segue_ingress.responses.tools import CallTarget, CustomInputStream, custom_input
 from segue_ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+
+DONE = "[DONE]"
+"""Open Responses ends every stream with it, and OpenAI's SDKs accept it."""
 
 _DELTA_EVENTS = {
     "reasoning": "reasoning_text.delta",
@@ -41,6 +43,53 @@ _SUMMARY_EVENTS = {
     "content_part.done": "reasoning_summary_part.done",
 }
 _ERROR_CODES = {400: "invalid_prompt", 429: "rate_limit_exceeded"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class OutputStyle:
+    """The options of a request that decide which items its output becomes.
+
+    Attributes:
+        targets: The tools by the names under which the model knows them.
+        has_output: False if the request only reads its prompt.
+        has_reasoning: Whether reasoning is shown.
+        summarizes_reasoning: Whether it is repeated as a summary.
+        packs_reasoning: Whether it is repeated as `encrypted_content`.
+    """
+
+    targets: Mapping[str, CallTarget]
+    has_output: bool
+    has_reasoning: bool
+    summarizes_reasoning: bool
+    packs_reasoning: bool
+
+
+def new_response(response_id: str, parameters: Json) -> Json:
+    """Return a response object without output. `parameters` is the result of `ResponsesBody.echoed_fields`."""
+    identity = {"id": response_id, "object": "response", "created_at": int(time.time())}
+    return identity | _unfinished("in_progress") | parameters
+
+
+def as_queued(response: Json) -> Json:
+    """Return a background response as it was when it was accepted."""
+    return {key: value for key, value in response.items() if key != "segue"} | _unfinished("queued")
+
+
+def as_failed(response: Json, error: ApiError) -> Json:
+    details = {"code": _ERROR_CODES.get(error.status, "server_error"), "message": error.message}
+    # Only a background response is stored whatever becomes of it.
+    return response | {"status": "failed", "error": details, "store": bool(response["background"])}
+
+
+def _unfinished(status: str) -> Json:
+    return {
+        "completed_at": None,
+        "status": status,
+        "error": None,
+        "incomplete_details": None,
+        "output": [],
+        "usage": None,
+    }
 
 
 @dataclass
@@ -66,71 +115,79 @@ class ResponseBuilder:
     """Builds one response.
 
     Args:
-        response_id: The response's id.
-        body: The request.
-        parameters: The result of `body.echoed_fields`.
-        tools: The request's tools.
+        response: The response object without output.
+        style: The request's options.
         logprobs: The log probabilities of the tokens so far, if requested. The generation appends to this list.
 
     Attributes:
         response: The response object. It is complete once `feed` has received `Finished`.
     """
 
-    def __init__(
-        self, response_id: str, body: ResponsesBody, parameters: Json, tools: ToolSet, logprobs: Sequence[Logprob]
-    ) -> None:
-        self.response: Json = {
-            "id": response_id,
-            "object": "response",
-            "created_at": int(time.time()),
-            "completed_at": None,
-            "status": "in_progress",
-            "error": None,
-            "incomplete_details": None,
-            "output": [],
-            "usage": None,
-            **parameters,
-        }
-        self._body = body
-        self._tools = tools
+    def __init__(self, response: Json, style: OutputStyle, logprobs: Sequence[Logprob] = ()) -> None:
+        self.response = response
+        self._style = style
         self._sequence = count()
-        self._created = False
+        self._started = False
         self._output: list[Json] = []
         self._item: _OpenItem | None = None
         self._logprobs = logprobs
         self._reported_logprobs = 0
 
+    def queued_events(self) -> list[Json]:
+        """Return the events with which a background response begins."""
+        return [self._event("created", response=self.response), self._event("queued", response=self.response)]
+
     def feed(self, event: Event) -> list[Json]:
         """Return the stream events that `event` causes. The last event of all comes from `final_event`."""
         return list(self._translate(event))
+
+    def finish(self, finished: Finished, now_s: int, *, cancelled: bool = False) -> Iterator[Json]:
+        """Yield the events that `Finished` causes at the Unix time `now_s`."""
+        has_output = self._style.has_output and not cancelled
+        cut_short = has_output and finished.finish_reason == "length"
+        status = "incomplete" if cut_short or cancelled else "completed"
+        if has_output and self._item is None:  # An empty answer is still a turn of the conversation.
+            yield from self._ensure_open("message", role="assistant")
+        yield from self._close(status)
+        self.response = self.response | {
+            "status": "cancelled" if cancelled else status,
+            "completed_at": now_s if status == "completed" else None,
+            "incomplete_details": {"reason": "max_output_tokens"} if cut_short else None,
+            "output": self._output,
+            "usage": _usage(finished),
+            "segue": finished.details,
+        }
 
     def mark_not_stored(self, reason: str) -> None:
         self.response = self.response | {"store": False, "segue": self.response["segue"] | {"not_stored": reason}}
 
     def final_event(self) -> Json:
-        return self._event(self.response["status"], response=self.response)
+        # The API has no event for a cancellation, but a client that reconnects must be able to tell the end.
+        status = self.response["status"]
+        return self._event("incomplete" if status == "cancelled" else status, response=self.response)
 
     def error_events(self, error: ApiError) -> list[Json]:
         """Return `error`, which the SDKs raise, and `response.failed`, by whose code Codex decides to retry."""
         # The documented fields are flat, but the SDKs raise only for a nested `error`.
         fields = {"code": error.code, "message": error.message, "param": error.param}
         event = {"type": "error", "sequence_number": next(self._sequence), **fields, **error.body()}
-        details = {"code": _ERROR_CODES.get(error.status, "server_error"), "message": error.message}
-        self.response = self.response | {"status": "failed", "error": details, "output": self._output, "store": False}
+        self.response = as_failed(self.response, error) | {"output": self._output}
         return [event, self.final_event()]
 
     def _translate(self, event: Event) -> Iterator[Json]:
         match event:
-            case Started() | KeepAlive() if not self._created:
-                self._created = True
-                yield self._event("created", response=self.response)
+            case Started() | KeepAlive() if not self._started:
+                self._started = True
+                if self.response["status"] != "queued":
+                    yield self._event("created", response=self.response)
+                self.response = self.response | {"status": "in_progress"}
                 yield self._event("in_progress", response=self.response)
             case KeepAlive():
                 yield self._keep_alive()
             case TextDelta():
                 yield from self._ensure_open("message", role="assistant")
                 yield from self._append(event.text)
-            case ReasoningDelta() if not self._body.include_reasoning:
+            case ReasoningDelta() if not self._style.has_reasoning:
                 self._reported_logprobs = len(self._logprobs)
             case ReasoningDelta():
                 yield from self._ensure_open("reasoning", summary=[])
@@ -140,7 +197,7 @@ class ResponseBuilder:
             case ToolCallArguments():
                 yield from self._append(event.text)
             case Finished():
-                yield from self._finish(event)
+                yield from self.finish(event, int(time.time()))
 
     def _keep_alive(self) -> Json:
         if self._item is None:
@@ -156,7 +213,8 @@ class ResponseBuilder:
             yield self._item_event("content_part.added", part=self._item.part())
 
     def _open_call(self, call: ToolCallStart) -> Iterator[Json]:
-        target = self._tools.target(call.name)
+        # An unknown tool is a function, whose call the client can refuse.
+        target = self._style.targets.get(call.name) or CallTarget(call.name)
         fields = {"call_id": call.id, "name": target.name}
         if target.namespace:
             fields["namespace"] = target.namespace
@@ -166,7 +224,7 @@ class ResponseBuilder:
 
     def _open(self, item_type: str, **fields: object) -> Iterator[Json]:
         yield from self._close("completed")
-        item_id = new_item_id(item_type, self.response["id"])
+        item_id = output_item_id(item_type, self.response["id"], len(self._output))
         self._item = _OpenItem({"id": item_id, "type": item_type, "status": "in_progress", **fields})
         yield self._event("output_item.added", output_index=len(self._output), item=self._item.announced)
 
@@ -215,7 +273,7 @@ class ResponseBuilder:
             done["content"] = [part]
             if self._summarizes(item):
                 done["summary"] = [_summary_part(item)]
-            if item.type == "reasoning" and self._body.packs_reasoning:
+            if item.type == "reasoning" and self._style.packs_reasoning:
                 done["encrypted_content"] = pack_reasoning(text)
             logprobs = {"logprobs": item.logprobs} if item.type == "message" else {}
             yield self._item_event(f"{part['type']}.done", text=text, **logprobs)
@@ -225,24 +283,8 @@ class ResponseBuilder:
         self._output.append(done)
         self._item = None
 
-    def _finish(self, finished: Finished) -> Iterator[Json]:
-        wants_output = not self._body.prompt_cache_options.prewarm
-        cut_short = wants_output and finished.finish_reason == "length"
-        status = "incomplete" if cut_short else "completed"
-        if wants_output and self._item is None:  # An empty answer is still a turn of the conversation.
-            yield from self._ensure_open("message", role="assistant")
-        yield from self._close(status)
-        self.response = self.response | {
-            "status": status,
-            "completed_at": None if cut_short else int(time.time()),
-            "incomplete_details": {"reason": "max_output_tokens"} if cut_short else None,
-            "output": self._output,
-            "usage": _usage(finished),
-            "segue": finished.details,
-        }
-
     def _summarizes(self, item: _OpenItem) -> bool:
-        return item.type == "reasoning" and self._body.reasoning.requested_summary is not None
+        return item.type == "reasoning" and self._style.summarizes_reasoning
 
     def _item_event(self, kind: str, /, **fields: object) -> Json:
         assert self._item is not None

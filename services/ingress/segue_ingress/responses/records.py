@@ -15,17 +15,28 @@ import json
 import re
 import secrets
 from dataclasses import dataclass
+from functools import cached_property
 
 from pydantic_core import to_json
 
+from segue.continuation.tenancy import owner
+from segue.contracts.v1.background_pb2 import BackgroundJob
+from segue.contracts.v1.responses_pb2 import GetResponseResponse, PutResponseRequest
 from segue.token_ids import TokenIds
 from segue_ingress.errors import ApiError, abbreviate
 from segue_ingress.http.json_limits import measure_json
+from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Json
 from segue_ingress.limits import Reservation, offload
 from segue_ingress.responses.items import ID_PREFIXES, output_text
+from segue_ingress.tenants import Tenant
 from segue_ingress.text.messages import TurnTokens
 from segue_ingress.upstream.response_store import ResponseStoreClient
+
+TOO_LARGE = (
+    "The conversation is too large to store, or most of it is not part of the prompt: "
+    "shorten it, or send it whole with each request."
+)
 
 _RESPONSE_ID = re.compile(r"resp_[0-9a-f]{32}")
 _ITEM_ID = re.compile(r"[a-z]+_([0-9a-f]{32})[0-9a-f]+")
@@ -43,6 +54,11 @@ def new_item_id(item_type: str, response_id: str) -> str:
     return f"{ID_PREFIXES[item_type]}_{response_id.removeprefix('resp_')}{secrets.token_hex(8)}"
 
 
+def output_item_id(item_type: str, response_id: str, index: int) -> str:
+    """Return such an id for an item of the output. Every reader of a background response must get the same one."""
+    return f"{ID_PREFIXES[item_type]}_{response_id.removeprefix('resp_')}{index:016x}"
+
+
 def response_id_of(item_id: str) -> str | None:
     """Return the response in which an item first appeared, or None if the id was not made here."""
     match = _ITEM_ID.fullmatch(item_id)
@@ -57,11 +73,18 @@ class Record:
         response: The response object that the client received.
         input: All items before the response's output, including those of earlier turns.
         turn: The token ids of the input and the output.
+        job: Set if this is a background response.
     """
 
     response: Json
     input: list[Json]
     turn: TurnTokens | None
+    job: BackgroundJob | None = None
+
+    @property
+    def is_running(self) -> bool:
+        """Whether this is a background response whose result was not stored when the record was read."""
+        return self.job is not None and not self.job.HasField("output")
 
     @property
     def items(self) -> list[Json]:
@@ -78,6 +101,18 @@ class TenantRecords:
     quota_bytes: int
     memory: Reservation
 
+    @classmethod
+    def of(cls, api: ApiContext, tenant: Tenant, memory: Reservation) -> TenantRecords:
+        quota_bytes = api.tenants.limits(tenant).stored_response_bytes or api.settings.stored_response_bytes
+        return cls(api.response_store, tenant.salt, quota_bytes, memory)
+
+    @cached_property
+    def owner(self) -> str:
+        return owner(self.salt)
+
+    def put_request(self, response_id: str, body: bytes, job: bytes = b"") -> PutResponseRequest:
+        return PutResponseRequest(owner=self.owner, id=response_id, body=body, job=job, quota_bytes=self.quota_bytes)
+
     async def check_quota(self) -> None:
         """Raise `ApiError` (429) if the tenant has no room for another response."""
         await self.store.check_quota(self.salt, self.quota_bytes)
@@ -85,14 +120,12 @@ class TenantRecords:
     async def save(self, record: Record) -> str | None:
         """Store a record. Return None on success, and otherwise the reason for the client."""
         try:
-            data = await offload(lambda: _encode(record), inline=self.memory.is_small)
+            tokens = record.response["usage"]["total_tokens"]
+            data = await offload(lambda: encode_record(record, tokens), inline=self.memory.is_small)
             if data is None:
-                return (
-                    "The conversation is too large to store, or most of it is not part of the prompt: "
-                    "shorten it, or send it whole with each request."
-                )
+                return TOO_LARGE
             self.memory.add(2 * len(data))  # gRPC keeps a copy.
-            if not await self.store.put(self.salt, record.response["id"], data, self.quota_bytes):
+            if not await self.store.put(self.put_request(record.response["id"], data)):
                 return "This server stores no responses: send the whole conversation with each request."
         except ApiError as error:
             return error.message
@@ -104,21 +137,29 @@ class TenantRecords:
         Raises:
             ApiError: 404 if the tenant has no such response, 413 or 429 for lack of memory, 503 during an outage.
         """
-        data = await self.store.get(self.salt, response_id) if _RESPONSE_ID.fullmatch(response_id) else None
-        if data is None:
-            raise _not_found(response_id, param)
-        header, _, ids = data.partition(b"\n")
-        self.memory.add(2 * len(data))
+        stored = await self._get(response_id, param)
+        header, _, ids = stored.body.partition(b"\n")
+        self.memory.add(2 * stored.ByteSize())
         self.memory.add(await offload(lambda: measure_json(header).kept(), inline=self.memory.is_small))
-        return await offload(lambda: _decode(header, ids), inline=self.memory.is_small)
+        return await offload(lambda: _decode(header, ids, stored.job), inline=self.memory.is_small)
+
+    async def load_job(self, response_id: str) -> BackgroundJob:
+        """Read only the job of a background response, or raise `ApiError` as `load` does."""
+        return BackgroundJob.FromString((await self._get(response_id, None)).job)
 
     async def delete(self, response_id: str) -> None:
         """Delete a record, or raise `ApiError` as `load` does."""
         if not (_RESPONSE_ID.fullmatch(response_id) and await self.store.delete(self.salt, response_id)):
-            raise _not_found(response_id, None)
+            raise not_found(response_id)
+
+    async def _get(self, response_id: str, param: str | None) -> GetResponseResponse:
+        stored = await self.store.get(self.salt, response_id) if _RESPONSE_ID.fullmatch(response_id) else None
+        if stored is None:
+            raise not_found(response_id, param)
+        return stored
 
 
-def _not_found(response_id: str, param: str | None) -> ApiError:
+def not_found(response_id: str, param: str | None = None) -> ApiError:
     return ApiError(
         404,
         f"Response with id '{abbreviate(response_id)}' not found: it was not stored, was deleted or has expired.",
@@ -127,9 +168,9 @@ def _not_found(response_id: str, param: str | None) -> ApiError:
     )
 
 
-def _encode(record: Record) -> bytes | None:
-    """Serialize a record, or return None if it would be too large to read back or out of proportion to its tokens."""
-    max_header_bytes = _BASE_BYTES + _BYTES_PER_USED_TOKEN * record.response["usage"]["total_tokens"]
+def encode_record(record: Record, tokens: int) -> bytes | None:
+    """Serialize a record without its job. Return None if it is too large to read back, or for its `tokens`."""
+    max_header_bytes = _BASE_BYTES + _BYTES_PER_USED_TOKEN * tokens
     turn = record.turn
     header = to_json(
         {
@@ -149,12 +190,12 @@ def _encode(record: Record) -> bytes | None:
     return data if len(data) <= _MAX_RECORD_BYTES else None
 
 
-def _decode(header: bytes, packed_ids: bytes) -> Record:
+def _decode(header: bytes, packed_ids: bytes, job: bytes) -> Record:
     fields = json.loads(header)  # A schema at the nesting limit of the request parser is one level deeper here.
     if turn := fields["turn"]:
         ids = TokenIds.from_bytes(packed_ids)
         turn = TurnTokens(bytes.fromhex(turn["digest"]), turn["text_length"], ids, turn.get("answer", 0))
-    return Record(fields["response"], fields["input"], turn)
+    return Record(fields["response"], fields["input"], turn, BackgroundJob.FromString(job) if job else None)
 
 
 def _without_logprobs(item: Json) -> Json:

@@ -28,6 +28,7 @@ from segue_ingress.responses.items import (
     role_and_content,
     to_messages,
 )
+from segue_ingress.responses.output import OutputStyle
 from segue_ingress.responses.tools import (
     AllowedToolsChoice,
     AnyTool,
@@ -125,6 +126,7 @@ class ResponsesBody(GenerationBody):
     instructions: str | None = None
     previous_response_id: str | None = None
     store: bool = True
+    background: bool = False
     truncation: Literal["auto", "disabled"] = "disabled"
     max_output_tokens: int | None = Field(None, ge=1)
     text: TextOptions = TextOptions()
@@ -144,12 +146,11 @@ class ResponsesBody(GenerationBody):
     access_programs: Metadata = None
     prompt_cache_key: Annotated[str, _max_length(MAX_IDENTIFIER_CHARACTERS)] | None = None
     prompt_cache_retention: Metadata = None
-    # These only tune features that Segue lacks: hosted tools, background mode and images.
+    # These only tune features that Segue lacks: hosted tools, discounts for slow answers, and images.
     max_tool_calls: int | None = None
     background_options: Metadata = None
     image: Metadata = None
 
-    background: Annotated[bool, unsupported("a response is generated only while its client waits", False)] = False
     conversation: Annotated[Any, unsupported("conversations are continued with previous_response_id")] = None
     context_management: Annotated[Any, unsupported("only truncation can shorten a conversation", [])] = None
     prompt: Annotated[Any, unsupported("there are no stored prompt templates")] = None
@@ -179,14 +180,32 @@ class ResponsesBody(GenerationBody):
             check_forced_call(self.tool_choice.tools)
         return self
 
+    @model_validator(mode="after")
+    def _check_background(self) -> Self:
+        if self.background and not self.store:
+            raise invalid("a background response must be stored; leave out 'store' or 'background'", "store")
+        if self.background and self._wants_logprobs:
+            field = "top_logprobs" if self.top_logprobs else "include"
+            raise refusal("a background response has no log probabilities; leave out one of the two", field)
+        return self
+
+    @property
+    def _wants_logprobs(self) -> bool:
+        return bool(self.top_logprobs) or INCLUDE_LOGPROBS in self.include
+
     @property
     def input_items(self) -> list[InputItem]:
         return [MessageItem(role="user", content=self.input)] if isinstance(self.input, str) else kept(self.input)
 
-    @property
-    def packs_reasoning(self) -> bool:
-        """Whether reasoning gets `encrypted_content`. The AI SDK needs it, but asks only models that it knows."""
-        return not self.store or _INCLUDE_PACKED_REASONING in self.include
+    def output_style(self, tools: ToolSet) -> OutputStyle:
+        return OutputStyle(
+            targets=tools.targets,
+            has_output=not self.prompt_cache_options.prewarm,
+            has_reasoning=self.include_reasoning,
+            summarizes_reasoning=self.reasoning.requested_summary is not None,
+            # The AI SDK needs `encrypted_content`, but asks for it only from models that it knows.
+            packs_reasoning=not self.store or _INCLUDE_PACKED_REASONING in self.include,
+        )
 
     def constraint(self) -> tuple[str, Constraint | None]:
         other_param, other = super().constraint()
@@ -235,7 +254,7 @@ class ResponsesBody(GenerationBody):
             self.shared_request(conversation),
             input_param="input",
             max_tokens=0 if self.prompt_cache_options.prewarm else self.max_output_tokens,
-            logprobs=self.top_logprobs if self.top_logprobs or INCLUDE_LOGPROBS in self.include else None,
+            logprobs=self.top_logprobs if self._wants_logprobs else None,
             tool_choice=tool_choice,
             allowed_tools=allowed_tools,
             parallel_tool_calls=self.parallel_tool_calls,

@@ -16,31 +16,50 @@ from segue_ingress.inference.generation import Generation, prepare
 from segue_ingress.inference.prompts import tokenize_input
 from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.limits import offload
+from segue_ingress.responses.background import handlers as background
+from segue_ingress.responses.background.handlers import Reader, ResponsesContext
 from segue_ingress.responses.history import History, load_history
-from segue_ingress.responses.output import ResponseBuilder
+from segue_ingress.responses.output import DONE, ResponseBuilder, new_response
 from segue_ingress.responses.records import Record, TenantRecords, new_response_id
 from segue_ingress.responses.request_fields import INCLUDE_LOGPROBS, ResponsesBody
 from segue_ingress.responses.tools import ToolSet
-from segue_ingress.tenants import Tenant
 
 T = TypeVar("T")
 
 _PAGE_SIZE = re.compile(r"[1-9][0-9]?|100")
-_DONE = "[DONE]"  # Open Responses ends every stream with it, and OpenAI's SDKs accept it.
+_SEQUENCE_NUMBER = re.compile(r"-1|[0-9]{1,18}")
 
 
-async def create_response(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
-    """Generate a response and store it. Return None if it was streamed."""
+async def create_response(api: ResponsesContext, exchange: Exchange) -> JsonResponse | None:
+    """Generate a response and store it, or start it in the background. Return None if it was streamed."""
+    return await _deliver(await _create(api, exchange))
+
+
+async def _deliver(result: JsonResponse | Reader | None) -> JsonResponse | None:
+    """Run a reader, now that the function that held the request's body and conversation has returned."""
+    if not isinstance(result, Reader):
+        return result
+    await result.stream()
+    return None
+
+
+async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | Reader | None:
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.admit(ResponsesBody)
-    records, response_id = _records(api, exchange, tenant), new_response_id()
+    records, response_id = TenantRecords.of(api, tenant, exchange.memory), new_response_id()
     if body.store:
         await _check_quota(exchange, records)
     history = await load_history(records, body.previous_response_id, body.input_items, response_id)
     tokenize = partial(prepare, api, exchange, tenant)
     generation, history, tools = await _fit_context(exchange, body, history, tokenize, _leaves_room)
     parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
-    builder = ResponseBuilder(response_id, body, parameters, tools, generation.choices[0].output.logprobs)
+    response, style = new_response(response_id, parameters), body.output_style(tools)
+    if body.background:
+        record = await background.accept(api, records, generation, Record(response, history.items, None), style)
+        if body.stream:
+            return await Reader.of(api, exchange, records, record)
+        return JsonResponse(record.response)
+    builder = ResponseBuilder(response, style, generation.choices[0].output.logprobs)
     finished = await _generate(exchange, body, generation, builder)
     # The client may continue on another replica as soon as it sees the end, so the response is stored first.
     if body.store and (reason := await records.save(Record(builder.response, history.items, finished.turn_tokens))):
@@ -48,7 +67,7 @@ async def create_response(api: ApiContext, exchange: Exchange) -> JsonResponse |
     if not body.stream:
         return JsonResponse(builder.response)
     _send(exchange, builder.final_event())
-    exchange.response.add_event(_DONE)
+    exchange.response.add_event(DONE)
     await exchange.response.end_stream()
     return None
 
@@ -98,7 +117,7 @@ async def _generate(
             if body.stream:
                 _send(exchange, stream_event)
 
-    exchange.errors = ErrorFormat(ApiError.body, builder.error_events, last_data=_DONE)
+    exchange.errors = ErrorFormat(ApiError.body, builder.error_events, last_data=DONE)
     (finished,) = await generation.run(builder.response["id"], on_event, stream=bool(body.stream))
     return finished
 
@@ -113,25 +132,41 @@ async def count_input_tokens(api: ApiContext, exchange: Exchange) -> JsonRespons
     body = await exchange.admit(ResponsesBody)
     model = await api.find_model(body.model)
     tokenize = partial(tokenize_input, api, exchange.memory, tenant, model, must_fit=body.truncation == "auto")
-    records = _records(api, exchange, tenant)
+    records = TenantRecords.of(api, tenant, exchange.memory)
     history = await load_history(records, body.previous_response_id, body.input_items, new_response_id())
     (prompt,), _, _ = await exchange.run_while_connected(_fit_context(exchange, body, history, tokenize))
     return JsonResponse({"object": "response.input_tokens", "input_tokens": len(prompt.ids)})
 
 
-async def retrieve_response(api: ApiContext, exchange: Exchange) -> JsonResponse:
-    """Return a stored response."""
-    record, query = await _load(api, exchange), exchange.request.query_params
-    if query.get("stream", "false").lower() not in ("false", "0", ""):
-        raise _refusal("stream", "a stored response cannot be streamed again")
+async def retrieve_response(api: ResponsesContext, exchange: Exchange) -> JsonResponse | None:
+    """Return a stored response, or stream the events of a background response."""
+    return await _deliver(await _retrieve(api, exchange))
+
+
+async def _retrieve(api: ResponsesContext, exchange: Exchange) -> JsonResponse | Reader:
+    (records, record), query = await _load(api, exchange), exchange.request.query_params
     if INCLUDE_LOGPROBS in query.getlist("include[]") + query.getlist("include"):
         raise _refusal("include", "log probabilities are not stored")
-    return JsonResponse(record.response)
+    if query.get("stream", "false").lower() in ("false", "0", ""):
+        return JsonResponse(await background.current_response(api, records, record))
+    if record.job is None:
+        raise _refusal("stream", "only a background response can be streamed again")
+    if not _SEQUENCE_NUMBER.fullmatch(after := query.get("starting_after") or "-1"):
+        raise _invalid_query("starting_after", after, "the sequence number of an event")
+    return await Reader.of(api, exchange, records, record, int(after))
+
+
+async def cancel_response(api: ResponsesContext, exchange: Exchange) -> JsonResponse:
+    """Cancel a background response. One that has ended is returned as it is."""
+    records, record = await _load(api, exchange)
+    if record.job is None:
+        raise bad_request("Only a background response can be cancelled: close the connection to cancel any other.")
+    return JsonResponse(await background.cancel(api, records, record))
 
 
 async def list_input_items(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """List the items that a stored response answered, including those of earlier turns."""
-    record, query = await _load(api, exchange), exchange.request.query_params
+    (_, record), query = await _load(api, exchange), exchange.request.query_params
     order, limit, after = query.get("order") or "desc", query.get("limit") or "20", query.get("after")
     if order not in ("asc", "desc"):
         raise _invalid_query("order", order, "asc or desc")
@@ -151,19 +186,15 @@ async def list_input_items(api: ApiContext, exchange: Exchange) -> JsonResponse:
 
 
 async def delete_response(api: ApiContext, exchange: Exchange) -> JsonResponse:
-    """Delete a stored response. Responses that continued it are not affected."""
+    """Delete a stored response, which stops it if it is running. Responses that continued it are not affected."""
     response_id = exchange.request.path_params["response_id"]
-    await _records(api, exchange, api.authenticate(exchange)).delete(response_id)
+    await TenantRecords.of(api, api.authenticate(exchange), exchange.memory).delete(response_id)
     return JsonResponse({"id": response_id, "object": "response", "deleted": True})
 
 
-async def _load(api: ApiContext, exchange: Exchange) -> Record:
-    return await _records(api, exchange, api.authenticate(exchange)).load(exchange.request.path_params["response_id"])
-
-
-def _records(api: ApiContext, exchange: Exchange, tenant: Tenant) -> TenantRecords:
-    quota_bytes = api.tenants.limits(tenant).stored_response_bytes or api.settings.stored_response_bytes
-    return TenantRecords(api.response_store, tenant.salt, quota_bytes, exchange.memory)
+async def _load(api: ApiContext, exchange: Exchange) -> tuple[TenantRecords, Record]:
+    records = TenantRecords.of(api, api.authenticate(exchange), exchange.memory)
+    return records, await records.load(exchange.request.path_params["response_id"])
 
 
 def _refusal(param: str, reason: str) -> ApiError:
@@ -174,10 +205,11 @@ def _invalid_query(param: str, value: str, expected: str) -> ApiError:
     return bad_request(f"Invalid '{param}': '{abbreviate(value)}' is not {expected}.", param, "invalid_value")
 
 
-ROUTES: list[HttpRoute[ApiContext]] = [
+ROUTES: list[HttpRoute[ResponsesContext]] = [
     HttpRoute("POST", "/v1/responses", create_response, ResponsesBody),
     HttpRoute("POST", "/v1/responses/input_tokens", count_input_tokens, ResponsesBody),
     HttpRoute("GET", "/v1/responses/{response_id}", retrieve_response),
     HttpRoute("DELETE", "/v1/responses/{response_id}", delete_response),
+    HttpRoute("POST", "/v1/responses/{response_id}/cancel", cancel_response),
     HttpRoute("GET", "/v1/responses/{response_id}/input_items", list_input_items),
 ]

@@ -132,18 +132,14 @@ class ToolSet:
 
     def __init__(self, tools: Iterable[AnyTool]) -> None:
         functions: dict[str, Tool] = {}
-        self._targets: dict[str, CallTarget] = {}
+        self.targets: dict[str, CallTarget] = {}
         for entry in _client_tools(tools):
             namespace, members = (entry.name, entry.tools) if isinstance(entry, NamespaceTool) else (None, [entry])
             for tool in members:
                 name = function_name(tool.name, namespace)
                 functions[name] = tool.as_function(name)
-                self._targets[name] = CallTarget(tool.name, namespace, isinstance(tool, CustomTool))
+                self.targets[name] = CallTarget(tool.name, namespace, isinstance(tool, CustomTool))
         self.functions = list(functions.values())
-
-    def target(self, name: str) -> CallTarget:
-        """Return the tool that the model called. An unknown one is a function, whose call the client can refuse."""
-        return self._targets.get(name) or CallTarget(name)
 
 
 def translate_choice(choice: AnyToolChoice) -> tuple[ToolChoice, list[str] | None]:

@@ -88,10 +88,13 @@ class Quota:
 
     Attributes:
         running: The tenant's slots in use: one for each request, and one for each further choice that is running.
+        background: Its background responses on this ingress. They keep out only requests that generate, so that a
+            tenant at its limit can still read and cancel them.
     """
 
     def __init__(self, counters: RateLimitCounters, clock: Callable[[], float] = time.monotonic) -> None:
         self.running = 0
+        self.background = 0
         self._counters = counters
         self._max_running: int | None = None
         self._requests = _Bucket(clock)
@@ -112,9 +115,10 @@ class Quota:
         self._tokens.set_limit(limits.tokens_per_minute)
         self._max_running = limits.concurrent_requests
 
-    def try_take_slot(self) -> bool:
+    def try_take_slot(self, *, generates: bool = True) -> bool:
         """Take one of the tenant's `concurrent_requests` if one is free, and return whether it did."""
-        if self._max_running is not None and self.running >= self._max_running:
+        taken = self.running + self.background if generates else self.running
+        if self._max_running is not None and taken >= self._max_running:
             return False
         self.running += 1
         return True
@@ -123,13 +127,13 @@ class Quota:
         self.running -= 1
 
     @contextmanager
-    def request_slot(self, headers: MutableMapping[str, str]) -> Iterator[None]:
+    def request_slot(self, headers: MutableMapping[str, str], *, generates: bool = True) -> Iterator[None]:
         """Hold a slot during the block, or set the rate limit `headers` and raise `ApiError` (429)."""
-        if not self.try_take_slot():
+        if not self.try_take_slot(generates=generates):
             headers.update(self._headers())
             message = (
-                f"The limit of {self._max_running} concurrent requests is reached, counting each running choice: "
-                "try again when one has ended."
+                f"The limit of {self._max_running} concurrent requests is reached, counting each running choice and "
+                "background response: try again when one has ended."
             )
             raise self._refusal("concurrency", message, _CONCURRENCY_RETRY_S)
         try:

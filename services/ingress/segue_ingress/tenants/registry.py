@@ -93,6 +93,10 @@ class Tenants:
         message = f"The API key {problem}: send a valid one as `Authorization: Bearer KEY` or `x-api-key: KEY`."
         raise ApiError(401, message, code="invalid_api_key")
 
+    def by_id(self, tenant_id: str) -> Tenant:
+        """Return a tenant whose request was authenticated earlier, even if its keys have since been revoked."""
+        return Tenant(tenant_id, salt(tenant_id, self._secret))
+
     def quota(self, tenant: Tenant) -> Quota:
         return self._quotas[tenant.id]
 

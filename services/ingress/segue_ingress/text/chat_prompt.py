@@ -36,6 +36,15 @@ class NoChatTemplateError(ValueError):
 
 
 @dataclass(frozen=True)
+class OpenTurn:
+    """The facts about a prompt's text that `close_turn` needs, as in `ChatPrompt`."""
+
+    digest: bytes
+    text_length: int
+    last_stretch: tuple[bytes, int]
+
+
+@dataclass(frozen=True)
 class ChatPrompt:
     """A conversation, its text after the chat template, and its token ids."""
 
@@ -49,6 +58,13 @@ class ChatPrompt:
     """Covers the tokenizer and the text."""
     last_stretch: tuple[bytes, int]
     """The digest of the text before the stretch that an answer continues, and the position of its first id."""
+
+    def open_turn(self, tokenizer: ModelTokenizer) -> OpenTurn | None:
+        """Return what is needed to cache the answer's ids, or None if no later prompt can start with them."""
+        conversation = self.conversation
+        if conversation.continue_final_message or not conversation.add_generation_prompt or not tokenizer.split_pattern:
+            return None
+        return OpenTurn(self.digest, len(self.text), self.last_stretch)
 
 
 async def build_chat_prompt(
@@ -98,14 +114,27 @@ def cache_turn(
     Returns:
         The ids for use as `Conversation.previous_turn`, or None if no later prompt can start with them.
     """
-    conversation = prompt.conversation
-    if conversation.continue_final_message or not conversation.add_generation_prompt or not tokenizer.split_pattern:
+    if (turn := prompt.open_turn(tokenizer)) is None:
         return None
-    digest = reply_digest(reply, conversation.messages, tokenizer.call_format)
-    turn = TurnTokens(link(prompt.digest, digest), len(prompt.text), prompt.ids + generated, len(generated))
-    prefix, start = prompt.last_stretch
-    cache.put(scope, prefix + digest, replace(turn, ids=turn.ids[start:]))
-    return turn
+    return close_turn(tokenizer, cache, scope, turn, prompt.conversation.messages, prompt.ids, reply, generated)
+
+
+def close_turn(
+    tokenizer: ModelTokenizer,
+    cache: TokenCache,
+    scope: CacheScope,
+    turn: OpenTurn,
+    messages: Sequence[Message],
+    prompt_ids: TokenIds,
+    reply: Message,
+    generated: Sequence[int],
+) -> TurnTokens:
+    """Do what `cache_turn` does, for a prompt whose text is no longer at hand."""
+    digest = reply_digest(reply, messages, tokenizer.call_format)
+    tokens = TurnTokens(link(turn.digest, digest), turn.text_length, prompt_ids + generated, len(generated))
+    prefix, start = turn.last_stretch
+    cache.put(scope, prefix + digest, replace(tokens, ids=tokens.ids[start:]))
+    return tokens
 
 
 def _has_json(conversation: Conversation) -> bool:

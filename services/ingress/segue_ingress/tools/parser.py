@@ -8,8 +8,8 @@ The second form is Gemma's. The third is Harmony's, in which each header says wh
 
 from __future__ import annotations
 
+import hashlib
 import re
-import secrets
 from dataclasses import replace
 
 from segue_ingress.tools.calls import CallReader
@@ -36,15 +36,19 @@ class _SurplusCallError(Exception):
 class OutputParser:
     """The parser of one choice. Its deltas do not depend on how the text is split, apart from their own split.
 
+    Args:
+        plan: The expected shape of the answer.
+        id_seed: A text that is unique to the choice, from which the ids of its calls are derived.
+
     Attributes:
         stopped: Whether a surplus call has ended the answer. Generation should then be cancelled.
     """
 
-    def __init__(self, plan: OutputPlan) -> None:
+    def __init__(self, plan: OutputPlan, id_seed: str = "") -> None:
         self.stopped = False
         self._plan = plan
         self._scanner = Scanner()
-        self._answer = _Answer(plan)
+        self._answer = _Answer(plan, id_seed)
         self._reader = CallReader(plan, self._scanner, self._answer)
         self._drafts: _DraftCalls | None = None
         self._steps = self._read_messages() if plan.call_format.channels else self._read_answer()
@@ -156,8 +160,9 @@ class _Answer:
         call_incomplete: Whether the text ended inside the last call's arguments.
     """
 
-    def __init__(self, plan: OutputPlan) -> None:
+    def __init__(self, plan: OutputPlan, id_seed: str) -> None:
         self.call_incomplete = False
+        self._id_seed = id_seed
         self._plan = plan
         self._deltas: list[Delta] = []
         self._calls: list[tuple[str, str]] = []
@@ -215,7 +220,8 @@ class _Answer:
 
     def _release(self) -> None:
         assert self._name is not None
-        self._deltas.append(ToolCallStart(len(self._calls), f"call_{secrets.token_hex(12)}", self._name))
+        digest = hashlib.blake2b(f"{self._id_seed}/{len(self._calls)}".encode(), digest_size=12).hexdigest()
+        self._deltas.append(ToolCallStart(len(self._calls), f"call_{digest}", self._name))
         self._add(ToolCallArguments(len(self._calls), "".join(self._arguments)))
 
     def _add(self, delta: TextDelta | ReasoningDelta | ToolCallArguments) -> None:

@@ -52,6 +52,8 @@ class ServedModel(ListedModel):
     """A model with the tokenizer that one request uses from its start to its end."""
 
     tokenizer: ModelTokenizer
+    bundle: str
+    """The digest of the tokenizer's bundle."""
 
     def cache_scope(self, tenant_id: str) -> CacheScope:
         """Return the tenant's part of the token cache, whose ids are valid for only one tokenizer."""
@@ -121,9 +123,16 @@ class ModelDirectory:
                 continue
             if tokenizer.digest.hex() == bundle.tokenizer:
                 fields = vars(model) | {"vocab_size": model.vocab_size or tokenizer.vocab_size}
-                return ServedModel(**fields, tokenizer=tokenizer)
+                return ServedModel(**fields, tokenizer=tokenizer, bundle=bundle.digest)
             failures.append("its workers use another tokenizer than they published")
         raise model_unusable(model.name, failures[0])
+
+    async def find_tokenizer(self, name: str, bundle: str) -> ModelTokenizer:
+        """Return the tokenizer of a bundle that the model `name` once had, or raise `ApiError` (503)."""
+        try:
+            return await self._tokenizers.get(bundle)
+        except LoadError as error:
+            raise model_unusable(name, str(error)) from None
 
     async def find_listed(self, name: str) -> ListedModel:
         """Return a model without loading its tokenizer. If it is not listed yet, refresh the list first.

@@ -17,11 +17,12 @@ from segue_ingress.errors import ApiError, unavailable
 from segue_ingress.sharing import FairSemaphore
 
 # This exceeds the catalog's S3 timeout, so that the log names the cause of a failure.
-_TIMEOUT_S = 5.0
+TIMEOUT_S = 5.0
 # The check delays the first token, and storing the response enforces the quota anyway.
 _QUOTA_TIMEOUT_S = 1.0
 # A record's memory can be reserved only after it has arrived, so few may be on their way at once.
 _CONCURRENT_READS = 8
+_REMEDY = "retry later, or send the whole conversation as input"
 
 log = get_logger(__name__)
 
@@ -50,49 +51,47 @@ class ResponseStoreClient:
         except grpc.aio.AioRpcError:
             return
         if usage.used_bytes >= quota_bytes:
-            raise self._over_quota(quota_bytes)
+            raise self.over_quota(quota_bytes)
 
-    async def put(self, salt: str, response_id: str, body: bytes, quota_bytes: int) -> bool:
+    async def put(self, request: responses_pb2.PutResponseRequest) -> bool:
         """Store a response durably. Return False if the operator has disabled storing.
 
         Raises:
-            ApiError: 429 if the tenant's responses already take `quota_bytes`.
+            ApiError: 429 if the tenant's responses already take the request's `quota_bytes`.
         """
-        request = responses_pb2.PutResponseRequest(
-            owner=owner(salt), id=response_id, body=body, quota_bytes=quota_bytes
-        )
         try:
-            result: responses_pb2.PutResponseResponse = await self._stub.PutResponse(request, timeout=_TIMEOUT_S)
+            result: responses_pb2.PutResponseResponse = await self._stub.PutResponse(request, timeout=TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             if read_error(error).reason == "QUOTA_EXCEEDED":
-                raise self._over_quota(quota_bytes) from None
-            raise self._failure("put", error.details()) from None
+                raise self.over_quota(request.quota_bytes) from None
+            raise self.failure("put", error.details()) from None
         return result.stored
 
-    async def get(self, salt: str, response_id: str) -> bytes | None:
+    async def get(self, salt: str, response_id: str) -> responses_pb2.GetResponseResponse | None:
         """Return a response, or None if the tenant has none with this id."""
         request = responses_pb2.GetResponseRequest(owner=owner(salt), id=response_id)
         try:
-            async with asyncio.timeout(_TIMEOUT_S), self._reads.turn(request.owner):
+            async with asyncio.timeout(TIMEOUT_S), self._reads.turn(request.owner):
                 result: responses_pb2.GetResponseResponse = await self._stub.GetResponse(request)
         except TimeoutError:
-            raise self._failure("get", f"no answer within {_TIMEOUT_S:g} s") from None
+            raise self.failure("get", f"no answer within {TIMEOUT_S:g} s") from None
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.NOT_FOUND:
                 return None
-            raise self._failure("get", error.details()) from None
-        return result.body
+            raise self.failure("get", error.details()) from None
+        return result
 
     async def delete(self, salt: str, response_id: str) -> bool:
         """Delete a response, and return whether it existed."""
         request = responses_pb2.DeleteResponseRequest(owner=owner(salt), id=response_id)
         try:
-            result: responses_pb2.DeleteResponseResponse = await self._stub.DeleteResponse(request, timeout=_TIMEOUT_S)
+            result: responses_pb2.DeleteResponseResponse = await self._stub.DeleteResponse(request, timeout=TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            raise self._failure("delete", error.details()) from None
+            raise self.failure("delete", error.details()) from None
         return result.removed
 
-    def _over_quota(self, quota_bytes: int) -> ApiError:
+    def over_quota(self, quota_bytes: int) -> ApiError:
+        """Count a refusal, and return the 429 for the client."""
         self.counters.over_quota += 1
         message = (
             f"Your stored responses have reached their quota of {quota_bytes:,} bytes: send `store: false`, delete "
@@ -100,7 +99,8 @@ class ResponseStoreClient:
         )
         return ApiError(429, message, "insufficient_quota", param="store", code="insufficient_quota")
 
-    def _failure(self, operation: str, detail: str | None) -> ApiError:
+    def failure(self, operation: str, detail: str | None, remedy: str = _REMEDY) -> ApiError:
+        """Count and log a failure, and return the 503 for the client."""
         self.counters.failures += 1
         log.warning("response store unavailable", operation=operation, detail=detail)
-        return unavailable("The response store is unavailable: retry later, or send the whole conversation as input.")
+        return unavailable(f"The response store is unavailable: {remedy}.")

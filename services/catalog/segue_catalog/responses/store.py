@@ -1,8 +1,9 @@
 """Store the responses of `/v1/responses` in the bucket, so that any ingress can continue a conversation.
 
 Each response is one object, `responses/<owner>/<id>`: the BLAKE3-256 hash of a serialized `StoredResponse`, followed
-by that message. Its body belongs to the ingress and is not interpreted here. Objects never refer to each other, and
-etcd holds only each tenant's total size, so they can be deleted in any order and survive the loss of etcd.
+by that message. Its body and job belong to the ingress and are not interpreted here. Responses never refer to each
+other, and etcd holds only each tenant's total size, so they can be deleted in any order and survive the loss of etcd.
+A background response is written twice, when it is accepted and when it has ended.
 """
 
 from __future__ import annotations
@@ -17,14 +18,18 @@ from segue.s3.async_client import AsyncS3Client
 from segue.s3.errors import StoreError
 from segue.service.logs import get_logger
 from segue_catalog.errors import InvalidRequestError, QuotaExceededError, UnknownResponseError
+from segue_catalog.facts.holders import Holders
 from segue_catalog.facts.response_bytes import ResponseBytes
 from segue_catalog.facts.validation import check_at_most, check_owner
 
 log = get_logger(__name__)
 
 RESPONSES_PREFIX = "responses/"
-RESPONSE_KEY = re.compile(rf"{RESPONSES_PREFIX}(?P<owner>[0-9a-f]{{32}})/resp_[0-9a-f]{{32}}")
+RESPONSE_KEY = re.compile(rf"{RESPONSES_PREFIX}(?P<owner>[0-9a-f]{{32}})/resp_[0-9a-f]{{32}}(?P<spill>\.[0-9a-f]+)?")
+"""Matches the key of a response, and those of its spills (`journals.py`)."""
 MAX_BODY_BYTES = 8 << 20
+_MAX_JOB_BYTES = 16 << 20
+_RESPONSE_ID = re.compile(r"resp_[0-9a-f]{32}")
 _HASH_BYTES = 32
 
 
@@ -36,26 +41,31 @@ class ResponseStore:
     Args:
         store: The bucket.
         response_bytes: Counts each tenant's bytes.
+        holders: The records of running background responses.
         retention_ms: How long a response can be read after it was stored. Zero disables storing.
         now_ms: Returns the Unix time in milliseconds.
     """
 
     def __init__(
-        self, store: AsyncS3Client, response_bytes: ResponseBytes, retention_ms: int, *, now_ms: Callable[[], int]
+        self,
+        store: AsyncS3Client,
+        response_bytes: ResponseBytes,
+        holders: Holders,
+        retention_ms: int,
+        *,
+        now_ms: Callable[[], int],
     ) -> None:
         self._store = store
         self._bytes = response_bytes
+        self._holders = holders
         self._retention_ms = retention_ms
         self._now_ms = now_ms
 
     async def put(self, request: responses_pb2.PutResponseRequest) -> responses_pb2.PutResponseResponse:
         """Store a response, or raise `QuotaExceededError`. The response that crosses the quota is still stored."""
-        key, body = _object_key(request.owner, request.id), request.body
-        check_at_most("size of body", len(body), MAX_BODY_BYTES)
+        key, data = self._encode(request)
         if not self._retention_ms:
             return responses_pb2.PutResponseResponse(stored=False)
-        record = responses_pb2.StoredResponse(key=key, stored_ms=self._now_ms(), body=body).SerializeToString()
-        data = blake3(record).digest() + record
         # Counting comes first, so that concurrent calls cannot all claim the same free space.
         used_bytes = await self._bytes.add(request.owner, len(data))
         try:
@@ -67,22 +77,36 @@ class ResponseStore:
             raise
         return responses_pb2.PutResponseResponse(stored=True)
 
+    async def replace(self, request: responses_pb2.PutResponseRequest) -> None:
+        """Overwrite a response, if it still exists. It was within the quota when it was first stored."""
+        key, data = self._encode(request)
+        if previous := await self._store.stat(key):
+            await self._store.put(key, data)
+            await self._bytes.add(request.owner, len(data) - previous.size)
+
     async def get(self, request: responses_pb2.GetResponseRequest) -> responses_pb2.GetResponseResponse:
         """Return a response's body, or raise `UnknownResponseError`."""
         key = _object_key(request.owner, request.id)
         data = await self._store.read(key)
         if data is None or (stored := self._decode(key, data)) is None:
             raise UnknownResponseError(request.id)
-        return responses_pb2.GetResponseResponse(body=stored.body)
+        return responses_pb2.GetResponseResponse(body=stored.body, job=stored.job)
 
     async def delete(self, request: responses_pb2.DeleteResponseRequest) -> responses_pb2.DeleteResponseResponse:
+        """Delete a response, even an expired or corrupt one. For a background response, this can raise `EtcdError`."""
         key = _object_key(request.owner, request.id)
         data = await self._store.read(key)
         if data is None:
             return responses_pb2.DeleteResponseResponse(removed=False)
-        await self._store.remove(key)  # An expired or corrupt object still holds the tenant's text.
+        stored = self._decode(key, data)
+        if stored and stored.job:
+            await self._holders.mark_deleted(request.owner, request.id)
+            async for spills in self._store.list(spill_prefix(request.owner, request.id)):
+                for spill in spills:
+                    await self._store.remove(spill.key)
+        await self._store.remove(key)
         await self._bytes.subtract_deleted(request.owner, request.id, len(data))
-        return responses_pb2.DeleteResponseResponse(removed=self._decode(key, data) is not None)
+        return responses_pb2.DeleteResponseResponse(removed=stored is not None)
 
     async def usage(self, request: responses_pb2.GetResponseUsageRequest) -> responses_pb2.GetResponseUsageResponse:
         check_owner(request.owner)
@@ -90,19 +114,47 @@ class ResponseStore:
         used_bytes = await self._bytes.add(request.owner, 0) if self._retention_ms else 0
         return responses_pb2.GetResponseUsageResponse(used_bytes=used_bytes)
 
+    def _encode(self, request: responses_pb2.PutResponseRequest) -> tuple[str, bytes]:
+        """Return the key and the content of a response's object."""
+        key, body, job = _object_key(request.owner, request.id), request.body, request.job
+        check_at_most("size of body", len(body), MAX_BODY_BYTES)
+        check_at_most("size of job", len(job), _MAX_JOB_BYTES)
+        stored = responses_pb2.StoredResponse(key=key, stored_ms=self._now_ms(), body=body, job=job)
+        return key, seal(stored.SerializeToString())
+
     def _decode(self, key: str, data: bytes) -> responses_pb2.StoredResponse | None:
         """Return the response in the object `key`, unless it is corrupt or expired."""
-        digest, record = data[:_HASH_BYTES], data[_HASH_BYTES:]
-        stored = responses_pb2.StoredResponse.FromString(record) if blake3(record).digest() == digest else None
+        record = unseal(data)
+        stored = None if record is None else responses_pb2.StoredResponse.FromString(record)
         if stored is None or stored.key != key:
             log.warning("a stored response is corrupt and counts as missing", key=key)
             return None
         return stored if self._now_ms() < stored.stored_ms + self._retention_ms else None
 
 
-def _object_key(owner: str, response_id: str) -> str:
+def seal(content: bytes) -> bytes:
+    """Put the content's hash before it."""
+    return blake3(content).digest() + content
+
+
+def unseal(data: bytes) -> bytes | None:
+    """Return the content of a sealed object, or None if it does not match its hash."""
+    digest, content = data[:_HASH_BYTES], data[_HASH_BYTES:]
+    return content if blake3(content).digest() == digest else None
+
+
+def check_response_id(owner: str, response_id: str) -> None:
+    """Raise `InvalidRequestError` unless both can be part of a key."""
     check_owner(owner)
-    key = f"{RESPONSES_PREFIX}{owner}/{response_id}"
-    if not RESPONSE_KEY.fullmatch(key):
+    if not _RESPONSE_ID.fullmatch(response_id):
         raise InvalidRequestError("id", response_id, "expected 'resp_' and 32 lowercase hex digits")
-    return key
+
+
+def spill_prefix(owner: str, response_id: str) -> str:
+    """Return how the keys of a response's spills begin."""
+    return f"{_object_key(owner, response_id)}."
+
+
+def _object_key(owner: str, response_id: str) -> str:
+    check_response_id(owner, response_id)
+    return f"{RESPONSES_PREFIX}{owner}/{response_id}"

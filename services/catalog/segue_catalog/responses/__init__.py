@@ -1,0 +1,6 @@
+"""The responses of `/v1/responses`.
+
+- `store`: one object in the bucket for each response.
+- `background`: the calls with which ingresses run and read background responses.
+- `journals`: the objects that hold the tokens of those that are still running.
+"""

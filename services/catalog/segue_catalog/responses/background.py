@@ -1,0 +1,205 @@
+"""The catalog's calls for background responses (docs/decisions/0009-background-responses.md).
+
+A running response's output is its entry in the committed journal of its holder, together with that entry's spill.
+`sync` is the only call that changes either the entry or the holder, and it changes both in one etcd transaction.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from segue.contracts.v1 import background_pb2 as pb
+from segue.contracts.v1.responses_pb2 import DeleteResponseRequest
+from segue.s3.errors import StoreError
+from segue.service.logs import get_logger
+from segue.supervision import run_to_completion
+from segue.token_ids import TOKEN_BYTES
+from segue_catalog.errors import BackgroundConflictError
+from segue_catalog.etcd.transaction import KeyValue
+from segue_catalog.facts.holders import MAX_CLAIMS, Holders, Holding
+from segue_catalog.facts.validation import check_text
+from segue_catalog.parallel import batched, gather
+from segue_catalog.responses import journals
+from segue_catalog.responses.journals import JournalStore
+from segue_catalog.responses.store import ResponseStore, check_response_id
+
+log = get_logger(__name__)
+
+_MAX_TENANT_BYTES = 1_024
+_MAX_READ_BYTES = 4 << 20  # A reply ends with the output that crosses this size.
+
+
+class BackgroundResponses:
+    """Implements the calls in background.proto.
+
+    Every method can raise `InvalidRequestError`, `EtcdError` or `StoreError`. Those that take a holder raise
+    `BackgroundLeaseLostError` if its lease has ended.
+
+    Args:
+        holders: The leases and records in etcd.
+        journal_store: The tokens in the bucket.
+        responses: The responses in the bucket.
+        lease_ttl_s: How long a lease lasts after its last renewal.
+        now_ms: Returns the Unix time in milliseconds.
+    """
+
+    def __init__(
+        self,
+        holders: Holders,
+        journal_store: JournalStore,
+        responses: ResponseStore,
+        lease_ttl_s: int,
+        *,
+        now_ms: Callable[[], int],
+    ) -> None:
+        self._holders = holders
+        self._journals = journal_store
+        self._responses = responses
+        self._lease_ttl_s = lease_ttl_s
+        self._now_ms = now_ms
+
+    async def renew_lease(self, request: pb.RenewBackgroundLeaseRequest) -> pb.RenewBackgroundLeaseResponse:
+        if request.holder:
+            holder, ttl_s = request.holder, await self._holders.renew(request.holder)
+        else:
+            holder, ttl_s = await self._holders.grant(self._lease_ttl_s)
+        return pb.RenewBackgroundLeaseResponse(holder=holder, ttl_s=ttl_s)
+
+    async def release_lease(self, request: pb.ReleaseBackgroundLeaseRequest) -> pb.ReleaseBackgroundLeaseResponse:
+        await self._holders.release(request.holder)
+        return pb.ReleaseBackgroundLeaseResponse()
+
+    async def start(self, request: pb.StartBackgroundRequest) -> pb.StartBackgroundResponse:
+        """Store a response and then record its holder, or raise `QuotaExceededError`."""
+        owner, response_id = request.response.owner, request.response.id
+        check_response_id(owner, response_id)
+        check_text("tenant", request.tenant, _MAX_TENANT_BYTES)
+        # Without this, each request during an outage of etcd would leave an object behind.
+        await self._holders.renew(request.holder)
+        stored = (await self._responses.put(request.response)).stored
+        if stored:
+            record = pb.RunningResponse(owner=owner, id=response_id, tenant=request.tenant, holder=request.holder)
+            await self._holders.add(record)
+        return pb.StartBackgroundResponse(stored=stored)
+
+    async def sync(self, request: pb.SyncBackgroundRequest) -> pb.SyncBackgroundResponse:
+        """Store a holder's new output and claim responses for it, or raise `BackgroundConflictError`."""
+        holding, expired = await self._holders.read(request.holder)
+        previous = await self._read_own_journal(holding)
+        held, journal = {response.id: response for response in holding.responses}, pb.Journal()
+        _copy_entries(previous, list(held), journal)
+        for output in request.outputs:
+            if output.id in held:
+                journals.append(journal, output, self._now_ms())
+        await gather(
+            self._journals.spill(held[response_id].owner, response_id, journal.entries[response_id], self._now_ms())
+            for response_id in journals.due_for_spill(journal, self._now_ms())
+        )
+        existing_spills = journals.spill_keys(previous) | journals.spill_keys(journal)
+        claimed = None
+        if claim := await self._find_claim(expired, min(request.max_claims, MAX_CLAIMS)):
+            claimed, their_journal = claim
+            held |= {response.id: response for response in claimed.responses}
+            _copy_entries(their_journal, [response.id for response in claimed.responses], journal)
+        if claimed or journal != previous:
+            # A slow store must not keep every commit from happening by outlasting the caller's timeout.
+            await run_to_completion(self._commit(holding, previous, journal, existing_spills, claimed))
+        for response in held.values():
+            response.ClearField("holder")
+        return pb.SyncBackgroundResponse(held=held.values())
+
+    async def finish(self, request: pb.FinishBackgroundRequest) -> pb.FinishBackgroundResponse:
+        """Store a finished response and remove its record. Nothing happens unless the caller holds it."""
+        owner, response_id = request.response.owner, request.response.id
+        check_response_id(owner, response_id)
+        if await self._holders.holds(request.holder, owner, response_id):
+            await run_to_completion(self._finish(request))
+        return pb.FinishBackgroundResponse()
+
+    async def cancel(self, request: pb.CancelBackgroundRequest) -> pb.CancelBackgroundResponse:
+        check_response_id(request.owner, request.id)
+        await self._holders.cancel(request.owner, request.id)
+        return pb.CancelBackgroundResponse()
+
+    async def read(self, request: pb.ReadBackgroundRequest) -> pb.ReadBackgroundResponse:
+        """Return the committed output of running responses."""
+        for position in request.positions:
+            check_response_id(position.owner, position.id)
+        located = await self._holders.locate([(position.owner, position.id) for position in request.positions])
+        keys = list(set(located.journal_keys.values()))
+        journal_by_key = dict(zip(keys, await gather(map(self._journals.read, keys)), strict=True))
+        reply, size = pb.ReadBackgroundResponse(deleted_ids=located.deleted_ids), 0
+        in_spills: list[tuple[pb.OutputPosition, pb.JournalEntry]] = []
+        for position in request.positions:
+            if position.id not in located.journal_keys:
+                if position.id not in located.deleted_ids:
+                    reply.ended_ids.append(position.id)
+            elif (journal := journal_by_key[located.journal_keys[position.id]]) is not None and size < _MAX_READ_BYTES:
+                entry = journal.entries.get(position.id) or pb.JournalEntry()
+                size += max(0, journals.stored_tokens(entry.recent) - position.start) * TOKEN_BYTES
+                if position.start < entry.recent.start:
+                    in_spills.append((position, entry))
+                else:
+                    await self._add_output(reply, position, entry)
+        for batch in batched(in_spills, journals.CONCURRENT_REQUESTS):
+            await gather(self._add_output(reply, position, entry) for position, entry in batch)
+        return reply
+
+    async def _add_output(
+        self, reply: pb.ReadBackgroundResponse, position: pb.OutputPosition, entry: pb.JournalEntry
+    ) -> None:
+        if (output := await self._journals.read_output(entry, position.start)) is not None:
+            output.id = position.id
+            reply.outputs.append(output)
+
+    async def _read_own_journal(self, holding: Holding) -> pb.Journal:
+        if (journal := await self._journals.read(holding.journal_key)) is not None:
+            return journal
+        current, _ = await self._holders.read(holding.holder)
+        if current.pointer == holding.pointer:  # The object is lost, so nothing can be appended to it.
+            await self._holders.release(holding.holder)
+        raise BackgroundConflictError
+
+    async def _find_claim(self, expired: Sequence[KeyValue], max_claims: int) -> tuple[Holding, pb.Journal] | None:
+        """Return some responses of a holder without a lease, and its journal. Remove a holder that has none left."""
+        if not expired:
+            return None
+        holding = await self._holders.read_expired(random.choice(expired), max(1, max_claims))  # noqa: S311
+        if not holding.records:
+            await self._journals.remove_all_of(holding.holder)
+            await self._holders.retire(holding)
+        elif max_claims:
+            if (journal := await self._journals.read(holding.journal_key)) is not None:
+                return holding, journal
+            # Starting these again could contradict the tokens that their readers have seen.
+            log.warning("a journal is missing or corrupt, so its background responses fail", count=len(holding.records))
+            await self._holders.drop(holding)
+        return None
+
+    async def _commit(
+        self, holding: Holding, previous: pb.Journal, journal: pb.Journal, spills: set[str], claimed: Holding | None
+    ) -> None:
+        """Write and commit a journal, and delete what it replaces. `spills` are the holder's old and new ones."""
+        key = await self._journals.write(holding, journal)
+        committed = await self._holders.commit(holding, key, claimed)
+        unused_key, current = (holding.journal_key, journal) if committed else (key, previous)
+        with suppress(StoreError):  # Garbage collection deletes what remains.
+            await self._journals.remove([unused_key, *(spills - journals.spill_keys(current))])
+        if not committed:
+            raise BackgroundConflictError
+
+    async def _finish(self, request: pb.FinishBackgroundRequest) -> None:
+        owner, response_id = request.response.owner, request.response.id
+        if request.response.body:
+            await self._responses.replace(request.response)
+        await self._holders.remove(request.holder, owner, response_id)
+        if (await self._holders.locate([(owner, response_id)])).deleted_ids:  # The write may have undone a deletion.
+            await self._responses.delete(DeleteResponseRequest(owner=owner, id=response_id))
+
+
+def _copy_entries(source: pb.Journal, response_ids: Sequence[str], target: pb.Journal) -> None:
+    for response_id in response_ids:
+        if response_id in source.entries:
+            target.entries[response_id].CopyFrom(source.entries[response_id])

@@ -1,0 +1,139 @@
+"""Keep the tokens of running background responses in the bucket (docs/decisions/0009-background-responses.md).
+
+    journals/<holder>/<revision>-<random>   the recent tokens of all responses of one holder
+    responses/<owner>/<id>.<random>         a spill: one response's tokens up to those in the journal
+
+Both are the BLAKE3-256 hash of their content, followed by that content. No key is written twice. `revision` is that of
+the etcd pointer which the journal is meant to replace, so a journal with an older one can never be committed.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Iterable
+
+from cachetools import LRUCache
+
+from segue.contracts.v1.background_pb2 import Journal, JournalEntry, Output
+from segue.s3.async_client import AsyncS3Client
+from segue.token_ids import TOKEN_BYTES
+from segue_catalog.errors import InvalidRequestError
+from segue_catalog.facts.holders import Holding
+from segue_catalog.parallel import batched, gather
+from segue_catalog.responses.store import seal, spill_prefix, unseal
+
+JOURNALS_PREFIX = "journals/"
+JOURNAL_KEY = re.compile(rf"{JOURNALS_PREFIX}(?P<holder>[0-9a-f]+)/(?P<revision>[0-9]+)-[0-9a-f]+")
+CONCURRENT_REQUESTS = 8
+"""The most requests that one call makes to the bucket at once. All calls share the catalog's S3 threads."""
+
+_SPILL_INTERVAL_MS = 20_000
+_CACHED_JOURNALS = 32
+
+
+def stored_tokens(output: Output) -> int:
+    """Return the length of the whole output up to the end of this part."""
+    return output.start + len(output.tokens) // TOKEN_BYTES
+
+
+def append(journal: Journal, output: Output, now_ms: int) -> None:
+    """Add what is new in `output` to the journal. Nothing changes an entry after its ending.
+
+    Raises:
+        InvalidRequestError: If the output does not continue the entry.
+    """
+    if output.id not in journal.entries:
+        journal.entries[output.id].spilled_ms = now_ms
+    recent = journal.entries[output.id].recent
+    known = stored_tokens(recent)
+    if output.start > known or len(output.tokens) % TOKEN_BYTES:
+        raise InvalidRequestError("start", output.start, f"expected whole token ids from at most position {known}")
+    if recent.HasField("ending") or stored_tokens(output) < known:
+        return
+    recent.tokens += output.tokens[(known - output.start) * TOKEN_BYTES :]
+    if not known:
+        recent.fingerprint, recent.cached_tokens = output.fingerprint, output.cached_tokens
+    if output.HasField("ending"):
+        recent.ending.CopyFrom(output.ending)
+
+
+def due_for_spill(journal: Journal, now_ms: int) -> list[str]:
+    """Return the ids of the few entries that have waited longest for a spill."""
+    due = [
+        (entry.spilled_ms, response_id)
+        for response_id, entry in journal.entries.items()
+        if entry.spilled_ms + _SPILL_INTERVAL_MS <= now_ms and entry.recent.tokens
+    ]
+    return [response_id for _, response_id in sorted(due)[:CONCURRENT_REQUESTS]]
+
+
+def spill_keys(journal: Journal) -> set[str]:
+    return {entry.spill for entry in journal.entries.values() if entry.spill}
+
+
+class JournalStore:
+    """Reads and writes journals and spills. Every method can raise `StoreError`.
+
+    An object that is missing or corrupt reads as None. Usually a later commit has just replaced it.
+    """
+
+    def __init__(self, store: AsyncS3Client) -> None:
+        self._store = store
+        self._cache: LRUCache[str, Journal] = LRUCache(_CACHED_JOURNALS)
+
+    async def read(self, key: str) -> Journal | None:
+        """Return a journal, which the caller must not change. The empty key stands for an empty journal."""
+        if not key:
+            return Journal()
+        if (journal := self._cache.get(key)) is None and (content := await self._read(key)) is not None:
+            journal = self._cache[key] = Journal.FromString(content)
+        return journal
+
+    async def write(self, replaced: Holding, journal: Journal) -> str:
+        """Store a journal under a new key, and return that key. The journal must not change afterwards."""
+        if not journal.entries:
+            return ""
+        key = f"{JOURNALS_PREFIX}{replaced.holder}/{replaced.pointer.mod_revision}-{secrets.token_hex(8)}"
+        await self._store.put(key, seal(journal.SerializeToString()))
+        self._cache[key] = journal
+        return key
+
+    async def read_output(self, entry: JournalEntry, start: int) -> Output | None:
+        """Return an entry's output from the token `start` on."""
+        output = Output()
+        output.CopyFrom(entry.recent)
+        if start < output.start:
+            if (spilled := await self._read(entry.spill)) is None:
+                return None
+            output.start, output.tokens = 0, spilled + output.tokens
+        start = min(start, stored_tokens(output))
+        output.start, output.tokens = start, output.tokens[(start - output.start) * TOKEN_BYTES :]
+        return output
+
+    async def spill(self, owner: str, response_id: str, entry: JournalEntry, now_ms: int) -> None:
+        """Move an entry's recent tokens to a new spill, which also has those of the previous one."""
+        entry.spilled_ms = now_ms
+        if (whole := await self.read_output(entry, 0)) is None:
+            return
+        key = spill_prefix(owner, response_id) + secrets.token_hex(8)
+        await self._store.put(key, seal(whole.tokens))
+        entry.spill, entry.recent.start, entry.recent.tokens = key, stored_tokens(whole), b""
+
+    async def remove(self, keys: Iterable[str]) -> None:
+        """Delete journals and spills. Empty keys are skipped."""
+        for batch in batched([key for key in keys if key], CONCURRENT_REQUESTS):
+            await gather(self._remove(key) for key in batch)
+
+    async def remove_all_of(self, holder: str) -> None:
+        """Delete a holder's journals, including those that were never committed."""
+        async for page in self._store.list(f"{JOURNALS_PREFIX}{holder}/"):
+            await self.remove(listed.key for listed in page)
+
+    async def _read(self, key: str) -> bytes | None:
+        data = await self._store.read(key)
+        return None if data is None else unseal(data)
+
+    async def _remove(self, key: str) -> None:
+        self._cache.pop(key, None)
+        await self._store.remove(key)

@@ -1,0 +1,118 @@
+"""Follow the stored output of the background responses that clients are reading on this ingress.
+
+One call to the catalog serves all readers, wherever their responses run. Each reader holds a request slot, which bounds
+the number of feeds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from segue.contracts.v1.background_pb2 import OutputPosition
+from segue.service.logs import get_logger
+from segue.token_ids import TokenIds
+from segue_ingress.upstream.background_store import BackgroundStoreClient, StoreCallError
+
+_MAX_POLLS_PER_INTERVAL = 8
+
+log = get_logger(__name__)
+
+
+class FeedState(Enum):
+    RUNNING = auto()
+    ENDED = auto()
+    """The stored response has the rest of the output."""
+    DELETED = auto()
+    CLOSED = auto()
+    """This ingress is stopping."""
+
+
+@dataclass
+class Feed:
+    """One response's tokens so far, shared by its readers."""
+
+    owner: str
+    state: FeedState
+    tokens: TokenIds = field(default_factory=TokenIds)
+    readers: int = 0
+    _changed: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def wait(self, timeout_s: float) -> None:
+        """Wait until the tokens or the state change, for at most `timeout_s`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._changed.wait()
+
+    def update(self, state: FeedState, new_tokens: bytes = b"") -> None:
+        if self.state is FeedState.RUNNING and (state is not self.state or new_tokens):
+            self.state, self.tokens = state, self.tokens + TokenIds.from_bytes(new_tokens)
+            self._changed.set()
+            self._changed.clear()
+
+
+class Feeds:
+    """Polls the catalog every `interval_s` while there are readers."""
+
+    def __init__(self, store: BackgroundStoreClient, interval_s: float) -> None:
+        self._store = store
+        self._interval_s = interval_s
+        self._feeds: dict[str, Feed] = {}
+        self._stale = asyncio.Event()
+        self._closed = False
+
+    @contextmanager
+    def follow(self, owner: str, response_id: str) -> Iterator[Feed]:
+        """Keep a feed current during the block. The caller must have checked that the response is this owner's."""
+        if response_id not in self._feeds:
+            self._feeds[response_id] = Feed(owner, FeedState.CLOSED if self._closed else FeedState.RUNNING)
+            self.refresh()
+        feed = self._feeds[response_id]
+        feed.readers += 1
+        try:
+            yield feed
+        finally:
+            feed.readers -= 1
+            if not feed.readers:
+                del self._feeds[response_id]
+
+    def refresh(self) -> None:
+        """Poll soon, because there is probably something new."""
+        self._stale.set()
+
+    def close(self) -> None:
+        """End all feeds, so that their readers reconnect to another ingress."""
+        self._closed = True
+        for feed in self._feeds.values():
+            feed.update(FeedState.CLOSED)
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        min_pause_s = self._interval_s / _MAX_POLLS_PER_INTERVAL
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._interval_s - min_pause_s if self._feeds else None):
+                    await self._stale.wait()
+            self._stale.clear()
+            await self._poll()
+            await asyncio.sleep(min_pause_s)
+
+    async def _poll(self) -> None:
+        feeds = {response_id: feed for response_id, feed in self._feeds.items() if feed.state is FeedState.RUNNING}
+        if not feeds:
+            return
+        positions = [OutputPosition(owner=feed.owner, id=key, start=len(feed.tokens)) for key, feed in feeds.items()]
+        try:
+            reply = await self._store.read(positions)
+        except StoreCallError as error:
+            log.debug("cannot read background responses; their readers wait", detail=str(error))
+            return
+        for output in reply.outputs:
+            feeds[output.id].update(FeedState.RUNNING, output.tokens)
+        for response_id in reply.ended_ids:
+            feeds[response_id].update(FeedState.ENDED)
+        for response_id in reply.deleted_ids:
+            feeds[response_id].update(FeedState.DELETED)

@@ -1,0 +1,211 @@
+"""Accept, poll, stream and cancel background responses, on any ingress."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+from pydantic_core import to_json
+
+from segue.contracts.v1.background_pb2 import BackgroundJob, OutputPosition
+from segue.contracts.v1.responses_pb2 import PutResponseRequest
+from segue.token_ids import TokenIds
+from segue_ingress.errors import ApiError, ClientDisconnectedError, bad_request, unavailable
+from segue_ingress.http.endpoint import Exchange
+from segue_ingress.http.json_limits import measure_json
+from segue_ingress.inference.context import ApiContext
+from segue_ingress.inference.events import Json
+from segue_ingress.inference.generation import Generation
+from segue_ingress.limits import offload
+from segue_ingress.responses.background.feeds import Feed, Feeds, FeedState
+from segue_ingress.responses.background.holder import Holder
+from segue_ingress.responses.background.run import REPLAY_TOKENS, unix_ms, until_available
+from segue_ingress.responses.background.transcript import LOST, Transcript, make_job
+from segue_ingress.responses.output import DONE, OutputStyle, as_failed, as_queued
+from segue_ingress.responses.records import Record, TenantRecords, encode_record, not_found
+
+_MAX_JOB_BYTES = 8 << 20  # The catalog allows twice as much, which leaves room for the output.
+_CANCEL_WAIT_S = 30.0
+_LATE_ENDING_S = 60.0  # How long after a response's deadline its readers go on waiting.
+_ALL_TOKENS = 2**32 - 1
+
+
+@dataclass(kw_only=True)
+class ResponsesContext(ApiContext):
+    """The context of the Responses API, which adds the state of background responses."""
+
+    feeds: Feeds = field(init=False)
+    holder: Holder = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.feeds = Feeds(self.background_store, self.settings.background_batch_s)
+        self.holder = Holder(self, self.feeds)
+
+
+async def accept(
+    api: ResponsesContext, records: TenantRecords, generation: Generation, new: Record, style: OutputStyle
+) -> Record:
+    """Charge for a prepared request, store it and start it. Return its record with the status `queued`.
+
+    Raises:
+        ApiError: 400 if it cannot be stored, 429 if the tenant is over a limit, 503 during an outage.
+    """
+    exchange, tenant, (prompt,) = generation.exchange, generation.tenant, generation.prompts
+    deadline_ms = unix_ms() + round(1_000 * api.settings.background_deadline_s)
+
+    def encode() -> tuple[Record, PutResponseRequest]:
+        try:
+            job = make_job(generation, style, deadline_ms)
+        except ValueError:
+            raise _not_storable("a schema is nested too deeply") from None
+        record = replace(new, response=as_queued(new.response), job=job)
+        if (body := encode_record(record, len(prompt.ids))) is None or job.ByteSize() > _MAX_JOB_BYTES:
+            raise _not_storable("it is too large, or most of it is not part of the prompt")
+        return record, records.put_request(record.response["id"], body, job.SerializeToString())
+
+    record, request = await offload(encode, inline=exchange.memory.is_small)
+    exchange.memory.add(2 * request.ByteSize())  # gRPC keeps a copy.
+    with api.tenants.quota(tenant).admit(len(prompt.ids), exchange.response.headers):
+        if not await api.holder.accept(tenant, request):
+            raise _not_storable("this server stores no responses")
+    return record
+
+
+def _not_storable(reason: str) -> ApiError:
+    message = f"A background response must be stored, but {reason}: send the request without 'background'."
+    return bad_request(message, "background", "invalid_value")
+
+
+async def current_response(api: ResponsesContext, records: TenantRecords, record: Record) -> Json:
+    """Return the response object of a record with its present status. It has no output until it has ended.
+
+    Raises:
+        ApiError: As `TenantRecords.load`.
+    """
+    if not record.is_running:
+        return record.response
+    response_id = record.response["id"]
+    reply = await api.background_store.read_one(OutputPosition(owner=records.owner, id=response_id, start=_ALL_TOKENS))
+    if reply.deleted_ids:
+        raise not_found(response_id)
+    if reply.outputs:
+        return record.response | {"status": "in_progress" if reply.outputs[0].start else "queued"}
+    record = await records.load(response_id)
+    return as_failed(record.response, LOST) if record.is_running else record.response
+
+
+async def cancel(api: ResponsesContext, records: TenantRecords, record: Record) -> Json:
+    """Cancel a response unless it has ended, and return it in its final status.
+
+    Raises:
+        ApiError: 503 if no ingress ends it in time, and otherwise as `TenantRecords.load`.
+    """
+    if record.is_running:
+        response_id, give_up_at = record.response["id"], time.monotonic() + _CANCEL_WAIT_S
+        await api.background_store.cancel(records.owner, response_id)
+        with api.feeds.follow(records.owner, response_id) as feed:
+            while feed.state is FeedState.RUNNING and (remaining_s := give_up_at - time.monotonic()) > 0:
+                await feed.wait(remaining_s)
+            if feed.state in (FeedState.RUNNING, FeedState.CLOSED):
+                raise unavailable("The cancellation is recorded, but the response has not ended yet: ask again.")
+    return await current_response(api, records, record)
+
+
+class Reader:
+    """Streams a response's events after the sequence number `after` to one client."""
+
+    def __init__(
+        self, api: ResponsesContext, exchange: Exchange, records: TenantRecords, transcript: Transcript, after: int
+    ) -> None:
+        self._api = api
+        self._exchange = exchange
+        self._records = records
+        self._transcript = transcript
+        self._after = after
+        self._tokens = 0
+
+    @classmethod
+    async def of(
+        cls, api: ResponsesContext, exchange: Exchange, records: TenantRecords, record: Record, after: int = -1
+    ) -> Reader:
+        """Return a reader that does not refer to the record's input. Raises `ApiError` (503) without its tokenizer."""
+        assert record.job is not None
+        tokenizer = await api.directory.find_tokenizer(record.job.request.model, record.job.bundle)
+        start = partial(Transcript, record.response, record.job, tokenizer.token_bytes)
+        return cls(api, exchange, records, await offload(start, inline=exchange.memory.is_small), after)
+
+    async def stream(self) -> None:
+        """Send the events up to the response's end. The caller must have dropped the request's body and record.
+
+        An error event would take the sequence number of a later event. Whatever ends only this stream therefore breaks
+        its connection, as the death of this ingress would.
+
+        Raises:
+            ClientDisconnectedError: If the connection ends before the response does.
+        """
+        exchange, transcript = self._exchange, self._transcript
+        size = await offload(lambda: measure_json(to_json(transcript.response)), inline=exchange.memory.is_small)
+        exchange.memory.shrink_to(size.kept() + transcript.job.ByteSize())
+        exchange.tenant_slot.close()  # The response itself counts against the tenant's limit.
+        await exchange.response.open_stream()
+        wait_s = max(0.0, (transcript.job.deadline_ms - unix_ms()) / 1_000) + _LATE_ENDING_S
+        try:
+            await exchange.run_while_connected(self._send_all(wait_s))
+        except (ApiError, TimeoutError):
+            exchange.response.connection.drop()
+            raise ClientDisconnectedError from None
+        exchange.response.add_event(DONE)
+        await exchange.response.end_stream()
+
+    async def _send_all(self, wait_s: float) -> None:
+        transcript, job = self._transcript, self._transcript.job
+        self._send(transcript.begin())
+        if not job.HasField("output"):
+            async with asyncio.timeout(wait_s):
+                job = await self._follow(transcript.response["id"])
+        if job.HasField("output"):
+            await self._send_tokens(TokenIds.from_bytes(job.output.tokens))
+            self._send(transcript.end(job.output))
+        else:  # The client may have seen the events of tokens that are now lost.
+            events = transcript.fail(LOST)
+            offset = max(0, self._after + 1 - events[0]["sequence_number"])
+            self._send(event | {"sequence_number": event["sequence_number"] + offset} for event in events)
+
+    async def _follow(self, response_id: str) -> BackgroundJob:
+        """Send the events of tokens as they are stored, and return the job once the response has ended."""
+        with self._api.feeds.follow(self._records.owner, response_id) as feed:
+            while feed.state is FeedState.RUNNING:
+                if self._tokens < len(feed.tokens):
+                    await self._send_tokens(feed.tokens)
+                else:
+                    await self._wait(feed)
+            if feed.state is not FeedState.ENDED:
+                raise unavailable("The response was deleted, or the server is shutting down.")
+        return await until_available(partial(self._records.load_job, response_id))
+
+    async def _wait(self, feed: Feed) -> None:
+        response = self._exchange.response
+        if (silence_s := response.flushed_at + self._api.settings.stream_keep_alive_s - time.monotonic()) > 0:
+            await feed.wait(silence_s)
+        else:
+            response.add_comment("keep-alive")
+            response.flush()
+            await response.drain()
+
+    async def _send_tokens(self, tokens: TokenIds) -> None:
+        while self._tokens < len(tokens):
+            batch = tokens[self._tokens : self._tokens + REPLAY_TOKENS]
+            self._tokens += len(batch)
+            self._send(self._transcript.feed(batch))
+            await self._exchange.response.drain()
+            await asyncio.sleep(0)
+
+    def _send(self, events: Iterable[Json]) -> None:
+        response = self._exchange.response
+        for event in events:
+            if event["sequence_number"] > self._after:
+                response.add_event(event, event["type"])
+        response.flush()

@@ -1,0 +1,197 @@
+"""Hold background responses under a lease, store their new tokens, and take over those of other ingresses.
+
+The catalog decides which responses this ingress holds. Each write returns that list, and runs are started and stopped
+to match it. A reply that is lost therefore does no harm.
+
+A response has at most one run under one lease. Two runs could generate different tokens for the same position, and a
+delayed write of the first would then mix with those of the second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+
+from segue.contracts.v1.background_pb2 import RunningResponse
+from segue.contracts.v1.responses_pb2 import PutResponseRequest
+from segue.counters import counter, gauge
+from segue.service.logs import get_logger
+from segue.supervision import spawn
+from segue_ingress.errors import overloaded, unavailable
+from segue_ingress.inference.context import ApiContext
+from segue_ingress.responses.background.feeds import Feeds
+from segue_ingress.responses.background.run import Run
+from segue_ingress.sharing import Budget
+from segue_ingress.tenants import Tenant
+from segue_ingress.upstream.background_store import StoreCallError
+
+_RENEWALS_PER_LEASE = 4
+_LEASE_RETRY_S = 0.25
+_LEASE_WAIT_S = 2.0  # A new request waits this long for the lease that replaces a lost one.
+_IDLE_SYNC_S = 0.5
+
+log = get_logger(__name__)
+
+
+@dataclass
+class BackgroundCounters:
+    """Exported as `segue_ingress_background_*`."""
+
+    running: int = gauge("Background responses that this ingress holds")
+    claims: int = counter("Background responses that this ingress took over")
+    leases_lost: int = counter("Leases that ended while this ingress held background responses")
+    write_failures: int = counter("Failed attempts to store the new tokens of background responses")
+
+
+class Holder:
+    """This ingress's background responses. `keep_lease` and `sync_periodically` must both be running."""
+
+    def __init__(self, api: ApiContext, feeds: Feeds) -> None:
+        self.counters = BackgroundCounters()
+        self._api = api
+        self._store = api.background_store
+        self._feeds = feeds
+        self._slots = Budget(api.settings.max_requests, api.tenants.are_several)
+        self._id = ""  # Empty without a lease.
+        self._has_lease = asyncio.Event()
+        self._has_work = asyncio.Event()
+        self._runs: dict[str, tuple[Run, asyncio.Task[None]]] = {}
+        self._released = False
+        self._writes_fail = False
+
+    async def accept(self, tenant: Tenant, response: PutResponseRequest) -> bool:
+        """Store a new response and start it. Return False if the operator has disabled storing.
+
+        Raises:
+            ApiError: 429 if the tenant holds its share of this ingress or of the bucket, 503 during an outage.
+        """
+        if self._released:
+            raise unavailable("The server is shutting down; the request may be tried again.")
+        if not self._slots.try_take(tenant.id):
+            raise overloaded(
+                f"This tenant has {self._slots.held_by(tenant.id)} background responses running, which is its share of "
+                "the ingress now: retry later, or raise the setting `max_requests`.",
+                1.0,
+            )
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_LEASE_WAIT_S):
+                    await self._has_lease.wait()
+            if not (holder := self._id):
+                raise self._store.failure("start", "this ingress has no lease for background responses")
+            stored = await self._store.start(holder, tenant.id, response)
+        finally:
+            self._slots.add(tenant.id, -1)
+        if stored and holder == self._id and response.id not in self._runs:
+            self._start(RunningResponse(owner=response.owner, id=response.id, tenant=tenant.id))
+        return stored
+
+    async def keep_lease(self) -> None:
+        """Renew the lease, and replace it when it ends, until `release` or cancellation."""
+        expires_at = 0.0
+        while not self._released:
+            sent_at, pause_s = time.monotonic(), _LEASE_RETRY_S
+            try:
+                lease = await self._store.renew_lease(self._id)
+            except StoreCallError as error:
+                # After the expiry, another ingress may be generating the same responses.
+                if self._id and (error.lease_lost or time.monotonic() > expires_at):
+                    self._lose_lease(str(error))
+            else:
+                if not self._released:
+                    self._id, expires_at = lease.holder, sent_at + lease.ttl_s
+                    self._has_lease.set()
+                    pause_s = lease.ttl_s / _RENEWALS_PER_LEASE
+            await asyncio.sleep(pause_s)
+
+    async def release(self) -> None:
+        """Stop all runs for good, and let other ingresses claim their responses at once."""
+        holder, self._released = self._id, True
+        self._stop_all()
+        if holder:
+            with suppress(StoreCallError):  # The lease then expires.
+                await self._store.release_lease(holder)
+
+    async def sync_periodically(self) -> None:
+        """Write at most once in each `background_batch_s`, until cancelled."""
+        while True:
+            next_at = time.monotonic() + self._api.settings.background_batch_s
+            if self._id:
+                await self._sync(self._id)
+            await asyncio.sleep(next_at - time.monotonic())
+            if not self._runs:
+                self._has_work.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_IDLE_SYNC_S):
+                        await self._has_work.wait()
+
+    async def _sync(self, holder: str) -> None:
+        runs = {response_id: run for response_id, (run, _) in self._runs.items()}
+        outputs = [output for run in runs.values() if (output := run.unstored_output()) is not None]
+        # An ingress that reaches no router leaves the responses to those that do.
+        room = self._slots.capacity - self._slots.reserved if self._api.router_client.tunnels.any_up else 0
+        try:
+            held = {response.id: response for response in await self._store.sync(holder, outputs, max(0, room))}
+        except StoreCallError as error:
+            self._report_failure(error, had_outputs=bool(outputs))
+            return
+        self._writes_fail = False
+        if holder != self._id:
+            return
+        for output in outputs:
+            if output.id in held:
+                runs[output.id].mark_stored(output)
+        if outputs:
+            self._feeds.refresh()
+        # Runs that began or ended during the call are newer than its reply.
+        for response_id in (runs.keys() - held.keys()) & self._runs.keys():
+            self._runs[response_id][1].cancel()
+        for response_id, response in held.items():
+            if response_id not in runs and response_id not in self._runs:
+                self.counters.claims += 1
+                self._start(response)
+            elif response.cancelled and response_id in self._runs:
+                self._runs[response_id][0].cancel_response()
+
+    def _start(self, response: RunningResponse) -> None:
+        tenant, response.holder = self._api.tenants.by_id(response.tenant), self._id
+        run, quota = Run(self._api, tenant, response), self._api.tenants.quota(tenant)
+        task = spawn(run.run(), "background response")
+        self._runs[response.id] = run, task
+
+        def count(change: int) -> None:
+            self._slots.add(tenant.id, change)
+            quota.background += change
+            self.counters.running += change
+
+        def on_done(_: asyncio.Task[None]) -> None:
+            if self._runs.get(response.id) == (run, task):
+                del self._runs[response.id]
+            count(-1)
+            self._feeds.refresh()
+
+        count(1)
+        task.add_done_callback(on_done)
+        self._has_work.set()
+
+    def _lose_lease(self, reason: str) -> None:
+        if self._runs:
+            self.counters.leases_lost += 1
+            log.warning("background lease lost; its responses will be claimed", count=len(self._runs), reason=reason)
+        self._stop_all()
+
+    def _stop_all(self) -> None:
+        self._id = ""
+        self._has_lease.clear()
+        for _, task in self._runs.values():
+            task.cancel()
+        self._runs.clear()
+
+    def _report_failure(self, error: StoreCallError, *, had_outputs: bool) -> None:
+        if had_outputs and error.reason != "BACKGROUND_CONFLICT":
+            self.counters.write_failures += 1
+            if not self._writes_fail:
+                log.warning("cannot store the tokens of background responses; their readers wait", detail=str(error))
+            self._writes_fail = True

@@ -1,0 +1,312 @@
+"""Run one background response on its holder: load it, generate what is missing, and store the result.
+
+A new response and one that is taken over take the same path. The run never writes tokens itself. It offers them in
+`unstored_output`, and the holder confirms them with `mark_stored`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+from functools import partial
+from typing import TypeVar
+
+from segue.backoff import Backoff
+from segue.contracts.v1.background_pb2 import BackgroundJob, Ending, Output, OutputPosition, RunningResponse
+from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue.contracts.v1.responses_pb2 import PutResponseRequest
+from segue.service.logs import get_logger
+from segue.token_ids import TOKEN_BYTES, TokenIds
+from segue_ingress.errors import ApiError, internal_error, unavailable
+from segue_ingress.http.endpoint import new_request_id
+from segue_ingress.inference.context import ApiContext
+from segue_ingress.inference.generation import choice_bytes, count_finished, slice_tokens
+from segue_ingress.inference.serving_details import serving_details
+from segue_ingress.inference.tracing import inference_span, record_response
+from segue_ingress.limits import CURRENT_TENANT, Reservation, offload
+from segue_ingress.responses.background.transcript import Transcript, make_ending
+from segue_ingress.responses.items import to_messages
+from segue_ingress.responses.records import TOO_LARGE, Record, TenantRecords, encode_record
+from segue_ingress.tenants import Tenant
+from segue_ingress.tenants.quota import Allowance
+from segue_ingress.text.chat_prompt import close_turn
+from segue_ingress.text.messages import Conversation, TurnTokens
+from segue_ingress.text.token_cache import CacheScope
+from segue_ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.upstream.background_store import StoreCallError
+from segue_ingress.upstream.progress import Progress
+from segue_ingress.upstream.router_client import SharedPrompt
+
+T = TypeVar("T")
+
+REPLAY_TOKENS = 128
+"""The stored tokens that are parsed in one turn of the event loop, in about 4 ms."""
+
+_RETRY = Backoff(initial_s=0.2, max_s=3.0)
+_MAX_TOKENS_PER_WRITE = 4_096  # This bounds the write that follows an outage.
+# A model can be unlisted or without workers for a while, such as after a restart of the cluster.
+_TEMPORARY_STATUSES = (404, 429, 503, 504)
+
+log = get_logger(__name__)
+
+
+def unix_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+async def until_available(step: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a step while it fails for an outage or a lack of memory. The caller sets the deadline."""
+    for failures in itertools.count(1):
+        try:
+            return await step()
+        except ApiError as error:
+            if error.status not in (413, 429, 503):
+                raise
+        except StoreCallError:
+            pass
+        await asyncio.sleep(_RETRY.delay_s(failures, random.random()))  # noqa: S311
+    raise AssertionError
+
+
+class Run:
+    """One holder's work on one response. Cancelling `run` leaves the response to the next holder.
+
+    Args:
+        api: The ingress's components.
+        tenant: The response's tenant.
+        running: The response's record, which names this holder.
+    """
+
+    def __init__(self, api: ApiContext, tenant: Tenant, running: RunningResponse) -> None:
+        self._api = api
+        self._tenant = tenant
+        self._running = running
+        self._memory = Reservation(api.memory)
+        self._memory.tenant = tenant.id
+        self._generator: _Generator | None = None
+        self._stored_tokens = 0
+        self._ending: Ending | None = None
+        self._ending_stored = asyncio.Event()
+
+    def cancel_response(self) -> None:
+        """End the response as cancelled, unless it has ended already."""
+        self._running.cancelled = True
+        if self._generator is not None:
+            self._generator.cancel()
+
+    def unstored_output(self) -> Output | None:
+        """Return the output that the next write must contain, if there is any."""
+        if self._generator is None or self._ending_stored.is_set():
+            return None
+        output = self._generator.output(self._stored_tokens, _MAX_TOKENS_PER_WRITE)
+        if self._ending is not None and _end_of(output) == self._generator.tokens:
+            output.ending.CopyFrom(self._ending)
+        return output if output.tokens or output.HasField("ending") else None
+
+    def mark_stored(self, output: Output) -> None:
+        self._stored_tokens = _end_of(output)
+        if output.HasField("ending"):
+            self._ending_stored.set()
+
+    async def run(self) -> None:
+        """Bring the response to its end. The holder's lease bounds the waits for the store."""
+        CURRENT_TENANT.set(self._tenant.id)
+        running = self._running
+        result = PutResponseRequest(owner=running.owner, id=running.id)
+        try:
+            try:
+                result.body, result.job = await self._produce()
+            except Exception as error:
+                # Another holder would most likely fail too. Without a result, readers report the response as lost.
+                if not (isinstance(error, ApiError) and error.status == 404):  # It was deleted, or has expired.
+                    log.error("background response cannot be continued", response_id=running.id, exc_info=error)
+            await until_available(partial(self._api.background_store.finish, running.holder, result))
+        finally:
+            self._memory.release()
+
+    async def _produce(self) -> tuple[bytes, bytes]:
+        """Return the finished response's body and job. Both are empty if there is nothing to store."""
+        async with asyncio.timeout(self._api.settings.background_deadline_s):
+            loaded = await until_available(self._load)
+        if loaded is None:
+            return b"", b""
+        record, tokenizer, output = loaded
+        assert record.job is not None
+        start = partial(Transcript, record.response, record.job, tokenizer.token_bytes)
+        transcript = await offload(start, inline=self._memory.is_small)
+        tokens = TokenIds.from_bytes(output.tokens)
+        for position in range(0, len(tokens), REPLAY_TOKENS):
+            transcript.feed(tokens[position : position + REPLAY_TOKENS])
+            await asyncio.sleep(0)
+        self._stored_tokens = len(tokens)
+        request, model = replace(transcript.request, input=Conversation(())), record.job.request.model
+        with inference_span(request, model, self._running.id, stream=False) as span:
+            if not output.HasField("ending"):
+                output = await self._generate(transcript, output)
+            transcript.end(output)
+            if transcript.finished is not None:
+                record_response(span, [transcript.finished], 1, stream=False)
+                count_finished(self._api.metrics, transcript.finished)
+        finished = Record(transcript.response, record.input, self._cache_turn(record, transcript, tokenizer))
+        return await offload(partial(_encode, finished, transcript, output), inline=self._memory.is_small)
+
+    async def _load(self) -> tuple[Record, ModelTokenizer, Output] | None:
+        """Return the response and its stored output, or None if it needs no more work."""
+        api, running = self._api, self._running
+        self._memory.release()
+        record = await TenantRecords.of(api, self._tenant, self._memory).load(running.id)
+        if not record.is_running:
+            return None
+        assert record.job is not None
+        self._memory.add(choice_bytes(record.job.request))
+        tokenizer = await api.directory.find_tokenizer(record.job.request.model, record.job.bundle)
+        reply = await api.background_store.read_one(OutputPosition(owner=running.owner, id=running.id))
+        return (record, tokenizer, reply.outputs[0]) if reply.outputs else None
+
+    async def _generate(self, transcript: Transcript, stored: Output) -> Output:
+        """Generate the rest, and return the whole output once it is stored."""
+        generator = self._generator = _Generator(self._api, self._tenant, transcript, stored)
+        if self._running.cancelled:
+            generator.cancel()
+        self._ending = await generator.run()
+        await self._ending_stored.wait()
+        output = generator.output(0, generator.tokens)
+        output.ending.CopyFrom(self._ending)
+        return output
+
+    def _cache_turn(self, record: Record, transcript: Transcript, tokenizer: ModelTokenizer) -> TurnTokens | None:
+        turn, output, job = transcript.format.turn, transcript.output, transcript.job
+        if turn is None or transcript.finished is None:
+            return None
+        scope = CacheScope(self._tenant.id, job.request.model, tokenizer.digest)
+        messages = to_messages(record.response["instructions"], record.input)
+        prompt, generated = TokenIds.from_bytes(job.prompt), output.turn_ids(tokenizer.chat_stop_ids)
+        return close_turn(tokenizer, self._api.token_cache, scope, turn, messages, prompt, output.message, generated)
+
+
+class _Generator:
+    """Generates the tokens that follow the `stored` ones into a transcript. It is the router client's `TokenSink`."""
+
+    blocked = False
+
+    def __init__(self, api: ApiContext, tenant: Tenant, transcript: Transcript, stored: Output) -> None:
+        self._api = api
+        self._tenant = tenant
+        self._transcript = transcript
+        self._id, self._fingerprint, self._cached_tokens = stored.id, stored.fingerprint, stored.cached_tokens
+        self._allowance = Allowance(api.tenants.quota(tenant))
+        self._progress = self._new_progress(lost_workers=0)
+        self._cancelled = False
+        self._timeout: asyncio.Timeout | None = None
+        self._last_error: ApiError | None = None
+        self._started_at, self._ttft_s = time.monotonic(), 0.0
+
+    @property
+    def tokens(self) -> int:
+        return len(self._transcript.output.ids)
+
+    def output(self, start: int, max_tokens: int) -> Output:
+        tokens = TokenIds(self._transcript.output.ids[start : start + max_tokens]).data
+        return Output(
+            id=self._id, start=start, tokens=tokens, fingerprint=self._fingerprint, cached_tokens=self._cached_tokens
+        )
+
+    def cancel(self) -> None:
+        self._cancelled = True
+        if self._timeout is not None and not self._timeout.expired():
+            self._timeout.reschedule(0)
+
+    async def run(self) -> Ending:
+        """Generate until the output ends, fails, is cancelled or reaches its deadline."""
+        job, error, cancelled = self._transcript.job, None, False
+        remaining_s = 0 if self._cancelled else (job.deadline_ms - unix_ms()) / 1_000
+        try:
+            async with asyncio.timeout(remaining_s) as self._timeout:
+                await self._generate()
+        except TimeoutError:
+            cancelled, error = self._cancelled, None if self._cancelled else _deadline_exceeded(self._last_error)
+        except ApiError as failure:
+            error = failure
+        except Exception as failure:
+            log.error("background response failed", response_id=self._id, exc_info=failure)
+            error = internal_error(self._progress.request.request_id)
+        finally:
+            self._timeout = None
+        total_s = time.monotonic() - self._started_at
+        details = serving_details(self._progress, self._transcript.format.spliced_tokens, self._ttft_s, total_s)
+        return make_ending(unix_ms(), details, cancelled=cancelled, error=error)
+
+    async def _generate(self) -> None:
+        """Submit the request again after each failure that a client would retry, because there is no client to."""
+        failures = 0
+        while not (self._transcript.output.ended_by_text or self._progress.finished):
+            if self._progress.request.unresumable and self.tokens:
+                raise self._last_error or unavailable(
+                    "The answer was interrupted, and this model's engine cannot resume its grammar, penalties or "
+                    "seed; send the request again."
+                )
+            tokens_before = self.tokens
+            try:
+                await self._api.router_client.generate(self._progress, self, SharedPrompt())
+            except ApiError as error:
+                if error.status not in _TEMPORARY_STATUSES or error.code == "cancelled":
+                    raise
+                failures = 1 if self.tokens > tokens_before else failures + 1
+                self._last_error, self._progress = error, self._new_progress(self._progress.lost_workers)
+                await asyncio.sleep(max(error.retry_after_s or 0, _RETRY.delay_s(failures, random.random())))  # noqa: S311
+
+    def _new_progress(self, lost_workers: int) -> Progress:
+        job, tenant = self._transcript.job, self._tenant
+        request = GenerationRequest()
+        request.CopyFrom(job.request)
+        # Routers and workers refuse an id that they may still be running for the previous submission.
+        request.request_id, request.tenant, request.tenant_salt = new_request_id(), tenant.id, tenant.salt
+        progress = Progress(request, TokenIds.from_bytes(job.prompt), slice_tokens(self._api, tenant))
+        progress.resume(self._transcript.output.ids, self._fingerprint, lost_workers)
+        return progress
+
+    async def drain(self) -> None:
+        pass
+
+    def slice(self, max_tokens: int) -> AbstractAsyncContextManager[None]:
+        return self._allowance.slice(0, max_tokens, self._api.settings.request_deadline_s)
+
+    async def start(self, prompt_logprobs: PromptLogprobs) -> None:
+        self._fingerprint, self._cached_tokens = self._progress.fingerprint, self._progress.cached_tokens
+
+    def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
+        tokens_before, self._last_error = self.tokens, None
+        self._ttft_s = self._ttft_s or time.monotonic() - self._started_at
+        self._transcript.feed(tokens)
+        self._allowance.charge(0, self.tokens - tokens_before)
+        return not self._transcript.output.ended_by_text
+
+
+def _end_of(output: Output) -> int:
+    return output.start + len(output.tokens) // TOKEN_BYTES
+
+
+def _deadline_exceeded(last_error: ApiError | None) -> ApiError:
+    cause = f" It was waiting after this error: {last_error.message}" if last_error else ""
+    message = "The response reached its deadline: ask for fewer tokens, or raise the setting `background_deadline_s`."
+    return ApiError(504, message + cause, "timeout_error", code="deadline_exceeded")
+
+
+def _encode(record: Record, transcript: Transcript, output: Output) -> tuple[bytes, bytes]:
+    """Return a finished response's body and job. If its output is too large, only its stream can have it."""
+    job = BackgroundJob()
+    job.CopyFrom(transcript.job)
+    job.output.CopyFrom(output)
+    job.request.sampling.grammar = ""
+    if not transcript.format.reports_ids:
+        job.prompt = b""
+    tokens = job.request.output_start + _end_of(output)
+    if (body := encode_record(record, tokens)) is None:
+        response = record.response | {"output": [], "segue": {"not_stored": TOO_LARGE}}
+        body = encode_record(Record(response, record.input, None), tokens) or b""
+    return body, job.SerializeToString()

@@ -1,0 +1,107 @@
+"""The client of the catalog's calls for background responses (protos/segue/v1/background.proto)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Sequence
+from typing import TypeVar
+
+import grpc
+
+from segue.contracts.v1 import background_pb2 as pb
+from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
+from segue.contracts.v1.responses_pb2 import PutResponseRequest
+from segue.service.errors import read_error
+from segue_ingress.errors import ApiError
+from segue_ingress.upstream.response_store import TIMEOUT_S, ResponseStoreClient
+
+T = TypeVar("T")
+
+_LEASE_TIMEOUT_S = 2.0
+_READ_ATTEMPTS = 8
+
+
+class StoreCallError(Exception):
+    """A call failed, and may or may not have taken effect.
+
+    Attributes:
+        reason: The catalog's name for the error, such as `BACKGROUND_CONFLICT`, or "" if it did not answer.
+    """
+
+    def __init__(self, error: grpc.aio.AioRpcError) -> None:
+        super().__init__(error.details())
+        self.reason = read_error(error).reason
+
+    @property
+    def lease_lost(self) -> bool:
+        return self.reason == "BACKGROUND_LEASE_LOST"
+
+
+class BackgroundStoreClient:
+    """Calls on behalf of a client raise `ApiError`, as those of `responses` do. The others raise `StoreCallError`."""
+
+    def __init__(self, catalog: grpc.aio.Channel, responses: ResponseStoreClient) -> None:
+        self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
+        self._responses = responses
+
+    async def renew_lease(self, holder: str) -> pb.RenewBackgroundLeaseResponse:
+        """Extend a holder's lease, or get a new holder if `holder` is empty."""
+        request = pb.RenewBackgroundLeaseRequest(holder=holder)
+        return await _reply(self._stub.RenewBackgroundLease(request, timeout=_LEASE_TIMEOUT_S))
+
+    async def release_lease(self, holder: str) -> None:
+        request = pb.ReleaseBackgroundLeaseRequest(holder=holder)
+        await _reply(self._stub.ReleaseBackgroundLease(request, timeout=_LEASE_TIMEOUT_S))
+
+    async def sync(self, holder: str, outputs: Sequence[pb.Output], max_claims: int) -> Sequence[pb.RunningResponse]:
+        """Store new output, and return all the responses that the holder has afterwards."""
+        request = pb.SyncBackgroundRequest(holder=holder, outputs=outputs, max_claims=max_claims)
+        reply: pb.SyncBackgroundResponse = await _reply(self._stub.SyncBackground(request, timeout=TIMEOUT_S))
+        return reply.held
+
+    async def finish(self, holder: str, response: PutResponseRequest) -> None:
+        request = pb.FinishBackgroundRequest(holder=holder, response=response)
+        await _reply(self._stub.FinishBackground(request, timeout=TIMEOUT_S))
+
+    async def read(self, positions: Sequence[pb.OutputPosition]) -> pb.ReadBackgroundResponse:
+        return await _reply(self._stub.ReadBackground(pb.ReadBackgroundRequest(positions=positions), timeout=TIMEOUT_S))
+
+    async def start(self, holder: str, tenant_id: str, response: PutResponseRequest) -> bool:
+        """Store a new response for a client, and give it to the holder. Return False if storing is disabled."""
+        request = pb.StartBackgroundRequest(holder=holder, tenant=tenant_id, response=response)
+        try:
+            reply: pb.StartBackgroundResponse = await _reply(self._stub.StartBackground(request, timeout=TIMEOUT_S))
+        except StoreCallError as error:
+            if error.reason == "QUOTA_EXCEEDED":
+                raise self._responses.over_quota(response.quota_bytes) from None
+            raise self.failure("start", str(error)) from None
+        return reply.stored
+
+    async def cancel(self, owner: str, response_id: str) -> None:
+        """Ask a response's holder to cancel it, for a client."""
+        request = pb.CancelBackgroundRequest(owner=owner, id=response_id)
+        try:
+            await _reply(self._stub.CancelBackground(request, timeout=TIMEOUT_S))
+        except StoreCallError as error:
+            raise self.failure("cancel", str(error)) from None
+
+    async def read_one(self, position: pb.OutputPosition) -> pb.ReadBackgroundResponse:
+        """Read one response for a client. The reply never leaves it out."""
+        try:
+            for _attempt in range(_READ_ATTEMPTS):
+                reply = await self.read([position])
+                if reply.outputs or reply.ended_ids or reply.deleted_ids:
+                    return reply
+        except StoreCallError as error:
+            raise self.failure("read", str(error)) from None
+        raise self.failure("read", "the response's tokens are missing from the bucket")
+
+    def failure(self, operation: str, detail: str) -> ApiError:
+        """Count and log a failure, and return the 503 for the client."""
+        return self._responses.failure(operation, detail, remedy="retry later")
+
+
+async def _reply(call: Awaitable[T]) -> T:
+    try:
+        return await call
+    except grpc.aio.AioRpcError as error:
+        raise StoreCallError(error) from None
