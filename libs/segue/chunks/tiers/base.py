@@ -87,7 +87,7 @@ class ExpectedObject:
         return object_format(self.metadata, self.group).size
 
 
-class Progress(NamedTuple):
+class Arrived(NamedTuple):
     """The bytes that have arrived, and when the last of them did, in seconds on the monotonic clock."""
 
     size: int = 0
@@ -105,14 +105,14 @@ class Transfer(threading.Event):
 
     def __init__(self) -> None:
         super().__init__()
-        self.progress = Progress()
+        self.progress = Arrived()
         self._callbacks: list[Callable[[], object]] = []
         self._lock = threading.Lock()
 
     def advance(self, size: int) -> None:
         """Record the arrival of `size` more bytes."""
         with self._lock:
-            self.progress = Progress(self.progress.size + size, time.monotonic())
+            self.progress = Arrived(self.progress.size + size, time.monotonic())
 
     def set(self) -> None:
         """Cancel the read. Idempotent."""

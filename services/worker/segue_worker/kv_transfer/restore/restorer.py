@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Self
 
-from segue.chunks.tiers.base import Progress, TierKind
+from segue.chunks.tiers.base import Arrived, TierKind
 from segue.continuation.errors import IdentityError
 from segue.continuation.layout import Layout
 from segue.continuation.object_format import ObjectMetadata
@@ -104,7 +104,7 @@ class ChunkRestorer:
         def report(chunk: ChunkLoad, objects: Sequence[FetchedObject]) -> None:
             on_loaded(self._account(plan, chunk, objects))
 
-        def remaining_s(arrived: Progress) -> float | None:
+        def remaining_s(arrived: Arrived) -> float | None:
             origin = started - plan.spent_ms / 1e3
             limit_ms = budget.limit_ms(fallback, arrived.size / max(1, total_bytes), (arrived.at - origin) * 1e3)
             return None if limit_ms is None else origin + limit_ms / 1e3 - time.monotonic()
@@ -245,7 +245,7 @@ class _Prefetcher:
         # The chunks that are acquired and not yet taken. The first is the current chunk.
         self._held: deque[list[tuple[ObjectRequest, SharedFetch]]] = deque()
         self._acquired = asyncio.Semaphore(0)
-        self._taken = Progress()
+        self._taken = Arrived()
 
     async def __aenter__(self) -> Self:
         self._acquire_task = asyncio.create_task(self._acquire_all(), name="restore prefetch")
@@ -263,7 +263,7 @@ class _Prefetcher:
                 self._release(self._held.popleft())
 
     async def wait_for_chunk(
-        self, remaining_s: Callable[[Progress], float | None]
+        self, remaining_s: Callable[[Arrived], float | None]
     ) -> list[FetchedObject] | FetchFailure:
         """Wait for the current chunk's objects. A stop event ends the wait with a STOPPED failure.
 
@@ -292,14 +292,14 @@ class _Prefetcher:
     def take_chunk(self) -> Callable[[], None]:
         """Move on to the next chunk, and return the function that frees the current one's objects."""
         chunk = self._held.popleft()
-        self._taken = Progress(self._taken.size + sum(request.size for request, _ in chunk), time.monotonic())
+        self._taken = Arrived(self._taken.size + sum(request.size for request, _ in chunk), time.monotonic())
         return partial(self._release, chunk)
 
-    def _progress(self) -> Progress:
+    def _progress(self) -> Arrived:
         parts = [self._taken]
         for chunk in self._held:
-            parts += (fetch.read.progress if fetch.read else Progress(request.size) for request, fetch in chunk)
-        return Progress(sum(part.size for part in parts), max(part.at for part in parts))
+            parts += (fetch.read.progress if fetch.read else Arrived(request.size) for request, fetch in chunk)
+        return Arrived(sum(part.size for part in parts), max(part.at for part in parts))
 
     def _release(self, chunk: Sequence[tuple[ObjectRequest, SharedFetch]]) -> None:
         for _, fetch in chunk:

@@ -32,7 +32,7 @@ from segue.chunks.errors import (
     TierFullError,
 )
 from segue.chunks.hedging import HedgeDelay
-from segue.chunks.tiers.base import Progress, Source, TierKind, Transfer
+from segue.chunks.tiers.base import Arrived, Source, TierKind, Transfer
 from segue.chunks.tiers.peer import Peer
 from segue.chunks.tiers.ram import BorrowedObject, RamTier
 from segue.chunks.verification import read_into_ram
@@ -186,10 +186,10 @@ class HedgedRead:
         self._failures: list[FetchFailure] = []
 
     @property
-    def progress(self) -> Progress:
+    def progress(self) -> Arrived:
         """The progress of the attempt that has come furthest."""
-        size, at = max((transfer.progress for transfer in self._transfers), default=Progress())
-        return Progress(min(size, self._request.size), at)
+        size, at = max((transfer.progress for transfer in self._transfers), default=Arrived())
+        return Arrived(min(size, self._request.size), at)
 
     async def run(self) -> FetchResult:
         """Return the object, which the caller must release. Storage failures are returned, never raised.
