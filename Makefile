@@ -12,7 +12,7 @@ REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12 prime-pydantic-config==0.4
 include services/worker/vllm.mk benchmarks/benchmarks.mk k8s/images.mk
 
 .DEFAULT_GOAL := help
-.PHONY: help setup up demo test test-slow test-full test-clients test-agents $(addprefix test-,$(SERVICES)) k8s-check lint format protos docs lock clean
+.PHONY: help setup up demo test test-slow test-long test-full test-clients test-agents $(addprefix test-,$(SERVICES)) k8s-check lint format protos docs lock clean
 
 help:  ## List the targets.
 	@grep -hE '^[a-z0-9%-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | awk -F'\t' '{printf "  %-12s %s\n", $$1, $$2}'
@@ -51,7 +51,10 @@ test: setup  ## Run the unit tests and the end-to-end core on real etcd and MinI
 test-slow: setup  ## Run only the slow fault suites.
 	@$(PYTEST) -m "slow and not vllm" $(ARGS)
 
-test-full: setup  ## Run both of these (ARGS=--soak for their full sizes).
+test-long: setup  ## Run only those of them that CI leaves out.
+	@$(PYTEST) -m "long" $(ARGS)
+
+test-full: setup  ## Run all of these (ARGS=--soak for their full sizes).
 	@$(PYTEST) -m "not vllm" $(ARGS)
 
 .venv-clients/.installed: tests/clients/requirements.txt

@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      # As root on Debian, .ci/run installs etcd, Prometheus and Chromium by itself.
+      # As root on Debian, .ci/run installs etcd and Prometheus by itself.
       image: python:3.11-bookworm
       # The tests kill process trees, whose orphans need an init process. vLLM needs more than the default shared memory.
       options: --init --shm-size=2g

@@ -25,7 +25,7 @@ from tests.support import busy
 from tests.support.deployment import Deployment, deploy
 from tests.support.streams import RecordedStream, record_stream
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 USERS = 14
 MAX_TOKENS = 100

@@ -26,7 +26,11 @@ from tests.support.processes import start_process
 CHROMIUM = shutil.which("chromium")
 MARKUP = "<img src=x><b>bold</b>"
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CHROMIUM, reason="unsupported here: chromium is not on PATH")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.long,
+    pytest.mark.skipif(not CHROMIUM, reason="unsupported here: chromium is not on PATH"),
+]
 
 
 @asynccontextmanager

@@ -23,7 +23,7 @@ from tests.e2e.support import print_log, random_prompt
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.random_models import write_random_model
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 SLICE_TOKENS = IngressSettings.model_fields["output_slice_tokens"].default
 LANES = 4

@@ -20,7 +20,7 @@ from tests.support import hang
 from tests.support.deployment import Deployment, deploy
 from tests.support.streams import RecordedStream, record_stream
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 @pytest.fixture
