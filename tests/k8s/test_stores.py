@@ -25,6 +25,7 @@ from segue_catalog.etcd.client import Tls
 from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.facts.decisions import DECISIONS_PREFIX
 from segue_catalog.gc.ownership import MARKER_KEY, BucketOwnership
+from segue_catalog.responses.journals import JOURNALS_PREFIX
 from segue_catalog.responses.store import RESPONSES_PREFIX
 from segue_catalog.settings import CatalogSettings
 from segue_cli.embedded.binaries import find
@@ -151,7 +152,7 @@ def test_workers_cannot_touch_responses_and_the_catalog_cannot_write_chunks(stor
         closing(S3Client(stores.catalog_settings().s3_config(), connections=1, timeout_s=60)) as catalog,
         closing(S3Client(stores.worker_s3(), connections=1, timeout_s=60)) as worker,
     ):
-        records = (f"{RESPONSES_PREFIX}owner/id", f"{DECISIONS_PREFIX}day/batch")
+        records = (f"{RESPONSES_PREFIX}owner/id", f"{JOURNALS_PREFIX}holder/1", f"{DECISIONS_PREFIX}day/batch")
         assert all(catalog.put(key, b"private", overwrite=True) for key in records)
         for key in (*records, MARKER_KEY):
             with pytest.raises(StoreDeniedError):
