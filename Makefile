@@ -82,8 +82,8 @@ $(addprefix .venv-,$(SERVICES)): .venv-%: pyproject.toml requirements.lock
 	@$(if $(filter ingress,$*),$@/bin/python -m pip install --quiet --disable-pip-version-check $(REFERENCES))
 	@touch $@
 
-# The worker's KV transfer tests publish to a real catalog.
-.venv-worker: MORE_EXTRAS := ,catalog
+# The tests of the worker's KV transfer and of the ingress's background responses use a real catalog.
+.venv-worker .venv-ingress: MORE_EXTRAS := ,catalog
 
 $(addprefix test-,$(SERVICES)): test-%: .venv-%
 	@.venv-$*/bin/python -m pytest -m "not vllm" $(ARGS) tests/services/$*

@@ -61,7 +61,8 @@ async def test_odd_metadata_is_repeated_as_valid_json(api: Api, value: str) -> N
 @pytest.mark.parametrize(
     ("fields", "param"),
     [
-        ({"background": True}, "background"),
+        ({"background": True, "top_logprobs": 1}, "top_logprobs"),
+        ({"background": True, "include": ["message.output_text.logprobs"]}, "include"),
         ({"conversation": "conv_1"}, "conversation"),
         ({"prompt": {"id": "p"}}, "prompt"),
         ({"cache_salt": "s"}, "cache_salt"),

@@ -23,6 +23,7 @@ from segue.contracts.v1.router_pb2 import (
     TokensDelivery,
 )
 from segue.models.bundle import Bundle, pieces_of, read_bundle
+from segue.service.interceptors import ErrorInterceptor
 from segue.service.version import VersionInterceptor
 from segue.tunnel import Closed, CloseReason, Handlers, Registry, Route, RouteClosedError, Side, Tunnel
 from segue.tunnel.grpc_carrier import Carrier, Context, serve_tunnel, with_attach
@@ -291,7 +292,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
 
     async def start(self, port: int = 0) -> None:
         self._server = grpc.aio.server(
-            interceptors=[VersionInterceptor()],
+            interceptors=[VersionInterceptor(), ErrorInterceptor()],
             options=[("grpc.so_reuseport", 0), ("grpc.max_receive_message_length", -1)],
         )
         catalog_pb2_grpc.add_CatalogServicer_to_server(self, self._server)

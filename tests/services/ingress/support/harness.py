@@ -119,16 +119,19 @@ class InProcessTokenizer:
 
 
 @asynccontextmanager
-async def running(folder: Path, *scripts: Script, isolated: bool = False, **overrides: Any) -> AsyncIterator[Harness]:
+async def running(
+    folder: Path, *scripts: Script, isolated: bool = False, shared_catalog: FakeCatalog | None = None, **overrides: Any
+) -> AsyncIterator[Harness]:
     """Start an ingress that serves `folder` as model `m`, with one fake router per script.
 
-    Tokenizers run in child processes, as they do in production, only if `isolated` is set.
+    Tokenizers run in child processes, as they do in production, only if `isolated` is set. Without a `shared_catalog`,
+    the ingress gets one of its own.
     """
     async with AsyncExitStack() as stack:
         stack.enter_context(patch.object(model_directory, "_REFRESH_INTERVAL_S", 0.1))
         if not isolated:
             stack.enter_context(patch.object(tokenizer_cache, "IsolatedTokenizer", InProcessTokenizer))
-        catalog = await stack.enter_async_context(fake_catalog(folder))
+        catalog = shared_catalog or await stack.enter_async_context(fake_catalog(folder))
         routers = [await stack.enter_async_context(fake_router(script)) for script in scripts]
         settings = IngressSettings(
             **{
