@@ -23,12 +23,13 @@ from typing import TextIO
 from segue_cli.embedded.cluster import ClusterSpec, EngineName
 from segue_cli.exactness import reference_model
 from tests.chaos import checks
+from tests.chaos.background import Answer, BackgroundLoad
 from tests.chaos.cluster import ChaosCluster, run_chaos_cluster
 from tests.chaos.disks import can_mount, enter_mount_namespace
 from tests.chaos.faults import Injector
 from tests.chaos.load import Load, Stream
 from tests.chaos.report import Report
-from tests.chaos.schedule import KINDS, MAX_OUTAGE_S, Kind, make_schedule
+from tests.chaos.schedule import KILL_ALL, KINDS, MAX_OUTAGE_S, Kind, make_schedule
 from tests.support.engines import DEVICE, vllm_settings
 
 _WORKER_SETTINGS = {
@@ -90,6 +91,7 @@ def supported_kinds(cluster: ChaosCluster, log: Log) -> list[Kind]:
     if not cluster.etcd_server.safe_to_kill:
         log.announce("unsupported here: this etcd can lose data at SIGKILL; put 3.4.22+ or 3.5.6+ on PATH")
         kinds.remove(Kind("etcd", "SIGKILL"))
+        kinds.remove(KILL_ALL)
     return kinds
 
 
@@ -97,17 +99,23 @@ async def run_seed(options: argparse.Namespace, seed: int, state: Path, log: Log
     log.announce("starting the cluster")
     async with run_chaos_cluster(cluster_spec(state, options.engine), log.write) as cluster:
         load = Load(cluster, seed, options.users)
-        injector = Injector(cluster, load, log.announce)
+        background = BackgroundLoad(cluster, seed)
+        injector = Injector(cluster, load, background, log.announce)
         schedule = make_schedule(
             seed, options.rounds, options.round_s, supported_kinds(cluster, log), options.max_outage_s
         )
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(load.run())
+            tasks.create_task(background.run())
             await injector.run(schedule)
             load.stop()
+            background.stop()
         for injection in injector.injections:
             injection.measure_pause(injector.injections)
         report = Report(list(load.streams), injector.injections, injector.problems, greedy_streams=load.greedy_streams)
+        log.announce("reading the background answers again")
+        await background.read_again()
+        report.answers = background.answers
         log.announce("checking checkpoints, leaks and stored chunks")
         report.problems += await checks.checkpoints(cluster, load)
         report.problems += await checks.leaks(cluster)
@@ -115,11 +123,12 @@ async def run_seed(options: argparse.Namespace, seed: int, state: Path, log: Log
         report.problems += [f"{process} logged {count} tracebacks" for process, count in log.tracebacks.items()]
     report.problems += await checks.orphans(state)
     log.announce("comparing the tokens with transformers")
-    await compare_tokens(cluster.model_folders[cluster.model], load.streams + load.greedy_streams, report)
+    received = [*load.streams, *load.greedy_streams, *background.answers]
+    await compare_tokens(cluster.model_folders[cluster.model], received, report)
     return report
 
 
-async def compare_tokens(model: Path, streams: Sequence[Stream], report: Report) -> None:
+async def compare_tokens(model: Path, streams: Sequence[Stream | Answer], report: Report) -> None:
     """Check every token that a client received, also in streams that did not complete."""
     async with reference_model(model) as reference:
         for stream in streams:

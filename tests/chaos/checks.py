@@ -19,7 +19,7 @@ from tests.support.processes import run_command
 
 _TIMEOUT_S = 90.0
 _ZERO_AT_REST = {
-    "ingress": ("requests_in_flight", "request_memory_bytes"),
+    "ingress": ("requests_in_flight", "request_memory_bytes", "background_running"),
     "router": ("active", "num_requests_waiting", "uncovered", "pool_routes"),
     "worker": (
         *(f'pages{{state="{state}"}}' for state in ("reserved", "loading", "in_use", "evicting")),

@@ -22,6 +22,7 @@ from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import ServiceAddress, service_spec
 from segue_cli.keys.editor import generate_key
 from tests.chaos.disks import Disk, mounted_disk
+from tests.chaos.schedule import STORES
 from tests.support.busy import with_busy_switch
 from tests.support.fault_proxy import FaultProxy
 from tests.support.hang import with_hang_switch
@@ -110,7 +111,8 @@ class ChaosCluster(Cluster):
     def set_healthy(self, replica: Replica, healthy: bool) -> None:
         """Mark a replica. Only healthy catalogs and ingresses get new connections, but existing ones stay."""
         replica.healthy = healthy
-        self.proxies["catalog-0"].targets = [_split(catalog.address.target) for catalog in self.healthy("catalog")]
+        if catalogs := self.healthy("catalog"):
+            self.proxies["catalog-0"].targets = [_split(catalog.address.target) for catalog in catalogs]
 
     async def restart(self, replica: Replica) -> None:
         """Replace an exited process. A service may refuse to start during another fault, so this keeps trying."""
@@ -119,6 +121,18 @@ class ChaosCluster(Cluster):
             with suppress(ChildFailedError):
                 replica.child = await self._supervisor.start(replica.child.spec)
                 return
+
+    async def restart_all(self) -> None:
+        """Replace all processes after they were killed. Users are let in again once every replica is in service."""
+        for components in (STORES, ("catalog",), ("worker", "router", "ingress")):
+            replicas = [replica for replica in self.replicas.values() if replica.component in components]
+            await asyncio.gather(*map(self.restart, replicas))
+            for replica in replicas:
+                self.set_healthy(replica, replica.component != "ingress")
+        for replica in self.replicas.values():
+            await self.wait_in_service(replica)
+        for replica in self.replicas.values():
+            self.set_healthy(replica, True)
 
     async def wait_in_service(self, replica: Replica) -> None:
         """Wait until a replica is ready and connected to all its healthy neighbours."""
@@ -153,7 +167,7 @@ class ChaosCluster(Cluster):
                 return all([await _can_route(router, replica) for router in routers])
             case "router":
                 tunnels = [(await self.metrics(ingress))["router_tunnels_up"] for ingress in ingresses]
-                return min(tunnels) == 2 and all([await _can_route(replica, worker) for worker in workers])
+                return all(up == 2 for up in tunnels) and all([await _can_route(replica, worker) for worker in workers])
             case "ingress":
                 return (await self.metrics(replica))["router_tunnels_up"] >= len(routers)
         return True

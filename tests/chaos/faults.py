@@ -1,4 +1,7 @@
-"""Inject the scheduled faults. Those of one component run in turn, and those of different components overlap."""
+"""Inject the scheduled faults. Those of one component run in turn, and those of different components overlap.
+
+Killing the whole cluster overlaps with no other fault.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,8 @@ import signal
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import groupby
 
 import grpc
 import httpx
@@ -17,13 +21,15 @@ from segue.contracts.v1.worker_pb2 import WorkerGenerateRequest
 from segue.contracts.v1.worker_pb2_grpc import WorkerStub
 from segue_cli.demo.admin_client import describe
 from segue_cli.embedded.children import State
+from tests.chaos.background import Answer, BackgroundLoad
 from tests.chaos.cluster import ChaosCluster, Replica
 from tests.chaos.disks import Disk
 from tests.chaos.load import Load, Outcome, Stream
-from tests.chaos.schedule import GREEDY, Fault
+from tests.chaos.schedule import GREEDY, KILL_ALL, Fault
 from tests.support import busy, hang
 
 _AIM_TIMEOUT_S = 8.0
+_BACKGROUND_AIM_TIMEOUT_S = 60.0
 _HANG_TIMEOUT_S = 300.0
 _BUSY_GAUGES = {"router": "pool_routes"}
 # Clients should not notice these faults, so the evidence for one comes from counters of the workers.
@@ -47,6 +53,7 @@ class Injection:
         recovery_s: Time from the end of the fault until the replica was in service. Disks and tenants have None.
         symptoms: Storage operations that failed meanwhile, files evicted from a full disk, or attempts that a worker
             paused beside a greedy tenant.
+        answers: The background answers that were running. For an ingress, only those that it had accepted.
     """
 
     fault: Fault
@@ -56,6 +63,7 @@ class Injection:
     symptoms: int = 0
     pause_s: float | None = None
     healed: float | None = None
+    answers: list[Answer] = field(default_factory=list)
 
     @property
     def moved(self) -> int:
@@ -65,7 +73,7 @@ class Injection:
                 return sum(self.fault.target in [a["worker"] for a in stream.attempts[:-1]] for stream in self.streams)
             case "router":
                 return sum(stream.served.get("routers", 1) > 1 for stream in self.streams)
-            case "ingress":
+            case "ingress" | "cluster":
                 return sum(stream.outcome is Outcome.RETRIED for stream in self.streams)
         return 0
 
@@ -89,29 +97,35 @@ class Injection:
 class Injector:
     """Run a schedule. `problems` collects crashes that were not injected, and unclean exits after SIGTERM."""
 
-    def __init__(self, cluster: ChaosCluster, load: Load, announce: Callable[[str], None]) -> None:
+    def __init__(
+        self, cluster: ChaosCluster, load: Load, background: BackgroundLoad, announce: Callable[[str], None]
+    ) -> None:
         self.injections: list[Injection] = []
         self.problems: list[str] = []
         self._cluster = cluster
         self._load = load
+        self._background = background
         self._announce = announce
 
     async def run(self, schedule: Sequence[Fault]) -> None:
         """Return when the last fault is healed, or raise an ExceptionGroup if a replica does not recover."""
-        async with asyncio.TaskGroup() as tasks:
-            for component in {fault.kind.component for fault in schedule}:
-                tasks.create_task(self._run_in_turn([fault for fault in schedule if fault.kind.component == component]))
-        for component in {replica.component for replica in self._cluster.replicas.values()}:
-            await self._restart_crashed(component)
+        for _, group in groupby(schedule, lambda fault: fault.kind == KILL_ALL):
+            faults = list(group)
+            start = time.monotonic() - faults[0].at_s
+            async with asyncio.TaskGroup() as tasks:
+                for component in {fault.kind.component for fault in faults}:
+                    own = [fault for fault in faults if fault.kind.component == component]
+                    tasks.create_task(self._run_in_turn(own, start))
+            for component in {replica.component for replica in self._cluster.replicas.values()}:
+                await self._restart_crashed(component)
 
-    async def _run_in_turn(self, faults: Sequence[Fault]) -> None:
-        start = time.monotonic()
+    async def _run_in_turn(self, faults: Sequence[Fault], start: float) -> None:
         for fault in faults:
             await asyncio.sleep(start + fault.at_s - time.monotonic())
             await self._restart_crashed(fault.kind.component)
             before = await self._count_symptoms(fault)
             await self._aim(fault)
-            injection = Injection(fault, time.monotonic(), self._load.running)
+            injection = Injection(fault, time.monotonic(), self._load.running, answers=self._answers_at(fault))
             self.injections.append(injection)
             duration = f" for {fault.duration_s:.0f} s" if fault.duration_s else ""
             self._announce(f"{fault.target}: {fault.kind.action}{duration}")
@@ -119,6 +133,8 @@ class Injector:
                 await _break_disk(self._cluster.disks[fault.target], fault)
             elif fault.kind == GREEDY:
                 await self._load.flood(fault.duration_s)
+            elif fault.kind == KILL_ALL:
+                injection.recovery_s = await self._kill_all()
             else:
                 injection.recovery_s = await self._break_replica(self._cluster.replicas[fault.target], fault)
                 injection.healed = time.monotonic() - injection.recovery_s
@@ -128,6 +144,9 @@ class Injector:
 
     async def _aim(self, fault: Fault) -> None:
         """Wait until the target is in the middle of a stream. Routing may keep it idle, so the wait is limited."""
+        self._background.wake()
+        if fault.kind.component in ("ingress", "cluster"):
+            await self._aim_at_background(fault)
         self._load.wake()
         with suppress(TimeoutError, httpx.TransportError, grpc.aio.AioRpcError):
             async with asyncio.timeout(_AIM_TIMEOUT_S):
@@ -135,6 +154,21 @@ class Injector:
                     if not self._load.running:
                         self._load.wake()
                     await asyncio.sleep(0.05)
+
+    async def _aim_at_background(self, fault: Fault) -> None:
+        """Wait until a client is streaming the first part of a background answer from the ingress that holds it."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_BACKGROUND_AIM_TIMEOUT_S):
+                while not any(
+                    8 < len(answer.events) < answer.max_tokens / 4 and not answer.reconnects
+                    for answer in self._answers_at(fault)
+                ):
+                    self._background.wake()
+                    await asyncio.sleep(0.05)
+
+    def _answers_at(self, fault: Fault) -> list[Answer]:
+        everywhere = fault.kind.component != "ingress"
+        return [answer for answer in self._background.running if everywhere or answer.ingress == fault.target]
 
     async def _is_streaming(self, fault: Fault) -> bool:
         streams = [stream for stream in self._load.running if 4 < len(stream.output) < stream.max_tokens - 16]
@@ -173,6 +207,19 @@ class Injector:
         await self._cluster.wait_in_service(replica)
         self._cluster.set_healthy(replica, True)
         return time.monotonic() - healed
+
+    async def _kill_all(self) -> float:
+        """Kill every service and store, restart them, and return the recovery time in seconds."""
+        killed = time.monotonic()
+        # The ingresses die first, so that none has the time to report the others' death to its clients.
+        replicas = sorted(self._cluster.replicas.values(), key=lambda replica: replica.component != "ingress")
+        for replica in replicas:
+            replica.child.kill(signal.SIGKILL)
+            self._cluster.set_healthy(replica, False)
+        for replica in replicas:
+            await replica.child.wait_crashed()
+        await self._cluster.restart_all()
+        return time.monotonic() - killed
 
     async def _restart_crashed(self, component: str) -> None:
         for replica in self._cluster.healthy(component):

@@ -19,11 +19,13 @@ import httpx
 
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue_cli.embedded.children import Child, ChildFailedError
+from segue_cli.embedded.polling import poll
 from segue_cli.exactness import Generation
 from tests.chaos.cluster import GREEDY_TENANT, KEYS, ChaosCluster
 from tests.e2e.support import SAMPLED, random_prompt
 
 HUNG_AFTER_S = 120.0
+_RESTART_TIMEOUT_S = 600.0  # Users wait while the whole cluster restarts.
 _CONVERSATIONS_PER_USER = 3
 _MAX_HISTORY_TOKENS = 1_300
 _THINK_S = (3.0, 12.0)
@@ -144,7 +146,9 @@ class Load:
 
     async def _send(self, stream: Stream, record: list[Stream], abandon: bool) -> None:
         """Append a stream to `record` and run it. The healthy ingresses take turns."""
-        ingresses = self._cluster.healthy("ingress")
+        async for _ in poll("an ingress is in service", _RESTART_TIMEOUT_S):
+            if ingresses := self._cluster.healthy("ingress"):
+                break
         ingress = ingresses[len(record) % len(ingresses)]
         stream.ingress, process = ingress.name, ingress.child
         record.append(stream)

@@ -17,6 +17,7 @@ _ACTIONS = {
     "minio": ("SIGKILL", "SIGSTOP", "reset"),
     "disk": ("full", "vanished"),
     "tenant": ("greedy",),
+    "cluster": ("SIGKILL",),
 }
 _LASTING_ACTIONS = ("SIGSTOP", "busy", "full", "vanished", "greedy")
 MAX_OUTAGE_S = 25
@@ -35,6 +36,7 @@ class Kind(NamedTuple):
 
 KINDS = tuple(Kind(component, action) for component, actions in _ACTIONS.items() for action in actions)
 GREEDY = Kind("tenant", "greedy")
+KILL_ALL = Kind("cluster", "SIGKILL")
 
 
 @dataclass(frozen=True)
@@ -63,7 +65,7 @@ def make_schedule(
     for slot, kind in enumerate(order):
         is_store = kind.component in STORES
         lasts = kind.action in _LASTING_ACTIONS or (is_store and kind.action == "SIGKILL")
-        target = kind.component if is_store or kind == GREEDY else f"{kind.component}-{rng.randrange(2)}"
+        target = kind.component if is_store or kind in (GREEDY, KILL_ALL) else f"{kind.component}-{rng.randrange(2)}"
         at_s = (slot + rng.random()) * round_s / len(kinds)
         faults.append(Fault(at_s, kind, target, rng.uniform(0.1, 1) * max_outage_s if lasts else 0.0))
     return faults

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.chaos.background import Answer
 from tests.chaos.faults import Injection
 from tests.chaos.load import Outcome, Stream
 from tests.chaos.report import Report
@@ -20,7 +21,16 @@ KILL = Injection(
 )
 FLOOD = Injection(Fault(0, GREEDY, "tenant", 5), started=0, streams=[], symptoms=3)
 REFUSED = replace(PLAIN, output=[], outcome=Outcome.REFUSED)
-GOOD = Report([RESUMED] * 199, [KILL])
+FINAL = {"id": "resp_1", "status": "incomplete", "segue": {"token_ids": [7, 8], "attempt_details": [{"resumed_at": 1}]}}
+EVENTS = [
+    {"sequence_number": 0, "delta": "a"},
+    {"sequence_number": 1, "delta": "b"},
+    {"sequence_number": 2, "response": FINAL},
+]
+ANSWER = Answer(2, response=FINAL, events=EVENTS, reconnects=1, replay=EVENTS, stored=FINAL)
+POLLED = replace(ANSWER, polls=True, events=[], reconnects=0)
+TAKEOVER = Injection(Fault(0, Kind("ingress", "SIGKILL"), "ingress-0", 0), started=0, streams=[], answers=[ANSWER])
+GOOD = Report([RESUMED] * 199, [KILL, TAKEOVER], answers=[ANSWER, POLLED])
 
 
 def test_a_seed_fixes_the_schedule_and_each_round_has_every_fault() -> None:
@@ -63,10 +73,45 @@ def test_a_pause_counts_from_the_fault_unless_another_fault_froze_the_stream() -
         (GOOD + Report([REFUSED]), "of an ordinary user was refused"),
         (GOOD + Report([], [FLOOD] * 4), "never refused"),
         (GOOD + Report([], [replace(FLOOD, symptoms=0)] * 4, greedy_streams=[REFUSED]), "no visible effect"),
-        (Report([PLAIN], [KILL]), "no KV cache was restored"),
-        (Report([RESUMED], [replace(KILL, streams=[PLAIN])]), "no stream was resumed"),
+        (Report([PLAIN], [KILL, TAKEOVER]), "no KV cache was restored"),
+        (Report([RESUMED], [replace(KILL, streams=[PLAIN]), TAKEOVER]), "no stream was resumed"),
+        (Report([RESUMED], [KILL, replace(TAKEOVER, answers=[POLLED])]), "a reconnect and a takeover"),
+        (Report([RESUMED], [KILL, replace(TAKEOVER, answers=[replace(ANSWER, response={})])]), "and a takeover"),
+        (Report([RESUMED], [replace(KILL, answers=[ANSWER])]), "a reconnect and a takeover"),
+        (GOOD + Report(answers=[Answer(2, error="HTTP 429")]), "a background request was refused"),
     ],
 )
 def test_a_run_fails(report: Report, reason: str) -> None:
     (failure,) = report.failures()
     assert reason in failure
+
+
+def test_background_answers_are_counted_and_a_request_that_was_not_accepted_is_no_loss() -> None:
+    report = GOOD + Report(answers=[Answer(2)])
+    assert not list(report.failures())
+    assert (
+        "2 accepted (1 polled), 0 lost, 0 changed, 2 resumed from their tokens, 1 reconnects, 4 tokens; "
+        "1 requests were not accepted"
+    ) in report.markdown()
+
+
+@pytest.mark.parametrize(
+    ("answer", "reason"),
+    [
+        (replace(ANSWER, error="HTTP 404"), "was lost: HTTP 404"),
+        (replace(POLLED, response=FINAL | {"status": "failed"}), "was lost: its status is failed"),
+        (replace(POLLED, response=FINAL | {"status": "in_progress"}), "was lost: its status is in_progress"),
+        (replace(ANSWER, events=EVENTS[::2]), "changed: event 1 has the sequence number 2"),
+        (replace(ANSWER, events=EVENTS[:1] + EVENTS), "changed: event 1 has the sequence number 0"),
+        (replace(ANSWER, replay=[EVENTS[0] | {"delta": "x"}, *EVENTS[1:]]), "changed: event 0 was"),
+        (replace(ANSWER, replay=[*EVENTS, EVENTS[-1]]), "changed: event 3 was None"),
+        (replace(ANSWER, max_tokens=3), "changed: it has 2 tokens"),
+        (replace(POLLED, stored=FINAL | {"output": []}), "changed: its final response object"),
+        (replace(POLLED, replay=EVENTS[:2]), "changed: its final response object"),
+    ],
+)
+def test_one_lost_or_changed_background_answer_fails_a_run(answer: Answer, reason: str) -> None:
+    report = GOOD + Report(answers=[answer])
+    (failure,) = report.failures()
+    assert reason in failure
+    assert ("1 lost, 0 changed" if "lost" in reason else "0 lost, 1 changed") in report.markdown()
