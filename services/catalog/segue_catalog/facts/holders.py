@@ -33,14 +33,18 @@ from segue_catalog.etcd.transaction import (
 )
 from segue_catalog.facts.schema import Keys, encode_proto, last_part
 from segue_catalog.facts.validation import check_hex
+from segue_catalog.parallel import batched, gather
 
 MAX_CLAIMS = (MAX_OPERATIONS - 1) // 3
 """The most responses that one commit can claim. Each takes three writes."""
 
 _HOLDER_BYTES = 16
 _MAX_ATTEMPTS = 8
-# This exceeds the time that storing a finished response can take.
-_DELETION_MARKER_TTL_S = 300
+# If a catalog process dies just after it has stored a deleted response again, the next collection needs the marker.
+_DELETION_MARKER_TTL_S = 3 * 3_600
+
+OwnedId = tuple[str, str]
+"""A response's owner and id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,12 +78,12 @@ class Located:
     """Where the output of some responses is.
 
     Attributes:
-        journal_keys: For the id of each running response, the `Holding.journal_key` of its holder.
-        deleted_ids: The responses that were deleted recently.
+        journal_keys: For each running response, the `Holding.journal_key` of its holder.
+        deleted: The responses that were deleted recently.
     """
 
-    journal_keys: dict[str, str]
-    deleted_ids: set[str]
+    journal_keys: dict[OwnedId, str]
+    deleted: set[OwnedId]
 
 
 class Holders:
@@ -111,13 +115,20 @@ class Holders:
                 await self._etcd.revoke_lease(stored.lease)
 
     async def add(self, response: RunningResponse) -> None:
-        """Record a new response, or raise `BackgroundLeaseLostError`."""
-        fence = Exists(self._lease_key(response.holder))
-        if not (await self._etcd.transact(compare=[fence], success=self._puts(response))).succeeded:
-            raise BackgroundLeaseLostError
+        """Record a new response.
+
+        Raises:
+            BackgroundLeaseLostError: If its holder has no lease.
+            BackgroundConflictError: If it has a record already, or was deleted.
+        """
+        lease_key, puts = self._lease_key(response.holder), self._puts(response)
+        compare: list[Comparison] = [Exists(lease_key), *(Unchanged(put.key, 0) for put in puts)]
+        result = await self._etcd.transact(compare=compare, success=puts, failure=[Get(lease_key)])
+        if not result.succeeded:
+            raise BackgroundConflictError if result.reads[0] else BackgroundLeaseLostError
 
     async def read(self, holder: str) -> tuple[Holding, list[KeyValue]]:
-        """Return a holding, and the pointers of all holders without a lease. Those pointers can no longer change.
+        """Return a holding, and the pointers of all holders without a lease. Those keep their values for good.
 
         Raises:
             BackgroundLeaseLostError: If this holder has no lease.
@@ -150,24 +161,29 @@ class Holders:
                 writes += [Delete(stored.key), *self._puts(response)]
         return (await self._etcd.transact(compare=compare, success=writes)).succeeded
 
-    async def drop(self, holding: Holding) -> None:
+    async def drop(self, holding: Holding) -> bool:
         """Remove the records of a holding, unless it has changed. Readers then report its responses as lost."""
         copies = [self._keys.running_response(response.owner, response.id) for response in holding.responses]
         writes = [Delete(key) for key in (*copies, *(stored.key for stored in holding.records))]
-        await self._etcd.transact(compare=_unchanged([holding.pointer, *holding.records]), success=writes)
+        compare = _unchanged([holding.pointer, *holding.records])
+        return (await self._etcd.transact(compare=compare, success=writes)).succeeded
 
     async def retire(self, holding: Holding) -> None:
         """Remove the pointer of a holder that has neither a lease nor records."""
         await self._etcd.transact(success=[Delete(holding.pointer.key)])
 
-    async def holds(self, holder: str, owner: str, response_id: str) -> bool:
-        """Return whether the holder runs the response, or raise `BackgroundLeaseLostError`."""
+    async def holder_of(self, owner: str, response_id: str, *, caller: str) -> str | None:
+        """Return a response's holder, "" if it was deleted recently, or None if it has no record.
+
+        Raises:
+            BackgroundLeaseLostError: If the holder `caller` has no lease.
+        """
         result = await self._etcd.transact(
-            compare=[Exists(self._lease_key(holder))], success=[Get(self._keys.running_response(owner, response_id))]
+            compare=[Exists(self._lease_key(caller))], success=[Get(self._keys.running_response(owner, response_id))]
         )
         if not result.succeeded:
             raise BackgroundLeaseLostError
-        return any(RunningResponse.FromString(stored.value).holder == holder for stored in result.reads[0])
+        return next((RunningResponse.FromString(stored.value).holder for stored in result.reads[0]), None)
 
     async def remove(self, holder: str, owner: str, response_id: str) -> None:
         """Remove the record of a response that has ended, if this holder still has it."""
@@ -187,7 +203,7 @@ class Holders:
         raise BackgroundConflictError
 
     async def mark_deleted(self, owner: str, response_id: str) -> None:
-        """Take a response from its holder, and leave an empty record, which shows the deletion for some minutes."""
+        """Take a response from its holder, and leave an empty record, which shows the deletion for some hours."""
         key = self._keys.running_response(owner, response_id)
         lease, _ = await self._etcd.grant_lease(_DELETION_MARKER_TTL_S)
         for _attempt in range(_MAX_ATTEMPTS):
@@ -206,29 +222,28 @@ class Holders:
                 if stored.value:
                     await self.mark_deleted(owner, last_part(stored.key))
 
-    async def locate(self, responses: Sequence[tuple[str, str]]) -> Located:
-        """Look responses up by owner and id.
-
-        Fewer than `MAX_OPERATIONS` are read at one revision. Of more, one that is being claimed may seem to have less
-        output than it has.
-        """
-        reads = [Get(self._keys.running_response(owner, response_id)) for owner, response_id in responses]
-        pointers, *found = (await self._etcd.read([GetPrefix(self._keys.journals), *reads])).reads
-        journal_keys = {last_part(stored.key): stored.value.decode() for stored in pointers}
+    async def locate(self, responses: Sequence[OwnedId]) -> Located:
+        """Look up the responses' records and their holders' pointers."""
         located = Located({}, set())
-        for stored in (stored for records in found for stored in records):
-            if stored.value:
-                response = RunningResponse.FromString(stored.value)
-                located.journal_keys[response.id] = journal_keys.get(response.holder, "")
-            else:
-                located.deleted_ids.add(last_part(stored.key))
+        await gather(self._locate(batch, located) for batch in batched(responses, MAX_OPERATIONS - 1))
         return located
+
+    async def _locate(self, responses: Sequence[OwnedId], located: Located) -> None:
+        # One transaction reads both. A pointer from before a claim would lead to a journal without the response.
+        reads = [Get(self._keys.running_response(*response)) for response in responses]
+        pointers, *found = (await self._etcd.transact(success=[GetPrefix(self._keys.journals), *reads])).reads
+        journal_keys = {last_part(stored.key): stored.value.decode() for stored in pointers}
+        for response, records in zip(responses, found, strict=True):
+            if records and records[0].value:
+                located.journal_keys[response] = journal_keys[RunningResponse.FromString(records[0].value).holder]
+            elif records:
+                located.deleted.add(response)
 
     def _lease_key(self, holder: str) -> bytes:
         check_hex("holder", holder, _HOLDER_BYTES)
         return self._keys.holder_lease(holder)
 
-    def _puts(self, response: RunningResponse) -> list[Operation]:
+    def _puts(self, response: RunningResponse) -> list[Put]:
         value = encode_proto(response)
         return [
             Put(self._keys.held_response(response.holder, response.id), value),

@@ -1,4 +1,4 @@
-"""Delete stored responses that have expired or whose tenant is purged, recount the rest, and delete unused journals."""
+"""Delete stored responses that are expired, deleted or purged, recount the rest, and delete unused journals."""
 
 from __future__ import annotations
 
@@ -17,22 +17,36 @@ from segue_catalog.responses.store import RESPONSE_KEY, RESPONSES_PREFIX
 # Requests wait for the same S3 threads to store their responses, so deletions must not fill the queue.
 _CONCURRENT_DELETES = 8
 _MAX_RECOUNT_ATTEMPTS = 64
+# This exceeds the time that storing a finished response can take.
+_FINISH_MS = 300_000
 
 
 async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
-    """Delete the expired responses or, if `purged_owner` is given, all responses of that owner."""
+    """Delete the expired responses or, if `purged_owner` is given, all responses of that owner.
+
+    This also deletes what a crash can leave of a background response: its spills after its end, and its object after
+    its deletion.
+    """
     reason = maintenance_pb2.COLLECT_REASON_PURGED if purged_owner else maintenance_pb2.COLLECT_REASON_OLD_RESPONSE
+    holders = Holders(run.etcd, run.keys)
     if purged_owner and not run.dry_run:
-        await Holders(run.etcd, run.keys).mark_all_deleted(purged_owner)
+        await holders.mark_all_deleted(purged_owner)
     counts_before = await _read_counts(run, purged_owner)
     kept_bytes: Counter[str] = Counter()
     async for page in run.store.list(f"{RESPONSES_PREFIX}{purged_owner}/" if purged_owner else RESPONSES_PREFIX):
+        found = [(listed, match) for listed in page if (match := RESPONSE_KEY.fullmatch(listed.key))]
+        if purged_owner and not run.dry_run:
+            # A background response may have just ended, while a former holder's write of it is still under way.
+            recent = {match["id"] for listed, match in found if run.now_ms < listed.modified_ms + _FINISH_MS}
+            for ids in batched(list(recent), _CONCURRENT_DELETES):
+                await gather(holders.mark_deleted(purged_owner, response_id) for response_id in ids)
+        # The records are read after the listing, because each is older than the spills of its response.
+        located = await holders.locate([] if purged_owner else [(match["owner"], match["id"]) for _, match in found])
         due = []
-        for listed in page:
-            if not (match := RESPONSE_KEY.fullmatch(listed.key)):
-                continue
-            owner = match["owner"]
-            if purged_owner or listed.modified_ms + run.policy.response_ms <= run.now_ms:
+        for listed, match in found:
+            owner, response = match["owner"], (match["owner"], match["id"])
+            unused = response not in located.journal_keys if match["spill"] else response in located.deleted
+            if purged_owner or unused or listed.modified_ms + run.policy.response_ms <= run.now_ms:
                 due.append(maintenance_pb2.Collected(reason=reason, owner=owner, key=listed.key, bytes=listed.size))
             elif not match["spill"]:
                 kept_bytes[owner] += listed.size
@@ -49,19 +63,24 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
 
 
 async def remove_unused_journals(run: Run) -> Phase:
-    """Delete the journals that a crash or an outage left behind, and that can no longer be committed."""
+    """Delete the journals that a crash or an outage left behind."""
     async for page in run.store.list(JOURNALS_PREFIX):
         # The pointers are read after the listing, so that they include every listed holder that still exists.
         pointers = {last_part(kv.key): kv async for found in run.etcd.scan(run.keys.journals) for kv in found}
         for listed in page:
-            if not (match := JOURNAL_KEY.fullmatch(listed.key)):
+            if run.dry_run or not (match := JOURNAL_KEY.fullmatch(listed.key)):
                 continue
             pointer = pointers.get(match["holder"])
-            if pointer and (pointer.value.decode() == listed.key or pointer.mod_revision <= int(match["revision"])):
+            if pointer and pointer.value.decode() == listed.key:
                 continue
-            if not run.dry_run:
-                run.check_lock()
-                await run.store.remove(listed.key)
+            if pointer and pointer.mod_revision <= int(match["revision"]):
+                # This could still be committed, and an idle holder would never replace it. A new revision of the
+                # pointer makes that commit fail, and a holder that was about to make it writes another journal.
+                fence = Unchanged(pointer.key, pointer.mod_revision)
+                if not (await run.write([fence], [Put(pointer.key, pointer.value)])).succeeded:
+                    continue
+            run.check_lock()
+            await run.store.remove(listed.key)
         yield
 
 

@@ -16,7 +16,7 @@ from segue.s3.errors import StoreError
 from segue.service.logs import get_logger
 from segue.supervision import run_to_completion
 from segue.token_ids import TOKEN_BYTES
-from segue_catalog.errors import BackgroundConflictError
+from segue_catalog.errors import BackgroundConflictError, BackgroundLeaseLostError
 from segue_catalog.etcd.transaction import KeyValue
 from segue_catalog.facts.holders import MAX_CLAIMS, Holders, Holding
 from segue_catalog.facts.validation import check_text
@@ -72,16 +72,24 @@ class BackgroundResponses:
         return pb.ReleaseBackgroundLeaseResponse()
 
     async def start(self, request: pb.StartBackgroundRequest) -> pb.StartBackgroundResponse:
-        """Store a response and then record its holder, or raise `QuotaExceededError`."""
+        """Store a response and then record its holder, or raise `QuotaExceededError` or `BackgroundConflictError`."""
         owner, response_id = request.response.owner, request.response.id
         check_response_id(owner, response_id)
         check_text("tenant", request.tenant, _MAX_TENANT_BYTES)
-        # Without this, each request during an outage of etcd would leave an object behind.
-        await self._holders.renew(request.holder)
+        # Asking etcd first also keeps each request during its outage from leaving an object behind.
+        holder = await self._holders.holder_of(owner, response_id, caller=request.holder)
+        if holder == request.holder:
+            return pb.StartBackgroundResponse(stored=True)
+        if holder is not None:
+            raise BackgroundConflictError
         stored = (await self._responses.put(request.response)).stored
         if stored:
             record = pb.RunningResponse(owner=owner, id=response_id, tenant=request.tenant, holder=request.holder)
-            await self._holders.add(record)
+            try:
+                await self._holders.add(record)
+            except BackgroundLeaseLostError:  # The client never learns the id, so it could not free these bytes.
+                await self._responses.delete(DeleteResponseRequest(owner=owner, id=response_id))
+                raise
         return pb.StartBackgroundResponse(stored=stored)
 
     async def sync(self, request: pb.SyncBackgroundRequest) -> pb.SyncBackgroundResponse:
@@ -114,7 +122,7 @@ class BackgroundResponses:
         """Store a finished response and remove its record. Nothing happens unless the caller holds it."""
         owner, response_id = request.response.owner, request.response.id
         check_response_id(owner, response_id)
-        if await self._holders.holds(request.holder, owner, response_id):
+        if await self._holders.holder_of(owner, response_id, caller=request.holder) == request.holder:
             await run_to_completion(self._finish(request))
         return pb.FinishBackgroundResponse()
 
@@ -130,13 +138,13 @@ class BackgroundResponses:
         located = await self._holders.locate([(position.owner, position.id) for position in request.positions])
         keys = list(set(located.journal_keys.values()))
         journal_by_key = dict(zip(keys, await gather(map(self._journals.read, keys)), strict=True))
-        reply, size = pb.ReadBackgroundResponse(deleted_ids=located.deleted_ids), 0
+        reply, size = pb.ReadBackgroundResponse(), 0
         in_spills: list[tuple[pb.OutputPosition, pb.JournalEntry]] = []
         for position in request.positions:
-            if position.id not in located.journal_keys:
-                if position.id not in located.deleted_ids:
-                    reply.ended_ids.append(position.id)
-            elif (journal := journal_by_key[located.journal_keys[position.id]]) is not None and size < _MAX_READ_BYTES:
+            response = position.owner, position.id
+            if response not in located.journal_keys:
+                (reply.deleted_ids if response in located.deleted else reply.ended_ids).append(position.id)
+            elif (journal := journal_by_key[located.journal_keys[response]]) is not None and size < _MAX_READ_BYTES:
                 entry = journal.entries.get(position.id) or pb.JournalEntry()
                 size += max(0, journals.stored_tokens(entry.recent) - position.start) * TOKEN_BYTES
                 if position.start < entry.recent.start:
@@ -174,8 +182,8 @@ class BackgroundResponses:
             if (journal := await self._journals.read(holding.journal_key)) is not None:
                 return holding, journal
             # Starting these again could contradict the tokens that their readers have seen.
-            log.warning("a journal is missing or corrupt, so its background responses fail", count=len(holding.records))
-            await self._holders.drop(holding)
+            if await self._holders.drop(holding):  # Otherwise another holder has claimed them and deleted the journal.
+                log.warning("a journal is missing or corrupt, so its responses fail", count=len(holding.records))
         return None
 
     async def _commit(
@@ -195,7 +203,7 @@ class BackgroundResponses:
         if request.response.body:
             await self._responses.replace(request.response)
         await self._holders.remove(request.holder, owner, response_id)
-        if (await self._holders.locate([(owner, response_id)])).deleted_ids:  # The write may have undone a deletion.
+        if (await self._holders.locate([(owner, response_id)])).deleted:  # The write may have undone a deletion.
             await self._responses.delete(DeleteResponseRequest(owner=owner, id=response_id))
 
 

@@ -25,7 +25,9 @@ from segue_catalog.facts.validation import check_at_most, check_owner
 log = get_logger(__name__)
 
 RESPONSES_PREFIX = "responses/"
-RESPONSE_KEY = re.compile(rf"{RESPONSES_PREFIX}(?P<owner>[0-9a-f]{{32}})/resp_[0-9a-f]{{32}}(?P<spill>\.[0-9a-f]+)?")
+RESPONSE_KEY = re.compile(
+    rf"{RESPONSES_PREFIX}(?P<owner>[0-9a-f]{{32}})/(?P<id>resp_[0-9a-f]{{32}})(?P<spill>\.[0-9a-f]+)?"
+)
 """Matches the key of a response, and those of its spills (`journals.py`)."""
 MAX_BODY_BYTES = 8 << 20
 _MAX_JOB_BYTES = 16 << 20
@@ -78,7 +80,11 @@ class ResponseStore:
         return responses_pb2.PutResponseResponse(stored=True)
 
     async def replace(self, request: responses_pb2.PutResponseRequest) -> None:
-        """Overwrite a response, if it still exists. It was within the quota when it was first stored."""
+        """Overwrite a response, if it still exists. It was within the quota when it was first stored.
+
+        If this overlaps a deletion or a repetition of itself, the count can be off by the difference between the two
+        sizes until the next collection.
+        """
         key, data = self._encode(request)
         if previous := await self._store.stat(key):
             await self._store.put(key, data)

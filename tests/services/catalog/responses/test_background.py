@@ -135,7 +135,7 @@ async def test_an_expired_lease_passes_the_response_on_and_fences_its_holder(cat
     lease, _ = await catalog.etcd.grant_lease(2)
     await catalog.etcd.transact(success=[Put(catalog.keys.holder_lease(former), b"", lease)])
     async with asyncio.timeout(60):
-        while not (await stub.SyncBackground(claim)).held:
+        while not (await stub.SyncBackground(claim)).held:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
     for call in (
         stub.RenewBackgroundLease(pb.RenewBackgroundLeaseRequest(holder=former)),

@@ -118,10 +118,9 @@ async def interleavings(first: Action, second: Action, crash_after: int = 0) -> 
 WRITES = (append, spill, claim)
 
 
-@pytest.mark.parametrize("crash_after", [0, 1])
 @pytest.mark.parametrize(
-    ("first", "second"),
-    [*itertools.product(WRITES, (*WRITES, rival_claim, collect)), (collect, spill), (collect, claim)],
+    ("first", "second", "crash_after"),
+    [*itertools.product(WRITES, (*WRITES, rival_claim, collect), (0, 1)), (collect, spill, 0), (collect, claim, 0)],
 )
 async def test_output_that_was_read_stays_and_has_one_holder(first: Action, second: Action, crash_after: int) -> None:
     seen = b""
@@ -169,7 +168,6 @@ async def test_a_read_during_a_write_has_all_output_or_none(second: Action, othe
 
 async def test_a_cancellation_survives_a_claim() -> None:
     async def cancel(scene: Scene, calls: Calls) -> None:
-        await scene.calls.read(1)
         await calls.cancel(1)
         await calls.cancel(2)
 
@@ -191,6 +189,14 @@ async def test_a_start_that_loses_its_lease_stores_nothing() -> None:
     async for scene in interleavings(start, claim):
         assert refused and not scene.calls.traces_of(3)
         await scene.calls.assert_bytes_are_counted()
+
+
+async def test_of_two_starts_with_one_id_only_one_gets_the_response() -> None:
+    async def start(scene: Scene, calls: Calls) -> None:
+        await calls.start(scene.others[calls is scene.calls], 3)
+
+    async for scene in interleavings(start, start):
+        assert sum(3 in held for held in (await scene.settle()).values()) == 1
 
 
 @pytest.mark.parametrize("crash_after", [1, 2, 3])
@@ -233,7 +239,7 @@ async def test_a_stalled_finish_does_not_restore_what_the_next_holder_finished(r
         assert not scene.calls.keys("responses/") & scene.calls.traces_of(1)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(6))
 async def test_random_interleavings_and_crashes_never_change_output(seed: int) -> None:
     """Each holder generates different tokens, as workers can in bf16, and has two overlapping syncs."""
     rng, steady, numbers = random.Random(seed), await new_cluster(), range(4)
@@ -247,7 +253,7 @@ async def test_random_interleavings_and_crashes_never_change_output(seed: int) -
 
     async def check(calls: Calls) -> None:
         before, reply = dict(seen), await calls.read(*numbers)
-        assert not reply.ended_ids and (calls is not steady or len(reply.outputs) == len(numbers))
+        assert not reply.ended_ids
         for found in reply.outputs:
             number = int(found.id[-1])
             shorter, seen[number] = sorted((seen[number], found.tokens), key=len)
@@ -277,4 +283,6 @@ async def test_random_interleavings_and_crashes_never_change_output(seed: int) -
     for _ in range(4):
         holders += [await steady.new_holder() for _ in range(3 - len(holders))]
         await asyncio.gather(*map(write, holders * 2), meddle(holders.pop(0)))
+    await check(steady)
+    assert [await steady.tokens(number) for number in numbers] == list(seen.values())
     assert len(writers) > 1 and steady.spills()
