@@ -71,6 +71,11 @@ class Stream:
     token_times: list[float] = field(default_factory=list)
     ended: float = 0.0
     events: int = 0
+    _opened: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def wait_opened(self) -> None:
+        """Wait for the first event."""
+        await asyncio.wait_for(self._opened.wait(), TIMEOUT_S)
 
     async def read(self, base_url: str, path: str, body: Json | None = None) -> None:
         """Read a stream to its end. An HTTP library would take as much CPU as the cluster, so this reads the socket."""
@@ -100,6 +105,7 @@ class Stream:
                 self.token_times.append(now)
             elif response := json.loads(event.partition(b"data: ")[2]).get("response"):
                 self.response = response
+                self._opened.set()
                 if response["status"] not in ("queued", "in_progress"):
                     self.ended = now
 
@@ -131,6 +137,7 @@ class Bench:
             stream.response = await self.post(0, "/responses", body)
             path = f"/responses/{stream.response['id']}?stream=true"
             readers.create_task(stream.read(self.cluster.base_urls[1], path))
+            await stream.wait_opened()
 
         streams = [Stream() for _ in range(count)]
         async with asyncio.timeout(None) as deadline, asyncio.TaskGroup() as readers:
@@ -206,9 +213,7 @@ async def stream_both_ways(bench: Bench) -> tuple[Stream, Stream, Stream]:
     async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
         tasks.create_task(foreground.read(urls[0], "/responses", body))
         tasks.create_task(local.read(urls[0], "/responses", body | {"background": True}))
-        async for _ in poll("the background response is accepted", TIMEOUT_S, interval_s=0.002):
-            if local.response:
-                break
+        await local.wait_opened()
         await remote.read(urls[1], f"/responses/{local.response['id']}?stream=true")
     if {len(stream.token_times) for stream in streams} != {DELAY_TOKENS} or not remote.response["background"]:
         raise RuntimeError(f"expected three answers of {DELAY_TOKENS} tokens, but got {streams}")
