@@ -52,7 +52,13 @@ CONCURRENT_CALLS = 16
 TIMEOUT_S = 120.0
 SIGNALS = {"kill -9": signal.SIGKILL, "a drain": signal.SIGTERM}
 # With its special tokens shown, each token of this prompt has text, and so an event of its own.
-REQUEST = {"model": "echo", "input": "Say it again.", "temperature": 0, "ignore_eos": True, "skip_special_tokens": False}
+REQUEST = {
+    "model": "echo",
+    "input": "Say it again.",
+    "temperature": 0,
+    "ignore_eos": True,
+    "skip_special_tokens": False,
+}
 
 T = TypeVar("T")
 Json = dict[str, Any]
@@ -280,10 +286,10 @@ async def read_totals(bench: Bench, streams: Sequence[Stream]) -> Figures:
 
 
 async def measure_steady_state(bench: Bench, count: int, windows: int) -> list[Figures]:
-    """Return the rates in each window. The first begins shortly before the responses' second spills."""
+    """Return the rates in each window. The first begins when every response has been due for a spill."""
     results = []
     async with bench.running(count, min_tokens=1) as streams:
-        await asyncio.sleep(1.5 * SPILL_INTERVAL_S)
+        await asyncio.sleep(SPILL_INTERVAL_S)
         for _ in range(windows):
             started, before = time.monotonic(), await read_totals(bench, streams)
             await asyncio.sleep(SPILL_INTERVAL_S)
@@ -296,24 +302,33 @@ async def measure_steady_state(bench: Bench, count: int, windows: int) -> list[F
     return results
 
 
+def summarize(rows: Sequence[Figures]) -> Json:
+    names = dict.fromkeys(name for row in rows for name in row)
+    return {name: spread(row[name] for row in rows if name in row) for name in names}
+
+
+def cell(figure: Figures) -> str:
+    median, low, high = (f"{float(f'{figure[key]:.3g}'):g}" for key in ("median", "min", "max"))
+    return median if low == high else f"{median} ({low}–{high})"
+
+
 def table(title: str, columns: dict[str, Json]) -> str:
     """Format the spread of each column's figures in Markdown."""
     lines = [f"| {title} | {' | '.join(columns)} |", "|---" * (len(columns) + 1) + "|"]
     for name in next(iter(columns.values())):
-        figures = [{key: float(f"{value:.3g}") for key, value in column[name].items()} for column in columns.values()]
-        cells = ("{median:g} ({min:g}–{max:g})".format(**figure) for figure in figures)
+        cells = (cell(column[name]) for column in columns.values())
         lines.append(f"| {name} | {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
-async def run(cases: Sequence[str], responses: int, rounds: int, takeover_tokens: int) -> None:
+async def run(cases: Sequence[str], responses: int, rounds: int, load_rounds: int, takeover_tokens: int) -> None:
     """Measure the cases, and print a table for each."""
     samples: dict[str, dict[str, list[Figures]]] = defaultdict(lambda: defaultdict(list))
     rng = random.Random(0)
 
     async def steady_state(bench: Bench) -> None:
         progress(f"steady state at {bench.tokens_per_s} tokens/s")
-        windows = await measure_steady_state(bench, responses, rounds)
+        windows = await measure_steady_state(bench, responses, load_rounds)
         samples[f"{responses} running responses"][f"Steps of {1_000 // bench.tokens_per_s} ms"] = windows
 
     async with start_bench(FAST_TOKENS_PER_S, responses) as bench:
@@ -322,22 +337,22 @@ async def run(cases: Sequence[str], responses: int, rounds: int, takeover_tokens
             progress("delay")
             for place, figures in (await measure_delay(bench, rng)).items():
                 samples["Added delay, ms"][place].append(figures)
-        for _ in range(rounds if "takeover" in cases else 0):
-            for name, signum in SIGNALS.items():
-                progress(f"takeover after {name}")
-                (alone,) = await measure_takeover(bench, 1, 1, signum)
-                seconds = await measure_takeover(bench, responses, takeover_tokens, signum)
-                samples["Time to continue, s"][f"After {name}"].append(
-                    {"One response": alone, f"First of {responses}": min(seconds), f"Last of {responses}": max(seconds)}
-                )
+        for name, signum in [*SIGNALS.items()] * (rounds if "takeover" in cases else 0):
+            progress(f"takeover of one response after {name}")
+            (alone,) = await measure_takeover(bench, 1, 1, signum)
+            samples["Time to continue, s"][f"After {name}"].append({"One response": alone})
+        for name, signum in [*SIGNALS.items()] * (load_rounds if "takeover" in cases else 0):
+            progress(f"takeover of {responses} responses after {name}")
+            seconds = await measure_takeover(bench, responses, takeover_tokens, signum)
+            figures = {f"First of {responses}": min(seconds), f"Last of {responses}": max(seconds)}
+            samples["Time to continue, s"][f"After {name}"].append(figures)
         if "steady" in cases:
             await steady_state(bench)
     if "steady" in cases:
         async with start_bench(SLOW_TOKENS_PER_S, responses) as bench:
             await steady_state(bench)
     results = {
-        title: {column: {key: spread(row[key] for row in rows) for key in rows[0]} for column, rows in columns.items()}
-        for title, columns in samples.items()
+        title: {column: summarize(rows) for column, rows in columns.items()} for title, columns in samples.items()
     }
     save_report("background", results)
     progress("done")
@@ -350,10 +365,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--cases", nargs="+", choices=cases, default=cases, help="The cases to run.")
     parser.add_argument("--responses", type=int, default=500, help="Responses that run at once, at most 1,000.")
-    parser.add_argument("--rounds", type=int, default=2, help="Rounds of each case.")
+    parser.add_argument("--rounds", type=int, default=2, help="Rounds with one response, of about 25 s.")
+    parser.add_argument("--load-rounds", type=int, default=1, help="Rounds with all responses, of about 100 s.")
     parser.add_argument("--takeover-tokens", type=int, default=20, help="The shortest answer at a takeover of many.")
     args = parser.parse_args()
-    uvloop.run(run(args.cases, args.responses, args.rounds, args.takeover_tokens))
+    uvloop.run(run(args.cases, args.responses, args.rounds, args.load_rounds, args.takeover_tokens))
 
 
 if __name__ == "__main__":
