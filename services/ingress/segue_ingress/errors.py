@@ -46,7 +46,9 @@ class ApiError(Exception):
         return {"error": {"message": self.message, "type": self.type, "param": self.param, "code": self.code}}
 
     def headers(self) -> dict[str, str]:
-        """Return the Retry-After header, rounded up to at least 1 s because clients retry immediately on 0."""
+        """Return the advice on retries. Retry-After is at least 1 s, because clients retry immediately on 0."""
+        if self.code == "insufficient_quota":
+            return {"x-should-retry": "false"}  # The official clients would retry a 429.
         if self.retry_after_s is None:
             return {}
         return {"retry-after": str(max(1, math.ceil(self.retry_after_s)))}

@@ -45,12 +45,14 @@ async def load_history(
     """Return the items of the response `previous_id`, followed by `inputs`.
 
     Raises:
-        ApiError: 400 or 404 for a bad item reference or an unfinished parent, and otherwise as `TenantRecords.load`.
+        ApiError: 400 or 404 for a bad item reference or an unusable parent, and otherwise as `TenantRecords.load`.
     """
     parent = await records.load(previous_id, "previous_response_id") if previous_id else None
     if parent and parent.is_running:
         message = f"Invalid 'previous_response_id': {previous_id} has not finished; wait for it, or cancel it."
         raise bad_request(message, "previous_response_id", "invalid_value")
+    if parent and (reason := parent.response.get("segue", {}).get("not_stored")):
+        raise bad_request(f"Invalid 'previous_response_id': {reason}", "previous_response_id", "invalid_value")
     earlier = parent.items if parent else []
     referenced, turn = await _resolve(records, [item.id for item in inputs if isinstance(item, ItemReference)])
     items = await offload(lambda: _extend(earlier, inputs, referenced, response_id), inline=records.memory.is_small)

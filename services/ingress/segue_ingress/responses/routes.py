@@ -48,7 +48,7 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     body = await exchange.admit(ResponsesBody)
     records, response_id = TenantRecords.of(api, tenant, exchange.memory), new_response_id()
     if body.store:
-        await _check_quota(exchange, records)
+        await records.check_quota()
     history = await load_history(records, body.previous_response_id, body.input_items, response_id)
     tokenize = partial(prepare, api, exchange, tenant)
     generation, history, tools = await _fit_context(exchange, body, history, tokenize, _leaves_room)
@@ -70,14 +70,6 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     exchange.response.add_event(DONE)
     await exchange.response.end_stream()
     return None
-
-
-async def _check_quota(exchange: Exchange, records: TenantRecords) -> None:
-    try:
-        await records.check_quota()
-    except ApiError:
-        exchange.response.headers["x-should-retry"] = "false"  # The official clients would retry a 429.
-        raise
 
 
 async def _fit_context(

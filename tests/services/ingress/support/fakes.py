@@ -286,6 +286,9 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         used_bytes = sum(len(body) for (owner, _), body in self.responses.items() if owner == request.owner)
         return responses_pb2.GetResponseUsageResponse(used_bytes=used_bytes)
 
+    async def RenewBackgroundLease(self, request: Any, context: Any) -> None:
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "background responses need a StoringCatalog")
+
     async def _require_store(self, context: Any) -> None:
         if not self.store_available:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "object store unavailable")

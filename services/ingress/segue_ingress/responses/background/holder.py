@@ -58,6 +58,7 @@ class Holder:
         self._has_lease = asyncio.Event()
         self._has_work = asyncio.Event()
         self._runs: dict[str, tuple[Run, asyncio.Task[None]]] = {}
+        self._accepting: set[str] = set()  # `accept` starts these, although a write may list them first.
         self._released = False
         self._writes_fail = False
 
@@ -75,6 +76,7 @@ class Holder:
                 "the ingress now: retry later, or raise the setting `max_requests`.",
                 1.0,
             )
+        self._accepting.add(response.id)
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_LEASE_WAIT_S):
@@ -84,7 +86,8 @@ class Holder:
             stored = await self._store.start(holder, tenant.id, response)
         finally:
             self._slots.add(tenant.id, -1)
-        if stored and holder == self._id and response.id not in self._runs:
+            self._accepting.remove(response.id)
+        if stored and holder == self._id:
             self._start(RunningResponse(owner=response.owner, id=response.id, tenant=tenant.id))
         return stored
 
@@ -149,7 +152,7 @@ class Holder:
         for response_id in (runs.keys() - held.keys()) & self._runs.keys():
             self._runs[response_id][1].cancel()
         for response_id, response in held.items():
-            if response_id not in runs and response_id not in self._runs:
+            if response_id not in runs and response_id not in self._runs and response_id not in self._accepting:
                 self.counters.claims += 1
                 self._start(response)
             elif response.cancelled and response_id in self._runs:

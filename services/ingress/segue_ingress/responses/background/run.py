@@ -51,6 +51,7 @@ _RETRY = Backoff(initial_s=0.2, max_s=3.0)
 _MAX_TOKENS_PER_WRITE = 4_096  # This bounds the write that follows an outage.
 # A model can be unlisted or without workers for a while, such as after a restart of the cluster.
 _TEMPORARY_STATUSES = (404, 429, 503, 504)
+_MAX_ROUTER_LOSSES = 16  # Without a new token. A request that crashes routers must not do so until its deadline.
 
 log = get_logger(__name__)
 
@@ -104,7 +105,8 @@ class Run:
         if self._generator is None or self._ending_stored.is_set():
             return None
         output = self._generator.output(self._stored_tokens, _MAX_TOKENS_PER_WRITE)
-        if self._ending is not None and _end_of(output) == self._generator.tokens:
+        # More tokens than the generator has are stored if an earlier release's parser stopped later.
+        if self._ending is not None and _end_of(output) >= self._generator.tokens:
             output.ending.CopyFrom(self._ending)
         return output if output.tokens or output.HasField("ending") else None
 
@@ -243,20 +245,26 @@ class _Generator:
 
     async def _generate(self) -> None:
         """Submit the request again after each failure that a client would retry, because there is no client to."""
-        failures = 0
+        failures = router_losses = 0
         while not (self._transcript.output.ended_by_text or self._progress.finished):
             if self._progress.request.unresumable and self.tokens:
                 raise self._last_error or unavailable(
                     "The answer was interrupted, and this model's engine cannot resume its grammar, penalties or "
                     "seed; send the request again."
                 )
+            await asyncio.sleep(0)  # A response that is cancelled or past its deadline stops here, not at a router.
             tokens_before = self.tokens
             try:
                 await self._api.router_client.generate(self._progress, self, SharedPrompt())
             except ApiError as error:
                 if error.status not in _TEMPORARY_STATUSES or error.code == "cancelled":
                     raise
-                failures = 1 if self.tokens > tokens_before else failures + 1
+                if self.tokens > tokens_before:
+                    failures, router_losses = 1, 0
+                else:
+                    failures, router_losses = failures + 1, router_losses + self._progress.routers_used - 1
+                if router_losses >= _MAX_ROUTER_LOSSES:
+                    raise unavailable(f"The response lost its router {router_losses} times; send it again.") from None
                 self._last_error, self._progress = error, self._new_progress(self._progress.lost_workers)
                 await asyncio.sleep(max(error.retry_after_s or 0, _RETRY.delay_s(failures, random.random())))  # noqa: S311
 
@@ -298,7 +306,10 @@ def _deadline_exceeded(last_error: ApiError | None) -> ApiError:
 
 
 def _encode(record: Record, transcript: Transcript, output: Output) -> tuple[bytes, bytes]:
-    """Return a finished response's body and job. If its output is too large, only its stream can have it."""
+    """Return a finished response's body and job.
+
+    A body that is too large loses its input, and if need be its output, which the stream still builds from the job.
+    """
     job = BackgroundJob()
     job.CopyFrom(transcript.job)
     job.output.CopyFrom(output)
@@ -306,7 +317,7 @@ def _encode(record: Record, transcript: Transcript, output: Output) -> tuple[byt
     if not transcript.format.reports_ids:
         job.prompt = b""
     tokens = job.request.output_start + _end_of(output)
-    if (body := encode_record(record, tokens)) is None:
-        response = record.response | {"output": [], "segue": {"not_stored": TOO_LARGE}}
-        body = encode_record(Record(response, record.input, None), tokens) or b""
+    marked = record.response | {"segue": record.response.get("segue", {}) | {"not_stored": TOO_LARGE}}
+    forms = (record, Record(marked, [], None), Record(marked | {"output": []}, [], None))
+    body = next(filter(None, (encode_record(form, tokens) for form in forms)), b"")
     return body, job.SerializeToString()

@@ -1,0 +1,145 @@
+"""Storing tokens, losing the lease, and taking responses over."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import httpx
+import pytest
+
+from segue.contracts.v1.common_pb2 import FinishReason
+from segue_ingress.responses.background import transcript
+from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, Stream, text_of
+from tests.services.ingress.responses.support import spelt_out
+from tests.services.ingress.support.fakes import VARIANT
+from tests.services.ingress.support.harness import TIMEOUT_S, eventually
+from tests.services.ingress.support.models import END
+
+
+async def drain(api: BackgroundApi, stream: Stream) -> None:
+    """Drain an ingress, which must break its reader's connection without a further event."""
+    events = len(stream.events)
+    await api.harness.ingress.drain(TIMEOUT_S)
+    with pytest.raises(httpx.TransportError):
+        await stream.read()
+    assert len(stream.events) == events
+
+
+async def test_tokens_that_were_not_stored_are_never_seen_and_may_change(cluster: Cluster) -> None:
+    first, catalog = await cluster.add_ingress(), cluster.catalog
+    stream, call = await first.start_stalled("hel")
+    second = await cluster.add_ingress("???p me")
+    with catalog.failing("SyncBackground"):
+        call.tokens([*spelt_out("lo"), END], 3)
+        call.complete(FinishReason.FINISH_REASON_STOP, 6)
+        await eventually(lambda: first.harness.metric("background_write_failures_total") > 0, "a failed write")
+        await catalog.wait_for_calls("ReadBackground")
+        assert (await first.poll(stream.id))["status"] == "in_progress"
+        await drain(first, stream)
+
+    rest = await (await second.follow(stream.id, stream.events[-1]["sequence_number"])).read()
+    assert stream.events + rest == await second.events(stream.id)
+    assert text_of(rest[-1]["response"]) == "help me"
+    assert second.harness.metric("background_claims_total") == 1
+
+
+async def test_a_takeover_submits_the_same_request_after_the_stored_tokens(cluster: Cluster) -> None:
+    first = await cluster.add_ingress()
+    stream, call = await first.start_stalled('{"a', text={"format": {"type": "json_object"}}, presence_penalty=0.5)
+    second = await cluster.add_ingress('{"a": 1}')
+    await drain(first, stream)
+    response = await second.result(stream.id)
+
+    before, (resumed,) = call.submit.request, second.harness.router.calls
+    after = resumed.submit.request
+    assert before.sampling.seed and before.sampling.grammar and before.arrived_ms and before.tenant_salt
+    for name in ("sampling", "arrived_ms", "tenant", "tenant_salt", "tokenizer", "output_start", "stop_token_ids"):
+        assert getattr(after, name) == getattr(before, name), name
+    assert after.tokens == [*before.tokens, *spelt_out('{"a')] and after.interrupted
+    assert (resumed.submit.delivered, resumed.submit.fingerprint) == (3, VARIANT)
+    assert (text_of(response), response["segue"]["attempt_details"][0]["resumed_at"]) == ('{"a": 1}', 3)
+    assert response["usage"]["input_tokens_details"]["cached_tokens"] == call.usage(0).cached_tokens
+
+
+async def test_a_response_whose_ending_is_stored_is_finished_without_a_router(cluster: Cluster) -> None:
+    first, catalog = await cluster.add_ingress(), cluster.catalog
+    with catalog.failing("FinishBackground"):
+        response_id = await first.start()
+        await catalog.wait_for_calls("FinishBackground", 1)
+        second = await cluster.add_ingress()
+        await first.harness.ingress.drain(TIMEOUT_S)
+    response = await second.result(response_id)
+    assert (response["status"], text_of(response)) == ("completed", "hello there")
+    assert not second.harness.router.calls
+
+
+async def test_a_response_ends_even_if_the_next_holder_parses_fewer_of_its_tokens(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = await cluster.add_ingress()
+    stream, _ = await first.start_stalled("one two")
+    await drain(first, stream)
+    request = transcript.InferenceRequest
+    monkeypatch.setattr(transcript, "InferenceRequest", lambda **fields: request(**fields | {"stop": (" ",)}))
+    second = await cluster.add_ingress()
+    assert text_of(await second.result(stream.id)) == "one"
+
+
+async def test_an_unresumable_response_fails_at_a_takeover(cluster: Cluster) -> None:
+    cluster.catalog.unresumable = ["penalties"]
+    first = await cluster.add_ingress()
+    stream, call = await first.start_stalled("hel", presence_penalty=0.5)
+    assert call.submit.request.unresumable
+    await drain(first, stream)
+    second = await cluster.add_ingress()
+    assert "cannot resume" in (await second.result(stream.id))["error"]["message"]
+    assert not second.harness.router.calls
+
+
+async def test_an_ingress_that_loses_its_lease_stops_and_claims_under_a_new_one(cluster: Cluster) -> None:
+    api = await cluster.add_ingress()
+    stream, call = await api.start_stalled("hel")
+    api.reply_with("hello")
+    cluster.catalog.etcd.expire_leases()
+    assert await stream.read() == await api.events(stream.id) and stream.text == "hello"
+    await eventually(call.ended.is_set, "the first submission ended")
+    assert api.harness.metric("background_leases_lost_total") == api.harness.metric("background_claims_total") == 1
+
+
+async def test_a_new_response_is_not_counted_as_a_claim(api: BackgroundApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = api.harness.ingress.api.background_store
+    start = store.start
+
+    async def replies_late(*arguments: Any) -> bool:
+        stored = await start(*arguments)
+        await api.harness.catalog.wait_for_calls("SyncBackground")
+        return stored
+
+    monkeypatch.setattr(store, "start", replies_late)
+    assert text_of(await api.result(await api.start())) == "hello there"
+    assert len(api.harness.router.calls) == 1 and not api.harness.metric("background_claims_total")
+
+
+async def test_readers_wait_during_an_outage_and_new_calls_get_503(api: BackgroundApi) -> None:
+    catalog = api.harness.catalog
+    stream, call = await api.start_stalled("hel")
+    with catalog.failing("SyncBackground", "ReadBackground", "CancelBackground", "StartBackground"):
+        call.tokens([*spelt_out("lo"), END], 3)
+        call.complete(FinishReason.FINISH_REASON_STOP, 6)
+        url = f"/v1/responses/{stream.id}"
+        refused = await asyncio.gather(api.post(background=True), api.http.get(url), api.http.post(f"{url}/cancel"))
+        assert [response.status_code for response in refused] == [503] * 3
+        await catalog.wait_for_calls("ReadBackground")
+    assert await stream.read() == await api.events(stream.id) and stream.text == "hello"
+
+
+async def test_a_response_fails_if_etcd_loses_its_data(cluster: Cluster) -> None:
+    api = await cluster.add_ingress()
+    stream, _ = await api.start_stalled("hel")
+    seen = stream.events[-1]["sequence_number"]
+    cluster.catalog.etcd.keys = {}
+    *_, error, failed = await stream.read()
+    assert (error["code"], error["sequence_number"]) == ("response_lost", seen + 1)
+    assert await (await api.follow(stream.id, seen)).read() == [error, failed]
+    assert (await api.poll(stream.id))["error"] == (await api.cancel(stream.id))["error"] == failed["response"]["error"]

@@ -1,0 +1,90 @@
+"""How a background response meets the errors of routers, and its deadline."""
+
+from __future__ import annotations
+
+import grpc
+import pytest
+
+from segue.contracts.v1.router_pb2 import ErrorDelivery
+from segue.tunnel import CloseReason
+from segue_ingress.responses.background import run
+from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, text_of
+from tests.services.ingress.support.fakes import VARIANT, RouterCall
+from tests.services.ingress.support.harness import eventually
+
+Code = grpc.StatusCode
+
+
+@pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED])
+async def test_a_temporary_error_is_retried_from_the_last_token(api: BackgroundApi, code: Code) -> None:
+    stream, first = await api.start_stalled("hel")
+    api.reply_with("hello")
+    first.fail(code, "not now", retry_after_ms=1)
+    response = (await stream.read())[-1]["response"]
+    assert (response["status"], text_of(response)) == ("completed", "hello")
+    _, second = api.harness.router.calls
+    assert (second.submit.delivered, second.submit.fingerprint) == (3, VARIANT) and second.id != first.id
+
+
+async def test_a_retry_goes_on_counting_crashed_workers(api: BackgroundApi) -> None:
+    stream, first = await api.start_stalled("")
+    api.reply_with("hello")
+    served = {"attempts": 2, "lost_workers": 2}
+    first.send(error=ErrorDelivery(code=Code.FAILED_PRECONDITION.value[0], retry_after_ms=1, served=served))
+    first.route.close(CloseReason.DONE)
+    await stream.read()
+    assert api.harness.router.calls[1].submit.lost_workers == 2
+
+
+@pytest.mark.parametrize(
+    ("code", "reported"), [(Code.INVALID_ARGUMENT, "invalid_prompt"), (Code.INTERNAL, "server_error")]
+)
+async def test_a_permanent_error_is_stored_as_a_failure(api: BackgroundApi, code: Code, reported: str) -> None:
+    stream, call = await api.start_stalled("hel")
+    call.fail(code, "broken")
+    *_, error, failed = await stream.read()
+    assert (error["type"], failed["response"]["error"]["code"]) == ("error", reported)
+    assert await api.events(stream.id) == stream.events and await api.poll(stream.id) == failed["response"]
+    assert len(api.harness.router.calls) == 1
+
+
+async def test_a_response_that_loses_every_router_without_advancing_fails(
+    api: BackgroundApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run, "_MAX_ROUTER_LOSSES", 3)
+
+    async def crashes(call: RouterCall) -> None:
+        if len(api.harness.router.calls) > 20:
+            call.fail(Code.INTERNAL, "retried for too long")
+        elif len(api.harness.router.calls) % 2:
+            call.route.close(CloseReason.SHUTDOWN)
+        else:
+            call.fail(Code.UNAVAILABLE, "starting", retry_after_ms=1)
+
+    api.harness.router.script = crashes
+    assert "lost its router 3 times" in (await api.result(await api.start()))["error"]["message"]
+
+
+async def test_a_response_that_advances_survives_any_number_of_routers(
+    api: BackgroundApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run, "_MAX_ROUTER_LOSSES", 1)
+
+    async def crashes_after_a_token(call: RouterCall) -> None:
+        call.tokens([70], call.submit.delivered)
+        call.route.close(CloseReason.SHUTDOWN)
+
+    monkeypatch.setattr("segue_ingress.upstream.router_client._MAX_ROUTER_LOSSES", 1)
+    api.harness.router.script = crashes_after_a_token
+    response = await api.result(await api.start(max_output_tokens=3))
+    assert (response["status"], response["usage"]["output_tokens"]) == ("incomplete", 3)
+
+
+async def test_a_response_fails_at_its_deadline(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    api = await cluster.add_ingress(background_deadline_s=3_600)
+    # The response was accepted almost an hour ago.
+    monkeypatch.setattr("segue_ingress.responses.background.handlers.unix_ms", lambda: run.unix_ms() - 3_599_900)
+    api.stall_after("hel")
+    *_, error, failed = await api.events(await api.start())
+    assert (error["code"], failed["response"]["status"]) == ("deadline_exceeded", "failed")
+    await eventually(lambda: all(call.ended.is_set() for call in api.harness.router.calls), "the router stopped")
