@@ -39,7 +39,7 @@ setup: $(VENV)/.installed  ## Install everything into .venv, including the linte
 up: $(ENGINE_SETUP) $(VENV)/.runtime  ## Run a local cluster with a real model (ENGINE=vllm or remote, ARGS="--workers 3 --port 8080").
 	@$(BIN)/segue up $(ENGINE_ARGS) $(ARGS)
 
-demo: $(ENGINE_SETUP) $(VENV)/.runtime  ## Show a conversation surviving killed workers.
+demo: $(ENGINE_SETUP) $(VENV)/.runtime  ## Show a conversation surviving killed workers, and an answer surviving a killed cluster.
 	@$(BIN)/segue demo $(ENGINE_ARGS) $(ARGS)
 
 # The tests start hundreds of Python processes. Without cached bytecode, each would compile the sources again.

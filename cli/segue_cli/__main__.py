@@ -268,7 +268,7 @@ def demo(
         Path, typer.Option(metavar="FOLDER", help="Folder for the JSON report, the chart and the log.")
     ] = Path("reports"),
 ) -> None:
-    """Watch a conversation survive killed workers, and check every token against transformers."""
+    """Watch a conversation survive killed workers and a killed cluster, and check every token against transformers."""
     from segue_cli.demo import command
 
     engine_name, settings = _choose_engine(engine, echo, vllm_python, vllm_args)

@@ -2,7 +2,9 @@
 
 import json
 import os
+import re
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -10,6 +12,12 @@ from tests.e2e.support import SEGUE
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS
 from tests.support.engines import DEVICE, SLOW_GPU_PREFILL, VLLM_PYTHON, vllm_settings
 from tests.support.processes import run_command
+
+
+def assert_survived_the_crash(report: dict[str, Any]) -> None:
+    turn = report["turns"][-1]
+    assert turn["name"] == "kill -9 of everything" and turn["exact"]
+    assert 0 < turn["attempt_details"][0]["resumed_at"] < turn["generated_tokens"]
 
 
 @pytest.mark.slow
@@ -20,7 +28,12 @@ async def test_demo_passes(tmp_path: Path, soak: bool) -> None:
     assert result.code == 0, result.output
     assert "device" in result.stderr and "gpu" not in result.stderr
     report = json.loads((tmp_path / f"{name}.json").read_text())
-    assert report["ok"] and report["turns"][-1]["exact"]
+    assert report["ok"] and report["turns"][-2]["exact"]
+    assert_survived_the_crash(report)
+    log = (tmp_path / f"{name}.log").read_text()
+    killed = set(re.findall(r"(\S+) +\| supervisor: was killed by SIGKILL", log))
+    assert killed == {"etcd", "s3", "catalog", "router", "worker-0", "worker-1", "ingress"}
+    assert "0 missing, 0 repeated" in result.stderr
     assert (tmp_path / f"{name}.png").stat().st_size > 0
 
 
@@ -41,4 +54,5 @@ async def test_demo_passes_on_vllm(tmp_path: Path, soak: bool) -> None:
     assert not [check for check in failed if soak or "sooner than cold" not in check["expectation"]]
     assert result.code == bool(failed)
     assert {turn["tier"] for turn in report["turns"]} == {"none", "gpu", "ssd", "object"}
+    assert_survived_the_crash(report)
     assert "starting vLLM" in (tmp_path / "demo-vllm.log").read_text()

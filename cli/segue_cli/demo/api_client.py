@@ -6,14 +6,20 @@ import itertools
 import json
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from typing import Any
 
 import httpx
 from pydantic import BaseModel
 
+from segue_cli.embedded.polling import poll
 from segue_cli.exactness import Generation
 
 _TIMEOUT_S = 240.0
+_BACKGROUND_TIMEOUT_S = 1_800.0  # This includes a restart of the workers.
+_RECONNECT_INTERVAL_S = 0.5
+_REPORT_IDS = {"x-segue-token-ids": "1"}
 
 DeltaCallback = Callable[[int], Awaitable[None]]
 """Awaited after each text delta with the number of deltas so far. A delta holds at least one token."""
@@ -82,6 +88,29 @@ class Answer:
     sampling: Mapping[str, object] | None
     served: Served
 
+    @classmethod
+    def measure(
+        cls,
+        text: str,
+        finish_reason: str,
+        served: Served,
+        start: float,
+        arrivals: Sequence[float],
+        sampling: Mapping[str, object] | None = None,
+    ) -> Answer:
+        """Derive the latencies from the times, in seconds, at which the request left and each delta arrived."""
+        gaps_s = [later - earlier for earlier, later in itertools.pairwise(arrivals)]
+        decode_s = arrivals[-1] - arrivals[0]
+        return cls(
+            text=text,
+            finish_reason=finish_reason,
+            ttft_ms=(arrivals[0] - start) * 1e3,
+            max_gap_ms=max(gaps_s, default=0.0) * 1e3,
+            tokens_per_s=(len(served.token_ids) - 1) / decode_s if decode_s > 0 else 0.0,
+            sampling=sampling,
+            served=served,
+        )
+
     @property
     def all_tokens(self) -> list[int]:
         """The prompt followed by the output."""
@@ -98,8 +127,46 @@ class Answer:
         return Generation(self.served.request_id, self.served.prompt_token_ids, self.served.token_ids, self.sampling)
 
 
+@dataclass
+class BackgroundStream:
+    """The events of a background response, in the order in which they arrived over all connections.
+
+    Attributes:
+        start: When the request was sent, by `time.perf_counter`.
+        arrivals: When each delta arrived, by the same clock.
+        reconnects: Number of streams that were opened with `starting_after`.
+    """
+
+    start: float
+    events: list[dict[str, Any]] = field(default_factory=list)
+    arrivals: list[float] = field(default_factory=list)
+    reconnects: int = 0
+
+    @property
+    def ended(self) -> bool:
+        return bool(self.events) and self.events[-1]["type"] in ("response.completed", "response.incomplete")
+
+    @property
+    def response(self) -> dict[str, Any]:
+        """The response object of the last event."""
+        return dict(self.events[-1]["response"])
+
+    @property
+    def resumed_at(self) -> int:
+        """The number of stored tokens after which the last holder began to generate, or 0 if it generated none."""
+        attempts = self.response["segue"].get("attempt_details")
+        return int(attempts[0]["resumed_at"]) if attempts else 0
+
+    @property
+    def answer(self) -> Answer:
+        """The text deltas as one answer. Its `served` describes only the work of the last holder."""
+        text = "".join(event["delta"] for event in self.events if event["type"] == "response.output_text.delta")
+        served = Served.model_validate(self.response["segue"])
+        return Answer.measure(text, self.response["status"], served, self.start, self.arrivals)
+
+
 class ApiClient:
-    """Send requests for one model. `chat` and `complete` raise StreamBrokenError unless the stream completes."""
+    """Send requests for one model. Methods that generate raise StreamBrokenError unless the stream completes."""
 
     def __init__(self, base_url: str, model: str, http: httpx.AsyncClient) -> None:
         self.model = model
@@ -121,11 +188,52 @@ class ApiClient:
         fields = {"prompt": list(prompt), "max_tokens": max_tokens}
         return await self._stream("/completions", fields, sampling, on_delta)
 
+    async def respond_in_background(
+        self, question: str, tokens: int, on_delta: DeltaCallback | None = None
+    ) -> BackgroundStream:
+        """Stream a greedy background response of exactly `tokens` tokens, and reconnect whenever the stream breaks."""
+        url, stream = self._base_url + "/responses", BackgroundStream(time.perf_counter())
+        body = {"model": self.model, "input": question, "max_output_tokens": tokens, "temperature": 0}
+        body |= {"ignore_eos": True, "background": True, "stream": True}
+        request = self._http.build_request("POST", url, json=body, headers=_REPORT_IDS, timeout=_TIMEOUT_S)
+        async for _ in poll("the background response ends", _BACKGROUND_TIMEOUT_S, _RECONNECT_INTERVAL_S):
+            with suppress(httpx.TransportError):
+                await self._read_events(request, stream, on_delta)
+            if stream.ended:
+                break
+            if not stream.events:
+                raise StreamBrokenError("the connection broke before the background response had an id")
+            query = {"stream": "true", "starting_after": stream.events[-1]["sequence_number"]}
+            response_url = f"{url}/{stream.events[0]['response']['id']}"
+            request = self._http.build_request("GET", response_url, params=query, timeout=_TIMEOUT_S)
+        return stream
+
     async def tokenize(self, text: str) -> list[int]:
         """Return the token ids of `text`, including any beginning-of-sequence token."""
         url = self._base_url.removesuffix("/v1") + "/tokenize"
         response = await self._http.post(url, json={"model": self.model, "prompt": text}, timeout=_TIMEOUT_S)
         return list(response.raise_for_status().json()["tokens"])
+
+    async def _read_events(
+        self, request: httpx.Request, stream: BackgroundStream, on_delta: DeltaCallback | None
+    ) -> None:
+        async with aclosing(await self._http.send(request, stream=True)) as response:
+            reconnecting = bool(stream.events)
+            if reconnecting and response.status_code == 503:  # The ingress is back before the services behind it.
+                return
+            await _require_ok(response)
+            stream.reconnects += reconnecting
+            async for line in response.aiter_lines():
+                if not line.startswith("data: {"):
+                    continue
+                event = json.loads(line.removeprefix("data: "))
+                if event["type"] == "response.failed":
+                    raise StreamBrokenError(event["response"]["error"]["message"])
+                stream.events.append(event)
+                if event["type"].endswith(".delta"):
+                    stream.arrivals.append(time.perf_counter())
+                    if on_delta is not None:
+                        await on_delta(len(stream.arrivals))
 
     async def _stream(
         self,
@@ -146,11 +254,9 @@ class ApiClient:
         arrivals: list[float] = []
         start = time.perf_counter()
         async with self._http.stream(
-            "POST", self._base_url + path, json=body, headers={"x-segue-token-ids": "1"}, timeout=_TIMEOUT_S
+            "POST", self._base_url + path, json=body, headers=_REPORT_IDS, timeout=_TIMEOUT_S
         ) as response:
-            if response.status_code != 200:
-                await response.aread()
-                raise StreamBrokenError(f"HTTP {response.status_code}: {response.text}")
+            await _require_ok(response)
             async for line in response.aiter_lines():
                 if not line.startswith("data: "):
                     continue
@@ -172,14 +278,10 @@ class ApiClient:
                             await on_delta(len(arrivals))
         if not done or served is None or not arrivals:
             raise StreamBrokenError(f"the stream ended early, after {len(arrivals)} text deltas")
-        gaps_s = [later - earlier for earlier, later in itertools.pairwise(arrivals)]
-        decode_s = arrivals[-1] - arrivals[0]
-        return Answer(
-            text=text,
-            finish_reason=finish_reason,
-            ttft_ms=(arrivals[0] - start) * 1e3,
-            max_gap_ms=max(gaps_s, default=0.0) * 1e3,
-            tokens_per_s=(len(served.token_ids) - 1) / decode_s if decode_s > 0 else 0.0,
-            sampling=sampling,
-            served=served,
-        )
+        return Answer.measure(text, finish_reason, served, start, arrivals, sampling)
+
+
+async def _require_ok(response: httpx.Response) -> None:
+    if response.status_code != 200:
+        await response.aread()
+        raise StreamBrokenError(f"HTTP {response.status_code}: {response.text}")

@@ -116,7 +116,7 @@ def _worker_settings(engine: EngineName, given: Mapping[str, str]) -> Mapping[st
     # Tokens are compared with a float32 reference, so a GPU must not use its 16-bit default.
     settings = {"dtype": "float32", **given}
     if engine == "vllm":
-        # Workers restart four times, so they skip compilation. 32 is the smallest block size that a CPU supports.
+        # Workers restart six times, so they skip compilation. 32 is the smallest block size that a CPU supports.
         settings |= {"vllm_args": f"--enforce-eager {given['vllm_args']}", "page_size": "32", "max_context": "2048"}
     return settings
 

@@ -11,9 +11,10 @@ import asyncio
 import httpx
 
 from segue_cli.demo.admin_client import AdminClient, read_metric
-from segue_cli.demo.api_client import ApiClient
-from segue_cli.demo.report import Report
-from segue_cli.demo.scenario import Narrator, demo_text, stream_through_kill
+from segue_cli.demo.api_client import Answer, ApiClient
+from segue_cli.demo.crash import QUESTION, stream_through_crash
+from segue_cli.demo.report import Narrator, Report, Turn
+from segue_cli.demo.scenario import demo_text, stream_through_kill
 from segue_cli.embedded.cluster import Cluster
 
 ECHO_WORKER_SETTINGS = {"max_requests": "4", "echo_decode_ms": "25"}
@@ -31,18 +32,18 @@ async def run_echo_scenario(cluster: Cluster, api: ApiClient, admin: AdminClient
     prompt = (await api.tokenize(demo_text()))[:600]
     workers = sorted(cluster.workers)
 
-    narrate("[1/4] asking the router to rank the workers")
+    narrate("[1/5] asking the router to rank the workers")
     ranked = sorted({candidate.worker for candidate in (await admin.explain(prompt)).ranked})
     report.check("the router ranks every worker", ranked == workers, ranked)
 
-    narrate("[2/4] sending a cold prompt and its continuation")
+    narrate("[2/5] sending a cold prompt and its continuation")
     first = report.add_turn("first turn", await api.complete(prompt, _REPLY_TOKENS))
     continuation = first.answer.all_tokens + prompt[:8]
     await admin.wait_until_resident(continuation)
     second = report.add_turn("second turn", await api.complete(continuation, _REPLY_TOKENS), first)
     report.check_reuse(second, "gpu")
 
-    narrate(f"[3/4] sending {_BURST_REQUESTS} requests at once, more than the workers accept")
+    narrate(f"[3/5] sending {_BURST_REQUESTS} requests at once, more than the workers accept")
     declines_before = await _count_declines(cluster)
     answers = await asyncio.gather(*(api.complete(prompt[: 40 + n], _REPLY_TOKENS) for n in range(_BURST_REQUESTS)))
     declines = await _count_declines(cluster) - declines_before
@@ -52,12 +53,20 @@ async def run_echo_scenario(cluster: Cluster, api: ApiClient, admin: AdminClient
     report.check("burst: every worker is used", used == workers, used)
     report.check("burst: every request completes", completed == _BURST_REQUESTS, completed)
 
-    narrate("[4/4] kill -9 of a worker in the middle of a stream")
+    narrate("[4/5] kill -9 of a worker in the middle of a stream")
     resumed = await stream_through_kill(api, admin, report, prompt)
-    undisturbed = await api.complete(prompt, len(resumed.served.token_ids))
-    resumed.exact = resumed.served.token_ids == undisturbed.served.token_ids
-    report.check(f"{resumed.name}: matches an undisturbed stream", resumed.exact, resumed.exact)
+    _check_exactness(report, resumed, await api.complete(prompt, len(resumed.served.token_ids)))
+
+    narrate("[5/5] kill -9 of every process in the middle of a background response")
+    if turn := await stream_through_crash(cluster, api, report, narrate):
+        undisturbed = await api.respond_in_background(QUESTION, len(turn.served.token_ids))
+        _check_exactness(report, turn, undisturbed.answer)
     return report
+
+
+def _check_exactness(report: Report, turn: Turn, undisturbed: Answer) -> None:
+    turn.exact = turn.served.token_ids == undisturbed.served.token_ids
+    report.check(f"{turn.name}: matches an undisturbed stream", turn.exact, turn.exact)
 
 
 async def _count_declines(cluster: Cluster) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
@@ -11,6 +12,9 @@ from rich.table import Table
 
 from segue_cli.demo.api_client import Answer, Served
 from segue_cli.output import tier_label
+
+Narrator = Callable[[str], None]
+"""Shows the user one line about the current step."""
 
 _TIER_COLORS = {"none": "#b0413e", "gpu": "#2f6f4f", "ssd": "#3a6ea5", "object": "#7a5ea8"}
 
@@ -24,12 +28,14 @@ class Turn:
         answer: The response and its latencies.
         history_tokens: Length of the prompt prefix that earlier turns have already processed.
         exact: Whether the output has the expected tokens, or None if that was not checked.
+        note: Further results, which are printed below the table. Only the last row has any.
     """
 
     name: str
     answer: Answer
     history_tokens: int
     exact: bool | None = None
+    note: str = ""
 
     @property
     def served(self) -> Served:
@@ -49,6 +55,7 @@ class Turn:
             "max_gap_ms": round(self.answer.max_gap_ms, 1),
             "tokens_per_s": round(self.answer.tokens_per_s, 1),
             "exact": self.exact,
+            "note": self.note,
             **self.served.model_dump(exclude={"prompt_token_ids", "token_ids"}),
         }
 
@@ -117,7 +124,11 @@ class Report:
                 f"{turn.answer.ttft_ms:.0f}",
                 {True: "yes", False: "NO", None: "–"}[turn.exact],
             )
-        console.print("", table, "")
+        console.print("", table)
+        for turn in self.turns:
+            if turn.note:
+                console.print(f"  {turn.note}", markup=False, highlight=False)
+        console.print()
         for check in self.checks:
             if not check.passed:
                 console.print(f"FAILED {check.expectation} (observed: {check.observed})", style="red", markup=False)

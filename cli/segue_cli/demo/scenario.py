@@ -5,13 +5,14 @@
 3. The worker is killed. The chat continues on the other worker, which restores it from the object store.
 4. The killed worker restarts. It continues the documents from its SSD, and the chat from SSD and object store.
 5. A worker is killed in the middle of a stream, and the other worker finishes the stream.
-6. Every generated token is compared with transformers.
+6. Every process is killed in the middle of a background response, and the client reconnects and reads the rest.
+7. Every generated token is compared with transformers.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from importlib.resources import files
 from pathlib import Path
@@ -19,12 +20,10 @@ from pathlib import Path
 from segue.service.machine import usable_cores
 from segue_cli.demo.admin_client import AdminClient, describe, drain
 from segue_cli.demo.api_client import ApiClient
-from segue_cli.demo.report import Report, Turn
+from segue_cli.demo.crash import stream_through_crash
+from segue_cli.demo.report import Narrator, Report, Turn
 from segue_cli.embedded.cluster import Cluster, WorkerHandle
 from segue_cli.exactness import reference_model
-
-Narrator = Callable[[str], None]
-"""Shows the user one line about the current step."""
 
 _CHAT_TOKENS = 1_500
 _REPLY_TOKENS = 32
@@ -53,27 +52,30 @@ class Scenario:
         home = await self._start_chat()
         other = next(worker for worker in self._cluster.workers.values() if worker is not home)
 
-        self._narrate(f"[2/6] sending three long documents to {home.name}")
+        self._narrate(f"[2/7] sending three long documents to {home.name}")
         async with self._drained(other):
             documents = {label: await self._send_document(label, home) for label in _DOCUMENT_TOKENS}
 
         await self._continue_after_kill(home, other)
 
-        self._narrate(f"[4/6] {home.name} restarts and continues from its SSD")
+        self._narrate(f"[4/7] {home.name} restarts and continues from its SSD")
         await self._admin.wait_for_worker(home.name, newer_than=self._chat_turns[0].served.epoch)
         async with self._drained(other):
             await self._continue_from_ssd(home, documents)
 
-        self._narrate("[5/6] kill -9 of a worker in the middle of a stream")
+        self._narrate("[5/7] kill -9 of a worker in the middle of a stream")
         prompt = await self._api.tokenize("The log of the brig, as far as it can be read.\n" + demo_text())
         turn = await stream_through_kill(self._api, self._admin, self._report, prompt[:700])
         self._narrate(f"      {turn.served.worker} took over after a pause of {turn.answer.max_gap_ms:.0f} ms")
+
+        self._narrate("[6/7] kill -9 of every process in the middle of a background response")
+        await stream_through_crash(self._cluster, self._api, self._report, self._narrate)
 
         await self._check_exactness()
         return self._report
 
     async def _start_chat(self) -> WorkerHandle:
-        self._narrate(f"[1/6] starting a chat of about {_CHAT_TOKENS} tokens")
+        self._narrate(f"[1/7] starting a chat of about {_CHAT_TOKENS} tokens")
         text = demo_text() * 2
         chars_per_token = len(text) / len(await self._api.tokenize(text))
         story = text[: int(_CHAT_TOKENS * chars_per_token)].rpartition(" ")[0]
@@ -101,7 +103,7 @@ class Scenario:
         return turn
 
     async def _continue_after_kill(self, home: WorkerHandle, other: WorkerHandle) -> None:
-        self._narrate(f"[3/6] kill -9 of {home.name}; {other.name} restores the chat from S3")
+        self._narrate(f"[3/7] kill -9 of {home.name}; {other.name} restores the chat from S3")
         _evict_from_os_cache(self._cluster.s3_server.data_dir)
         await self._admin.kill_worker(home)
         turn = await self._chat("chat, after kill -9", "Did the brig come back?")
@@ -127,7 +129,7 @@ class Scenario:
         self._report.check_reuse(turn, *tiers)
 
     async def _check_exactness(self) -> None:
-        self._narrate("[6/6] comparing every generated token with transformers")
+        self._narrate("[7/7] comparing every generated token with transformers")
         differing = 0
         async with reference_model(self._cluster.model_folders[self._api.model], usable_cores()) as reference:
             for turn in self._report.turns:

@@ -201,6 +201,16 @@ class Cluster:
             "ingress": self.ingress_metrics_urls[0],
         }
 
+    @property
+    def workers_start_in_turn(self) -> bool:
+        """vLLM sizes its KV cache by watching free GPU memory, which a second start would disturb."""
+        return self.spec.engine == "vllm" and self.spec.device != "cpu"
+
+    @property
+    def children(self) -> tuple[Child, ...]:
+        """Every process, including etcd and the object store."""
+        return self._supervisor.children
+
     def open_channel(self, target: str, server: Role) -> grpc.aio.Channel:
         """Open a channel to one of the services, as an operator. The caller must close it."""
         if self.spec.tls_dir is None:
@@ -226,8 +236,7 @@ class Cluster:
         for model, settings in self._planned_workers():
             name = f"worker-{len(self.workers)}"
             self._spawn_worker(name, model, settings)
-            if self.spec.engine == "vllm" and self.spec.device != "cpu":
-                # vLLM sizes its KV cache by watching free GPU memory, which a second start would disturb.
+            if self.workers_start_in_turn:
                 self._progress(f"{name} is starting vLLM, which can take minutes", 0.5)
                 await self.workers[name].child.wait_started()
         self._spawn_ingresses()
@@ -240,6 +249,25 @@ class Cluster:
             await child.wait_started()
         await self._wait_for_discovery()
         self._progress("ready", 1.0)
+
+    async def kill_all(self) -> None:
+        """Send SIGKILL to every process at once, and wait until all have restarted and found each other.
+
+        The caller should check `etcd_server.safe_to_kill` first.
+
+        Raises:
+            RuntimeError: One of `START_ERRORS`, if the cluster does not come back.
+        """
+        restarts = {child: child.restarts for child in self.children}
+        for child in restarts:
+            child.kill()
+        for child, count in restarts.items():
+            await child.wait_restarted(count + 1, child.spec.ready_timeout_s)
+        await self._wait_for_discovery()
+
+    async def remove_worker(self, name: str) -> None:
+        """Stop a worker gracefully and for good."""
+        await self._supervisor.stop(self.workers.pop(name).child)
 
     async def _start_stores_and_fetch_models(self) -> None:
         spec = self.spec

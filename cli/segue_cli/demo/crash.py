@@ -1,0 +1,95 @@
+"""The demo's step that kills every process, including etcd and the object store, during a background response.
+
+The client sees a token only after it is stored, so generation runs ahead of it, and a fast worker could finish a short
+answer before the kill. The answer's length therefore follows from the decode rate of the earlier turns. The finished
+response tells where it was resumed, and if the kill still came too late, the step is repeated with a longer answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from segue_cli.demo.api_client import ApiClient, BackgroundStream
+from segue_cli.demo.report import Narrator, Report, Turn
+from segue_cli.embedded.cluster import Cluster
+
+QUESTION = "Tell a long story about a lighthouse keeper whose clock runs backwards."
+
+_NAME = "kill -9 of everything"
+_KILL_AFTER_DELTAS = 8
+_DECODE_S = 3.0  # Storing a token and reading it back takes about 0.4 s.
+_MIN_TOKENS = 64
+_MAX_TOKENS = 1_900  # The demo gives vLLM a context of 2,048 tokens.
+
+
+async def stream_through_crash(cluster: Cluster, api: ApiClient, report: Report, narrate: Narrator) -> Turn | None:
+    """Stream a background response, kill the cluster partway, and check the events that the client receives.
+
+    Returns:
+        The new row of the report, or None if the step was skipped or no kill interrupted an answer.
+    """
+    if not cluster.etcd_server.safe_to_kill:
+        narrate("      skipped: this etcd can lose data when it is killed; use 3.4.22, or 3.5.6 or newer")
+        return None
+    if cluster.workers_start_in_turn:
+        narrate("      keeping one worker, because two copies of vLLM cannot start on a GPU at once")
+        for name in list(cluster.workers)[1:]:
+            await cluster.remove_worker(name)
+
+    tokens_per_s = max(turn.answer.tokens_per_s for turn in report.turns)
+    tokens = min(max(_MIN_TOKENS, round(tokens_per_s * _DECODE_S)), _MAX_TOKENS)
+    stream = await _stream_and_kill(cluster, api, tokens)
+    while not _was_interrupted(stream) and tokens < _MAX_TOKENS:
+        tokens = min(4 * tokens, _MAX_TOKENS)
+        narrate(f"      the answer ended before the kill; trying again with {tokens} tokens")
+        stream = await _stream_and_kill(cluster, api, tokens)
+    report.check(f"{_NAME}: the kill falls in mid-answer", _was_interrupted(stream), stream.resumed_at)
+    if not _was_interrupted(stream):
+        return None
+
+    turn = report.add_turn(_NAME, stream.answer)
+    _check_events(report, turn, stream, tokens)
+    names = ", ".join(child.spec.name for child in cluster.children)
+    narrate(f"      killed {names}")
+    narrate(f"      the stream continued after a pause of {turn.answer.max_gap_ms / 1e3:.0f} s")
+    return turn
+
+
+async def _stream_and_kill(cluster: Cluster, api: ApiClient, tokens: int) -> BackgroundStream:
+    """Return the whole stream, once the cluster is back. The client keeps reconnecting while it is down."""
+    for child in cluster.children:  # The previous step's worker may still be restarting.
+        await child.wait_ready()
+    restart: asyncio.Task[None] | None = None
+
+    async def kill_all(deltas: int) -> None:
+        nonlocal restart
+        if deltas == _KILL_AFTER_DELTAS:
+            restart = asyncio.create_task(cluster.kill_all())
+
+    try:
+        stream = await api.respond_in_background(QUESTION, tokens, kill_all)
+        if restart is not None:
+            await restart
+        return stream
+    finally:
+        if restart is not None:
+            restart.cancel()
+
+
+def _was_interrupted(stream: BackgroundStream) -> bool:
+    """Return whether the connection broke, and a new holder generated tokens after those of the killed one."""
+    return stream.reconnects > 0 and stream.resumed_at > 0
+
+
+def _check_events(report: Report, turn: Turn, stream: BackgroundStream, tokens: int) -> None:
+    numbers = [event["sequence_number"] for event in stream.events]
+    missing, repeated = len(set(range(max(numbers))) - set(numbers)), len(numbers) - len(set(numbers))
+    counts = f"{len(numbers)} events, {missing} missing, {repeated} repeated"
+    turn.note = f"resumed after token {stream.resumed_at} of {tokens}: {counts}"
+    report.check(f"{_NAME}: every event arrives once and in order", numbers == list(range(len(numbers))), counts)
+
+    messages = [item for item in stream.response["output"] if item["type"] == "message"]
+    text = "".join(part["text"] for message in messages for part in message["content"])
+    report.check(f"{_NAME}: the deltas add up to the stored text", turn.answer.text == text, turn.answer.text)
+    generated = len(turn.served.token_ids)
+    report.check(f"{_NAME}: all {tokens} tokens arrive", generated == tokens, generated)

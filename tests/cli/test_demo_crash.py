@@ -1,0 +1,66 @@
+"""The demo's crash step passes only if the kill interrupted the answer and every event arrived once."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from segue_cli.demo.api_client import BackgroundStream, Served
+from segue_cli.demo.crash import stream_through_crash
+from segue_cli.demo.report import Report
+
+
+def stream(resumed_at: int, tokens: int, numbers: Sequence[int] = (0, 1, 2)) -> BackgroundStream:
+    """Return a stream of deltas with these sequence numbers, and a final event with the number 3."""
+    details = dict.fromkeys(("cached_tokens", "restored_tokens", "computed_tokens", "predicted_ttft_ms"), 0)
+    details_and_worker = {**details, "worker": "worker-0", "tier": "none"}
+    served = Served.model_validate(
+        details_and_worker
+        | {"request_id": "r", "workers": [], "epoch": 1, "attempts": 1, "prompt_tokens": 1, "restored_by_tier": {}}
+        | {"prompt_token_ids": [1], "token_ids": [1] * tokens}
+        | {"attempt_details": [details_and_worker | {"resumed_at": resumed_at, "ttft_ms": 0}]}
+    )
+    message = {"type": "message", "content": [{"text": "aaa"}]}
+    response = {"status": "incomplete", "output": [message], "segue": served.model_dump()}
+    deltas = [{"type": "response.output_text.delta", "delta": "a", "sequence_number": number} for number in numbers]
+    last = {"type": "response.incomplete", "response": response, "sequence_number": 3}
+    return BackgroundStream(0.0, [*deltas, last], arrivals=[1.0], reconnects=1)
+
+
+async def run_step(*streams: BackgroundStream, safe_to_kill: bool = True) -> tuple[Report, list[int], str]:
+    """Return the report, the lengths of the requested answers and the narration, on workers of 100 tokens/s."""
+    cluster = Mock(children=(), workers_start_in_turn=False, etcd_server=Mock(safe_to_kill=safe_to_kill))
+    api = Mock(respond_in_background=AsyncMock(side_effect=streams))
+    report = Report(page_size=16)
+    report.add_turn("earlier", Mock(tokens_per_s=100.0))
+    lines: list[str] = []
+    await stream_through_crash(cluster, api, report, lines.append)
+    return report, [call.args[1] for call in api.respond_in_background.await_args_list], "\n".join(lines)
+
+
+async def test_a_late_kill_is_repeated_with_a_longer_answer() -> None:
+    report, lengths, _ = await run_step(stream(0, 300), stream(20, 1_200))
+    assert report.ok and lengths == [300, 1_200]
+    assert report.turns[-1].note == "resumed after token 20 of 1200: 4 events, 0 missing, 0 repeated"
+
+
+async def test_the_step_fails_if_no_kill_interrupts_an_answer() -> None:
+    report, lengths, _ = await run_step(stream(0, 300), stream(0, 1_200), stream(0, 1_900))
+    assert lengths == [300, 1_200, 1_900]
+    assert [check.passed for check in report.checks] == [False]
+
+
+@pytest.mark.parametrize(
+    ("numbers", "counts"),
+    [((0, 2), "1 missing, 0 repeated"), ((0, 1, 1, 2), "0 missing, 1 repeated"), ((0, 2, 1), "0 missing, 0 repeated")],
+)
+async def test_missing_repeated_or_reordered_events_fail(numbers: Sequence[int], counts: str) -> None:
+    report, _, _ = await run_step(stream(20, 300, numbers))
+    assert not report.ok and report.turns[-1].note.endswith(counts)
+
+
+async def test_an_etcd_that_can_lose_data_is_not_killed() -> None:
+    _, lengths, narration = await run_step(safe_to_kill=False)
+    assert not lengths and "skipped" in narration
