@@ -128,7 +128,7 @@ class Holders:
             raise BackgroundConflictError if result.reads[0] else BackgroundLeaseLostError
 
     async def read(self, holder: str) -> tuple[Holding, list[KeyValue]]:
-        """Return a holding, and the pointers of all holders without a lease. Those keep their values for good.
+        """Return a holding, and the pointers of all holders without a lease, whose values can no longer change.
 
         Raises:
             BackgroundLeaseLostError: If this holder has no lease.
@@ -203,7 +203,7 @@ class Holders:
         raise BackgroundConflictError
 
     async def mark_deleted(self, owner: str, response_id: str) -> None:
-        """Take a response from its holder, and leave an empty record, which shows the deletion for some hours."""
+        """Take a response from its holder, and leave an empty record as a deletion marker that expires."""
         key = self._keys.running_response(owner, response_id)
         lease, _ = await self._etcd.grant_lease(_DELETION_MARKER_TTL_S)
         for _attempt in range(_MAX_ATTEMPTS):
@@ -216,7 +216,7 @@ class Holders:
         raise BackgroundConflictError
 
     async def mark_all_deleted(self, owner: str) -> None:
-        """Do so for each running response of a tenant."""
+        """Call `mark_deleted` for each running response of a tenant."""
         async for page in self._etcd.scan(self._keys.running_responses(owner)):
             for stored in page:
                 if stored.value:

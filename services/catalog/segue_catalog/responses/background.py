@@ -76,7 +76,7 @@ class BackgroundResponses:
         owner, response_id = request.response.owner, request.response.id
         check_response_id(owner, response_id)
         check_text("tenant", request.tenant, _MAX_TENANT_BYTES)
-        # Asking etcd first also keeps each request during its outage from leaving an object behind.
+        # etcd is read first, so that a request during an etcd outage leaves no object in the bucket.
         holder = await self._holders.holder_of(owner, response_id, caller=request.holder)
         if holder == request.holder:
             return pb.StartBackgroundResponse(stored=True)
@@ -112,7 +112,7 @@ class BackgroundResponses:
             held |= {response.id: response for response in claimed.responses}
             _copy_entries(their_journal, [response.id for response in claimed.responses], journal)
         if claimed or journal != previous:
-            # A slow store must not keep every commit from happening by outlasting the caller's timeout.
+            # The commit outlives the caller's timeout. Otherwise a slow bucket would let no commit succeed.
             await run_to_completion(self._commit(holding, previous, journal, existing_spills, claimed))
         for response in held.values():
             response.ClearField("holder")

@@ -3,7 +3,7 @@
 Each response is one object, `responses/<owner>/<id>`: the BLAKE3-256 hash of a serialized `StoredResponse`, followed
 by that message. Its body and job belong to the ingress and are not interpreted here. Responses never refer to each
 other, and etcd holds only each tenant's total size, so they can be deleted in any order and survive the loss of etcd.
-A background response is written twice, when it is accepted and when it has ended.
+A background response is written twice, when it is accepted and when it has ended. In between, it has a record in etcd.
 """
 
 from __future__ import annotations

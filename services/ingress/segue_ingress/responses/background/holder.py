@@ -133,7 +133,7 @@ class Holder:
     async def _sync(self, holder: str) -> None:
         runs = {response_id: run for response_id, (run, _) in self._runs.items()}
         outputs = [output for run in runs.values() if (output := run.unstored_output()) is not None]
-        # An ingress that reaches no router leaves the responses to those that do.
+        # An ingress without a router connection claims nothing, so that another ingress can.
         room = self._slots.capacity - self._slots.reserved if self._api.router_client.tunnels.any_up else 0
         try:
             held = {response.id: response for response in await self._store.sync(holder, outputs, max(0, room))}

@@ -105,7 +105,7 @@ class Run:
         if self._generator is None or self._ending_stored.is_set():
             return None
         output = self._generator.output(self._stored_tokens, _MAX_TOKENS_PER_WRITE)
-        # More tokens than the generator has are stored if an earlier release's parser stopped later.
+        # The stored output can be longer than the generator's, if an earlier release's parser stopped later.
         if self._ending is not None and _end_of(output) >= self._generator.tokens:
             output.ending.CopyFrom(self._ending)
         return output if output.tokens or output.HasField("ending") else None
@@ -116,7 +116,7 @@ class Run:
             self._ending_stored.set()
 
     async def run(self) -> None:
-        """Bring the response to its end. The holder's lease bounds the waits for the store."""
+        """Bring the response to its end. Writes are retried for as long as the holder keeps its lease."""
         CURRENT_TENANT.set(self._tenant.id)
         running = self._running
         result = PutResponseRequest(owner=running.owner, id=running.id)
@@ -244,7 +244,7 @@ class _Generator:
         return make_ending(unix_ms(), details, cancelled=cancelled, error=error)
 
     async def _generate(self) -> None:
-        """Submit the request again after each failure that a client would retry, because there is no client to."""
+        """Submit the request until its output ends, retrying the errors that a foreground client would retry."""
         failures = router_losses = 0
         while not (self._transcript.output.ended_by_text or self._progress.finished):
             if self._progress.request.unresumable and self.tokens:

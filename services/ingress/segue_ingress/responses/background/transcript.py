@@ -1,6 +1,6 @@
 """Describe a background response as a job, and build its events from that job and its output. This does no I/O.
 
-The holder and every reader build the same events, so nothing here may depend on a clock, on chance or on batches.
+The holder and every reader build the same events, so nothing here may depend on time, randomness or batching.
 """
 
 from __future__ import annotations
