@@ -151,6 +151,8 @@ class Collector:
         """List the phases in order, each after the previous one has run. They fill in `result`."""
         yield "chunks", _purge_chunks(run, request, result)
         yield "objects", _purge_objects(run, request.owner)
+        # This stops the background responses, which the workers would otherwise wait for.
+        yield "responses", remove_responses(run, request.owner)
         yield "workers", self._wait_for_workers(run, request, result)
         # A worker that has confirmed has no upload in flight, so the following phases find all that it wrote.
         yield "uploads", abort_stale_uploads(run, request.owner)
@@ -160,7 +162,8 @@ class Collector:
             yield "objects", _purge_objects(run, request.owner)
             if run.totals.chunks_removed == removed_before:
                 break
-        yield "responses", remove_responses(run, request.owner)
+        if not run.dry_run:  # Foreground requests have stored their responses meanwhile.
+            yield "responses", remove_responses(run, request.owner)
 
     async def _wait_for_workers(
         self, run: Run, request: maintenance_pb2.PurgeRequest, result: maintenance_pb2.PurgeResponse
