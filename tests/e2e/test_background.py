@@ -1,0 +1,451 @@
+"""Background responses outlive their client, their ingress, their worker and the whole cluster.
+
+The worker pauses each answer after `PAUSED_AT` tokens until the test opens its gate, so every fault is mid-answer. The
+expected answers are generated for another tenant, which keeps them out of the KV cache of the answers under test.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import signal
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+import openai
+import pytest
+from tokenizers import Tokenizer
+
+from segue.continuation import tenancy
+from segue.continuation.tenancy import DEFAULT_TENANT
+from segue.contracts.v1 import background_pb2
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.settings import S3Config
+from segue.service.errors import read_error
+from segue.token_ids import TOKEN_BYTES, TokenIds
+from segue_cli.demo.admin_client import describe, read_metric
+from segue_cli.embedded.children import Child, ChildSpec
+from segue_cli.embedded.polling import poll
+from segue_cli.embedded.services import service_spec
+from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, deploy_tiny, run_segue
+from tests.e2e.test_responses import OTHER_TENANT, assert_continues, client, create, processed
+from tests.services.ingress.support.tool_schemas import record
+from tests.support.deployment import Deployment
+from tests.support.fast_tiers import with_fast_tiers
+from tests.support.output_gate import OutputGate
+
+Json = dict[str, Any]
+
+CHUNK_TOKENS = 256
+PAUSED_AT = 260  # This completes a chunk, whatever the prompt's length.
+# The worker must not take a closed gate for a hung engine.
+SETTINGS = {"catalog": {"background_lease_s": "3"}, "worker": {"engine_timeout_s": "600"}}
+WORDS = 64  # Each takes at least six tokens.
+SCHEMA = record(
+    words={"type": "array", "items": {"type": "string", "pattern": "^[a-z]{6}$"}, "minItems": WORDS, "maxItems": WORDS}
+)
+AS_ANSWER: Json = {"text": {"format": {"type": "json_schema", "name": "words", "schema": SCHEMA, "strict": True}}}
+AS_CALL: Json = {
+    "tools": [{"type": "function", "name": "note", "parameters": SCHEMA, "strict": True}],
+    "tool_choice": {"type": "function", "name": "note"},
+}
+
+
+def request(prompt: str, form: Json = AS_ANSWER) -> Json:
+    # Batching changes the last bits of fp32 logits. Among hundreds of equally likely tokens, that can change a draw.
+    return {"model": "tiny", "input": prompt, "temperature": 0.75, "extra_body": {"seed": 11, "top_k": 3}, **form}
+
+
+@dataclass
+class Site:
+    """A cluster with one gated worker and two ingresses.
+
+    Attributes:
+        first: A client of the first ingress, which accepts the responses and therefore holds them first.
+        second: A client of the second ingress.
+        other: A client of the second ingress, for another tenant.
+    """
+
+    deployment: Deployment
+    gate: OutputGate
+    bucket: AsyncS3Client
+    first: openai.AsyncOpenAI
+    second: openai.AsyncOpenAI
+    other: openai.AsyncOpenAI
+
+    def owner(self, tenant: str = DEFAULT_TENANT) -> str:
+        return tenancy.owner(tenancy.salt(tenant, bytes.fromhex(self.deployment.cluster.tenant_secret)))
+
+    async def metric(self, ingress: int, name: str) -> float:
+        url = self.deployment.cluster.ingress_metrics_urls[ingress]
+        return await read_metric(self.deployment.http, url, f"segue_ingress_background_{name}")
+
+    async def uninterrupted(self, fields: Json) -> Any:
+        """Return the foreground answer to a request."""
+        self.gate.open()
+        response = await self.other.responses.create(**fields, store=False)
+        assert response.status == "completed" and response.segue["attempts"] == 1
+        return response
+
+    async def start(self, fields: Json, tenant: str = DEFAULT_TENANT) -> Any:
+        """Start a background response that will pause. Return it, or its stream."""
+        self.gate.pause_at(PAUSED_AT)
+        # A starved ingress answers 503 while it replaces its lease.
+        return await self.first.with_options(api_key=tenant, max_retries=5).responses.create(**fields, background=True)
+
+    async def wait_until_stored(
+        self, response_id: str, tokens: int = PAUSED_AT, tenant: str = DEFAULT_TENANT
+    ) -> list[int]:
+        """Wait until exactly this many tokens are stored, and return them."""
+        position = background_pb2.OutputPosition(owner=self.owner(tenant), id=response_id)
+        read = background_pb2.ReadBackgroundRequest(positions=[position])
+        async for _ in poll(f"{tokens} tokens of {response_id} are stored"):
+            reply = await self.deployment.admin.catalog.ReadBackground(read, timeout=TIMEOUT_S)
+            assert not reply.ended_ids, "the response has ended"
+            if [len(output.tokens) // TOKEN_BYTES for output in reply.outputs] == [tokens]:
+                break
+        return TokenIds.from_bytes(reply.outputs[0].tokens).tolist()
+
+    async def wait_until_idle(self) -> None:
+        """Wait until neither an ingress nor the worker has any work."""
+        async for _ in poll("no ingress holds a response"):
+            if not await self.metric(0, "running") and not await self.metric(1, "running"):
+                break
+        await self.deployment.assert_no_leaks()
+
+    async def objects_of(self, response_id: str) -> list[str]:
+        """Return the keys of a response's own objects, and of the journals that have its tokens."""
+        keys = []
+        for prefix in ("responses/", "journals/"):
+            async with aclosing(self.bucket.list(prefix)) as pages:
+                keys += [listed.key async for page in pages for listed in page]
+        return [
+            key for key in keys if response_id in key or response_id.encode() in (await self.bucket.read(key) or b"")
+        ]
+
+    async def holder_of(self, response_id: str) -> str:
+        """Return the id of a response's holder, which is part of its journal's key."""
+        async for _ in poll(f"one holder's journals have {response_id}"):
+            holders = {key.split("/")[1] for key in await self.objects_of(response_id) if key.startswith("journals/")}
+            if len(holders) == 1:
+                break
+        return holders.pop()
+
+
+@pytest.fixture(scope="module")
+async def shared_site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
+    folder = tmp_path_factory.mktemp("background")
+    gate, keys_file = OutputGate(folder / "gate"), folder / "keys.json"
+    gate.open()
+    keys = {f"sha256:{hashlib.sha256(name.encode()).hexdigest()}": name for name in (DEFAULT_TENANT, OTHER_TENANT)}
+    keys_file.write_text(json.dumps({"keys": keys}))
+
+    def spec(service: str, address: Any, settings: dict[str, str], **options: Any) -> ChildSpec:
+        child = service_spec(service, address, settings | SETTINGS.get(service, {}), **options)
+        return gate.wrap(with_fast_tiers(child)) if service == "worker" else child
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("segue_cli.embedded.cluster.service_spec", spec)
+        async with deploy_tiny(workers=1, ingresses=2, ingress_settings={"keys_file": str(keys_file)}) as deployment:
+            patch.undo()  # Other clusters may start while this one runs.
+            s3, (first_url, second_url) = deployment.cluster.s3_server, deployment.cluster.base_urls
+            bucket = AsyncS3Client(S3Config(s3.endpoint, s3.bucket, s3.access_key, s3.secret_key), timeout_s=TIMEOUT_S)
+            try:
+                async with client(first_url) as first, client(second_url) as second:
+                    yield Site(deployment, gate, bucket, first, second, second.with_options(api_key=OTHER_TENANT))
+            finally:
+                await bucket.close()
+
+
+@pytest.fixture
+async def site(shared_site: Site) -> AsyncIterator[Site]:
+    yield shared_site
+    shared_site.gate.open()
+    for ingress in shared_site.deployment.cluster.ingresses:
+        await ingress.wait_ready(TIMEOUT_S)
+    await shared_site.deployment.wait_until_healthy()
+    await shared_site.wait_until_idle()
+
+
+@contextmanager
+def frozen(child: Child) -> Iterator[None]:
+    child.kill(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        child.kill(signal.SIGCONT)
+
+
+async def read_into(events: list[Any], stream: Any) -> None:
+    async for event in stream:
+        events.append(event)  # noqa: PERF401 - the caller needs the events before an error too.
+
+
+async def reconnect(api: openai.AsyncOpenAI, events: list[Any]) -> Any:
+    """Return the stream of the events after these, as soon as the cluster can serve it."""
+    patient = api.with_options(max_retries=15)
+    return await patient.responses.retrieve(
+        events[0].response.id, stream=True, starting_after=events[-1].sequence_number
+    )
+
+
+async def wait_until_ended(api: openai.AsyncOpenAI, response_id: str) -> Any:
+    async for _ in poll(f"{response_id} has ended"):
+        if (response := await api.responses.retrieve(response_id)).status != "in_progress":
+            break
+    return response
+
+
+def streamed_text(events: list[Any]) -> str:
+    return "".join(event.delta for event in events if event.type.endswith(".delta"))
+
+
+def assert_same_answer(response: Any, expected: Any) -> None:
+    def content(answer: Any) -> list[Json]:
+        return [item.model_dump(exclude={"id", "call_id"}) for item in answer.output]
+
+    assert (response.status, content(response)) == ("completed", content(expected))
+    assert response.segue["token_ids"] == expected.segue["token_ids"]
+    assert response.usage.total_tokens == expected.usage.total_tokens
+
+
+async def assert_whole_stream(api: openai.AsyncOpenAI, events: list[Any]) -> None:
+    """Assert that no event is missing or repeated, and that a replay and the stored response agree with them."""
+    response = events[-1].response
+    assert [event.sequence_number for event in events] == list(range(len(events)))
+    assert [event async for event in await api.responses.retrieve(response.id, stream=True)] == events
+    assert await api.responses.retrieve(response.id) == response
+    (item,) = response.output
+    assert streamed_text(events) == (item.arguments if item.type == "function_call" else response.output_text)
+
+
+async def test_response_is_streamed_polled_and_continued(deployment: Deployment) -> None:
+    async with client(deployment.cluster.base_url) as api:
+        queued = await create(api, "This prompt is answered in the background. " * 10, background=True)
+        assert (queued.status, queued.background, queued.output) == ("queued", True, [])
+        events = [event async for event in await api.responses.retrieve(queued.id, stream=True)]
+        assert (events[0].type, events[-1].type) == ("response.created", "response.completed")
+        await assert_whole_stream(api, events)
+
+        parent = events[-1].response
+        await deployment.admin.wait_until_resident(processed(parent))
+        await deployment.admin.wait_until_durable(processed(parent))
+        assert_continues(parent, await create(api, "more", previous_response_id=parent.id))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["ingress", "worker", "cluster"])
+async def test_tool_call_and_json_answer_are_unchanged_by_kill(site: Site, victim: str) -> None:
+    cluster, worker = site.deployment.cluster, site.deployment.cluster.workers["worker-0"]
+    if victim == "cluster" and not cluster.etcd_server.safe_to_kill:
+        pytest.skip(f"unsupported here: etcd {cluster.etcd_server.version} can lose data under SIGKILL")
+    children = {"ingress": [cluster.ingress], "worker": [worker.child], "cluster": cluster.children}[victim]
+    requests = [request(f"{name}: the {victim} dies.", form) for name, form in (("Call", AS_CALL), ("JSON", AS_ANSWER))]
+    expected = await asyncio.gather(*map(site.uninterrupted, requests))
+    assert [answer.output[0].type for answer in expected] == ["function_call", "message"]
+
+    streams = [await site.start(fields | {"stream": True}) for fields in requests]
+    seen = [[await anext(stream) for _ in range(20)] for stream in streams]
+    reusable = []
+    for events, answer in zip(seen, expected, strict=True):
+        assert streamed_text(events)
+        assert await site.wait_until_stored(events[0].response.id) == answer.segue["token_ids"][:PAUSED_AT]
+        computed = processed(answer)[: answer.usage.input_tokens + PAUSED_AT - 1]
+        # A new worker finds the whole chunks, and one that survives has every page.
+        reusable.append(len(computed) - len(computed) % (PAGE_SIZE if victim == "ingress" else CHUNK_TOKENS))
+        if victim != "ingress":
+            await site.deployment.admin.wait_until_durable(computed[: reusable[-1]])
+
+    old_epoch, restarts = (await describe(worker.target)).endpoint.epoch, [child.restarts for child in children]
+    for child in children:
+        child.kill()
+    for events, stream in zip(seen, streams, strict=True):
+        if victim == "worker":
+            await stream.close()
+        else:
+            with pytest.raises(openai.APIConnectionError):
+                await read_into(events, stream)
+    for child, count in zip(children, restarts, strict=True):
+        await child.wait_restarted(count + 1)
+    streams = [await reconnect(site.second, events) for events in seen]
+    site.gate.open()
+    await asyncio.gather(*map(read_into, seen, streams))
+
+    for events, answer, cached_tokens in zip(seen, expected, reusable, strict=True):
+        await assert_whole_stream(site.first, events)
+        assert_same_answer(events[-1].response, answer)
+        assert len(json.loads(streamed_text(events))["words"]) == WORDS
+        attempts = events[-1].response.segue["attempt_details"]
+        # A new holder reports only its own attempts.
+        resumed = attempts[-1 if victim == "worker" else 0]
+        assert resumed["resumed_at"] >= PAUSED_AT and (resumed["epoch"] == old_epoch) == (victim == "ingress"), attempts
+        assert resumed["cached_tokens"] >= cached_tokens > answer.usage.input_tokens, attempts
+
+
+@pytest.mark.slow
+async def test_response_finishes_without_a_client_after_its_holder_is_killed(site: Site) -> None:
+    fields, ingress = request("No client is connected."), site.deployment.cluster.ingress
+    expected, queued = await site.uninterrupted(fields), await site.start(fields)
+    assert queued.status == "queued"
+    await site.wait_until_stored(queued.id)
+    ingress.kill()
+    await ingress.wait_crashed()
+    running = await site.second.responses.retrieve(queued.id)
+    assert (running.status, running.output) == ("in_progress", [])
+
+    # The response must end without a request that could have prompted the takeover.
+    site.gate.open()
+    position = background_pb2.OutputPosition(owner=site.owner(), id=queued.id)
+    read = background_pb2.ReadBackgroundRequest(positions=[position])
+    async for _ in poll("the response has ended"):
+        if (await site.deployment.admin.catalog.ReadBackground(read, timeout=TIMEOUT_S)).ended_ids:
+            break
+    response = await site.second.responses.retrieve(queued.id)
+    assert_same_answer(response, expected)
+    assert response.segue["attempt_details"][0]["resumed_at"] >= PAUSED_AT
+
+    async with site.second.responses.stream(response_id=queued.id, starting_after=9) as stream:
+        numbers = [event.sequence_number async for event in stream]
+        assert numbers == list(range(10, numbers[-1] + 1))
+        assert (await stream.get_final_response()).output_text == expected.output_text
+
+
+@pytest.mark.slow
+async def test_draining_holder_releases_its_lease(site: Site) -> None:
+    fields, ingress = request("The holder drains."), site.deployment.cluster.ingress
+    expected, queued = await site.uninterrupted(fields), await site.start(fields)
+    await site.wait_until_stored(queued.id)
+    renewal = background_pb2.RenewBackgroundLeaseRequest(holder=await site.holder_of(queued.id))
+    restarts = ingress.restarts
+    ingress.kill(signal.SIGTERM)
+    # These renewals keep the lease from expiring, so only a release can end it.
+    with pytest.raises(grpc.aio.AioRpcError) as refusal:
+        async for _ in poll("the lease is released"):
+            await site.deployment.admin.catalog.RenewBackgroundLease(renewal, timeout=TIMEOUT_S)
+    assert read_error(refusal.value).reason == "BACKGROUND_LEASE_LOST"
+
+    site.gate.open()
+    response = await wait_until_ended(site.second, queued.id)
+    assert_same_answer(response, expected)
+    assert response.segue["attempt_details"][0]["resumed_at"] >= PAUSED_AT
+    await ingress.wait_restarted(restarts + 1)
+    assert ingress.exit_code == 0
+
+
+@pytest.mark.slow
+async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site) -> None:
+    fields = request("The holder is frozen.")
+    expected = await site.uninterrupted(fields)
+    leases_lost, claims = await site.metric(0, "leases_lost_total"), await site.metric(1, "claims_total")
+    response_id = (await site.start(fields)).id
+    await site.wait_until_stored(response_id)
+    former_holder, stream = (
+        await site.holder_of(response_id),
+        await site.second.responses.retrieve(response_id, stream=True),
+    )
+
+    with frozen(site.deployment.cluster.ingress):
+        # The worker sends these tokens to the frozen holder, which finds them when it wakes.
+        site.gate.pause_at(PAUSED_AT + 50)
+        await site.wait_until_stored(response_id, PAUSED_AT + 50)
+        assert await site.metric(1, "claims_total") > claims
+    async for _ in poll("the former holder has noticed the loss of its lease"):
+        if await site.metric(0, "leases_lost_total") > leases_lost:
+            break
+    # In fp32 its own tokens are the right ones. Wrong ones in its name would show in the answer.
+    wrong = background_pb2.Output(id=response_id, start=PAUSED_AT + 50, tokens=TokenIds([7] * 8).data)
+    write = background_pb2.SyncBackgroundRequest(holder=former_holder, outputs=[wrong], max_claims=1)
+    with pytest.raises(grpc.aio.AioRpcError) as refusal:
+        await site.deployment.admin.catalog.SyncBackground(write, timeout=TIMEOUT_S)
+    assert read_error(refusal.value).reason == "BACKGROUND_LEASE_LOST"
+
+    site.gate.open()
+    events = [event async for event in stream]
+    await assert_whole_stream(site.first, events)
+    assert_same_answer(events[-1].response, expected)
+    assert events[-1].response.segue["attempt_details"][0]["resumed_at"] >= PAUSED_AT
+
+
+@pytest.mark.slow
+async def test_only_its_tenant_can_cancel_a_response_and_that_frees_the_worker(site: Site) -> None:
+    stream = await site.start(request("This is cancelled.") | {"stream": True})
+    events = [await anext(stream)]
+    response_id, other = events[0].response.id, site.other.responses
+    await site.wait_until_stored(response_id)
+    for call in (other.retrieve, lambda key: other.retrieve(key, stream=True), other.cancel, other.delete):
+        with pytest.raises(openai.NotFoundError):
+            await call(response_id)
+    assert (await site.second.responses.retrieve(response_id)).status == "in_progress"
+    async for _ in poll("the worker runs the response"):
+        if await site.deployment.held_resources():
+            break
+
+    cancelled = await site.second.responses.cancel(response_id)
+    assert (cancelled.status, cancelled.usage.output_tokens) == ("cancelled", PAUSED_AT)
+    await site.wait_until_idle()  # The gate is closed, so the job cannot have run to its end.
+    for api in (site.first, site.second):
+        assert await api.responses.cancel(response_id) == cancelled
+    await read_into(events, stream)
+    assert (events[-1].type, events[-1].response) == ("response.incomplete", cancelled)
+    await assert_whole_stream(site.second, events)
+
+
+@pytest.mark.slow
+async def test_bucket_outage_refuses_new_responses_and_delays_running_ones(site: Site) -> None:
+    async def write_failures() -> float:
+        return await site.metric(0, "write_failures_total") + await site.metric(1, "write_failures_total")
+
+    fields, events = request("The bucket is down."), list[Any]()
+    expected, stream = await site.uninterrupted(fields), await site.start(fields | {"stream": True})
+    events.append(await anext(stream))
+    await site.wait_until_stored(events[0].response.id)
+    tokenizer = Tokenizer.from_file(str(site.deployment.model_folder / "tokenizer.json"))
+    stored_text, failures = tokenizer.decode(expected.segue["token_ids"][:PAUSED_AT]), await write_failures()
+
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(read_into(events, stream))
+        async for _ in poll("the client has the stored tokens"):
+            if streamed_text(events) == stored_text:
+                break
+        with frozen(site.deployment.cluster.s3):
+            site.gate.open()
+            with pytest.raises(openai.InternalServerError) as refusal:
+                await site.second.responses.create(**fields, background=True)
+            assert refusal.value.status_code == 503
+            async for _ in poll("the holder has failed to store tokens"):
+                if await write_failures() > failures:
+                    break
+            assert streamed_text(events) == stored_text
+    await assert_whole_stream(site.second, events)
+    assert_same_answer(events[-1].response, expected)
+
+
+@pytest.mark.slow
+async def test_delete_and_purge_stop_running_responses_and_remove_their_objects(site: Site) -> None:
+    fields = request("This is removed.") | {"stream": True}
+    streams = [await site.start(fields, tenant) for tenant in (DEFAULT_TENANT, OTHER_TENANT)]
+    deleted, purged = [(await anext(stream)).response.id for stream in streams]
+    for response_id in (deleted, purged):
+        async for _ in poll("the response has a spill and is in a journal", interval_s=0.5):
+            keys = await site.objects_of(response_id)
+            if any(f"{response_id}." in key for key in keys) and any(key.startswith("journals/") for key in keys):
+                break
+
+    await site.second.responses.delete(deleted)
+    assert (await site.other.responses.retrieve(purged)).status == "in_progress"
+    result = await run_segue(site.deployment, "cache", "purge", site.owner(OTHER_TENANT), "--yes")
+    assert result.code == 0, result.output
+
+    await site.wait_until_idle()  # The gate is closed, so the jobs cannot have run to their end.
+    for api, response_id, stream in zip((site.first, site.other), (deleted, purged), streams, strict=True):
+        with pytest.raises(openai.APIConnectionError):
+            await read_into([], stream)
+        with pytest.raises(openai.NotFoundError):
+            await api.responses.retrieve(response_id)
+        async for _ in poll(f"no object has anything of {response_id}"):
+            if not await site.objects_of(response_id):
+                break
