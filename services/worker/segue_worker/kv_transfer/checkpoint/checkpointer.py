@@ -360,6 +360,7 @@ class ChunkCheckpointer:
         groups = [group for group in self._groups_of(checkpoint) if group.name not in checkpoint.stored_groups]
         sizes = {group: _request(checkpoint, group).size for group in groups}
         self._pacer.charge(sum(sizes.values()), time.monotonic())
+        tried_ranges = len(checkpoint.ranges)
         objects = await self._gather(checkpoint, groups, self._upload_executor, held)
         for group in _missing(groups, objects):
             request = _request(checkpoint, group)
@@ -371,6 +372,9 @@ class ChunkCheckpointer:
         is_useless = any(not group.window for group in missing)
         if is_useless or not objects or checkpoint.settled:
             self._pacer.refund(sum(sizes.values()))
+            if len(checkpoint.ranges) > tried_ranges:  # A backfill or another request has offered a copy meanwhile.
+                self._queue.retry([checkpoint])
+                return
             nothing_to_add = checkpoint.stored_groups and not is_useless
             self._settle(checkpoint, Outcome.ALREADY_DURABLE if nothing_to_add else Outcome.NOT_RESIDENT)
             return

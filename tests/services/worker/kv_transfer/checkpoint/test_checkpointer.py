@@ -1,6 +1,7 @@
 """The checkpointer saves each chunk once, in order and within its limits, also during outages."""
 
 import threading
+from collections import deque
 from dataclasses import replace
 from unittest.mock import AsyncMock, patch
 
@@ -16,7 +17,7 @@ from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import FULL, PROMPT, WINDOWED, Model, random_tokens
-from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled
+from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled, stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, expire_all, failing_uploads
 from tests.support.otlp import otlp_receiver
 
@@ -81,10 +82,15 @@ async def test_a_full_queue_drops_chunks_at_once_and_a_drain_retries_them(start_
     await until(lambda: worker.counts.checkpoint.pending == 0)
     assert worker.engine.outcomes(ranges) == [True, True, False, False, False]
     # The chunks were never captured, so the engine has to announce them again.
-    announced_again = dict(zip(ranges, worker.model.ranges(PROMPT), strict=True))
-    worker.engine.backfill = lambda failed: [announced_again.pop(failed)] if failed in announced_again else []
+    announced_again = deque(worker.model.ranges(PROMPT)[2:])
+
+    def backfill(failed):
+        return [announced_again.popleft() for each in list(announced_again) if each.start <= failed.start]
+
+    worker.engine.backfill = backfill
     assert await worker.drain() == 0
-    assert [settled.hash for settled, durable in worker.engine.settled if durable] == [each.hash for each in ranges]
+    assert not announced_again
+    assert [entry.chunk.hash for entry in await worker.lookup()] == [each.hash for each in ranges]
 
 
 async def test_copying_hashing_and_writing_stay_off_the_event_loop(start_worker):
@@ -115,6 +121,21 @@ async def test_a_chunk_that_is_no_longer_resident_orphans_its_descendants(start_
     assert (worker.counts.checkpoint.dropped["not_resident"], worker.counts.checkpoint.dropped["orphan"]) == (1, 3)
     assert len(await worker.lookup()) == 1
     await worker.save()
+
+
+async def test_a_copy_that_is_offered_while_an_upload_finds_none_is_saved(start_worker, model):
+    worker = await start_worker()
+    evicted = model.ranges(PROMPT[:256])
+    worker.engine.compute(evicted)
+    capture_resident = worker.engine.capture
+    worker.engine.capture = lambda source, targets: None if source in evicted else capture_resident(source, targets)
+    with stalled(worker.engine, "capture", when=lambda *_: worker.counts.checkpoint.uploading) as upload_is_capturing:
+        worker.enqueue(evicted)
+        await until(upload_is_capturing.is_set)
+        recomputed = worker.prefill(PROMPT[:256])
+    assert await worker.drain() == 0
+    assert worker.engine.outcomes(evicted + recomputed) == [True, True]
+    assert len(await worker.lookup()) == 1
 
 
 async def test_uploads_are_retried_during_an_s3_outage(start_worker, s3_proxy, caplog):
