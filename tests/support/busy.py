@@ -7,14 +7,12 @@ After `START`, every turn of the loop blocks for `TURN_S`, until `STOP`. The pro
 from __future__ import annotations
 
 import asyncio
-import runpy
 import signal
 import sys
 import time
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from tests.support.paths import REPO_ROOT
+from tests.support.wrapping import run_wrapped_module, wrap_spec
 
 if TYPE_CHECKING:
     from segue_cli.embedded.children import ChildSpec
@@ -27,8 +25,7 @@ PROGRESS = f"the event loop was busy for {TURNS_PER_PROGRESS} turns"
 
 def with_busy_switch(spec: ChildSpec) -> ChildSpec:
     """Wrap a process that is started with `python -m MODULE`."""
-    python, *arguments = spec.argv
-    return replace(spec, argv=(python, "-m", __name__, *arguments), env={**spec.env, "PYTHONPATH": str(REPO_ROOT)})
+    return wrap_spec(spec, __name__)
 
 
 class _Switch:
@@ -50,5 +47,4 @@ if __name__ == "__main__":
     switch = _Switch()
     for number in (START, STOP):
         signal.signal(number, switch.on_signal)
-    del sys.argv[:2]
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    run_wrapped_module()

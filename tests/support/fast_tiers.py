@@ -5,12 +5,9 @@ With measured costs, one slow read on a busy machine would make routers prefer p
 
 from __future__ import annotations
 
-import runpy
-import sys
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from tests.support.paths import REPO_ROOT
+from tests.support.wrapping import run_wrapped_module, wrap_spec
 
 if TYPE_CHECKING:
     from segue_cli.embedded.children import ChildSpec
@@ -18,8 +15,7 @@ if TYPE_CHECKING:
 
 def with_fast_tiers(spec: ChildSpec) -> ChildSpec:
     """Wrap a worker that is started with `python -m MODULE`."""
-    python, *arguments = spec.argv
-    return replace(spec, argv=(python, "-m", __name__, *arguments), env={**spec.env, "PYTHONPATH": str(REPO_ROOT)})
+    return wrap_spec(spec, __name__)
 
 
 def _install() -> None:
@@ -37,5 +33,4 @@ def _install() -> None:
 
 if __name__ == "__main__":
     _install()
-    del sys.argv[:2]
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    run_wrapped_module()

@@ -7,14 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import runpy
 import signal
 import sys
 import threading
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from tests.support.paths import REPO_ROOT
+from tests.support.wrapping import run_wrapped_module, wrap_spec
 
 if TYPE_CHECKING:
     from segue_cli.embedded.children import ChildSpec
@@ -24,8 +22,7 @@ SIGNAL = signal.SIGWINCH  # Other processes of the group ignore it.
 
 def with_hang_switch(spec: ChildSpec) -> ChildSpec:
     """Wrap a worker that is started with `python -m MODULE`."""
-    python, *arguments = spec.argv
-    return replace(spec, argv=(python, "-m", __name__, *arguments), env={**spec.env, "PYTHONPATH": str(REPO_ROOT)})
+    return wrap_spec(spec, __name__)
 
 
 def _hang(_signum: int, _frame: object) -> None:
@@ -45,5 +42,4 @@ def _hang(_signum: int, _frame: object) -> None:
 
 if __name__ == "__main__":
     signal.signal(SIGNAL, _hang)
-    del sys.argv[:2]
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    run_wrapped_module()

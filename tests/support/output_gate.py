@@ -7,14 +7,13 @@ one still sends heartbeats, writes checkpoints and ends cancelled jobs.
 from __future__ import annotations
 
 import os
-import runpy
 import sys
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tests.support.paths import REPO_ROOT
+from tests.support.wrapping import run_wrapped_module, wrap_spec
 
 if TYPE_CHECKING:
     from segue_cli.embedded.children import ChildSpec
@@ -25,15 +24,13 @@ _PAUSE_S = 0.01
 
 @dataclass(frozen=True)
 class OutputGate:
-    """The file that holds the length. It applies to restarted workers too."""
+    """Sets the number of output tokens at which answers pause. It is kept in a file, so restarted workers obey it."""
 
     path: Path
 
     def wrap(self, spec: ChildSpec) -> ChildSpec:
         """Wrap a worker that is started with `python -m MODULE`."""
-        python, *arguments = spec.argv
-        env = {**spec.env, "PYTHONPATH": str(REPO_ROOT), _PATH_VARIABLE: str(self.path)}
-        return replace(spec, argv=(python, "-m", __name__, *arguments), env=env)
+        return wrap_spec(spec, __name__, **{_PATH_VARIABLE: str(self.path)})
 
     def pause_at(self, output_tokens: int) -> None:
         staged = self.path.with_suffix(".new")
@@ -60,5 +57,4 @@ def _install() -> None:
 
 if __name__ == "__main__":
     _install()
-    del sys.argv[:2]
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    run_wrapped_module()

@@ -6,15 +6,12 @@ its deadline, so that a test need not wait for that.
 
 from __future__ import annotations
 
-import runpy
 import signal
-import sys
 import time
-from dataclasses import replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
-from tests.support.paths import REPO_ROOT
+from tests.support.wrapping import run_wrapped_module, wrap_spec
 
 if TYPE_CHECKING:
     from segue_cli.embedded.children import ChildSpec
@@ -25,8 +22,7 @@ DECODE_STEP_S = 0.1
 
 def on_spot_node(spec: ChildSpec) -> ChildSpec:
     """Wrap a worker that is started with `python -m MODULE`."""
-    python, *arguments = spec.argv
-    return replace(spec, argv=(python, "-m", __name__, *arguments), env={**spec.env, "PYTHONPATH": str(REPO_ROOT)})
+    return wrap_spec(spec, __name__)
 
 
 def _install() -> None:
@@ -53,5 +49,4 @@ def _install() -> None:
 
 if __name__ == "__main__":
     _install()
-    del sys.argv[:2]
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    run_wrapped_module()

@@ -99,7 +99,7 @@ class Stream:
         return "".join(event.get("delta", "") for event in self.events)
 
     async def read(self, until_text: str | None = None) -> list[Any]:
-        """Read until the deltas add up to this text, or else to the end."""
+        """Read events until their deltas spell `until_text`, or to the end if it is None. Return all events so far."""
         async for line in self.lines:
             if line.startswith("data: {"):
                 self.events.append(json.loads(line.removeprefix("data: ")))

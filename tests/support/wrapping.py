@@ -1,0 +1,27 @@
+"""Patch a service before it starts, by running it as `python -m WRAPPER -m MODULE`. Wrappers can be nested."""
+
+from __future__ import annotations
+
+import runpy
+import sys
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from tests.support.paths import REPO_ROOT
+
+if TYPE_CHECKING:
+    from segue_cli.embedded.children import ChildSpec
+
+
+def wrap_spec(spec: ChildSpec, wrapper: str, **env: str) -> ChildSpec:
+    """Return a spec that runs the module `wrapper`, with these further variables, before its own `-m MODULE`."""
+    python, *arguments = spec.argv
+    return replace(
+        spec, argv=(python, "-m", wrapper, *arguments), env={**spec.env, "PYTHONPATH": str(REPO_ROOT), **env}
+    )
+
+
+def run_wrapped_module() -> None:
+    """Run the module that follows the wrapper on the command line."""
+    del sys.argv[:2]
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
