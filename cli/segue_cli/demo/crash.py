@@ -56,7 +56,7 @@ async def stream_through_crash(cluster: Cluster, api: ApiClient, report: Report,
 
 
 async def _stream_and_kill(cluster: Cluster, api: ApiClient, tokens: int) -> BackgroundStream:
-    """Return the whole stream, once the cluster is back. The client keeps reconnecting while it is down."""
+    """Stream an answer of `tokens` tokens, kill every process after its first deltas, and read the rest afterwards."""
     for child in cluster.children:  # The previous step's worker may still be restarting.
         await child.wait_ready()
     restart: asyncio.Task[None] | None = None

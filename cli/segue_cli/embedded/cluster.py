@@ -203,7 +203,7 @@ class Cluster:
 
     @property
     def workers_start_in_turn(self) -> bool:
-        """vLLM sizes its KV cache by watching free GPU memory, which a second start would disturb."""
+        """Whether workers must start one at a time, because vLLM sizes its KV cache from the free GPU memory."""
         return self.spec.engine == "vllm" and self.spec.device != "cpu"
 
     @property

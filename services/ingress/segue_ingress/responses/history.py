@@ -49,7 +49,10 @@ async def load_history(
     """
     parent = await records.load(previous_id, "previous_response_id") if previous_id else None
     if parent and parent.is_running:
-        message = f"Invalid 'previous_response_id': {previous_id} has not finished; wait for it, or cancel it."
+        message = (
+            f"Invalid 'previous_response_id': {previous_id} is still running, or was lost; wait for its end, cancel "
+            "it, or send the whole conversation as input."
+        )
         raise bad_request(message, "previous_response_id", "invalid_value")
     if parent and (reason := parent.response.get("segue", {}).get("not_stored")):
         raise bad_request(f"Invalid 'previous_response_id': {reason}", "previous_response_id", "invalid_value")

@@ -22,7 +22,7 @@ TIMEOUT_S = 5.0
 _QUOTA_TIMEOUT_S = 1.0
 # A record's memory can be reserved only after it has arrived, so few may be on their way at once.
 _CONCURRENT_READS = 8
-_REMEDY = "retry later, or send the whole conversation as input"
+_REMEDY = "retry later, or continue a conversation by sending all of it as input"
 
 log = get_logger(__name__)
 

@@ -318,6 +318,10 @@ def _encode(record: Record, transcript: Transcript, output: Output) -> tuple[byt
         job.prompt = b""
     tokens = job.request.output_start + _end_of(output)
     marked = record.response | {"segue": record.response.get("segue", {}) | {"not_stored": TOO_LARGE}}
-    forms = (record, Record(marked, [], None), Record(marked | {"output": []}, [], None))
-    body = next(filter(None, (encode_record(form, tokens) for form in forms)), b"")
+    body = (
+        encode_record(record, tokens)
+        or encode_record(Record(marked, [], None), tokens)
+        or encode_record(Record(marked | {"output": []}, [], None), tokens)
+        or b""
+    )
     return body, job.SerializeToString()
