@@ -90,6 +90,9 @@ async def test_a_full_queue_drops_chunks_at_once_and_a_drain_retries_them(start_
     worker.engine.backfill = backfill
     assert await worker.drain() == 0
     assert not announced_again
+    # A dropped range is reported as durable too if its successor joined it in time.
+    saved = [settled.hash for settled, durable in worker.engine.settled if durable and settled not in ranges[2:]]
+    assert saved == [each.hash for each in ranges]
     assert [entry.chunk.hash for entry in await worker.lookup()] == [each.hash for each in ranges]
 
 
