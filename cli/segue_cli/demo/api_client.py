@@ -98,7 +98,7 @@ class Answer:
         arrivals: Sequence[float],
         sampling: Mapping[str, object] | None = None,
     ) -> Answer:
-        """Derive the latencies from the times, in seconds, at which the request left and each delta arrived."""
+        """Compute TTFT and the decode rate from `start` and each delta's arrival, in seconds on one clock."""
         gaps_s = [later - earlier for earlier, later in itertools.pairwise(arrivals)]
         decode_s = arrivals[-1] - arrivals[0]
         return cls(

@@ -203,7 +203,7 @@ class Holders:
         raise BackgroundConflictError
 
     async def mark_deleted(self, owner: str, response_id: str) -> None:
-        """Take a response from its holder, and leave an empty record as a deletion marker that expires."""
+        """Remove a response from the ingress that runs it, and mark it as deleted in etcd for three hours."""
         key = self._keys.running_response(owner, response_id)
         lease, _ = await self._etcd.grant_lease(_DELETION_MARKER_TTL_S)
         for _attempt in range(_MAX_ATTEMPTS):
