@@ -7,11 +7,10 @@ expected answers are generated for another tenant, which keeps them out of the K
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 import signal
-from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,15 +27,17 @@ from segue.s3.settings import S3Config
 from segue.service.errors import read_error
 from segue.token_ids import TOKEN_BYTES, TokenIds
 from segue_cli.demo.admin_client import describe, read_metric
-from segue_cli.embedded.children import Child, ChildSpec
+from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import service_spec
 from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, deploy_tiny, run_segue
-from tests.e2e.test_responses import OTHER_TENANT, assert_continues, client, create, processed
+from tests.e2e.test_responses import OTHER_TENANT, assert_continues, client, create, keys_of, processed
 from tests.services.ingress.support.tool_schemas import record
 from tests.support.deployment import Deployment
 from tests.support.fast_tiers import with_fast_tiers
 from tests.support.output_gate import OutputGate
+from tests.support.processes import frozen
+from tests.support.router_client import Tenant
 
 Json = dict[str, Any]
 
@@ -78,7 +79,7 @@ class Site:
     other: openai.AsyncOpenAI
 
     def owner(self, tenant: str = DEFAULT_TENANT) -> str:
-        return tenancy.owner(tenancy.salt(tenant, bytes.fromhex(self.deployment.cluster.tenant_secret)))
+        return tenancy.owner(Tenant(tenant, self.deployment.cluster.tenant_secret).salt)
 
     async def metric(self, ingress: int, name: str) -> float:
         url = self.deployment.cluster.ingress_metrics_urls[ingress]
@@ -97,14 +98,16 @@ class Site:
         # A starved ingress answers 503 while it replaces its lease.
         return await self.first.with_options(api_key=tenant, max_retries=5).responses.create(**fields, background=True)
 
-    async def wait_until_stored(
-        self, response_id: str, tokens: int = PAUSED_AT, tenant: str = DEFAULT_TENANT
-    ) -> list[int]:
-        """Wait until exactly this many tokens are stored, and return them."""
-        position = background_pb2.OutputPosition(owner=self.owner(tenant), id=response_id)
+    async def read_stored(self, response_id: str) -> background_pb2.ReadBackgroundResponse:
+        """Ask the catalog for a response's tokens, without involving an ingress."""
+        position = background_pb2.OutputPosition(owner=self.owner(), id=response_id)
         read = background_pb2.ReadBackgroundRequest(positions=[position])
+        return await self.deployment.admin.catalog.ReadBackground(read, timeout=TIMEOUT_S)
+
+    async def wait_until_stored(self, response_id: str, tokens: int = PAUSED_AT) -> list[int]:
+        """Wait until exactly this many tokens are stored, and return them."""
         async for _ in poll(f"{tokens} tokens of {response_id} are stored"):
-            reply = await self.deployment.admin.catalog.ReadBackground(read, timeout=TIMEOUT_S)
+            reply = await self.read_stored(response_id)
             assert not reply.ended_ids, "the response has ended"
             if [len(output.tokens) // TOKEN_BYTES for output in reply.outputs] == [tokens]:
                 break
@@ -128,7 +131,7 @@ class Site:
         ]
 
     async def holder_of(self, response_id: str) -> str:
-        """Return the id of a response's holder, which is part of its journal's key."""
+        """Return the holder id of the ingress that runs a response, from the keys `journals/<holder>/...`."""
         async for _ in poll(f"one holder's journals have {response_id}"):
             holders = {key.split("/")[1] for key in await self.objects_of(response_id) if key.startswith("journals/")}
             if len(holders) == 1:
@@ -141,8 +144,7 @@ async def shared_site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator
     folder = tmp_path_factory.mktemp("background")
     gate, keys_file = OutputGate(folder / "gate"), folder / "keys.json"
     gate.open()
-    keys = {f"sha256:{hashlib.sha256(name.encode()).hexdigest()}": name for name in (DEFAULT_TENANT, OTHER_TENANT)}
-    keys_file.write_text(json.dumps({"keys": keys}))
+    keys_file.write_text(json.dumps({"keys": keys_of(DEFAULT_TENANT, OTHER_TENANT)}))
 
     def spec(service: str, address: Any, settings: dict[str, str], **options: Any) -> ChildSpec:
         child = service_spec(service, address, settings | SETTINGS.get(service, {}), **options)
@@ -169,15 +171,6 @@ async def site(shared_site: Site) -> AsyncIterator[Site]:
         await ingress.wait_ready(TIMEOUT_S)
     await shared_site.deployment.wait_until_healthy()
     await shared_site.wait_until_idle()
-
-
-@contextmanager
-def frozen(child: Child) -> Iterator[None]:
-    child.kill(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        child.kill(signal.SIGCONT)
 
 
 async def read_into(events: list[Any], stream: Any) -> None:
@@ -299,10 +292,8 @@ async def test_response_finishes_without_a_client_after_its_holder_is_killed(sit
 
     # The response must end without a request that could have prompted the takeover.
     site.gate.open()
-    position = background_pb2.OutputPosition(owner=site.owner(), id=queued.id)
-    read = background_pb2.ReadBackgroundRequest(positions=[position])
     async for _ in poll("the response has ended"):
-        if (await site.deployment.admin.catalog.ReadBackground(read, timeout=TIMEOUT_S)).ended_ids:
+        if (await site.read_stored(queued.id)).ended_ids:
             break
     response = await site.second.responses.retrieve(queued.id)
     assert_same_answer(response, expected)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import signal
 import time
 from contextlib import suppress
 
@@ -20,6 +19,7 @@ from segue_cli.embedded.polling import poll
 from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
 from tests.services.catalog.support.etcd_servers import etcd_client
 from tests.support.deployment import Deployment, deploy
+from tests.support.processes import frozen
 from tests.support.router_client import Tenant, generate, generate_request
 
 pytestmark = pytest.mark.slow
@@ -97,11 +97,8 @@ async def test_requests_survive_a_hung_etcd_a_stopped_etcd_and_lost_leases(
         processes = set(await registrations(etcd, workers))
         attempts = await running_attempts(deployment)
 
-        etcd_process.kill(signal.SIGSTOP)
-        try:
+        with frozen(etcd_process):
             await serve_new_requests(deployment, outage_s)
-        finally:
-            etcd_process.kill(signal.SIGCONT)
         assert set(await registrations(etcd, workers)) == processes
 
         etcd_process.kill()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import signal
 import struct
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
@@ -25,7 +24,7 @@ from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import ServiceAddress
 from tests.e2e.support import TIMEOUT_S, random_prompt, run_segue
 from tests.support.deployment import Deployment
-from tests.support.processes import CommandResult
+from tests.support.processes import CommandResult, frozen
 from tests.support.router_client import Tenant, generate, generate_request
 
 pytestmark = pytest.mark.slow
@@ -136,8 +135,7 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
             if await in_bucket(deployment, others_live):
                 break
 
-        cluster.s3.kill(signal.SIGSTOP)
-        try:
+        with frozen(cluster.s3):
             for worker, prompt in zip((live, down, ram_only), unsaved, strict=True):
                 await run_on(deployment, worker, tenant, prompt)
             plant_copies(live, await wait_until_on_disk(live, unsaved[0]))
@@ -160,8 +158,6 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
                 if not on_disk(live, unsaved[0]):
                     break
             assert on_disk(live, pinned)
-        finally:
-            cluster.s3.kill(signal.SIGCONT)
 
         try:
             assert (await first_purge).code in (1, 3), "it may have given up on the store, but cannot be complete"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +18,7 @@ from segue.service.access import Role
 from segue_cli.demo.admin_client import describe
 from tests.e2e.support import print_log
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
+from tests.support.processes import frozen
 from tests.support.router_client import NotCompletedError, Tenant, generate
 from tests.support.streams import RecordedStream, record_stream
 
@@ -129,12 +129,9 @@ async def test_three_unrelated_kills_do_not_fail_a_stream(cluster: Poisoned) -> 
 async def test_a_router_quarantines_without_the_catalog_and_later_tells_a_new_router(cluster: Poisoned) -> None:
     processes, prompt = cluster.deployment.cluster, [*IN_PREFILL, 2]
     assert await cluster.ask(0, "alice", [1, 2, 3]) == "completed"
-    processes.catalog.kill(signal.SIGSTOP)
-    try:
+    with frozen(processes.catalog):
         assert "2 workers were lost" in await cluster.ask(0, "alice", prompt)
         assert "quarantined" in await cluster.ask(0, "alice", prompt)
-    finally:
-        processes.catalog.kill(signal.SIGCONT)
     await cluster.deployment.wait_until_healthy()
     alice = Tenant("alice", processes.tenant_secret)
     key = prompt_key(GenerationRequest("", cluster.deployment.model, tuple(prompt), 3, 1, alice.name, alice.salt))

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
-import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -16,10 +14,17 @@ import pytest
 from segue.continuation.tenancy import DEFAULT_TENANT, owner, salt
 from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.services import ServiceAddress, service_spec
+from segue_ingress.tenants.keys_file import DIGEST_PREFIX, key_digest
 from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, deploy_tiny, print_log, run_segue
 from tests.support.deployment import Deployment
+from tests.support.processes import frozen
 
 OTHER_TENANT, LIMITED_TENANT = "other", "limited"
+
+
+def keys_of(*tenants: str) -> dict[str, str]:
+    """Return the `keys` of a keys file in which each tenant's API key is its name."""
+    return {DIGEST_PREFIX + key_digest(tenant): tenant for tenant in tenants}
 
 
 def client(base_url: str, tenant: str = DEFAULT_TENANT) -> openai.AsyncOpenAI:
@@ -60,8 +65,7 @@ async def assert_not_found(api: openai.AsyncOpenAI, response: Any) -> None:
 async def replica(shared_deployment: Deployment, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[str]:
     """The URL of a second ingress, which has API keys for three tenants."""
     cluster, address = shared_deployment.cluster, ServiceAddress.allocate()
-    tenants = (DEFAULT_TENANT, OTHER_TENANT, LIMITED_TENANT)
-    keys = {f"sha256:{hashlib.sha256(name.encode()).hexdigest()}": name for name in tenants}
+    keys = keys_of(DEFAULT_TENANT, OTHER_TENANT, LIMITED_TENANT)
     keys_file = tmp_path_factory.mktemp("replica") / "keys.json"
     keys_file.write_text(json.dumps({"keys": keys, "limits": {LIMITED_TENANT: {"stored_response_bytes": 100}}}))
     settings = {
@@ -150,13 +154,10 @@ async def test_a_conversation_survives_a_full_restart_and_a_store_outage(tmp_pat
         # The worker may find it faster to recompute the tail after the last full chunk.
         assert child.segue["restored_tokens"] >= len(processed(parent)) // 256 * 256
 
-        deployment.cluster.s3.kill(signal.SIGSTOP)
-        try:
+        with frozen(deployment.cluster.s3):
             unstored, refused = await asyncio.gather(
                 create(api, "meanwhile"), create(api, "again", previous_response_id=child.id), return_exceptions=True
             )
-        finally:
-            deployment.cluster.s3.kill(signal.SIGCONT)
         assert unstored.status == "completed" and not unstored.store and "unavailable" in unstored.segue["not_stored"]
         assert refused.status_code == 503
         assert (await create(api, "again", previous_response_id=child.id)).store

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import signal
 import zipfile
 from pathlib import Path
 
@@ -25,6 +24,7 @@ from tests.e2e.support import (
     run_segue,
 )
 from tests.support.deployment import Deployment
+from tests.support.processes import frozen
 from tests.support.router_client import Tenant, generate_request
 
 CHUNK_TOKENS = 256
@@ -112,14 +112,11 @@ async def test_a_worker_starts_and_serves_while_minio_is_frozen(deployment: Depl
     epoch = (await describe(worker.target)).endpoint.epoch
     tenant = Tenant(DEFAULT_TENANT, cluster.tenant_secret)
     request = generate_request(deployment.model, tenant, prompt, deadline_ms=600_000).request
-    cluster.s3.kill(signal.SIGSTOP)
-    try:
+    with frozen(cluster.s3):
         await admin.kill_worker(worker)
         await admin.wait_for_worker(worker.name, newer_than=epoch)
         async with grpc.aio.insecure_channel(worker.target) as channel:
             stub = worker_pb2_grpc.WorkerStub(channel)
             call = stub.Generate(worker_pb2.WorkerGenerateRequest(request=request), timeout=TIMEOUT_S)
             assert [event async for event in call][-1].result.usage.computed_tokens == len(prompt)
-    finally:
-        cluster.s3.kill(signal.SIGCONT)
     await admin.wait_until_durable(prompt)

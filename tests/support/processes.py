@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from segue_cli.embedded.children import Child
 
 
 @dataclass(frozen=True)
@@ -81,6 +85,16 @@ async def start_process(
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
+
+
+@contextmanager
+def frozen(child: Child) -> Iterator[None]:
+    """Stop a process with SIGSTOP until the block ends."""
+    child.kill(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        child.kill(signal.SIGCONT)
 
 
 def descendants(pid: int) -> dict[int, str]:
