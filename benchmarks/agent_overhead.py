@@ -41,8 +41,8 @@ from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.dynamo import run_dynamo
 from benchmarks.support.report import progress, save_report, spread
 from benchmarks.support.servers import log_file
+from segue.secrets.certificates import Authority
 from segue.service.access import Role
-from segue_cli.certificates import Authority
 from segue_cli.demo.scenario import demo_text
 from segue_cli.embedded.children import Child
 from segue_cli.embedded.cluster import ClusterSpec, run_cluster

@@ -31,8 +31,8 @@ import httpx
 import uvloop
 
 from benchmarks.support.report import progress, spread, write_report
+from segue.secrets.api_keys import generate_key
 from segue_cli.embedded.cluster import ClusterSpec, run_cluster
-from segue_cli.keys.editor import generate_key
 from segue_router.settings import RouterSettings
 from tests.e2e.support import random_prompt
 

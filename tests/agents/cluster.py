@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from segue.continuation.tenancy import DEFAULT_TENANT
+from segue.secrets.api_keys import generate_key
 from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.cluster import WorkerHandle
 from segue_cli.embedded.models import DEMO_MODEL, default_cache, prepare
 from segue_cli.embedded.services import ServiceAddress, service_spec
-from segue_cli.keys.editor import generate_key
 from tests.agents.models import Model
 from tests.e2e.support import print_log
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy

@@ -15,12 +15,12 @@ import httpx
 
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import router_pb2, router_pb2_grpc
+from segue.secrets.api_keys import generate_key
 from segue_cli.demo.admin_client import describe, is_routable
 from segue_cli.embedded.children import Child, ChildFailedError, Sink, Supervisor
 from segue_cli.embedded.cluster import Cluster, ClusterSpec
 from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import ServiceAddress, service_spec
-from segue_cli.keys.editor import generate_key
 from tests.chaos.disks import Disk, mounted_disk
 from tests.chaos.schedule import STORES
 from tests.support.busy import with_busy_switch

@@ -15,9 +15,9 @@ import pytest
 from playwright.async_api import Locator, Page, async_playwright, expect
 
 from segue.contracts.v1 import router_pb2, worker_pb2, worker_pb2_grpc
+from segue.secrets.api_keys import generate_key
 from segue.service.access import Role
 from segue_cli.embedded.polling import poll
-from segue_cli.keys.editor import generate_key
 from tests.e2e.support import SEGUE, TIMEOUT_S, cli_environment, deploy_tiny, recorded_attempts, run_segue
 from tests.support.certificates import Pki
 from tests.support.deployment import Deployment

@@ -14,10 +14,10 @@ from typing import Any
 import httpx
 import pytest
 
+from segue.secrets.api_keys import generate_key
 from segue_cli.demo.admin_client import describe
 from segue_cli.embedded.cluster import EngineName
 from segue_cli.embedded.polling import poll
-from segue_cli.keys.editor import generate_key
 from segue_ingress.settings import IngressSettings
 from tests.e2e.support import print_log, random_prompt
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy

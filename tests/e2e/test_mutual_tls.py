@@ -28,10 +28,10 @@ from segue.contracts.v1 import (
     worker_pb2,
     worker_pb2_grpc,
 )
+from segue.secrets.certificates import Authority
 from segue.service.access import ALLOWED_ROLES, HIDDEN_FROM_VIEWERS, SERVER_ROLES, Role
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
-from segue_cli.certificates import Authority
 from segue_cli.demo.admin_client import read_metric
 from segue_cli.embedded.polling import poll
 from tests.e2e.support import TIMEOUT_S, deploy_tiny, next_turn, print_log, random_prompt, recorded_attempts, run_segue

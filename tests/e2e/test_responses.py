@@ -12,9 +12,9 @@ import openai
 import pytest
 
 from segue.continuation.tenancy import DEFAULT_TENANT, owner, salt
+from segue.secrets.api_keys import DIGEST_PREFIX, key_digest
 from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.services import ServiceAddress, service_spec
-from segue_ingress.tenants.keys_file import DIGEST_PREFIX, key_digest
 from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, deploy_tiny, print_log, run_segue
 from tests.support.deployment import Deployment
 from tests.support.processes import frozen

@@ -20,9 +20,9 @@ from pathlib import Path
 import httpx
 
 from k8s.rules import Object, Pod, Rendering, environment
+from segue.secrets.definitions import Secret
 from segue_cli.embedded.children import Child, ChildSpec, Supervisor
 from segue_cli.embedded.polling import poll
-from segue_cli.secrets.folder import Secret
 from tests.images.builds import CA_BUNDLE, PODMAN, TRUST_HOST_CAS, run
 from tests.k8s.volumes import volume_files
 from tests.support.processes import run_command

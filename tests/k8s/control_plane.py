@@ -13,7 +13,7 @@ from typing import Any
 
 import httpx
 
-from segue_cli.certificates import Authority
+from segue.secrets.certificates import Authority
 from segue_cli.embedded.binaries import KUBECTL, Program, find
 from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.etcd import EtcdServer

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from k8s.rules import Object, Rendering
-from segue_cli.secrets.folder import Secret
+from segue.secrets.definitions import Secret
 
 
 def volume_files(rendering: Rendering, secrets: Mapping[str, Secret], volume: Object) -> dict[str, bytes]:

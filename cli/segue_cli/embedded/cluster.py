@@ -86,7 +86,7 @@ class ClusterSpec:
         router_settings: Further router settings by name.
         ingress_settings: Further ingress settings by name.
         restart: Whether crashed processes are restarted.
-        tls_dir: Enables mutual TLS. It holds a folder for each role, as `segue_cli.certificates.Issued` writes them.
+        tls_dir: Enables mutual TLS. It holds one folder per role, as `segue.secrets.certificates.Issued` writes them.
     """
 
     state: Path

@@ -15,18 +15,11 @@ from pydantic import ByteSize, TypeAdapter
 from rich.console import Console
 from rich.table import Column, Table
 
+from segue.secrets.api_keys import DIGEST_PREFIX, generate_key, key_digest
 from segue_cli.connection import Json, fail
-from segue_cli.keys.editor import edit, generate_key
+from segue_cli.keys.editor import edit
 from segue_cli.output import print_json
-from segue_ingress.tenants.keys_file import (
-    DIGEST_PREFIX,
-    MAX_LIMIT,
-    KeysFileError,
-    Limits,
-    key_digest,
-    parse,
-    read_text,
-)
+from segue_ingress.tenants.keys_file import MAX_LIMIT, KeysFileError, Limits, parse, read_text
 
 _DEFAULT_FILE = Path("keys.toml")
 _ID_DIGITS = 12  # A key's id is the start of its digest.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-import secrets
 import tempfile
 from collections.abc import Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
@@ -15,7 +14,8 @@ from typing import Any
 
 import tomlkit
 
-from segue_ingress.tenants.keys_file import DIGEST_PREFIX, Limits, parse, read_text
+from segue.secrets.api_keys import DIGEST_PREFIX
+from segue_ingress.tenants.keys_file import Limits, parse, read_text
 
 
 @dataclass
@@ -24,11 +24,6 @@ class Draft:
 
     keys: dict[str, str]
     limits: dict[str, Limits]
-
-
-def generate_key() -> str:
-    """Return a new API key."""
-    return f"sk-segue-{secrets.token_hex(24)}"
 
 
 @contextmanager

@@ -2,29 +2,17 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import subprocess
 from collections.abc import Collection, Mapping
-from typing import Any, Literal
+from typing import Literal
 
+from segue.secrets.definitions import Manifest, Secret, SecretsError, secret_manifest
 from segue_cli.embedded.binaries import KUBECTL, BinaryNotFoundError, find
-from segue_cli.secrets.folder import Secret, SecretsError
 
-Manifest = dict[str, Any]
 Outcome = Literal["created", "unchanged", "renewed", "replaced"]
 
 _TIMEOUT_S = 120.0
-
-
-def secret_manifest(name: str, secret: Secret, namespace: str) -> Manifest:
-    return {
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": {"name": name, "namespace": namespace, "labels": {"app.kubernetes.io/part-of": "segue"}},
-        "type": "kubernetes.io/tls" if "tls.crt" in secret else "Opaque",
-        "data": {key: base64.b64encode(value).decode() for key, value in secret.items()},
-    }
 
 
 def list_manifest(items: list[Manifest]) -> Manifest:

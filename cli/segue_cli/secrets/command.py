@@ -7,10 +7,11 @@ from typing import Annotated
 
 import typer
 
+from segue.secrets.definitions import ETCD_CLIENT, KEYS_FILE, SecretsError, secret_manifest
 from segue_cli.connection import fail
 from segue_cli.output import print_json
-from segue_cli.secrets.cluster import list_manifest, secret_manifest, upload
-from segue_cli.secrets.folder import ETCD_CLIENT_SECRET, SecretsError, load_or_create
+from segue_cli.secrets.cluster import list_manifest, upload
+from segue_cli.secrets.folder import load_or_create
 
 _DEFAULT_FOLDER = Path("segue-secrets")
 
@@ -24,7 +25,7 @@ def secrets(
         str | None, typer.Option(metavar="NAME", help="The kubectl context.", show_default="the current one")
     ] = None,
     production: Annotated[
-        bool, typer.Option("--production", help="Only the tenant secret and API keys, for the production overlay.")
+        bool, typer.Option("--production", help="Only the tenant secret and API keys, for the production preset.")
     ] = False,
     renew: Annotated[bool, typer.Option("--renew", help="Renew all certificates, not only expiring ones.")] = False,
     replace: Annotated[
@@ -37,7 +38,7 @@ def secrets(
     """Create the Kubernetes Secrets: certificates, an API key and store credentials. It is safe to run again."""
     if production and renew:
         fail("with --production, cert-manager renews the certificates: leave out --renew")
-    is_new = not (folder / "keys.toml").exists()
+    is_new = not (folder / KEYS_FILE).exists()
     try:
         values = load_or_create(folder, production=production, renew=renew)
         if is_new:
@@ -52,6 +53,6 @@ def secrets(
         fail(str(error))
     for name, outcome in outcomes.items():
         print(f"secret/{name} {outcome}")
-    if outcomes.get(ETCD_CLIENT_SECRET) in ("renewed", "replaced"):
+    if outcomes.get(ETCD_CLIENT) in ("renewed", "replaced"):
         restart = f"kubectl -n {namespace} rollout restart deployment/segue-catalog"
         typer.echo(f"The catalog reads its etcd certificate only at start, so run: {restart}", err=True)

@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from segue.secrets.api_keys import key_digest
 from segue_cli.keys.app import app
 from segue_cli.keys.editor import edit
 from segue_ingress.tenants import Tenants
-from segue_ingress.tenants.keys_file import KeysFile, Limits, key_digest, parse
+from segue_ingress.tenants.keys_file import KeysFile, Limits, parse
 
 FILE = Path("keys.toml")
 

@@ -8,23 +8,32 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from k8s.rules import PROVIDED_SECRETS
+from segue.secrets.api_keys import key_digest
+from segue.secrets.certificates import Authority
+from segue.secrets.definitions import POD_SECRETS, Secret, SecretsError
 from segue.service.access import Role
 from segue_cli.__main__ import app
-from segue_cli.certificates import Authority
-from segue_cli.secrets.folder import Secret, SecretsError, load_or_create
-from segue_ingress.tenants.keys_file import key_digest
+from segue_cli.secrets.folder import load_or_create
 
 
 def changes(old: dict[str, Secret], new: dict[str, Secret]) -> set[tuple[str, str]]:
     return {(name, key) for name in old for key in old[name] if old[name][key] != new[name][key]}
 
 
-def test_prints_the_secrets_that_the_manifests_need(tmp_path: Path) -> None:
+def test_prints_the_secrets_that_pods_need(tmp_path: Path) -> None:
     result = CliRunner().invoke(app, ["secrets", "--dir", str(tmp_path), "--print"])
     printed = {item["metadata"]["name"]: set(item["data"]) for item in json.loads(result.stdout)["items"]}
-    assert printed | {"segue-hub": {"token"}} == PROVIDED_SECRETS
+    assert printed == POD_SECRETS
     assert set(load_or_create(tmp_path, production=True)) == {"segue-tenant", "segue-keys"}
+
+
+def test_folder_layout_matches_existing_backups(tmp_path: Path) -> None:
+    load_or_create(tmp_path)
+    assert {path.name for path in tmp_path.iterdir()} == {
+        *("tenant.secret", "keys.toml", "api-key", "ca", "etcd-ca", "operator", "viewer"),
+        *(f"segue-{user}-s3" for user in ("root", "catalog", "worker")),
+        *(f"segue-{name}-tls" for name in ("ingress", "router", "worker", "catalog", "minio", "etcd", "etcd-client")),
+    }
 
 
 def test_api_key_and_ca_keys_stay_in_private_files(tmp_path: Path) -> None:

@@ -27,8 +27,8 @@ from segue.s3.async_client import AsyncS3Client
 from segue.s3.client import S3Client
 from segue.s3.errors import CredentialsMissingError, CredentialsUnavailableError, StoreDeniedError, StoreError
 from segue.s3.settings import Encryption, S3Config, to_s3_config
+from segue.secrets.certificates import Authority
 from segue_catalog.settings import CatalogSettings
-from segue_cli.certificates import Authority
 from segue_cli.embedded.minio import MinioServer
 from segue_worker.settings import WorkerSettings
 from tests.support.servers import BackgroundSupervisor

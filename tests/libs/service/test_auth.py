@@ -14,12 +14,12 @@ from typing import Any
 import grpc
 import pytest
 
+from segue.secrets.certificates import Authority, Issued
 from segue.service.access import ALLOWED_ROLES, Role
 from segue.service.auth.tls_files import TlsFileError
 from segue.service.channel import open_channel
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
-from segue_cli.certificates import Authority, Issued
 from tests.libs.service.test_grpc_server import Faulty, call, register
 from tests.support.certificates import Pki, transport_in
 

@@ -12,7 +12,6 @@ errors quote only tenant ids.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import re
 import tomllib
@@ -20,7 +19,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
 
-DIGEST_PREFIX = "sha256:"
+from segue.secrets.api_keys import DIGEST_PREFIX, key_digest
+
 MAX_LIMIT = 10**15
 
 
@@ -61,11 +61,6 @@ class KeysFile:
 
     def limits_of(self, tenant: str) -> Limits:
         return self.limits.get(tenant, Limits())
-
-
-def key_digest(key: str) -> str:
-    """Return a key's SHA-256 digest in hex. Keys are long and random, so a slow password hash would add nothing."""
-    return hashlib.sha256(key.encode("utf-8", "surrogatepass")).hexdigest()
 
 
 def read_text(path: Path) -> str:

@@ -16,9 +16,10 @@ from pathlib import Path
 
 from segue.continuation.tenancy import DEFAULT_TENANT, salt
 from segue.counters import gauge
+from segue.secrets.api_keys import key_digest
 from segue.service.logs import get_logger
 from segue_ingress.errors import ApiError
-from segue_ingress.tenants.keys_file import KeysFile, KeysFileError, Limits, key_digest, parse, read_text
+from segue_ingress.tenants.keys_file import KeysFile, KeysFileError, Limits, parse, read_text
 from segue_ingress.tenants.quota import Quota, RateLimitCounters
 
 _RELOAD_INTERVAL_S = 1.0

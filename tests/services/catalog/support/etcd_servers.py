@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from aetcd import rpc
 
+from segue.secrets.certificates import Authority
 from segue_catalog.etcd.client import EtcdClient, Tls
 from segue_catalog.etcd.errors import EtcdUnavailableError
 from segue_catalog.etcd.transaction import prefix_end
-from segue_cli.certificates import Authority
 from segue_cli.embedded.children import Child, ChildSpec, Supervisor
 from segue_cli.embedded.etcd import EtcdServer, find_etcd
 from segue_cli.embedded.polling import poll

@@ -9,9 +9,10 @@ import pytest
 
 from segue.continuation.errors import IdentityError
 from segue.continuation.tenancy import salt
+from segue.secrets.api_keys import key_digest
 from segue_ingress.errors import ApiError
 from segue_ingress.tenants import Tenants
-from segue_ingress.tenants.keys_file import KeysFileError, key_digest
+from segue_ingress.tenants.keys_file import KeysFileError
 
 SECRET = bytes(range(32))
 

@@ -11,9 +11,9 @@ import pytest
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 
+from segue.secrets.certificates import Authority
 from segue.service.errors import StartError
 from segue.service.settings import SettingsError, load
-from segue_cli.certificates import Authority
 from segue_worker.engines.base import EngineInfo
 from segue_worker.engines.remote.factory import load_remote_engine
 from segue_worker.settings import WorkerSettings
