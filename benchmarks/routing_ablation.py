@@ -1,4 +1,4 @@
-"""Switch off one routing mechanism at a time and measure the effect in the simulators (docs/routing.md, "Ablation").
+"""Switch off one routing mechanism at a time and measure the effect in the simulators (docs/benchmarks.md).
 
 Calibration is measured by trace replay. Burst handling is measured on the fault simulator's `new-system-prompt`
 scenario, and the prefix hold also on busy workers (`support/busy_burst.py`). All times are simulated, so the results do

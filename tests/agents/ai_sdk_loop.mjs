@@ -1,4 +1,4 @@
-// Streams a tool loop through the provider named by the first argument. providers.mjs is the snippet of docs/agents.md.
+// Streams a tool loop through the provider named by the first argument. providers.mjs is the snippet of docs/clients.md.
 import { writeFile } from "node:fs/promises";
 import { stepCountIs, streamText, tool } from "ai";
 import { z } from "zod";

@@ -1,4 +1,4 @@
-"""Run the programs as docs/agents.md sets them up, each with an empty environment and a new home."""
+"""Run the programs as docs/clients.md sets them up, each with an empty environment and a new home."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ Call = tuple[str, Arguments]
 
 
 def snippet(heading: str, index: int = 0) -> str:
-    """Return one of the code blocks under a heading of docs/agents.md."""
-    section = (REPO_ROOT / "docs/agents.md").read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+    """Return one of the code blocks under a heading of docs/clients.md."""
+    section = (REPO_ROOT / "docs/clients.md").read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
     return re.findall(r"```\w+\n(.*?)\n```", section, re.DOTALL)[index]
 
 
@@ -49,7 +49,7 @@ class Agent:
     """A coding agent.
 
     Attributes:
-        name: Its heading in docs/agents.md.
+        name: Its heading in docs/clients.md.
         model: The model with which it is tested.
         unattended: Runs one task without updates, telemetry or permission prompts.
         idle_timeout: Sets its timeouts for a silent stream, given in milliseconds.

@@ -1,4 +1,4 @@
-"""The span of one inference request, in OpenTelemetry's semantic conventions for generative AI (docs/tracing.md).
+"""The span of one inference request, in OpenTelemetry's semantic conventions for generative AI (docs/monitor.md).
 
 It records parameters and counts, never text. Stop sequences are left out too, although the conventions name them.
 """

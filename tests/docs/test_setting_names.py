@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
-from k8s.check import ROOT
-from k8s.rules import known_variables, settings_of
-from segue.service.settings import SERVICES, ServiceSettings
+from segue.service.settings import SERVICES, ServiceSettings, table_keys
 from segue_cli.__main__ import app
+from tests.support.paths import REPO_ROOT
+from tests.support.settings import known_variables, settings_of
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+DOCS = REPO_ROOT / "docs"
+PAGES = [REPO_ROOT / "README.md", *sorted(DOCS.glob("*.md"))]
 
 
 def cli_variables(command: Any) -> set[str]:
@@ -30,20 +31,22 @@ def test_variables_are_settings(page: Path) -> None:
 
 
 def test_tuned_settings_exist() -> None:
+    known = {service.capitalize(): set(settings_of(service).model_fields) for service in SERVICES}
+    known["All services"] = set(ServiceSettings.model_fields)
+    known["Tunnel pool"] = set(table_keys(settings_of("router").model_fields["pool"]))
     seen = set()
-    for section in (ROOT / "docs" / "tune.md").read_text().split("\n## ")[1:]:
+    for section in (DOCS / "tune.md").read_text().split("\n## ")[1:]:
         title = section.partition("\n")[0]
-        settings_class = ServiceSettings if title == "All services" else settings_of(title.lower())
         for row in re.findall(r"^\| (`[^|]+) \|", section, re.MULTILINE):
             names = re.findall(r"`(\w+)`", row)
-            assert set(names) <= set(settings_class.model_fields), f"{title}: {row}"
+            assert set(names) <= known[title], f"{title}: {row}"
             seen.add(title)
-    assert seen == {"Worker", "Router", "Ingress", "Catalog", "All services"}
+    assert seen == set(known)
 
 
 def test_a_page_explains_every_setting() -> None:
-    reference = ROOT / "docs" / "settings.md"
-    pages = {ROOT / "SECURITY.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "docs" / "api").glob("*.md")} - {reference}
+    reference = DOCS / "settings.md"
+    pages = {REPO_ROOT / "SECURITY.md", *DOCS.glob("*.md"), *(DOCS / "api").glob("*.md")} - {reference}
     text = "".join(page.read_text() for page in pages)
     unexplained = [
         name
