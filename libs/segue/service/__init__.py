@@ -2,7 +2,7 @@
 
 A service's `__main__` calls `lifecycle.main(Settings, build)`. That loads the `settings`, sets up `logs`, `metrics` and
 `telemetry`, and starts a `grpc_server`, whose `interceptors` turn `errors` into gRPC statuses. It all runs on
-the `event_loop`.
+the `event_loop`. With `startup`, `build` waits for the service's dependencies.
 
 Clients use `channel` to connect and `watch` to follow a stream. `transport` holds the TLS and keepalive options that
 clients and servers must agree on. `access` lists the RPCs that each role may call, and `auth` enforces that list.

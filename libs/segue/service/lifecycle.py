@@ -342,9 +342,12 @@ def _raise_open_file_limit() -> None:
 
 @contextmanager
 def _rare_collections() -> Iterator[None]:
-    """Collect garbage rarely. Importing torch and transformers would spend a second on scanning objects that stay."""
+    """Collect garbage rarely. Importing torch and transformers would spend a second on scanning objects that stay.
+
+    Each failed call to a dependency leaves about 13 kB in reference cycles. The threshold limits them to about 40 MB.
+    """
     thresholds = gc.get_threshold()
-    gc.set_threshold(1_000_000)
+    gc.set_threshold(100_000)
     try:
         yield
     finally:

@@ -155,7 +155,11 @@ class ServiceSettings(BaseSettings):
         description="Idle seconds before a gRPC connection is pinged; use the same value for all services",
     )
     startup_wait_s: Annotated[float, LIFECYCLE] = Field(
-        60.0, gt=0, le=3_600, description="Seconds to wait at startup for the catalog, etcd or the object store"
+        60.0,
+        gt=0,
+        le=604_800,
+        description="Seconds to wait at startup for the catalog, etcd, the object store, the Hugging Face Hub "
+        "or a remote engine",
     )
     shutdown_grace_s: Annotated[float, LIFECYCLE] = Field(
         30.0, ge=0, le=3_600, description="Seconds that running requests get to finish at shutdown"

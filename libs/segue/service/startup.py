@@ -1,0 +1,45 @@
+"""Wait for a dependency that starts later than the service does."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from segue.backoff import Backoff
+from segue.service.logs import get_logger
+
+T = TypeVar("T")
+
+_BACKOFF = Backoff(initial_s=0.1, max_s=2.0)
+_LOG_INTERVAL_S = 30.0
+
+log = get_logger(__name__)
+
+
+async def wait_for_dependency(
+    name: str,
+    attempt: Callable[[], Awaitable[T]],
+    retry_on: tuple[type[Exception], ...],
+    timeout_s: float,
+    backoff: Backoff = _BACKOFF,
+) -> T:
+    """Repeat `attempt` until it succeeds, and log "waiting for `name`" with the latest error every 30 s.
+
+    An error in `retry_on` is raised once `timeout_s` has passed, and any other at once.
+    """
+    log_at = time.monotonic()
+    deadline, failures = log_at + timeout_s, 0
+    while True:
+        try:
+            return await attempt()
+        except retry_on as error:
+            if (now := time.monotonic()) >= deadline:
+                raise
+            if now >= log_at:
+                log.warning(f"waiting for {name}", error=str(error), remaining_s=round(deadline - now))
+                log_at = now + _LOG_INTERVAL_S
+        failures += 1
+        await asyncio.sleep(min(backoff.delay_s(failures, random.random()), deadline - now))  # noqa: S311 - jitter
