@@ -70,8 +70,8 @@ class WorkerServicer:
     def Attach(self, request_iterator, context):
         """Opens a tunnel from a router. Its payloads are TunnelMessages, on one route per assignment (an attempt to run a
         request). Losing the tunnel cancels its assignments. The metadata key `segue-router` should carry an id unique to
-        the router process: tunnels with the same id share one heartbeat sequence and one series of election terms. Without
-        it, each tunnel counts as a separate router.
+        the router process and the worker id that it dials: tunnels with the same id share one heartbeat sequence and one
+        series of election terms. Without it, each tunnel counts as a separate router.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

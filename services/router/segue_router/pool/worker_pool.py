@@ -56,7 +56,7 @@ class WorkerPool:
     ) -> None:
         self._transport = transport
         self._monitor = monitor
-        self._metadata = ((ROUTER_KEY, router_id),)
+        self._router_id = router_id
         hooks = Hooks(
             merge=merge_runs,
             on_control=self._on_control,
@@ -83,9 +83,12 @@ class WorkerPool:
 
     @asynccontextmanager
     async def _connect(self, endpoint: Endpoint) -> AsyncIterator[Carrier]:
+        # A worker keeps one stream of heartbeats per value. A dead worker's address may now belong to another worker,
+        # whose heartbeats must not move to a tunnel that was meant for the dead one.
+        metadata = ((ROUTER_KEY, f"{self._router_id}/{endpoint.worker}"),)
         channel = open_channel(endpoint.address, self._transport, Role.WORKER)
         try:
-            yield dial(channel, endpoint.address, SERVICE, metadata=self._metadata, check_server=check_server)
+            yield dial(channel, endpoint.address, SERVICE, metadata=metadata, check_server=check_server)
         finally:
             await channel.close(None)
 

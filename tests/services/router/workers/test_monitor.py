@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
+from segue.contracts.v1 import registration_pb2
+from segue.controller.discovery import Rejection
 from segue.controller.protocol import (
     ResultStatus,
 )
 from tests.services.router.support.fake_worker import TIMEOUT_S, scripted_worker
 from tests.services.router.support.harness import eventually, request, running
+from tests.services.worker.harness import running as running_worker
 
 
 async def test_heartbeat_timeout_resumes_requests_when_the_worker_recovers() -> None:
@@ -93,3 +96,18 @@ async def test_worker_that_never_sends_a_heartbeat_is_reported() -> None:
         worker.mute = True
         await harness.catalog.put(worker.endpoint)
         await eventually(lambda: harness.metric("worker_losses_total", loss="silence") == 1, "heartbeat timeout")
+
+
+async def test_heartbeats_continue_when_a_dead_worker_is_listed_at_the_same_address() -> None:
+    async with running_worker(heartbeat_s=0.02) as worker, running() as harness:
+        registry, name = harness.router.monitor.registry, worker.registration.worker_id
+        shared = {"address": worker.target, "family": "ipv4", "epoch": worker.machine.epoch}
+        await harness.catalog.put(registration_pb2.Endpoint(worker=name, models=["ab" * 32], **shared))
+        await eventually(lambda: name in harness.router.monitor.fleet.views(), "the first heartbeat")
+        await harness.catalog.put(registration_pb2.Endpoint(worker="dead", models=["cd" * 32], **shared))
+        await eventually(lambda: registry.rejected[Rejection.OTHER_WORKER] > 0, "the dead worker's tunnel is elected")
+        record = registry.record(name)
+        assert record is not None
+        sequence = record.sequence
+        await eventually(lambda: record.sequence > sequence + 3, "further heartbeats")
+        assert set(harness.router.monitor.fleet.views()) == {name}
