@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
-import random
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from segue.backoff import Backoff
 from segue.contracts.v1 import catalog_pb2, catalog_pb2_grpc
 from segue.s3.async_client import AsyncS3Client
-from segue.s3.errors import BucketMissingError, StoreError, StoreUnavailableError
+from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreError, StoreUnavailableError
 from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
+from segue.service.startup import wait_for_dependency
 from segue_catalog.api.servicer import CatalogServicer
 from segue_catalog.bundles import BundleStore
 from segue_catalog.etcd.client import EtcdClient, Login, Tls
@@ -45,7 +43,8 @@ log = get_logger(__name__)
 
 # Server reflection needs this descriptor to be loaded, and the generated gRPC module does not import it.
 _SERVICE_NAME = catalog_pb2.DESCRIPTOR.services_by_name["Catalog"].full_name
-_STARTUP_BACKOFF = Backoff(initial_s=0.2, max_s=2.0, jitter=0.95)
+# A new object store may get its users and its bucket after it has begun to respond.
+_NOT_READY_ERRORS = (EtcdUnavailableError, StoreUnavailableError, StoreDeniedError, BucketMissingError)
 _BUCKET_CHECK_INTERVAL_S = 30.0
 _ETCD_SETTINGS = "etcd_endpoint, etcd_prefix, etcd_user and etcd_password"
 _STORE_SETTINGS = "s3_endpoint, s3_bucket, s3_access_key, s3_secret_key and s3_sse"
@@ -121,7 +120,7 @@ async def build(settings: CatalogSettings, service: Service) -> None:
     """Set up the catalog within `service`, which reports ready when this returns.
 
     Raises:
-        StartError: If etcd or the object store rejects the catalog, or stays unavailable for `startup_wait_s`.
+        StartError: If etcd rejects the catalog, or etcd or the bucket stays unusable for `startup_wait_s`.
     """
     metrics = CatalogMetrics(service.metrics.registry)
     etcd, store = create_clients(settings, metrics)
@@ -177,21 +176,11 @@ async def _watch_bucket(store: AsyncS3Client, metrics: CatalogMetrics) -> None:
 
 async def _wait_for_dependency(probe: Callable[[], Awaitable[object]], deadline: float, setting_names: str) -> None:
     """Retry `probe` until the `time.monotonic` deadline. An error that retrying cannot fix fails immediately."""
-    for failures in itertools.count(1):
-        try:
-            await probe()
-            return
-        except (EtcdUnavailableError, StoreUnavailableError) as error:
-            remaining_s = deadline - time.monotonic()
-            if remaining_s <= 0:
-                raise StartError(
-                    f"{error}; startup_wait_s has passed", remedy=f"start it, or check the settings {setting_names}"
-                ) from error
-            if failures == 1:
-                log.warning("waiting for a dependency", error=str(error), remaining_s=round(remaining_s))
-            await asyncio.sleep(_STARTUP_BACKOFF.delay_s(failures, random.random()))  # noqa: S311 - jitter
-        except (EtcdError, StoreError) as error:
-            raise StartError(str(error), remedy=f"check the settings {setting_names}") from error
+    try:
+        await wait_for_dependency("a dependency", probe, _NOT_READY_ERRORS, deadline - time.monotonic())
+    except (EtcdError, StoreError) as error:
+        waited = "; startup_wait_s has passed" if isinstance(error, _NOT_READY_ERRORS) else ""
+        raise StartError(f"{error}{waited}", remedy=f"check the settings {setting_names}") from error
 
 
 def _etcd_tls(settings: CatalogSettings) -> Tls | None:

@@ -17,6 +17,8 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from minio import Minio
 
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.errors import BucketMissingError, StoreDeniedError
 from segue.service.channel import open_channel
 from segue.service.lifecycle import Service
 from segue.service.settings import SettingsError, load
@@ -76,6 +78,15 @@ async def test_start_outlasts_an_outage_after_its_first_probes(
     assert claim.await_count == 2
 
 
+async def test_start_waits_for_the_stores_user_and_bucket(
+    base_settings: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [StoreDeniedError("minio:9000", "InvalidAccessKeyId"), BucketMissingError("minio:9000", "segue")]
+    monkeypatch.setattr(AsyncS3Client, "ensure_bucket", AsyncMock(side_effect=[*errors, None]))
+    monkeypatch.setattr(BucketOwnership, "claim", AsyncMock())
+    await run_catalog(base_settings | {"startup_wait_s": "86400"}, AsyncMock())
+
+
 async def run_catalog(texts: dict[str, str], check: Callable[[Service], Awaitable[None]]) -> None:
     """Start a catalog in this process, run `check` and stop it."""
     settings = load(CatalogSettings, [], {CatalogSettings.variable(name): text for name, text in texts.items()})
@@ -126,8 +137,11 @@ async def test_vanished_bucket_is_reported_until_it_returns(
             {"etcd_endpoint": "127.0.0.1:1", "startup_wait_s": "0.5"},
             "etcd at 127.0.0.1:1 is unavailable.*etcd_endpoint",
         ),
-        ({"s3_secret_key": "wrong"}, "denies access"),
-        ({"s3_bucket": "never-made", "s3_create_bucket": "false"}, "has no bucket 'never-made'"),
+        ({"s3_secret_key": "wrong", "startup_wait_s": "0.5"}, "denies access"),
+        (
+            {"s3_bucket": "never-made", "s3_create_bucket": "false", "startup_wait_s": "0.5"},
+            "has no bucket 'never-made'",
+        ),
         ({"s3_endpoint": "http://127.0.0.1:9", "startup_wait_s": "0.5"}, "127.0.0.1:9 is unavailable"),
         ({"s3_bucket": "without-kms", "s3_sse": "aws:kms", "startup_wait_s": "0.5"}, "KMS.*s3_sse"),
         ({"etcd_ca_file": "/nonexistent/ca.pem"}, "ca.pem cannot be read"),

@@ -44,6 +44,8 @@ _CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_reconnect_backoff_ms", 1_000),
     # Despite its name, this option is the timeout of one connection attempt.
     ("grpc.min_reconnect_backoff_ms", 1_000),
+    # A restarted pod has a new address; the default looks names up only every 30 s.
+    ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     # Pings detect a dead connection under an idle watch. etcd allows one every 5 s, and only during a call.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 3_000),

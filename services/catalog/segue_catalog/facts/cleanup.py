@@ -92,7 +92,7 @@ class Cleanup:
                     worker, volume_id = endpoint.worker, endpoint.volume_id
                     if found := reason(progress.pop(keys.confirmation(worker, volume_id), None)):
                         pending.append(maintenance_pb2.PendingPurge(worker=worker, volume_id=volume_id, reason=found))
-        # A stopped worker without a volume has lost its cache.
+        # A stopped worker without a volume has lost its cache, or loses it with its ephemeral directory.
         down = maintenance_pb2.PENDING_REASON_WORKER_DOWN
         return pending + [
             maintenance_pb2.PendingPurge(worker=stopped.worker, volume_id=stopped.volume_id, reason=down)

@@ -2,7 +2,7 @@
 
 An epoch identifies one process of a worker, and routers use it to reject older processes. A new process gets
 `max(stored epoch + 1, Unix time in ms)`. The first term keeps epochs increasing if the clock goes back, and the second
-if etcd is restored from a backup.
+if etcd is restored from a backup or garbage collection has deleted the epoch.
 
 An expired lease removes only the endpoint. The process can register again under its epoch unless a newer one exists.
 """

@@ -25,6 +25,7 @@ from segue_catalog.facts.validation import check_at_most, check_filters, check_o
 from segue_catalog.gc.chunks import ChunkRemover, list_fingerprints, snapshot_chunks
 from segue_catalog.gc.confirmations import remove_old_confirmations
 from segue_catalog.gc.decisions import remove_expired_decisions, remove_unindexed_decisions
+from segue_catalog.gc.epochs import remove_old_epochs
 from segue_catalog.gc.lock import collection_lock
 from segue_catalog.gc.marking import (
     ChunkInfo,
@@ -116,6 +117,7 @@ class Collector:
             yield "responses", remove_unused_journals(run)
             yield "uploads", abort_stale_uploads(run)
         yield "confirmations", remove_old_confirmations(run)
+        yield "epochs", remove_old_epochs(run)
         yield "obsolete", remove_obsolete_records(run)
 
     async def _remove_expired_chunks(self, run: Run) -> Phase:
