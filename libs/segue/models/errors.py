@@ -20,6 +20,10 @@ class HubUnreachableError(ModelError):
     """The model is not cached and the Hugging Face Hub cannot be reached."""
 
 
+class HubOutageError(HubUnreachableError):
+    """The connection failed, or the hub is down or limits the request rate. A retry may succeed."""
+
+
 class UnsupportedArchitectureError(ModelError):
     """The model's architecture, or one of its features, is not supported."""
 

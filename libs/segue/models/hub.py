@@ -28,7 +28,13 @@ from huggingface_hub.errors import (
 from tqdm import tqdm
 
 from segue.models.bundle import TOKENIZER
-from segue.models.errors import HubUnreachableError, ModelFilesError, ModelMissingError, NoTokenizerError
+from segue.models.errors import (
+    HubOutageError,
+    HubUnreachableError,
+    ModelFilesError,
+    ModelMissingError,
+    NoTokenizerError,
+)
 from segue.models.reference import HubModel
 
 Progress = Callable[[str, float], None]
@@ -77,7 +83,8 @@ def fetch(
 
     Raises:
         ModelMissingError: If the model does not exist, or is private or gated.
-        HubUnreachableError: If the model is not cached and the hub cannot be reached.
+        HubUnreachableError: If the model is not cached and the hub cannot be reached. It is a `HubOutageError` if a
+            retry may succeed.
         ModelFilesError: If the repository lacks a needed file, or a file cannot be stored.
     """
     link = cache_dir / _link_name(model)
@@ -219,7 +226,8 @@ def _explained_errors(model: HubModel) -> Iterator[None]:
                 f"model '{model}' cannot be stored ({detail})",
                 f"Check free space and permissions; downloads go to {constants.HF_HUB_CACHE}, which HF_HOME changes",
             ) from error
-        raise HubUnreachableError(
+        is_outage = status is None or status in (408, 429) or status >= 500
+        raise (HubOutageError if is_outage else HubUnreachableError)(
             f"model '{model}' cannot be downloaded from {constants.ENDPOINT} ({detail})",
             "Check the connection (HTTPS_PROXY and SSL_CERT_FILE apply), or pass a local model folder",
         ) from error

@@ -7,10 +7,9 @@ its components in reverse order.
 from __future__ import annotations
 
 import asyncio
-import itertools
+import importlib
 import socket
 import tempfile
-import time
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -26,6 +25,7 @@ from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
 from segue.service.malloc import TRANSFER_BUFFER_BYTES, keep_freed_memory
+from segue.service.startup import wait_for_dependency
 from segue.tunnel.grpc_carrier import with_attach
 from segue_worker.endpoint.registration import CatalogUnreachableError, Registration
 from segue_worker.engines.base import Engine
@@ -33,7 +33,6 @@ from segue_worker.engines.echo.engine import EchoEngine
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError
 from segue_worker.kv_transfer.cleanup.cleaner import CacheCleaner
 from segue_worker.kv_transfer.null import NullStorage
-from segue_worker.kv_transfer.retry import RetryDelay
 from segue_worker.metrics import export_metrics
 from segue_worker.models.tiny import write_tiny_without_weights
 from segue_worker.settings import WorkerSettings
@@ -107,17 +106,10 @@ async def build(settings: WorkerSettings, service: Service) -> None:
 
 async def _catch_up(cleaner: CacheCleaner, settings: WorkerSettings) -> None:
     """Apply the purges that were ordered while this worker was down, before anything can read its cache."""
-    retry, deadline = RetryDelay(), time.monotonic() + settings.startup_wait_s
-    for failures in itertools.count():
-        try:
-            await cleaner.catch_up()
-            return
-        except CatalogError as error:
-            if time.monotonic() >= deadline:
-                raise CatalogUnreachableError(settings.catalog, settings.startup_wait_s, str(error)) from error
-            if not failures:
-                log.warning("waiting for the catalog", target=settings.catalog, error=str(error))
-        await retry.wait()
+    try:
+        await wait_for_dependency("the catalog", cleaner.catch_up, (CatalogError,), settings.startup_wait_s)
+    except CatalogError as error:
+        raise CatalogUnreachableError(settings.catalog, settings.startup_wait_s, str(error)) from error
 
 
 async def _exit_if_hung(worker: Worker, service: Service) -> None:
@@ -144,7 +136,8 @@ async def _create_engine(settings: WorkerSettings, service: Service) -> Engine:
         remote = await load_remote_engine(settings)
         service.on_close("vLLM server's client", remote.aclose)
         return remote
-    # Imported here so that other engines run without PyTorch.
+    # Imported here so that other engines run without PyTorch. That takes seconds, in which /healthz must answer.
+    await asyncio.to_thread(importlib.import_module, "segue_worker.engines.native.factory")
     from segue_worker.engines.native.factory import load_native_engine
 
     return await load_native_engine(settings)

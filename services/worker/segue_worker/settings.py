@@ -32,7 +32,7 @@ class WorkerSettings(ServiceSettings):
 
     service: ClassVar[str] = "worker"
 
-    worker_id: str = Field("", max_length=253, description="Stable id, unique in the cluster; unset: the host name")
+    worker_id: str = Field("", max_length=253, description="Id that is unique in the cluster; unset: the host name")
     advertise: str = Field("", description="HOST:PORT that routers and peers dial; unset: the listen address")
     zone: str = Field("", description="Failure domain, such as a cloud zone")
     catalog: Address = Field("127.0.0.1:7004", description="HOST:PORT of the catalog")
@@ -78,7 +78,9 @@ class WorkerSettings(ServiceSettings):
         description="Native engine on an x86-64 CPU: float16 stores the weights in 16 bits, for faster decode; "
         "auto does so if the checkpoint fits them",
     )
-    threads: Annotated[int, MODEL] = Field(0, ge=0, le=1_024, description="Compute threads on a CPU; 0: all cores")
+    threads: Annotated[int, MODEL] = Field(
+        0, ge=0, le=1_024, description="Compute threads on a CPU; 0: all cores, up to the container's CPU limit"
+    )
     max_context: Annotated[int, MODEL] = Field(
         0, ge=0, description="Maximum tokens of prompt plus output; 0: the model's own limit"
     )
@@ -149,6 +151,11 @@ class WorkerSettings(ServiceSettings):
     )
     chunk_dir: Annotated[Path | None, LOCAL_TIERS] = Field(
         None, description="Folder of the SSD tier; unset: no SSD tier"
+    )
+    chunk_dir_ephemeral: Annotated[bool, LOCAL_TIERS] = Field(
+        False,
+        description="chunk_dir is deleted with the worker, as an emptyDir is with its pod, "
+        "so a purge does not list it as pending while the worker is down",
     )
     chunk_dir_cap: Annotated[ByteSize, LOCAL_TIERS] = Field(
         ByteSize(20 << 30), ge=0, description="Maximum bytes stored in chunk_dir"

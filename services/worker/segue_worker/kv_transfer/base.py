@@ -246,7 +246,7 @@ class KVStorage(Protocol):
 
     @property
     def volume_id(self) -> str:
-        """The UUID of the SSD tier's directory, or empty without an SSD tier."""
+        """The UUID of the SSD tier's directory, or empty if there is none or it is ephemeral."""
         ...
 
     def disk_usage(self) -> DiskUsage:

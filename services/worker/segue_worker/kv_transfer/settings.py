@@ -25,11 +25,15 @@ _MACHINE_SHARE = 16
 
 @dataclass(frozen=True, slots=True)
 class SsdSettings:
-    """The SSD tier's directory, its capacity, and the space to leave free on its file system."""
+    """The SSD tier's directory, its capacity, and the space to leave free on its file system.
+
+    An `ephemeral` directory may outlive the process, but is deleted when the worker is replaced.
+    """
 
     path: Path
     cap_bytes: int
     keep_free_bytes: int
+    ephemeral: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +98,7 @@ class StorageSettings:
         ram_bytes: Capacity of the RAM tier. With 0, restores and peers do not use it.
         write_buffer_bytes: RAM in which captured objects can wait for the SSD and S3, however low `ram_bytes` is.
         catalog_timeout_s: Time limit for one catalog call.
+        startup_wait_s: Time to wait for the bucket and for access to it.
     """
 
     s3: S3Config
@@ -102,6 +107,7 @@ class StorageSettings:
     ram_bytes: int = 0
     write_buffer_bytes: int = _MIN_BUFFER_BYTES
     catalog_timeout_s: float = 3.0
+    startup_wait_s: float = 0.0
     restore: RestoreSettings = field(default_factory=RestoreSettings)
     checkpoint: CheckpointSettings = field(default_factory=CheckpointSettings)
 
@@ -158,11 +164,17 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
     )
     ssd = None
     if settings.chunk_dir is not None:
-        ssd = SsdSettings(settings.chunk_dir.expanduser(), int(settings.chunk_dir_cap), int(settings.chunk_dir_free))
+        ssd = SsdSettings(
+            settings.chunk_dir.expanduser(),
+            int(settings.chunk_dir_cap),
+            int(settings.chunk_dir_free),
+            settings.chunk_dir_ephemeral,
+        )
     without_ram = StorageSettings(
         s3=to_s3_config(settings),
         ssd=ssd,
         worker_id=worker_id,
+        startup_wait_s=settings.startup_wait_s,
         write_buffer_bytes=max(_MIN_BUFFER_BYTES, checkpoint.capture_threads * checkpoint_bytes + chunk_bytes),
         restore=replace(restore, fetch_bytes=max(_MIN_BUFFER_BYTES, fetch_bytes)),
         checkpoint=checkpoint,

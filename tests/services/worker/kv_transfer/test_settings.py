@@ -43,3 +43,8 @@ def test_threads_grow_with_the_cores_and_shrink_with_the_chunks(defaults, cores,
     settings = defaults(llama_layout(layers), cores)
     checkpoint = settings.checkpoint
     assert (checkpoint.capture_threads, checkpoint.upload_concurrency, settings.restore.read_threads) == threads
+
+
+def test_the_startup_wait_and_the_ssds_lifetime_reach_the_storage(defaults) -> None:
+    settings = defaults(llama_layout(32), chunk_dir="chunks", chunk_dir_ephemeral=True, startup_wait_s=86_400)
+    assert settings.ssd.ephemeral and settings.startup_wait_s == 86_400

@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 
 from segue.controller.protocol import Tier
+from segue.s3.client import S3Client
+from segue.s3.errors import BucketMissingError, StoreDeniedError
 from segue_worker.kv_transfer.base import DiskUsage
 from segue_worker.kv_transfer.catalog.usage import UsageReporter
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
@@ -85,6 +87,13 @@ async def test_startup_fails_if_the_bucket_is_unusable(start_worker, s3):
         await start_worker(s3=replace(s3, secret_key="wrong" * 8))
     with pytest.raises(StorageError, match="has no bucket"):
         await start_worker(s3=replace(s3, bucket="missing-bucket"))
+
+
+async def test_startup_waits_for_the_stores_user_and_bucket(start_worker, monkeypatch):
+    errors = [StoreDeniedError("minio:9000", "InvalidAccessKeyId"), BucketMissingError("minio:9000", "segue")]
+    monkeypatch.setattr(S3Client, "ensure_bucket", check := Mock(side_effect=[*errors, None]))
+    await start_worker(startup_wait_s=86_400)
+    assert check.call_count == 3
 
 
 async def test_a_worker_starts_while_s3_is_down_and_measures_it_later(start_worker, s3_proxy, monkeypatch):

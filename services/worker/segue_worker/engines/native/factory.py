@@ -6,9 +6,12 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import torch
+
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.controller.catalog_facts import Model
 from segue.models.errors import ModelError
+from segue.service import machine
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.malloc import limit_arenas
@@ -19,7 +22,7 @@ from segue_worker.engines.native.device import choose_kv_cache_bytes, explain_cu
 from segue_worker.engines.native.engine import NativeEngine
 from segue_worker.engines.native.model.families import require_family
 from segue_worker.engines.native.model.load import LoadedModel, load, resolve_device
-from segue_worker.models.source import progress_logger, resolve
+from segue_worker.models.startup import fetch_model
 from segue_worker.settings import WorkerSettings
 
 log = get_logger(__name__)
@@ -31,11 +34,18 @@ async def load_native_engine(settings: WorkerSettings) -> NativeEngine:
     Raises:
         StartError: If the model cannot be loaded or its KV cache does not fit.
     """
+    # PyTorch's default is the machine's physical cores, whatever the container's CPU limit is.
+    if not settings.threads and (cores := machine.usable_cores()) < torch.get_num_threads():
+        settings = settings.model_copy(update={"threads": cores})
+    if settings.threads:
+        torch.set_num_threads(settings.threads)  # Threads that start later inherit this.
     # A thread that has used PyTorch keeps its own OpenMP threads until it exits. With more of those than cores, OpenMP
     # sleeps between operators instead of spinning, which slows decode by about a tenth. The loader must exit.
     loader = ThreadPoolExecutor(1, thread_name_prefix="load")
     try:
-        folder, model = await asyncio.wrap_future(loader.submit(_load_model, settings))
+        device = await asyncio.wrap_future(loader.submit(resolve_device, settings.device))
+        folder = await fetch_model(settings, require_family)
+        model = await asyncio.wrap_future(loader.submit(_load_model, settings, folder, device))
         kv = await asyncio.wrap_future(loader.submit(allocate_kv_cache, settings, model))
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error
@@ -66,13 +76,9 @@ def build_native_engine(settings: WorkerSettings, folder: Path, model: LoadedMod
         return NativeEngine(info, model, kv, threads=settings.threads, max_jobs=max_jobs, tokenizer=tokenizer)
 
 
-def _load_model(settings: WorkerSettings) -> tuple[Path, LoadedModel]:
-    device = resolve_device(settings.device)
-    folder = resolve(
-        settings.model, settings.cache_dir.expanduser(), progress_logger(), require_family, settings.tokenizer
-    )
+def _load_model(settings: WorkerSettings, folder: Path, device: torch.device) -> LoadedModel:
     with explain_cuda_errors(device):
-        return folder, load(folder, settings.device, settings.dtype, settings.quantization)
+        return load(folder, settings.device, settings.dtype, settings.quantization)
 
 
 def allocate_kv_cache(settings: WorkerSettings, model: LoadedModel) -> KVCache:

@@ -23,7 +23,7 @@ from segue_worker.engines.grammar import load_grammar_tokenizer
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.engine import RemoteEngine
 from segue_worker.engines.remote.probes import GRAMMAR_FLAG, Capabilities, Prober, ServedModel, find_model
-from segue_worker.models.source import progress_logger, resolve
+from segue_worker.models.startup import fetch_model
 from segue_worker.settings import WorkerSettings
 
 log = get_logger(__name__)
@@ -57,7 +57,8 @@ async def _load(settings: WorkerSettings, client: Client) -> RemoteEngine:
         name = settings.served_model_name or served.name
         settings = settings.model_copy(update={"model": served.root, "served_model_name": name})
     try:
-        folder, tokenizer, vocab = await asyncio.to_thread(_read_model, settings)
+        folder = await fetch_model(settings)
+        tokenizer, vocab = await asyncio.to_thread(_read_model, settings, folder)
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error
     found = await Prober(client, served.name, tokenizer, vocab, settings.effective_engine_timeout_s).probe()
@@ -78,15 +79,13 @@ async def _load(settings: WorkerSettings, client: Client) -> RemoteEngine:
     return RemoteEngine(info, client, served.name, found, grammar_tokenizer, settings.effective_engine_timeout_s)
 
 
-def _read_model(settings: WorkerSettings) -> tuple[Path, Tokenizer, int]:
-    """Return the model's folder, its tokenizer and the size of its vocabulary."""
-    cache_dir = settings.cache_dir.expanduser()
-    folder = resolve(settings.model, cache_dir, progress_logger(), tokenizer=settings.tokenizer, needs_weights=False)
+def _read_model(settings: WorkerSettings, folder: Path) -> tuple[Tokenizer, int]:
+    """Return the model's tokenizer and the size of its vocabulary."""
     try:
         tokenizer = Tokenizer.from_file(str(settings.tokenizer or folder / TOKENIZER))
         config = json.loads((folder / "config.json").read_bytes())
         vocab = (config.get("text_config") or {}).get("vocab_size") or config.get("vocab_size")
-        return folder, tokenizer, int(vocab or tokenizer.get_vocab_size())
+        return tokenizer, int(vocab or tokenizer.get_vocab_size())
     except Exception as error:  # The tokenizers library raises bare Exception.
         raise ModelFilesError(
             f"the tokenizer or config.json in {folder} is unusable ({error})", "Give the files of the server's model"

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from segue.controller.catalog_facts import Model
 from segue.models.errors import ModelError
+from segue.service import machine
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue_worker.engines.base import EngineInfo, catalog_groups
@@ -19,7 +20,7 @@ from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.identity import identify
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.process import HostProcess
-from segue_worker.models.source import progress_logger, resolve
+from segue_worker.models.startup import fetch_model
 from segue_worker.settings import WorkerSettings
 
 log = get_logger(__name__)
@@ -76,6 +77,9 @@ def host_environment(settings: WorkerSettings, inherited: Mapping[str, str]) -> 
         environment["PATH"] = f"{programs}{os.pathsep}{inherited.get('PATH', os.defpath)}"
     if settings.threads:
         environment["OMP_NUM_THREADS"] = str(settings.threads)
+    elif settings.device in ("auto", "cpu") and (cores := machine.usable_cores()) < (os.cpu_count() or 1):
+        # Without a CPU limit, PyTorch's default is better, because it counts only physical cores.
+        environment.setdefault("OMP_NUM_THREADS", str(cores))
     if settings.device not in ("auto", "cpu", "cuda"):
         environment["CUDA_VISIBLE_DEVICES"] = _gpu_of(settings.device, inherited.get("CUDA_VISIBLE_DEVICES"))
     return environment
@@ -99,9 +103,7 @@ async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess
     # The process comes first, so that a wrong interpreter is reported before a long download.
     process = HostProcess(python, host_environment(settings, os.environ))
     try:
-        folder = await asyncio.to_thread(
-            resolve, settings.model, settings.cache_dir.expanduser(), progress_logger(), tokenizer=settings.tokenizer
-        )
+        folder = await fetch_model(settings)
         log.info("starting vLLM", python=python, pid=process.pid)
         await process.start(protocol.Start(str(folder), vllm_arguments(settings), str(settings.tokenizer or "")))
         return await asyncio.to_thread(_describe, settings, folder, process.ready), process

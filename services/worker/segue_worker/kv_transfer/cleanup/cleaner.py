@@ -105,7 +105,7 @@ class CacheCleaner:
             purges = (await self._catalog.cleanup_rules("")).purges
         except CatalogRefusedError:
             return  # Either the catalog has no purges, or it will refuse the registration too and say why.
-        if self._eraser is None or not self._eraser.volume_id:
+        if self._eraser is None or not self._eraser.has_ssd:
             self._applied = {purge.owner: purge.serial for purge in purges}  # A new process holds nothing.
             return
         with suppress(TimeoutError):  # All purges then count as missed.

@@ -42,8 +42,13 @@ class Eraser:
         self._applied: dict[str, int] = {}
 
     @property
+    def has_ssd(self) -> bool:
+        """Whether there is a chunk directory, which may hold the files of an earlier process."""
+        return self._cache.ssd is not None
+
+    @property
     def volume_id(self) -> str:
-        """The UUID of the chunk directory, or empty without one."""
+        """The UUID of the chunk directory, or empty if there is none or it is ephemeral."""
         return self._cache.volume_id
 
     def close(self) -> None:

@@ -150,7 +150,10 @@ class ReadPool:
         return time.monotonic() < self._cooldown_until.get(_source_name(source), 0.0)
 
     def start_cooldown(self, source: Source) -> None:
-        self._cooldown_until[_source_name(source)] = time.monotonic() + self.settings.cooldown_s
+        now = time.monotonic()
+        # A peer that has left is never read again, so `end_cooldown` would not remove it.
+        self._cooldown_until = {name: until for name, until in self._cooldown_until.items() if now < until}
+        self._cooldown_until[_source_name(source)] = now + self.settings.cooldown_s
 
     def end_cooldown(self, source: Source) -> None:
         self._cooldown_until.pop(_source_name(source), None)

@@ -74,6 +74,7 @@ class LocalCache:
         self._writes: dict[ObjectKey, Future[None]] = {}
         self.ssd = None if settings.ssd is None else self._open_ssd(settings.ssd, s3_meter)
         self._ssd_given_up = settings.ssd is not None and self.ssd is None
+        self._ssd_is_ephemeral = settings.ssd is not None and settings.ssd.ephemeral
         self._caches_in_ram = settings.ram_bytes > 0
         self.ram = RamTier(
             memory,
@@ -109,8 +110,8 @@ class LocalCache:
 
     @property
     def volume_id(self) -> str:
-        """The UUID of the SSD tier's directory, or empty without an SSD tier."""
-        return "" if self.ssd is None else self.ssd.volume_id
+        """The UUID of the SSD tier's directory, or empty if there is none or it is ephemeral."""
+        return "" if self.ssd is None or self._ssd_is_ephemeral else self.ssd.volume_id
 
     @property
     def pending_writes(self) -> int:

@@ -20,7 +20,7 @@ import grpc
 
 from segue.chunks.cost import CostMeter
 from segue.chunks.daemon_executor import DaemonExecutor
-from segue.chunks.errors import TierError
+from segue.chunks.errors import AccessRefusedError, MissingBucketError, TierError
 from segue.chunks.tiers.base import ANY_CONTENT, ExpectedObject, Source, TierKind
 from segue.chunks.tiers.metrics import Occupancy, TierCounts
 from segue.chunks.tiers.object_store import ObjectStoreTier
@@ -29,6 +29,7 @@ from segue.continuation.layout import Group
 from segue.continuation.object_format import ObjectMetadata
 from segue.controller.protocol import Tier
 from segue.service.metrics import Metrics
+from segue.service.startup import wait_for_dependency
 from segue.token_ids import TokenIds
 from segue_worker.kv_transfer.metrics import LocalCacheCounts
 from segue_worker.kv_transfer.settings import TOKEN_ID_BYTES, StorageSettings
@@ -162,7 +163,12 @@ async def open_tiers(
         part_threads=_REQUESTS_PER_OBJECT * settings.checkpoint.upload_concurrency,
     )
     try:
-        if await asyncio.to_thread(store.check):
+        if await wait_for_dependency(
+            "the object store",
+            lambda: asyncio.to_thread(store.check),
+            (AccessRefusedError, MissingBucketError),  # A new store may get its users and its bucket later.
+            settings.startup_wait_s,
+        ):
             with suppress(TierError):  # `TierSet.measure_store` tries again.
                 await asyncio.to_thread(store.probe)
         with DaemonExecutor(1, "open-cache") as thread:  # A worker that is stopped must not wait for the SSD's scan.

@@ -81,3 +81,13 @@ def test_a_build_for_another_device_is_refused(tmp_path: Path) -> None:
 
 def test_vllm_may_have_as_many_lanes_as_it_would_choose_on_a_large_gpu() -> None:
     assert vllm_arguments(WorkerSettings(engine="vllm", lanes=1_024)) == ("--max-num-seqs", "1024")
+
+
+@pytest.mark.parametrize(
+    ("threads", "cores", "inherited", "expected"),
+    [(0, 3, {}, "3"), (0, 64, {}, None), (5, 3, {}, "5"), (0, 3, {"OMP_NUM_THREADS": "2"}, "2")],
+)
+def test_threads_follow_the_cpu_limit(monkeypatch, threads, cores, inherited, expected) -> None:
+    monkeypatch.setattr("os.cpu_count", lambda: 64)
+    monkeypatch.setattr("segue.service.machine.usable_cores", lambda: cores)
+    assert host_environment(WorkerSettings(threads=threads), inherited).get("OMP_NUM_THREADS") == expected

@@ -18,13 +18,14 @@ import pytest
 from segue.chunks.errors import MissingObjectError
 from segue.chunks.tiers import ssd_erasure
 from segue.chunks.tiers.ssd_files import DirectoryFiles
-from segue.contracts.v1 import chunks_pb2, cleanup_pb2, maintenance_pb2
+from segue.contracts.v1 import chunks_pb2, cleanup_pb2, maintenance_pb2, registration_pb2
 from segue.contracts.v1.maintenance_pb2 import PENDING_REASON_DISK, PENDING_REASON_IN_USE
 from segue.controller.protocol import AssignmentId, GenerationRequest
 from segue_catalog.gc.ownership import BucketOwnership
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError, ChunkSet
 from segue_worker.kv_transfer.cleanup import cleaner as cleaner_module
 from segue_worker.kv_transfer.cleanup.cleaner import CacheCleaner
+from segue_worker.kv_transfer.settings import SsdSettings
 from tests.services.catalog.support.server import RunningCatalog, job_result, until
 from tests.services.worker.kv_transfer.support.fake_engine import random_tokens
 from tests.services.worker.kv_transfer.support.faults import stalled
@@ -298,6 +299,24 @@ async def test_a_volume_applies_a_missed_purge_before_serving_and_only_once(star
     node = await start()
     await node.until_pending()
     assert (node.places(NEWER), node.device_purges) == ({"ssd", "files"}, [])
+
+
+async def test_an_ephemeral_volume_is_not_pending_without_its_worker_but_is_purged_if_it_returns(start, tmp_path):
+    ssd = SsdSettings(tmp_path / "pod", 1 << 30, 0, ephemeral=True)
+    node = await start(name="pod", ssd=ssd)
+    await node.order_purge()
+    await node.until_pending()  # The catalog now has a confirmation.
+    await node.cache(SECRET)
+    epoch = await node.worker.register()
+    await node.aclose()
+    await node.catalog.stub.Deregister(registration_pb2.DeregisterRequest(worker="pod", epoch=epoch))
+    await node.order_purge()
+    await node.until_pending()
+
+    node = await start(name="pod", ssd=ssd, run=False)
+    assert node.places(SECRET) == {"ssd", "files"}
+    await node.cleaner.catch_up()
+    assert not node.places(SECRET)
 
 
 @pytest.mark.parametrize(("owner", "call"), [(ssd_erasure, "read_applied_purges"), (Path, "unlink")])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import glob
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
@@ -119,7 +120,9 @@ class StorageWorker:
         return [from_proto(ChunkEntry, entry) for entry in entries]
 
     def files(self, chunk_hash: str = "*", group: str = "*") -> list[Path]:
-        return sorted((self.folder / "v1").rglob(f"{chunk_hash}/{group}/*.safetensors"))
+        # `Path.rglob` fails if a purge removes a folder during the search.
+        names = glob.glob(f"v1/**/{chunk_hash}/{group}/*.safetensors", root_dir=self.folder, recursive=True)  # noqa: PTH207
+        return sorted(self.folder / name for name in names)
 
     def plan(self, entries: Sequence[ChunkEntry], tokens: Sequence[int] = PROMPT) -> RestorePlan:
         """Plan to load exactly what prefill needs in order to resume after the last entry."""

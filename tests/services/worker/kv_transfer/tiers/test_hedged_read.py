@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.chunks.errors import AbortedError, MissingObjectError, UnreachableError
 from segue.chunks.tiers.base import TierKind
+from segue.chunks.tiers.peer import Peer
 from segue.chunks.tiers.ram import RamTier
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.metrics import RestoreCounts
@@ -196,4 +197,12 @@ async def test_a_tier_whose_threads_are_stuck_holds_up_neither_queued_reads_nor_
         (await make_read(pool, [FakeSource(TierKind.OBJECT, "good")]).run()).cached.release()
     finally:
         resume.set()
+    await pool.aclose()
+
+
+async def test_the_cooldowns_of_departed_peers_are_forgotten():
+    pool = make_pool(cooldown_s=0)
+    for host in range(3):
+        pool.start_cooldown(Peer(Mock(), f"10.0.0.{host}:7000", 1))
+    assert len(pool._cooldown_until) == 1
     await pool.aclose()
