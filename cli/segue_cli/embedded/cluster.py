@@ -350,7 +350,7 @@ class Cluster:
         return self._supervisor.spawn(service_spec(service, address, settings, name=name, restart=self.spec.restart))
 
     async def _wait_for_discovery(self) -> None:
-        """Wait for all workers and models to be known. Services already report ready with the first of each."""
+        """Wait for all workers and models to be known. Routers and ingresses report ready without any."""
         for target in self.router_targets:
             async for _ in poll(f"the router at {target} receives heartbeats from {', '.join(self.workers)}"):
                 if await _connected_workers(self, target) >= set(self.workers):

@@ -12,7 +12,7 @@ from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.ports import free_ports
 
 _PROBE_TIMEOUT_S = 5.0
-# A large model takes minutes to load, and routers and the ingress are not ready before the workers are.
+# A large model takes minutes to load.
 _READY_TIMEOUT_S = 1_800.0
 # A stopping worker first publishes the KV cache of which it has the only copy.
 _STOP_TIMEOUT_S = 40.0

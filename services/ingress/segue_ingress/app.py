@@ -73,7 +73,7 @@ async def _healthz(_api: ApiContext, _exchange: Exchange) -> JsonResponse:
 
 
 async def _readyz(api: ApiContext, _exchange: Exchange) -> JsonResponse:
-    """Serve the readiness probe, which succeeds while a router is connected and a model is served."""
+    """Serve the readiness probe, which succeeds while a router is connected, even without models or workers."""
     if api.not_ready_reason:
         return JsonResponse({"status": "not ready", "reason": api.not_ready_reason}, 503)
     return JsonResponse({"status": "ready"})

@@ -66,6 +66,10 @@ class Reservation:
         self._bytes = 0
 
     @property
+    def size(self) -> int:
+        return self._bytes
+
+    @property
     def is_small(self) -> bool:
         """Whether the request holds so little, stored history included, that a pass over it may run inline."""
         return self._bytes <= _SMALL_REQUEST_BYTES

@@ -14,6 +14,7 @@ from segue.service.logs import get_logger
 from segue.tunnel import Registry
 from segue_ingress.app import build_app
 from segue_ingress.http.server import HttpServer
+from segue_ingress.inference.demand import DemandCounters, ModelDemand
 from segue_ingress.metrics import RequestMetrics
 from segue_ingress.responses.background.handlers import ResponsesContext
 from segue_ingress.settings import IngressSettings
@@ -52,9 +53,8 @@ class Ingress:
             reason = None
             if not self.tunnels.any_up:
                 reason = "no router is connected"
-            elif not api.directory.list_models():
-                reason = "no model is served"
-            elif not self.tokenizers.has_reached_bucket:  # Until then, other replicas serve better.
+            elif api.not_ready_reason and api.directory.list_models() and not self.tokenizers.has_reached_bucket:
+                # Older replicas serve better until then. A cluster's first model makes no ready ingress unready.
                 reason = "no tokenizer has been fetched"
             if api.not_ready_reason not in (reason, "stopping"):
                 api.not_ready_reason = reason
@@ -96,13 +96,15 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
     catalog = await service.enter(open_channel(settings.catalog, service.transport, Role.CATALOG))
     tokenizers = await service.enter(aclosing(TokenizerCache(catalog, int(settings.tokenizer_memory_bytes))))
     response_store = ResponseStoreClient(catalog)
+    directory = ModelDirectory(catalog, tokenizers)
     api = ResponsesContext(
         settings=settings,
         metrics=RequestMetrics(service.metrics.registry),
         memory=Budget(int(settings.request_memory_bytes), tenants.are_several),
         request_slots=Budget(settings.max_requests, tenants.are_several),
         choice_slots=Budget(settings.max_requests, tenants.are_several),
-        directory=ModelDirectory(catalog, tokenizers),
+        directory=directory,
+        demand=ModelDemand(directory, settings),
         router_client=RouterClient(
             tunnels, router_wait_s=settings.router_wait_s, slice_tokens=settings.output_slice_tokens
         ),
@@ -119,6 +121,7 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
     service.metrics.export("router_tunnels", tunnels.counters)
     service.metrics.export("upstream", api.router_client.counters)
     service.metrics.export("models", api.directory.counters)
+    service.metrics.export_each("model", DemandCounters, api.demand.read, labels=("model_name",))
     service.metrics.export("response_store", api.response_store.counters)
     service.metrics.export("background", api.holder.counters)
     service.metrics.export("keys", tenants.key_counters)

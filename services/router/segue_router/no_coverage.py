@@ -2,7 +2,7 @@
 
 If the ingress has another router to try, the request goes back to it. Otherwise the `no_coverage` policy applies:
 
-- `hold`: queue the request. Refuse it after `no_coverage_wait_s`, or at once if `MAX_HELD` requests are waiting.
+- `hold`: queue the request. Refuse it after `no_coverage_wait_s`, or at once if `MAX_HELD` wait for its model.
 - `fail`: refuse it at once.
 - `direct`: offer it to workers in the endpoint map over a direct gRPC call. If there are none, hold it.
 
@@ -41,6 +41,7 @@ _VARIANTS_REMEMBERED = 1024
 
 @dataclass(frozen=True, slots=True)
 class _Wait:
+    model: str
     started_s: float
     timer: asyncio.TimerHandle
 
@@ -78,6 +79,14 @@ class NoCoverageHandler:
         """Return the number of held requests."""
         return len(self._waits)
 
+    def __contains__(self, request_id: str) -> bool:
+        return request_id in self._waits
+
+    def release(self, request_id: str) -> None:
+        """Forget a request, if it is held."""
+        if wait := self._waits.pop(request_id, None):
+            wait.timer.cancel()
+
     def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
         """Record the catalog's endpoint map."""
         self._listed = endpoints
@@ -87,21 +96,20 @@ class NoCoverageHandler:
 
     def apply(self, effect: PlanRequested, plan: Plan, fingerprints: Sequence[str]) -> Plan:
         """Return `plan`, a refusal or a plan of direct calls. `fingerprints` are the variants of the model name."""
-        previous = self._waits.pop(effect.request_id, None)
-        if previous is not None:
-            previous.timer.cancel()
+        previous = self._waits.get(effect.request_id)
+        self.release(effect.request_id)
+        if not self._is_active(effect.request_id):  # It ended while it was being planned.
+            return plan
         if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_WORKER:
             return plan
-        policy = self._pool.policy
+        policy, model = self._pool.policy, effect.request.model
         pinned = effect.fingerprint  # Only a stream that has delivered tokens is pinned to a variant.
         acceptable = (pinned,) if pinned else fingerprints
         if policy.no_coverage is NoCoverage.DIRECT and (ranked := self._direct_candidates(effect, acceptable)):
             return Plan(ranked)
         if effect.has_alternative:
             return Plan(obstacle=Obstacle(ObstacleKind.REFUSED, plan.obstacle.detail))
-        if not pinned and (
-            policy.no_coverage is NoCoverage.FAIL or (previous is None and len(self._waits) >= MAX_HELD)
-        ):
+        if not pinned and (policy.no_coverage is NoCoverage.FAIL or (previous is None and self._is_full(model))):
             return self._refuse(waited_s=0.0)
 
         loop = asyncio.get_running_loop()
@@ -112,10 +120,10 @@ class NoCoverageHandler:
             wait_s = min(wait_s, policy.no_coverage_wait_s)
         remaining_s = started_s + wait_s - loop.time()
         if remaining_s <= 0:
-            return _replaced(effect.request.model) if is_replaced else self._refuse(wait_s)
+            return _replaced(model) if is_replaced else self._refuse(wait_s)
         # A stream's limit depends on other workers, so it is checked again from time to time.
         delay_s = min(remaining_s, REPLACED_WAIT_S) if pinned else remaining_s
-        self._waits[effect.request_id] = _Wait(started_s, loop.call_later(delay_s, self._on_timeout, effect.request_id))
+        self._waits[effect.request_id] = _Wait(model, started_s, loop.call_later(delay_s, self._replan_waiting))
         return plan
 
     def action_for_offer(self, target: WorkerTarget) -> NoCoverage:
@@ -149,11 +157,8 @@ class NoCoverageHandler:
         view = self._fleet.view(endpoint.worker)
         return view is not None and view.heartbeat.draining and view.heartbeat.epoch == endpoint.epoch
 
-    def _on_timeout(self, request_id: str) -> None:
-        if self._is_active(request_id):
-            self._replan_waiting()
-        else:
-            self._waits.pop(request_id, None)
+    def _is_full(self, model: str) -> bool:
+        return sum(wait.model == model for wait in self._waits.values()) >= MAX_HELD
 
     def _refuse(self, waited_s: float) -> Plan:
         self.refused += 1

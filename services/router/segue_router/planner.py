@@ -19,7 +19,7 @@ from segue.controller.routing.fast_path import device_prefix, plan_on_device, re
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import Variant, make_variant
 from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
-from segue.controller.routing.planner import plan_request
+from segue.controller.routing.planner import no_worker, plan_request
 from segue.service.logs import get_logger
 from segue_router.catalog.chunk_lookup import ChunkLookup
 from segue_router.catalog.crash_reports import CrashReports
@@ -30,7 +30,7 @@ from segue_router.metrics import RouterMetrics
 from segue_router.no_coverage import NoCoverageHandler
 from segue_router.tracing import RequestSpans
 
-_EXPLAIN_LOOKUP_BUDGET_S = 2.0
+_LONG_LOOKUP_BUDGET_S = 2.0  # For `Explain`, and for a request that has waited for a worker to start.
 
 log = get_logger(__name__)
 
@@ -86,7 +86,7 @@ class Planner:
         """
         hashed = [make_variant(model, request) for model in await self._models.resolve(request.model)]
         lookups = (
-            self._lookups.lookup(variant, request, _EXPLAIN_LOOKUP_BUDGET_S, force_refresh=True) for variant in hashed
+            self._lookups.lookup(variant, request, _LONG_LOOKUP_BUDGET_S, force_refresh=True) for variant in hashed
         )
         results = await asyncio.gather(*lookups)
         variants = tuple(result.variant for result in results)
@@ -124,8 +124,15 @@ class Planner:
                     effect, Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail)), fingerprints
                 )
 
+        budget_s = self._lookup_budget_s
+        if models and effect.request_id in self._no_coverage:
+            if not self._has_ready_worker(request, models):  # Hundreds of long prompts may be held, so skip hashing.
+                return self._no_coverage.apply(effect, Plan(obstacle=no_worker(request)), fingerprints)
+            # The model's last worker may have stored this conversation in its drain, after the first lookup.
+            effect, budget_s = replace(effect, query_catalog=True), max(budget_s, _LONG_LOOKUP_BUDGET_S)
+
         variants = _hash_prompt(models, request)
-        lookup_deadline_ms = now_ms() + self._lookup_budget_s * 1_000
+        lookup_deadline_ms = now_ms() + budget_s * 1_000
         plan = await self._plan_on_device(variants, effect)
         if plan is None:
             budget_s = max(0.0, lookup_deadline_ms - now_ms()) / 1_000
@@ -133,6 +140,14 @@ class Planner:
             plan = plan_request(request, variants, self._fleet, now_ms(), effect.avoid, effect.held)
             plan = replace(plan, revision=revision)
         return self._no_coverage.apply(effect, plan, fingerprints)
+
+    def _has_ready_worker(self, request: GenerationRequest, models: Sequence[Model]) -> bool:
+        return any(
+            model.fingerprint in view.heartbeat.models and request.suits_tokenizer(view.heartbeat.tokenizer)
+            for view in self._fleet.views().values()
+            if not view.draining
+            for model in models
+        )
 
     async def _look_up_chunks(
         self, variants: Sequence[Variant], effect: PlanRequested, budget_s: float

@@ -95,7 +95,7 @@ class Router:
             settings.pool,
             router_id=router_id,
             crashed=partial(service.stop, "the tunnel pool crashed"),
-            readiness=self.readiness.update,
+            readiness=lambda _: self.readiness.update(),
         )
         self.direct_calls = DirectCalls(service.transport, self.workers.addresses)
         self.uncovered = NoCoverageHandler(
@@ -133,7 +133,7 @@ class Router:
 
         # The gRPC API.
         self.ingress_routes = Registry(max_connections=settings.max_requests)
-        self.requests = ActiveRequests(feed, self.spans, self.metrics)
+        self.requests = ActiveRequests(feed, self.spans, self.metrics, self.uncovered.release)
         self.attach = AttachServer(self.ingress_routes, self.requests, spawn)
         self.servicer = RouterServicer(
             self.machine,
@@ -183,7 +183,7 @@ class Router:
         await self.endpoints.wait_first(self._settings.startup_wait_s)
         if self.endpoints.endpoints:
             await self.workers.pool.wait_ready(_POOL_START_TIMEOUT_S)
-        service.spawn(self.readiness.run(), "readiness")
+        service.spawn(self.readiness.run(self.workers.pool, self.endpoints), "readiness")
         await self.readiness.wait_reported()
 
     async def drain(self, grace_s: float) -> None:
@@ -217,6 +217,7 @@ class Router:
         self.monitor.set_endpoints(endpoints)
         self.uncovered.set_endpoints(endpoints)
         self.workers.observe(endpoints, revision)
+        self.readiness.update()
         # A new worker may have registered a new model or variant.
         self.models.request_refresh(name for endpoint in endpoints for name in endpoint.names)
         self.uncovered.reevaluate()

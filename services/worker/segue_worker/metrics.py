@@ -22,13 +22,19 @@ class PageGauges:
 
 
 @dataclass
+class QueueGauge:
+    """Labelled with the served name, so that an autoscaler can select one model's workers."""
+
+    queue_seconds: float = gauge("Predicted wait before a new request's prefill starts")
+
+
+@dataclass
 class WorkerCounts:
     """The worker's requests, engine and connections."""
 
     num_requests_running: int = gauge("Requests in prefill or decode")
     num_requests_waiting: int = gauge("Accepted requests that are waiting for a restore or a lane")
     num_requests_coalesced: int = gauge("Waiting requests whose prefix another request is computing")
-    queue_seconds: float = gauge("Predicted wait before a new request's prefill starts")
     results: dict[str, int] = counter_by("status", (), "Requests ended")
     prefilled_tokens: int = counter("Prompt tokens that were computed, because no cache supplied them")
     kv_cache_usage_perc: float = gauge("Fraction of the fullest layer group's pages that new requests cannot use")
@@ -48,6 +54,10 @@ def export_metrics(metrics: Metrics, worker: Worker) -> None:
         for group, pages in worker.engine.stats().pages.items():
             yield (group,), PageGauges(_pages_by_state(pages))
 
+    def queue_gauge() -> Iterator[tuple[Sequence[str], QueueGauge]]:
+        yield (worker.engine.describe().served_model_name,), QueueGauge(worker.observer.load().queue_ms / 1e3)
+
+    metrics.export_each("", QueueGauge, queue_gauge, labels=("model_name",))
     metrics.export_each("", PageGauges, page_gauges, labels=("group",))
     metrics.export_each("", WorkerCounts, lambda: [((), _read_counts(worker, warmup))])
 
@@ -70,7 +80,6 @@ def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
         num_requests_running=phases.count(Phase.PREFILLING) + phases.count(Phase.DECODING),
         num_requests_waiting=load.waiting,
         num_requests_coalesced=stats.coalesced_jobs,
-        queue_seconds=load.queue_ms / 1e3,
         results=worker.interpreter.results,
         prefilled_tokens=stats.prefilled_tokens - warmup.prefilled_tokens,
         kv_cache_usage_perc=max(1 - (pages.free + pages.evictable) / pages.total for pages in stats.pages.values()),

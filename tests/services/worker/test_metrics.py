@@ -19,6 +19,8 @@ async def test_requests_and_pages_are_reported_during_and_after_a_prefill() -> N
 
         streams = [worker.stub.Generate(generate_request([token] * 100)) for token in (1, 2)]
         await until(lambda: read("num_requests_running") == read("num_requests_waiting") == 1)
+        model = {"model_name": worker.engine.describe().served_model_name}
+        assert metrics.registry.get_sample_value("segue_worker_queue_seconds", model) is not None
         groups = worker.engine.stats().pages
         assert all(read("pages", group=group) == PAGES for group in groups)
         assert (

@@ -112,9 +112,13 @@ class RequestCancelled:
 
 @dataclass(frozen=True, slots=True)
 class CapacityFreed:
-    """A worker has room for `slots` more assignments. This is sent for every heartbeat that shows room."""
+    """A worker has room for `slots` more assignments. This is sent for every heartbeat that shows room.
+
+    With `same_models`, no model has gained or lost its workers, so the requests that found no worker are not woken.
+    """
 
     slots: int = 1
+    same_models: bool = False
 
 
 @dataclass(frozen=True, slots=True)

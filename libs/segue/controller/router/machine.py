@@ -215,6 +215,7 @@ class RouterMachine:
         self._arrivals = 0
         self._last_plan_id = 0
         self._woken_this_round: set[str] = set()
+        self._uncovered: set[str] = set()  # Queued requests whose model has no worker.
         self._effects: list[RouterEffect] = []
         self._transitions: list[tuple[RequestState, Phase, Trigger]] = []
         self._now = 0.0
@@ -306,7 +307,7 @@ class RouterMachine:
             case DeadlineReached():
                 self._on_deadline(event)
             case CapacityFreed():
-                self._start_wake_round(event.slots)
+                self._start_wake_round(event.slots, same_models=event.same_models)
             case RoomFound():
                 self._on_room_found(event)
         self._wake_held()
@@ -387,6 +388,8 @@ class RouterMachine:
                 self._end_request(state, replace(error, refused=plan.obstacle.kind is ObstacleKind.REFUSED))
         elif self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event) and self._admit(state, plan.demand):
             self._enqueue(state)
+            if state.phase is Phase.WAITING and plan.obstacle.kind is ObstacleKind.NO_WORKER:
+                self._uncovered.add(event.request_id)
 
     def _on_reply(self, event: ReplyReceived) -> None:
         reply = event.reply
@@ -923,10 +926,14 @@ class RouterMachine:
             self._queue.commit(waiter)
         return waiter is not None
 
-    def _start_wake_round(self, slots: int = 1) -> None:
-        """Wake one queued request per free slot. Every queued request is eligible again."""
-        self._woken_this_round.clear()
-        for _ in range(min(slots, len(self._queue))):
+    def _start_wake_round(self, slots: int = 1, *, same_models: bool = True) -> None:
+        """Wake one queued request per free slot.
+
+        Every queued request is eligible again. With `same_models`, those without a worker are left out, because they
+        would use up the tries of other models' requests.
+        """
+        self._woken_this_round = set(self._uncovered) if same_models else set()
+        for _ in range(min(slots, len(self._queue) - len(self._woken_this_round))):
             self._wake_next(self.knobs.wake_passes)
 
     def _wake_next(self, wakes_left: int) -> None:
@@ -935,6 +942,7 @@ class RouterMachine:
         if waiter is None:
             return
         self._woken_this_round.add(waiter.key)
+        self._uncovered.discard(waiter.key)
         state = self._requests[waiter.key]
         if not self._begin_transition(state, Trigger.WOKEN):
             raise ControllerBugError(state.phase.value, Trigger.WOKEN.value, "a queued request that does not wait")
@@ -967,6 +975,7 @@ class RouterMachine:
         if state.active is not None:
             self._end_attempt(state, outcome, detail, cancel=True)
         self._queue.discard(state.request.request_id)
+        self._uncovered.discard(state.request.request_id)
 
     def _complete(self, state: RequestState, reason: FinishReason) -> None:
         if state.active is not None:

@@ -154,6 +154,11 @@ def _pruned_counts(pruned: Counter[str]) -> tuple[Pruned, ...]:
     return tuple(Pruned(reason, count) for reason, count in sorted(pruned.items()) if count)
 
 
+def no_worker(request: GenerationRequest) -> Obstacle:
+    """Return the obstacle of a request whose model has no ready worker."""
+    return Obstacle(ObstacleKind.NO_WORKER, f"no worker serves model {request.model!r} now")
+
+
 def _obstacle(request: GenerationRequest, variants: Sequence[Variant], rejected: Counter[str]) -> Obstacle:
     """Explain an empty plan from the number of workers that each filter rejected."""
     if not variants:
@@ -166,7 +171,7 @@ def _obstacle(request: GenerationRequest, variants: Sequence[Variant], rejected:
         return Obstacle(ObstacleKind.TOO_LONG, detail)
     workers = rejected.total()
     if workers == rejected["draining"]:
-        return Obstacle(ObstacleKind.NO_WORKER, f"no worker serves model {request.model!r} now")
+        return no_worker(request)
     if workers == sum(rejected[constraint.name] for constraint in FILTERS if constraint.is_length_limit):
         detail = f"{tokens} tokens (prompt plus output) exceed what any of {workers} workers can hold: shorten either"
         return Obstacle(ObstacleKind.TOO_LONG, detail)

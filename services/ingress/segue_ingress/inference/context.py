@@ -8,6 +8,7 @@ from starlette.requests import Request
 
 from segue_ingress.errors import ApiError, bad_request
 from segue_ingress.http.endpoint import Exchange, HttpContext
+from segue_ingress.inference.demand import ModelDemand
 from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenant, Tenants
 from segue_ingress.text.token_cache import TokenCache
@@ -23,6 +24,7 @@ class ApiContext(HttpContext):
     """Built once at startup and passed to every handler as its first argument."""
 
     directory: ModelDirectory
+    demand: ModelDemand
     router_client: RouterClient
     response_store: ResponseStoreClient
     background_store: BackgroundStoreClient

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
@@ -46,7 +46,7 @@ async def prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request: 
 
     Raises:
         ApiError: 404 for an unknown model, 400 if the request does not suit it, 413 or 429 for lack of memory,
-            429 if the tenant is over a limit.
+            429 if the tenant is over a limit, 503 if the model has no worker and too many requests are held.
         ClientDisconnectedError: If the client disconnects first.
     """
     return await exchange.run_while_connected(_prepare(api, exchange, tenant, request))
@@ -75,6 +75,7 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
             progress = Progress(routed, prompt.ids, slice_tokens(api, tenant), admitted=index > 0)
             output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, shared.stop_token_ids, request_id)
             choices.append(Choice(index, prompt, progress, output, prefill, reported_ids))
+    api.demand.check_room(model.name)
     return Generation(api, exchange, tenant, request, model, plan, choices)
 
 
@@ -134,11 +135,22 @@ class Generation:
         with (
             self.api.tenants.quota(self.tenant).admit(prompt_tokens, self.exchange.response.headers) as allowance,
             inference_span(self.request, self.model.name, response_id, stream=stream) as span,
+            self._count_demand(),
         ):
             runs = [_ChoiceRun(self, choice, allowance, stream, on_event, on_start) for choice in self.choices]
             finished = await self.exchange.run_while_connected(self._run_choices(runs, stream=stream))
             record_response(span, finished, self.request.n, stream=stream)
             return finished
+
+    @contextmanager
+    def _count_demand(self) -> Iterator[None]:
+        try:
+            with self.api.demand.in_flight(self.model.name, self.exchange.memory.size):
+                yield
+        finally:
+            shed = any(choice.progress.shed for choice in self.choices)
+            if shed or self.choices[0].progress.submitted:
+                self.api.demand.count_ended(self.model.name, shed=shed)
 
     async def _run_choices(self, runs: Sequence[_ChoiceRun], *, stream: bool) -> list[Finished]:
         slots = ChoiceSlots(self.tenant.id, self.api.tenants.quota(self.tenant), self.api.choice_slots)

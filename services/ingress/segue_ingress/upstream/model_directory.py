@@ -43,6 +43,7 @@ class ListedModel:
     """Those of all its bundles, so that an alias works from the first worker that has it to the last."""
     unresumable: frozenset[str]
     """The `SamplingFeature`s with which one of its workers cannot resume an answer."""
+    has_workers: bool
     first_seen_s: int
     """The Unix time at which this ingress first saw the model."""
 
@@ -181,6 +182,7 @@ class ModelDirectory:
                 bundles=tuple(name.bundles),
                 aliases=tuple(sorted({alias for bundle in name.bundles for alias in bundle.aliases})),
                 unresumable=frozenset(name.unresumable),
+                has_workers=name.has_workers,
                 first_seen_s=previous.first_seen_s if previous is not None else int(time.time()),
             )
         without_workers = {name.name for name in response.names if not name.has_workers}

@@ -31,6 +31,8 @@ class Progress:
         fingerprint: The model variant that generated them, which alone may continue.
         routers_used: One plus the number of failovers.
         stopped: Whether the output has ended for a reason that its tokens do not show, such as a stop string.
+        submitted: Whether the request was sent to a router.
+        shed: Whether a router refused it because the workers are full or the model has none.
     """
 
     def __init__(
@@ -43,7 +45,7 @@ class Progress:
         self.attempts: list[AttemptReport] = []
         self.usage = Usage()
         self.routers_used = 1
-        self.stopped = False
+        self.stopped = self.submitted = self.shed = False
         self._slice_tokens = request.max_new_tokens if request.unresumable else slice_tokens
         self._slice_start = 0
         self._last_attempt = 0  # The router's number for the last attempt of the previous slice.

@@ -254,14 +254,15 @@ class RouterClient:
                 refused, second_round = set(), has_alternative
                 if second_round:
                     continue
-                # A stream that has begun waits for a usable router as long as it would for a connected one.
-                if not progress.delivered or refused_for_s >= self.router_wait_s:
+                # An interrupted request waits for a usable router as long as it would for a connected one.
+                if not (progress.delivered or lost_router) or refused_for_s >= self.router_wait_s:
                     raise errors.unavailable(f"No router can serve the request: {error}.") from None
                 delay_s = random.uniform(*_REFUSED_RETRY_RANGE_S)  # noqa: S311
                 refused_for_s += delay_s
                 await asyncio.sleep(delay_s)
             except _RouterFullError as error:
                 if not progress.delivered:
+                    progress.shed = True
                     raise errors.overloaded(str(error), 1.0) from None
                 # All streams of a lost router reach the others at once. They retry, with jitter, until their deadline.
                 await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
@@ -276,6 +277,7 @@ class RouterClient:
         with telemetry.span("generate", attributes, links=call.previous_span) as span:
             call.previous_span = (span,)
             route = await self._open_route(tunnel, progress, deadline, has_alternative=has_alternative)
+            progress.submitted = True
             await self._receive_deliveries(route, call)
 
     async def _open_route(self, tunnel: Tunnel, progress: Progress, deadline: float, *, has_alternative: bool) -> Route:
@@ -346,7 +348,15 @@ def _end_submission(progress: Progress, delivery: Delivery) -> None:
     elif error.refused:
         raise _RouterRefusedError(error.message)
     elif _STATUS_CODES.get(error.code) is not grpc.StatusCode.OUT_OF_RANGE or not progress.shorten_slices():
+        progress.shed = _is_shed(error)
         raise _to_api_error(error, progress.request)
+
+
+def _is_shed(error: ErrorDelivery) -> bool:
+    """Return whether a request failed for lack of workers, rather than on a worker."""
+    code = _STATUS_CODES.get(error.code)
+    no_worker = code is grpc.StatusCode.UNAVAILABLE and not (error.served.attempts or error.usage.generated_tokens)
+    return no_worker or code is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 def _to_api_error(error: ErrorDelivery, request: GenerationRequest) -> errors.ApiError:

@@ -86,7 +86,7 @@ class WorkerMonitor:
         self._feed = feed
         self._clock = ListeningClock(knobs.expiry_ms / 1_000 / STEPS)
         self._tunnels: dict[int, _OpenTunnel] = {}
-        self._covered: set[str] = set()  # The fingerprints that have a ready worker.
+        self._covered: set[tuple[str, str]] = set()  # The fingerprints and tokenizers that have a ready worker.
         self._reported_lost_epochs: LRUCache[str, int] = LRUCache(knobs.workers_remembered)
 
     def listening_ms(self) -> float:
@@ -133,7 +133,7 @@ class WorkerMonitor:
         """Exclude workers from routing while their tunnels accept no new requests, for example during a drain."""
         for worker in self.fleet.views():
             self.fleet.withhold(worker, not pool.can_bind(WorkerTarget(worker)))
-        self._replan_if_uncovered()
+        self._replan_if_coverage_changed()
 
     async def run(self) -> None:
         """Check for silent workers until cancelled."""
@@ -161,7 +161,7 @@ class WorkerMonitor:
                     self.order.release_all(effect.worker)
                     self._report_loss(effect)
                     self._feed(effect)
-                    self._replan_if_uncovered()
+                    self._replan_if_coverage_changed()
 
     def _report_loss(self, event: WorkerUnavailable) -> None:
         """Log and count a loss once per outage.
@@ -187,22 +187,20 @@ class WorkerMonitor:
             self._feed(PrefixesReported(heartbeat.worker, heartbeat.epoch, prefixes))
         self.fleet.withhold(heartbeat.worker, not pool.can_bind(WorkerTarget(heartbeat.worker)))
         view = self.fleet.view(heartbeat.worker)
-        if view is not None and (view.draining or not self._covered.issuperset(heartbeat.models)):
-            self._replan_if_uncovered()
+        if view is not None and (view.draining or not self._covered.issuperset(_coverage(heartbeat))):
+            self._replan_if_coverage_changed()
         if heartbeat.handing_over:
             process = (heartbeat.worker, heartbeat.epoch)
             self._feed(RoomFound(*process, fitting_elsewhere(self.fleet, self._machine.movable(process, now_ms()))))
         if self._machine.waiting:
             # Wake at least one request on every heartbeat. A needless wake-up only costs one plan.
-            self._feed(CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))
+            self._feed(CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active), same_models=True))
 
-    def _replan_if_uncovered(self) -> None:
-        """Plan all queued requests again if a model has lost its last ready worker, which starts their time limits."""
-        covered = {
-            model for view in self.fleet.views().values() if not view.draining for model in view.heartbeat.models
-        }
-        lost, self._covered = self._covered - covered, covered
-        if lost and self._machine.waiting:
+    def _replan_if_coverage_changed(self) -> None:
+        """Plan all queued requests again if a model has gained its first ready worker or lost its last one."""
+        ready = (view for view in self.fleet.views().values() if not view.draining)
+        before, self._covered = self._covered, {pair for view in ready for pair in _coverage(view.heartbeat)}
+        if before != self._covered and self._machine.waiting:
             self._feed(CapacityFreed(self._machine.waiting))
 
     def _identify_tunnels(self, pool: TunnelPool, worker: str) -> None:
@@ -237,3 +235,7 @@ class WorkerMonitor:
             asyncio.get_running_loop().call_later(_CONTROL_RETRY_S, self._send_control, tunnel_id, message)
         except TunnelClosedError:
             return
+
+
+def _coverage(heartbeat: Heartbeat) -> list[tuple[str, str]]:
+    return [(fingerprint, heartbeat.tokenizer) for fingerprint in heartbeat.models]

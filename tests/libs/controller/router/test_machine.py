@@ -381,6 +381,21 @@ def test_unused_slot_passes_to_the_next_queued_request() -> None:
     assert driver.machine.phase("high") is Phase.ACCEPTED and driver.machine.waiting == 2
 
 
+def test_requests_without_a_worker_do_not_use_up_another_models_slot() -> None:
+    driver = Driver(RouterKnobs(wake_passes=1))
+    for name in ("held", "cancelled"):
+        driver.submit(replace(request(name), model="cold"))
+        driver.plan(obstacle=ObstacleKind.NO_WORKER)
+    driver.feed(events.RequestCancelled("cancelled", 1))
+    enqueue(driver, "warm")
+    driver.feed(events.CapacityFreed(1, same_models=True))
+    assert (driver.machine.phase("held"), driver.machine.phase("warm")) == (Phase.WAITING, Phase.PLANNING)
+    driver.feed(events.CapacityFreed(1))
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="held")
+    driver.feed(events.CapacityFreed(1, same_models=True))
+    assert driver.machine.phase("held") is Phase.PLANNING
+
+
 def test_new_request_does_not_overtake_queued_requests() -> None:
     driver = Driver()
     enqueue(driver, "first")

@@ -254,10 +254,8 @@ async def test_model_list_follows_the_catalog(folder: Path) -> None:
         harness.catalog.bundles = {}
         await eventually(lambda: not harness.ingress.api.directory.list_models(), "name gone")
         assert (await harness.chat()).status_code == 404
-        await eventually(lambda: harness.ingress.api.not_ready_reason == "no model is served", "not ready")
-        assert (await harness.http.get("/readyz")).status_code == 503
         harness.catalog.bundles = listed
-        await eventually(lambda: not harness.ingress.api.not_ready_reason, "ready again")
+        await eventually(lambda: bool(harness.ingress.api.directory.list_models()), "name back")
         assert (await harness.chat()).status_code == 200
 
 

@@ -235,6 +235,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
     def __init__(self, bundle: Bundle, max_context: int) -> None:
         self.bundles = {"m": [bundle]}
         self.unresumable: list[str] = []
+        self.without_workers: set[str] = set()
         self.fetched: list[str] = []
         self.call_count = 0
         self.responses: dict[tuple[str, str], bytes] = {}
@@ -254,6 +255,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
                 registration_pb2.BundleRef(digest=b.digest, tokenizer=b.tokenizer, aliases=b.aliases) for b in bundles
             ]
             served = response.names.add(name=name, fingerprints=[model.fingerprint], bundles=references)
+            served.has_workers = name not in self.without_workers
             served.unresumable.extend(self.unresumable)
         return response
 

@@ -242,6 +242,18 @@ async def test_a_router_holds_the_request_if_none_reaches_a_worker(folder: Path)
         assert len(harness.routers[1].calls) == 6
 
 
+async def test_a_held_request_outlasts_the_start_of_its_next_router(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_lost(call: RouterCall) -> None:
+        call.route.close(CloseReason.SHUTDOWN)
+
+    steps = iter([is_lost, refuses, refuses, generates(TOKENS)])
+    monkeypatch.setattr("segue_ingress.upstream.router_client._REFUSED_RETRY_RANGE_S", (0.01, 0.01))
+    async with running(folder, lambda call: next(steps)(call)) as harness:
+        assert (await harness.chat(max_tokens=len(TOKENS))).status_code == 200
+
+
 @pytest.mark.parametrize(("refusals", "status"), [(3, 200), (1_000, 503)])
 async def test_a_stream_outlasts_refusals_for_router_wait_s(
     folder: Path, monkeypatch: pytest.MonkeyPatch, refusals: int, status: int

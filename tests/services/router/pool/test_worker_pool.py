@@ -368,20 +368,30 @@ def readyz(harness: Harness) -> str:
     return harness.service.metrics._respond("GET /readyz HTTP/1.1", {})[2].decode().strip()
 
 
-async def test_router_readiness_follows_the_pool() -> None:
-    async with running() as harness, scripted_worker("late") as late:
-        assert readyz(harness) == "not ready: no worker is in the endpoint map"
+async def test_a_router_stays_ready_when_its_last_worker_is_killed() -> None:
+    async with running(None) as harness:
+        await eventually(lambda: readyz(harness) == "ready", "ready")
+        await harness.worker.kill()
+        await harness.wait_for_heartbeats()
+        assert (await harness.pool()).readiness == "lost" and readyz(harness) == "ready"
+
+
+async def test_without_serve_partial_readiness_follows_the_pool_while_workers_are_listed() -> None:
+    async with running(pool={"serve_partial": False}) as harness, scripted_worker("late") as late:
+        assert readyz(harness) == "ready"
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await harness.stub.SwapGeneration(router_pb2.SwapGenerationRequest(), timeout=TIMEOUT_S)
         assert status(caught) is grpc.StatusCode.FAILED_PRECONDITION
         await late.kill()
         await harness.catalog.put(late.endpoint)
-        await eventually(lambda: readyz(harness).startswith("not ready: no tunnel to the workers"), "starting")
+        await eventually(lambda: readyz(harness).startswith("not ready: no tunnel to the workers of"), "starting")
         assert FINGERPRINT in readyz(harness)
         await late.start()
         await eventually(lambda: readyz(harness) == "ready", "ready")
         await late.kill()
         await eventually(lambda: readyz(harness).startswith("not ready: the tunnels to the workers are lost"), "lost")
+        await harness.catalog.remove("late")
+        await eventually(lambda: readyz(harness) == "ready", "ready without workers")
 
 
 @pytest.mark.parametrize("knobs", [{"no_coverage": "fail"}, {"no_coverage_wait_s": 0.3}])

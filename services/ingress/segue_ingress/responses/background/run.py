@@ -175,7 +175,10 @@ class Run:
         generator = self._generator = _Generator(self._api, self._tenant, transcript, stored)
         if self._running.cancelled:
             generator.cancel()
-        self._ending = await generator.run()
+        demand, model = self._api.demand, transcript.job.request.model
+        with demand.in_flight(model, self._memory.size):
+            self._ending = await generator.run()
+        demand.count_ended(model, shed=False)  # It retries instead, and stays in flight meanwhile.
         await self._ending_stored.wait()
         output = generator.output(0, generator.tokens)
         output.ending.CopyFrom(self._ending)

@@ -10,9 +10,10 @@ import pytest
 
 from segue.contracts.v1.common_pb2 import FinishReason
 from segue_ingress.responses.background import transcript
+from tests.services.ingress.inference.test_demand import demand
 from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, Stream, text_of
 from tests.services.ingress.responses.support import spelt_out
-from tests.services.ingress.support.fakes import VARIANT
+from tests.services.ingress.support.fakes import VARIANT, stalls_after
 from tests.services.ingress.support.harness import TIMEOUT_S, eventually
 from tests.services.ingress.support.models import END
 
@@ -60,6 +61,22 @@ async def test_a_takeover_submits_the_same_request_after_the_stored_tokens(clust
     assert (resumed.submit.delivered, resumed.submit.fingerprint) == (3, VARIANT)
     assert (text_of(response), response["segue"]["attempt_details"][0]["resumed_at"]) == ('{"a": 1}', 3)
     assert response["usage"]["input_tokens_details"]["cached_tokens"] == call.usage(0).cached_tokens
+
+
+async def test_a_response_counts_as_demand_once_and_only_at_its_holder(cluster: Cluster) -> None:
+    first = await cluster.add_ingress()
+    stream, _ = await first.start_stalled("hel")
+    await first.poll(stream.id)
+    assert demand(first.harness) == (1, 0, 0)
+    second = await cluster.add_ingress()
+    second.harness.router.script = stalls_after([])
+    await drain(first, stream)
+    call = await second.harness.router.next()
+    assert (demand(first.harness), demand(second.harness)) == ((0, 0, 0), (1, 0, 0))
+    call.tokens([END], 3)
+    call.complete(FinishReason.FINISH_REASON_STOP, 4)
+    await second.result(stream.id)
+    assert demand(second.harness) == (0, 1, 0)
 
 
 async def test_a_response_whose_ending_is_stored_is_finished_without_a_router(cluster: Cluster) -> None:

@@ -1,0 +1,93 @@
+"""The demand metrics of each model, and an ingress whose models have no workers."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from segue.contracts.v1.router_pb2 import ErrorDelivery
+from tests.services.ingress.inference.test_keep_alives import Api, every_api, opened
+from tests.services.ingress.support.fakes import RouterCall, fake_catalog, generates, stalls_after
+from tests.services.ingress.support.harness import Harness, eventually, running
+from tests.services.ingress.support.models import END
+
+
+def demand(harness: Harness, model: str = "m") -> tuple[float | None, ...]:
+    """Return the requests that are in flight, were admitted and were shed. A missing series is None."""
+    read, labels = harness.service.metrics.registry.get_sample_value, {"model_name": model}
+    ended = (read("segue_ingress_model_requests_total", labels | {"outcome": name}) for name in ("admitted", "shed"))
+    return read("segue_ingress_model_requests_in_flight", labels), *ended
+
+
+async def test_an_ingress_is_ready_without_models_and_its_series_follow_the_catalog(folder: Path) -> None:
+    async with fake_catalog(folder) as catalog:
+        (bundle,) = catalog.bundles.pop("m")
+        async with running(folder, generates([END]), shared_catalog=catalog) as harness:
+            await eventually(lambda: not harness.ingress.api.not_ready_reason, "ready")
+            assert (await harness.http.get("/readyz")).status_code == 200
+            catalog.bundles, catalog.without_workers = {"m": [replace(bundle, aliases=("gpt-*",))]}, {"m"}
+            await eventually(lambda: demand(harness) == (0, 0, 0), "the series exist")
+            assert (await harness.chat(model="gpt-x", n=2)).status_code == 200
+            assert (await harness.chat(model="unknown")).status_code == 404
+            assert (await harness.chat(max_tokens=-5)).status_code == 400
+            assert demand(harness) == (0, 1, 0)
+            assert demand(harness, "gpt-x") == demand(harness, "unknown") == (None, None, None)
+            catalog.bundles = {}
+            await eventually(lambda: demand(harness) == (None, None, None), "the series are gone")
+
+
+@every_api
+async def test_a_held_request_counts_until_its_client_leaves(folder: Path, api: Api) -> None:
+    async with running(folder, stalls_after([]), stream_keep_alive_s=0.005) as harness:
+        async with opened(harness, api):
+            assert demand(harness) == (1, 0, 0)
+        assert demand(harness) == (0, 1, 0)
+
+
+@pytest.mark.parametrize(
+    ("code", "attempts", "status", "shed"),
+    [
+        (grpc.StatusCode.RESOURCE_EXHAUSTED, 1, 429, 1),
+        (grpc.StatusCode.UNAVAILABLE, 0, 503, 1),
+        (grpc.StatusCode.UNAVAILABLE, 6, 503, 0),
+        (grpc.StatusCode.FAILED_PRECONDITION, 0, 503, 0),
+        (grpc.StatusCode.INVALID_ARGUMENT, 0, 400, 0),
+    ],
+)
+async def test_only_a_lack_of_workers_counts_as_shed(
+    folder: Path, code: grpc.StatusCode, attempts: int, status: int, shed: int
+) -> None:
+    async def fails(call: RouterCall) -> None:
+        call.send(error=ErrorDelivery(code=code.value[0], served={"attempts": attempts}))
+
+    async with running(folder, fails) as harness:
+        assert (await harness.chat(stream=True)).status_code == status
+        assert demand(harness) == (0, 1 - shed, shed)
+
+
+@pytest.mark.parametrize("limit", [{"max_requests": 4}, {"request_memory_bytes": 1 << 20}], ids=str)
+async def test_held_requests_leave_room_for_other_models(folder: Path, limit: dict[str, Any]) -> None:
+    started = asyncio.Event()
+
+    async def script(call: RouterCall) -> None:
+        if call.submit.request.model == "cold":
+            await started.wait()
+        await generates([END])(call)
+
+    async with fake_catalog(folder) as catalog:
+        catalog.bundles = dict.fromkeys(["m", "cold", "other"], catalog.bundles["m"])
+        catalog.without_workers = {"cold", "other"}
+        async with running(folder, script, shared_catalog=catalog, **limit) as harness:
+            # With 16 choices, a request reserves just over a quarter of the memory.
+            held = [asyncio.create_task(harness.chat(model="cold", n=16)) for _ in range(2)]
+            await eventually(lambda: demand(harness, "cold") == (2, 0, 0), "held")
+            statuses = [(await harness.chat(model=name)).status_code for name in ("cold", "m", "other")]
+            assert statuses == [503, 200, 200]
+            started.set()
+            assert [(await task).status_code for task in held] == [200, 200]
+            assert demand(harness, "cold") == (0, 2, 1)
