@@ -9,10 +9,10 @@ PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile
 # The ingress's tests read chat templates and reference renderers from these. Their dependencies are large and unused.
 REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12 prime-pydantic-config==0.4.3
 
-include services/worker/vllm.mk benchmarks/benchmarks.mk k8s/images.mk
+include services/worker/vllm.mk benchmarks/benchmarks.mk k8s/k8s.mk
 
 .DEFAULT_GOAL := help
-.PHONY: help setup up demo test test-slow test-long test-full test-clients test-agents $(addprefix test-,$(SERVICES)) k8s-check lint format protos docs lock clean
+.PHONY: help setup up demo test test-slow test-long test-full test-clients test-agents $(addprefix test-,$(SERVICES)) lint format protos docs lock clean
 
 help:  ## List the targets.
 	@grep -hE '^[a-z0-9%-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | awk -F'\t' '{printf "  %-12s %s\n", $$1, $$2}'
@@ -95,10 +95,6 @@ test-%: setup
 chaos: setup $(if $(filter vllm,$(ENGINE)),$(VLLM_CPU))  ## Inject faults into a loaded cluster for 15 minutes (ENGINE=vllm, ARGS="--seed 2 --rounds 1").
 	@$(BIN)/python -m tests.chaos $(if $(ENGINE),--engine $(ENGINE)) $(ARGS)
 
-k8s-check: setup  ## Check the Kubernetes manifests, and apply them to a temporary API server.
-	@$(BIN)/python -m k8s.check
-	@$(BIN)/python -m pytest tests/k8s/test_api_server.py -k creates_its_pods
-
 lint: setup  ## Check style, types, imports and protos.
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
@@ -120,13 +116,6 @@ protos: setup  ## Regenerate libs/segue/contracts from the protos.
 
 docs: setup  ## Regenerate docs/settings.md from the settings classes.
 	@$(BIN)/python -m docs.generate_settings
-
-.PHONY: alerts
-alerts:  ## Regenerate the PrometheusRule from k8s/components/monitoring/alerts.yaml.
-	@cd k8s/components/monitoring && { \
-	  printf '%s\n' '# Generated from alerts.yaml by `make alerts`. Do not edit.' \
-	    'apiVersion: monitoring.coreos.com/v1' 'kind: PrometheusRule' 'metadata:' '  name: segue' 'spec:'; \
-	  sed -e '/^#/d' -e 's/^./  &/' alerts.yaml; } > prometheus-rule.yaml
 
 # pip resolves only for the machine that it runs on, and would leave out the CUDA packages beside a CPU build of torch.
 # uv resolves for every platform and adds markers. pip still does all installing.

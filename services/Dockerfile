@@ -1,5 +1,5 @@
 # Image of one service: router, worker, catalog or ingress. Build it from the repository root:
-#   docker build -f services/Dockerfile --build-arg SERVICE=router -t segue-router:0.0.1 .
+#   docker build -f services/Dockerfile --build-arg SERVICE=router -t segue-router .
 # For a worker on NVIDIA GPUs, add --build-arg TORCH=cuda (several GB; the driver comes from the node).
 ARG SERVICE
 

@@ -1,5 +1,5 @@
 # Image of the worker service with the vLLM engine, for NVIDIA GPUs. Build it from the repository root:
-#   docker build -f services/worker/vllm.Dockerfile -t segue-worker-vllm:0.0.1 .
+#   docker build -f services/worker/vllm.Dockerfile -t segue-worker-vllm .
 # Tests check this file only statically. The image has never been built.
 FROM docker.io/vllm/vllm-openai:v0.35.0 AS build
 WORKDIR /src

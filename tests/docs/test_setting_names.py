@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
+from k8s.schema import SETTINGS
 from segue.service.settings import SERVICES, ServiceSettings, table_keys
 from segue_cli.__main__ import app
 from tests.support.paths import REPO_ROOT
-from tests.support.settings import known_variables, settings_of
+from tests.support.settings import known_variables
 
 DOCS = REPO_ROOT / "docs"
 PAGES = [REPO_ROOT / "README.md", *sorted(DOCS.glob("*.md"))]
@@ -31,9 +32,9 @@ def test_variables_are_settings(page: Path) -> None:
 
 
 def test_tuned_settings_exist() -> None:
-    known = {service.capitalize(): set(settings_of(service).model_fields) for service in SERVICES}
+    known = {service.capitalize(): set(SETTINGS[service].model_fields) for service in SERVICES}
     known["All services"] = set(ServiceSettings.model_fields)
-    known["Tunnel pool"] = set(table_keys(settings_of("router").model_fields["pool"]))
+    known["Tunnel pool"] = set(table_keys(SETTINGS["router"].model_fields["pool"]))
     seen = set()
     for section in (DOCS / "tune.md").read_text().split("\n## ")[1:]:
         title = section.partition("\n")[0]

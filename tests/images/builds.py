@@ -10,19 +10,16 @@ import sys
 import tempfile
 from pathlib import Path
 
-from k8s.check import ROOT
 from segue_cli.embedded.binaries import Program, find
 from segue_cli.embedded.state import user_cache
+from tests.support.paths import REPO_ROOT
 
 STORE = user_cache() / "images"
 """Keeps the stand-ins and the layers between runs."""
-CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
-TRUST_HOST_CAS = f"--volume={ssl.get_default_verify_paths().cafile or CA_BUNDLE}:{CA_BUNDLE}:ro"
+_CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
+_TRUST_HOST_CAS = f"--volume={ssl.get_default_verify_paths().cafile or _CA_BUNDLE}:{_CA_BUNDLE}:ro"
 
-_STORE_OPTIONS = (f"--root={STORE}/storage", f"--runroot={STORE}/run", "--storage-driver=overlay")
-_CRUN = Path(__file__).with_name("crun")
-BUILDAH = ("buildah", *_STORE_OPTIONS)
-PODMAN = ("podman", *_STORE_OPTIONS, f"--tmpdir={STORE}/podman", f"--runtime={_CRUN}", "--events-backend=none")
+BUILDAH = ("buildah", f"--root={STORE}/storage", f"--runroot={STORE}/run", "--storage-driver=overlay")
 
 _BUILD_OPTIONS = ("--isolation=chroot", "--layers", "--pull-never")
 _DEBIAN = "docker.io/library/debian:bookworm-slim"
@@ -45,8 +42,8 @@ def build_images() -> None:
     dockerfile = Path(__file__).with_name("stand_ins.Dockerfile")
     for stage, name in _STAND_INS.items():
         run(*BUILDAH, "build", *_BUILD_OPTIONS, f"--file={dockerfile}", f"--target={stage}", f"--tag={name}", context)
-    options = shlex.join((*_BUILD_OPTIONS, TRUST_HOST_CAS, *_pip_volumes()))
-    subprocess.run(["make", "images", f"BUILDER={shlex.join(BUILDAH)}", f"ARGS={options}"], cwd=ROOT, check=True)
+    options = shlex.join((*_BUILD_OPTIONS, _TRUST_HOST_CAS, *_pip_volumes()))
+    subprocess.run(["make", "images", f"BUILDER={shlex.join(BUILDAH)}", f"ARGS={options}"], cwd=REPO_ROOT, check=True)
 
 
 def _bootstrap_debian() -> None:
@@ -74,5 +71,5 @@ def _pip_volumes() -> list[str]:
                 paths.add(path.parent if key.endswith("index-url") else path)
     return [
         f"--volume={config}:/etc/pip.conf:ro",
-        *(f"--volume={path}:{path}:ro" for path in sorted(paths - {Path(CA_BUNDLE)})),
+        *(f"--volume={path}:{path}:ro" for path in sorted(paths - {Path(_CA_BUNDLE)})),
     ]

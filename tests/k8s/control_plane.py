@@ -94,7 +94,7 @@ def control_plane(folder: Path) -> Iterator[ControlPlane]:
         f"--kubeconfig={plane.kubeconfig}",
         "--secure-port=0",
         "--leader-elect=false",
-        "--controllers=deployment,replicaset,statefulset,serviceaccount",
+        "--controllers=deployment,replicaset,statefulset,job,serviceaccount",
     )
     with BackgroundSupervisor() as supervisor:
         supervisor.start(etcd.spec())

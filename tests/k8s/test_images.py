@@ -9,16 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from k8s.check import ROOT
-from k8s.rules import known_variables
+from k8s.render import MANIFESTS
 from segue.service.settings import SERVICES
+from tests.support.paths import REPO_ROOT
+from tests.support.settings import known_variables
 
 IMAGES = dict.fromkeys(SERVICES, "services/Dockerfile") | {"vllm": "services/worker/vllm.Dockerfile"}
 
 
 def instructions(image: str) -> list[str]:
     """Return the instructions that build an image, without comments and with continuation lines joined."""
-    stages = re.split(r"(?m)^(?=FROM )", (ROOT / IMAGES[image]).read_text().replace("$SERVICE", image))
+    stages = re.split(r"(?m)^(?=FROM )", (REPO_ROOT / IMAGES[image]).read_text().replace("$SERVICE", image))
     other_services = tuple(f"FROM runtime AS {service}\n" for service in SERVICES if service != image)
     text = "".join(stage for stage in stages if not stage.startswith(other_services))
     kept = [line for line in text.splitlines() if not line.startswith("#")]
@@ -51,10 +52,10 @@ class TestImage:
             part for line in arguments_of(image, "COPY") for part in line.split()[:-1] if not part.startswith("--from")
         ]
         sources = [source for source in sources if not source.startswith("/venv")]
-        included = [line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")]
+        included = [line[1:] for line in (REPO_ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")]
         assert [entry for entry in sources if entry.startswith("services/")] == [f"services/{service}"]
         for source in sources:
-            assert (ROOT / source).exists(), source
+            assert (REPO_ROOT / source).exists(), source
             assert Path(source).parts[0] in included, source
 
     def test_variables_are_settings(self, image: str, service: str) -> None:
@@ -71,7 +72,7 @@ def test_an_image_ends_with_its_services_stage_on_the_shared_base(service: str) 
 
 
 def test_only_the_worker_brings_torch() -> None:
-    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    extras = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     with_torch = {
         service for service in SERVICES if any(re.match("torch|transformers", entry) for entry in extras[service])
     }
@@ -85,11 +86,10 @@ def test_only_the_worker_brings_torch() -> None:
 
 def test_make_builds_every_image_that_the_manifests_name() -> None:
     command = ["make", "--dry-run", "images", "image-worker-vllm", "BUILDER=buildah", "REGISTRY=example.org"]
-    output = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
+    output = subprocess.run(command, cwd=REPO_ROOT, check=True, capture_output=True, text=True).stdout
     builds = re.findall(r"buildah build -f (\S+) -t example.org/segue-(\S+):(\S+) (.*)", output)
-    assert all((ROOT / dockerfile).is_file() for dockerfile, *_ in builds)
+    assert all((REPO_ROOT / dockerfile).is_file() for dockerfile, *_ in builds)
     tags = {name: tag for _, name, tag, _ in builds}
-    assert tags.pop("worker-vllm") == tags["worker"]
-    manifests = "".join(path.read_text() for path in (ROOT / "k8s").rglob("*.yaml"))
+    manifests = "".join(path.read_text() for path in MANIFESTS.iterdir())
     assert set(tags.items()) == set(re.findall(r"image: segue-(\S+):(\S+)", manifests))
     assert all(f"SERVICE={name} " in options for _, name, _, options in builds if name in SERVICES)

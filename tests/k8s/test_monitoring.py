@@ -1,4 +1,4 @@
-"""Every alert has a unit test and a runbook entry, and the production overlay ships the alerts and the dashboard."""
+"""Every alert has a unit test and a runbook entry, and the production preset ships the alerts and the dashboard."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import re
 
 import yaml
 
-from k8s.check import ROOT, render
-from k8s.rules import Rendering
-from tests.support.prometheus import ALERTS, DASHBOARD, MONITORING, alert_rules, needs_prometheus, promtool
+from tests.k8s.rendering import preset
+from tests.support.paths import REPO_ROOT
+from tests.support.prometheus import ALERTS, DASHBOARD, alert_rules, needs_prometheus, promtool
 
-UNIT_TESTS = MONITORING / "alerts_test.yaml"
+UNIT_TESTS = REPO_ROOT / "tests/k8s/alerts_test.yaml"
 
 
 @needs_prometheus
@@ -26,14 +26,14 @@ def test_every_alert_is_tested_quiet_and_firing() -> None:
 
 
 def test_every_alert_links_to_its_runbook_entry() -> None:
-    entries = re.findall(r"^## (Segue\w+)$", (ROOT / "docs/runbook.md").read_text(), re.MULTILINE)
+    entries = re.findall(r"^## (Segue\w+)$", (REPO_ROOT / "docs/runbook.md").read_text(), re.MULTILINE)
     links = {name: rule["annotations"]["runbook"] for name, rule in alert_rules().items()}
     assert links == {name: f"docs/runbook.md#{name.lower()}" for name in entries}
 
 
 def test_production_ships_the_alerts_and_the_dashboard() -> None:
-    rendering = Rendering(render(ROOT / "k8s/overlays/production"))
+    rendering = preset("production")
     (rule,) = rendering.of_kind("PrometheusRule")
-    assert rule["spec"] == yaml.safe_load(ALERTS.read_text()), "run `make alerts`"
+    assert rule["spec"] == yaml.safe_load(ALERTS.read_text()), "run `make manifests`"
     dashboard = rendering.find("ConfigMap", "segue-grafana-dashboard")
     assert dashboard and dashboard["data"] == {"segue.json": DASHBOARD.read_text()}

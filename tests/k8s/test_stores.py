@@ -12,8 +12,6 @@ from pathlib import Path
 import httpx
 import pytest
 
-from k8s.check import ROOT, render
-from k8s.rules import Rendering, environment
 from segue.chunks.tiers.object_store import ObjectStoreTier
 from segue.continuation.keys import parse_key
 from segue.contracts.v1 import maintenance_pb2
@@ -34,7 +32,7 @@ from segue_cli.embedded.etcd import ETCD
 from segue_cli.embedded.minio import MINIO
 from segue_cli.embedded.ports import free_ports
 from segue_cli.secrets.folder import load_or_create
-from tests.k8s.volumes import volume_files
+from tests.k8s.rendering import Object, environment, preset
 from tests.services.catalog.support.etcd_servers import etcd_client
 from tests.services.catalog.support.factories import TOKENS, object_keys
 from tests.services.catalog.support.server import job_result, running_catalog
@@ -44,14 +42,14 @@ pytestmark = pytest.mark.slow
 
 
 class Stores:
-    """The embedded overlay's containers, with their volumes in a folder and their addresses on loopback."""
+    """The evaluation preset's containers, with their volumes in a folder and their addresses on loopback."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.secrets = load_or_create(folder / "secrets")
-        self.rendering = Rendering(render(ROOT / "k8s/overlays/embedded"))
+        self.rendering = preset("evaluation")
         self.ports = dict(zip(("2379", "2380", "9000", "9100"), free_ports(4), strict=True))
-        self.containers = {entry["name"]: (pod, entry) for pod in self.rendering.pods for entry in pod.containers}
+        self.containers = {entry["name"]: (pod, entry) for pod in self.rendering.servers for entry in pod.containers}
         for name in self.containers:
             self._mount_volumes(name)
 
@@ -59,19 +57,30 @@ class Stores:
         pod, container = self.containers[name]
         volumes = {volume["name"]: volume for volume in pod.spec["volumes"]}
         for mount in container["volumeMounts"]:
-            files = volume_files(self.rendering, self.secrets, volumes.get(mount["name"], {}))
+            files = self._volume_files(volumes.get(mount["name"], {}))
             target = Path(self.localize(name, mount["mountPath"]))
             target.mkdir(parents=True)
             for path, content in files.items():
                 (target / path).parent.mkdir(exist_ok=True)
                 (target / path).write_bytes(content)
 
+    def _volume_files(self, volume: Object) -> dict[str, bytes]:
+        """Return the files of a Secret or ConfigMap volume, by relative path. Other volumes start empty."""
+        if source := volume.get("secret"):
+            data = self.secrets[source["secretName"]]
+        elif source := volume.get("configMap"):
+            texts = self.rendering.find("ConfigMap", source["name"])["data"]
+            data = {key: text.encode() for key, text in texts.items()}
+        else:
+            return {}
+        return {item["path"]: data[item["key"]] for item in source.get("items", [])} or data
+
     def localize(self, name: str, text: str) -> str:
         text = re.sub(rf"[\w.-]+:({'|'.join(self.ports)})", lambda match: f"127.0.0.1:{self.ports[match[1]]}", text)
         return re.sub(r"(^|=)/", rf"\g<1>{self.folder / name}/", text)
 
     def variables(self, name: str) -> dict[str, str]:
-        values = environment(self.rendering, self.containers[name][1], self.secrets)[0]
+        values = environment(self.containers[name][1], self.secrets)
         return {key: self.localize(name, value) for key, value in values.items()}
 
     def spec(self, name: str, program: Path) -> ChildSpec:

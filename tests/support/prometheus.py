@@ -21,7 +21,7 @@ from segue_cli.embedded.children import ChildSpec, Supervisor
 from segue_cli.embedded.ports import free_ports
 from tests.support.paths import REPO_ROOT
 
-MONITORING = REPO_ROOT / "k8s/components/monitoring"
+MONITORING = REPO_ROOT / "k8s/chart/files"
 ALERTS = MONITORING / "alerts.yaml"
 DASHBOARD = MONITORING / "grafana-dashboard.json"
 

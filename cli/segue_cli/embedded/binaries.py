@@ -39,6 +39,7 @@ class Program:
 
 
 GRPCURL = Program("grpcurl", "grpcurl")
+HELM = Program("helm", "kubernetes-helm")
 KUBECTL = Program("kubectl", "kubernetes-client")
 
 
@@ -120,8 +121,8 @@ def _is_executable(path: Path) -> bool:
 
 
 def main() -> None:
-    """Print the path of grpcurl or kubectl, installing it first if necessary."""
-    programs = {program.name: program for program in (GRPCURL, KUBECTL)}
+    """Print the path of grpcurl, helm or kubectl, installing it first if necessary."""
+    programs = {program.name: program for program in (GRPCURL, HELM, KUBECTL)}
     parser = argparse.ArgumentParser(description=main.__doc__)
     parser.add_argument("program", choices=programs)
     program = programs[parser.parse_args().program]

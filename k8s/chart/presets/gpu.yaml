@@ -1,0 +1,22 @@
+# A self-contained trial on two NVIDIA GPUs of at least 40 GB. The sizes are calculated (docs/deploy.md, "GPUs").
+models:
+  qwen:
+    source: Qwen/Qwen3-8B@b968826d9c46dd6066d109eabc6255188de91218
+    scaling: {min: 2}
+
+worker:
+  engine: vllm
+  gpus: 1
+  resources:
+    requests: {cpu: 8}
+    limits: {cpu: 12, memory: 64Gi}
+  disk: {modelGiB: 40, ssdTierGiB: 120}
+  scaling: {targetRequests: 32}
+  # For a network of 25 Gbit/s.
+  settings: {upload_concurrency: 12, fetch_concurrency: 10}
+
+minio:
+  resources:
+    requests: {cpu: 2}
+    limits: {cpu: 8, memory: 8Gi}
+  storage: 1Ti

@@ -1,0 +1,32 @@
+# Autoscaled GPU workers with your own etcd and object store. It needs cert-manager, the Prometheus Operator and KEDA.
+models:
+  qwen:
+    source: Qwen/Qwen3-8B@b968826d9c46dd6066d109eabc6255188de91218
+    # With two workers, a stream can resume at once when one dies.
+    scaling: {min: 2, max: 8}
+
+worker:
+  engine: vllm
+  gpus: 1
+  resources:
+    requests: {cpu: 8}
+    limits: {cpu: 12, memory: 64Gi}
+  disk: {modelGiB: 40, ssdTierGiB: 120}
+  scaling: {targetRequests: 32}
+  # For a network of 25 Gbit/s.
+  settings: {upload_concurrency: 12, fetch_concurrency: 10}
+  # Spot nodes are often reclaimed together, and a worker whose eviction is held back cannot drain.
+  disruptionBudget: 50%
+
+spotNodeLabels:
+  karpenter.sh/capacity-type: spot
+  eks.amazonaws.com/capacityType: SPOT
+  cloud.google.com/gke-spot: "true"
+  kubernetes.azure.com/scalesetpriority: spot
+
+secrets: cert-manager
+monitoring: {enabled: true}
+
+# Replace these two.
+etcd: {endpoint: "etcd.example.org:2379"}
+s3: {endpoint: "https://s3.example.org"}

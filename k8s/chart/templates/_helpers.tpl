@@ -1,0 +1,73 @@
+{{/* An object's name, namespace and labels. Takes the root context and the name. */}}
+{{- define "segue.metadata" -}}
+name: {{ index . 1 }}
+namespace: {{ (index . 0).Release.Namespace | quote }}
+labels:
+  app.kubernetes.io/part-of: segue
+{{- end }}
+
+{{/* An image reference. Takes the root context and a name such as "router". */}}
+{{- define "segue.image" -}}
+{{- $root := index . 0 }}
+{{- with $root.Values.images.registry }}{{ trimSuffix "/" . }}/{{ end -}}
+segue-{{ index . 1 }}:{{ $root.Values.images.tag | default $root.Chart.AppVersion }}
+{{- end }}
+
+{{/* A value as a flag or variable spells it. toString would print a large integer as 1e+06. */}}
+{{- define "segue.text" -}}
+{{- if kindIs "string" . }}{{ . }}
+{{- else if kindIs "slice" . }}{{ join "," . }}
+{{- else if not (kindIs "invalid" .) }}{{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* The settings that name the object store, for the catalog and the workers. Takes the root context and the service. */}}
+{{- define "segue.s3Settings" -}}
+{{- $s3 := (index . 0).Values.s3 -}}
+s3_endpoint: {{ $s3.endpoint | default "https://segue-minio:9000" | quote }}
+s3_bucket: {{ $s3.bucket | quote }}
+s3_region: {{ $s3.region | quote }}
+{{- if not $s3.endpoint }}
+s3_ca_file: /etc/segue/tls/ca.crt
+{{- end }}
+# Without this Secret, the AWS credential chain applies, including the ServiceAccount's web identity.
+s3_access_key: {valueFrom: {secretKeyRef: {name: segue-{{ index . 1 }}-s3, key: access-key, optional: true}}}
+s3_secret_key: {valueFrom: {secretKeyRef: {name: segue-{{ index . 1 }}-s3, key: secret-key, optional: true}}}
+{{- end }}
+
+{{/* The spec of a volume claim. Takes a map with `storage` and `storageClass`. */}}
+{{- define "segue.claim" -}}
+accessModes: [ReadWriteOnce]
+{{- with .storageClass }}
+storageClassName: {{ quote . }}
+{{- end }}
+resources:
+  requests: {storage: {{ .storage }}}
+{{- end }}
+
+{{/* The Deployment and disruption budget of the ingress, router or catalog. Takes the root context and the service. */}}
+{{- define "segue.deployment" -}}
+{{- $root := index . 0 }}
+{{- $service := index . 1 }}
+{{- $name := print "segue-" $service }}
+{{- $values := get $root.Values $service }}
+{{- $wiring := include (printf "segue.%s.wiring" $service) $root | fromYaml }}
+{{- $selector := dict "app.kubernetes.io/name" $name -}}
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{- include "segue.metadata" (list $root $name) | nindent 2 }}
+spec:
+  replicas: {{ $values.replicas }}
+  selector:
+    matchLabels: {{- toYaml $selector | nindent 6 }}
+  template:
+    {{- include "segue.servicePod" (dict "root" $root "service" $service "values" $values "wiring" $wiring "selector" $selector "placement" $root.Values.placement) | nindent 4 }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {{- include "segue.metadata" (list $root $name) | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- toYaml $selector | nindent 6 }}
+{{- end }}

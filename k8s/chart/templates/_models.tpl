@@ -1,0 +1,132 @@
+{{/* Every model's values by key, checked and merged with the defaults under `worker`. Takes the root context. */}}
+{{- define "segue.models" -}}
+{{- $models := dict }}
+{{- range $key, $entry := .Values.models }}
+{{- if $entry }}
+  {{- $model := mergeOverwrite (deepCopy $.Values.worker) (deepCopy $entry) }}
+  {{- $_ := set $model "name" ($model.name | default (splitList "@" $model.source | first)) }}
+  {{- $_ = set $model.scaling "max" ($model.scaling.max | default $model.scaling.min) }}
+  {{- $_ = set $model "autoscaled" (gt (int $model.scaling.max) (int $model.scaling.min)) }}
+  {{- with include "segue.model.problem" (list $ $model) }}
+    {{- fail (printf "models.%s: %s" $key .) }}
+  {{- end }}
+  {{- $_ = set $models $key $model }}
+{{- end }}
+{{- end }}
+{{- toJson $models }}
+{{- end }}
+
+{{/* The first mistake that the schema cannot see, if any. Takes the root context and a model. */}}
+{{- define "segue.model.problem" -}}
+{{- $model := index . 1 }}
+{{- if not (regexMatch "^(tiny|/.+|[^/@ ]+/[^/@ ]+@[^/@ ]+)$" $model.source) -}}
+source is {{ $model.source }}; give an absolute path or OWNER/NAME@COMMIT, so that every pod gets the same weights (or @main to follow the branch)
+{{- else if lt (int $model.scaling.max) (int $model.scaling.min) -}}
+scaling.max is {{ $model.scaling.max }}; raise it to at least scaling.min, which is {{ $model.scaling.min }}
+{{- else if and $model.args (ne $model.engine "vllm") -}}
+args are vLLM's, but the engine is {{ $model.engine }}; use `settings` instead
+{{- else if and (eq $model.engine "vllm") (not $model.gpus) (not $model.image) -}}
+gpus is 0, but the vLLM image needs a GPU; set `gpus`, or give your own `image`
+{{- else if dig "limits" "nvidia.com/gpu" 0 $model.resources -}}
+resources name nvidia.com/gpu; set `gpus` instead, which also selects the image and tolerates the nodes' taint
+{{- else if eq (eq $model.engine "remote") (empty $model.settings.engine_url) -}}
+`engine: remote` and settings.engine_url need each other; set both or neither
+{{- else if and (eq $model.spot "required") (not (index . 0).Values.spotNodeLabels) -}}
+spot is required, but spotNodeLabels is empty; add the label of your spot nodes
+{{- end }}
+{{- end }}
+
+{{/* The names and labels of a model's objects. Takes the root context and the model's key. */}}
+{{- define "segue.model.metadata" -}}
+{{ include "segue.metadata" (list (index . 0) (print "segue-worker-" (index . 1))) }}
+  app.kubernetes.io/name: segue-worker
+  segue/model: {{ index . 1 | quote }}
+{{- end }}
+
+{{/* The chart's own part of a worker's pod (see segue.servicePod). Takes the root context and a model. */}}
+{{- define "segue.worker.wiring" -}}
+{{- $root := index . 0 }}
+{{- $model := index . 1 }}
+{{- $disk := $model.disk }}
+{{- $storage := printf "%dGi" (add $disk.modelGiB $disk.ssdTierGiB) }}
+{{- $claim := include "segue.claim" (dict "storage" $storage "storageClass" $disk.storageClass) }}
+{{- $words := list }}
+{{- range $model.args }}
+{{- $words = append $words (include "segue.text" . | replace "'" "'\\''" | squote) }}
+{{- end -}}
+image: {{ if eq $model.engine "vllm" }}worker-vllm{{ else if $model.gpus }}worker-cuda{{ else }}worker{{ end }}
+serviceAccountName: segue-worker
+# Unlike the other services, a worker exits within its shutdown_grace_s.
+exitSeconds: 5
+# The CUDA driver and some kernel libraries keep their caches in HOME, which is /tmp.
+tmpSize: {{ if $model.gpus }}10Gi{{ else }}1Gi{{ end }}
+settings:
+  {{- include "segue.s3Settings" (list $root "worker") | nindent 2 }}
+  catalog: segue-catalog:7000
+  worker_id: {valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+  advertise: $(POD_IP):7000
+  # Kubernetes 1.35 and later copy this label from the node. On older versions the zone stays unset.
+  zone: {valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
+  model: {{ quote $model.source }}
+  served_model_name: {{ quote $model.name }}
+  engine: {{ $model.engine }}
+  cache_dir: /data/models
+  {{- if $model.gpus }}
+  device: cuda
+  {{- end }}
+  {{- with $words }}
+  vllm_args: {{ join " " . | quote }}
+  {{- end }}
+  {{- with $disk.ssdTierGiB }}
+  chunk_dir: /data/chunks
+  chunk_dir_cap: {{ . }}GiB
+  chunk_dir_ephemeral: {{ not $disk.persistent }}
+  {{- end }}
+env:
+  POD_IP: {valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+  HF_HOME: /data/huggingface
+  HF_TOKEN: {valueFrom: {secretKeyRef: {name: segue-hub, key: token, optional: true}}}
+  {{- if eq $model.engine "vllm" }}
+  VLLM_CACHE_ROOT: /data/vllm
+  TRITON_CACHE_DIR: /data/triton
+  FLASHINFER_WORKSPACE_BASE: /data/flashinfer
+  FLASHINFER_CUBIN_DIR: /data/flashinfer/cubins
+  {{- end }}
+volumeMounts:
+  - {name: data, mountPath: /data}
+  {{- if eq $model.engine "vllm" }}
+  - {name: shm, mountPath: /dev/shm}
+  {{- end }}
+volumes:
+  {{- if eq $model.engine "vllm" }}
+  # Tensor parallel ranks communicate through shared memory, and a container gets only 64 MiB by default.
+  - {name: shm, emptyDir: {medium: Memory, sizeLimit: 4Gi}}
+  {{- end }}
+  {{- if not (or $disk.persistent $disk.storageClass) }}
+  # The pod requests its room below. A size limit would get it evicted for weights that exceed modelGiB.
+  - {name: data, emptyDir: {}}
+  {{- else if not $disk.persistent }}
+  - name: data
+    ephemeral:
+      volumeClaimTemplate:
+        spec: {{- nindent 10 $claim }}
+  {{- end }}
+
+# workers.yaml uses the remaining keys.
+claim: {{- nindent 2 $claim }}
+resources:
+  limits: { {{- with $model.gpus }}nvidia.com/gpu: {{ . }}{{ end -}} }
+  requests: { {{- if not (or $disk.persistent $disk.storageClass) }}ephemeral-storage: {{ $storage }}{{ end -}} }
+tolerations:
+  # By default, a pod on a node that has vanished is replaced only after five minutes.
+  - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+  - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+  {{- if $model.gpus }}
+  - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+  {{- end }}
+  {{- if ne $model.spot "never" }}
+  {{- range $key, $_ := $root.Values.spotNodeLabels }}
+  - {key: {{ quote $key }}, operator: Exists, effect: NoSchedule}
+  {{- end }}
+  {{- end }}
+{{- end }}

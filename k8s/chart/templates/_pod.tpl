@@ -1,0 +1,163 @@
+{{/*
+The pod template of one of the four services. Its settings are variables in the template itself, so a change restarts
+exactly the pods that it affects, and a rollback restores it. Takes a map:
+
+  root       The root context.
+  service    ingress, router, worker or catalog.
+  selector   The labels that select these pods.
+  placement  As for segue.podDefaults.
+  values     The user's values for the service or model.
+  wiring     The chart's own part: settings, env, volumes, volumeMounts and podAnnotations, which `values` extend,
+             and optionally image, port, serviceAccountName, tmpSize and exitSeconds.
+*/}}
+{{- define "segue.servicePod" -}}
+{{- $port := .wiring.port | default (dict "name" "grpc" "number" 7000) }}
+{{- $settings := dict "listen" (printf "0.0.0.0:%v" $port.number) "metrics_listen" "0.0.0.0:9100" "tls_cert_file" "/etc/segue/tls/tls.crt" "tls_key_file" "/etc/segue/tls/tls.key" "tls_ca_file" "/etc/segue/tls/ca.crt" }}
+{{- $env := .wiring.env | default dict }}
+{{- range $layer := list $settings .wiring.settings .root.Values.settings .values.settings }}
+{{- range $name, $value := $layer }}
+{{- $_ := set $env (printf "SEGUE_%s_%s" $.service $name | upper) $value }}
+{{- end }}
+{{- end }}
+{{- range $name, $value := .values.env }}
+{{- $_ := set $env $name $value }}
+{{- end }}
+{{- $shutdown := addf (dig "settings" "shutdown_delay_s" 0 .values) (dig "settings" "shutdown_grace_s" 30 .values) -}}
+metadata:
+  labels:
+    app.kubernetes.io/part-of: segue
+    {{- toYaml .selector | nindent 4 }}
+  annotations:
+    {{- merge dict (.values.podAnnotations | default dict) (.wiring.podAnnotations | default dict) (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9100") | toYaml | nindent 4 }}
+spec:
+  {{- include "segue.podDefaults" (list .root .placement) | nindent 2 }}
+  automountServiceAccountToken: false
+  {{- with .wiring.serviceAccountName }}
+  serviceAccountName: {{ . }}
+  {{- end }}
+  # shutdown_delay_s, shutdown_grace_s, and time to exit.
+  terminationGracePeriodSeconds: {{ add (ceil $shutdown) (.wiring.exitSeconds | default 40) }}
+  topologySpreadConstraints:
+    - maxSkew: 1
+      topologyKey: kubernetes.io/hostname
+      whenUnsatisfiable: ScheduleAnyway
+      labelSelector:
+        matchLabels: {{- toYaml .selector | nindent 10 }}
+  {{- with .values.initContainers }}
+  initContainers: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  containers:
+    - name: {{ .service }}
+      image: {{ .values.image | default (include "segue.image" (list .root (.wiring.image | default .service))) }}
+      {{- include "segue.containerDefaults" .root | nindent 6 }}
+      ports:
+        - {name: {{ $port.name }}, containerPort: {{ $port.number }}}
+        - {name: metrics, containerPort: 9100}
+      env:
+        {{- range $name, $value := $env }}
+        - name: {{ $name }}
+          {{- if kindIs "map" $value }}
+          {{- toYaml $value | nindent 10 }}
+          {{- else }}
+          value: {{ include "segue.text" $value | quote }}
+          {{- end }}
+        {{- end }}
+      resources: {{- toYaml .values.resources | nindent 8 }}
+      # /healthz checks only that the event loop responds, so neither a missing dependency nor a long download gets
+      # the pod restarted. The probes use HTTP because gRPC probes cannot use TLS.
+      startupProbe:
+        httpGet: {path: /healthz, port: metrics}
+        periodSeconds: 2
+        timeoutSeconds: 5
+        failureThreshold: 150
+      livenessProbe:
+        httpGet: {path: /healthz, port: metrics}
+        periodSeconds: 10
+        timeoutSeconds: 5
+        failureThreshold: {{ eq .service "worker" | ternary 12 6 }}
+      readinessProbe:
+        httpGet: {path: /readyz, port: metrics}
+        periodSeconds: 5
+        timeoutSeconds: 3
+        failureThreshold: 2
+      volumeMounts:
+        - {name: tls, mountPath: /etc/segue/tls, readOnly: true}
+        - {name: tmp, mountPath: /tmp}
+        {{- with concat (.wiring.volumeMounts | default list) (.values.volumeMounts | default list) }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  volumes:
+    - name: tls
+      secret: {secretName: segue-{{ .service }}-tls, defaultMode: 0440}
+    - name: tmp
+      emptyDir: {sizeLimit: {{ .wiring.tmpSize | default "64Mi" }}}
+    {{- with concat (.wiring.volumes | default list) (.values.volumes | default list) }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+{{- end }}
+
+{{/* The fields of every container. Takes the root context. */}}
+{{- define "segue.containerDefaults" -}}
+imagePullPolicy: {{ .Values.images.pullPolicy }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* The fields of every pod. Takes the root context, and either `placement` or a model's values. */}}
+{{- define "segue.podDefaults" -}}
+{{- $values := (index . 0).Values }}
+{{- $placement := index . 1 }}
+{{- $fields := pick $placement "nodeSelector" "tolerations" "priorityClassName" "runtimeClassName" }}
+{{- $_ := set $fields "affinity" (include "segue.affinity" . | fromYaml) }}
+{{- $_ = set $fields "imagePullSecrets" $values.images.pullSecrets -}}
+# Service links would inject SEGUE_* variables that look like settings.
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- range $name, $value := $fields }}
+{{- if $value }}
+{{ dict $name $value | toYaml }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
+The user's affinity, combined with the rule for spot nodes. Takes the same arguments as segue.podDefaults.
+A node must match all expressions of any one term, so each of the user's terms is repeated for each of the rule's.
+*/}}
+{{- define "segue.affinity" -}}
+{{- $placement := index . 1 }}
+{{- $spot := $placement.spot | default "never" }}
+{{- $affinity := deepCopy ($placement.affinity | default dict) }}
+{{- with (index . 0).Values.spotNodeLabels }}
+  {{- $expressions := list }}
+  {{- range $key, $value := . }}
+    {{- $expressions = append $expressions (dict "key" $key "operator" (eq $spot "never" | ternary "NotIn" "In") "values" (list $value)) }}
+  {{- end }}
+  {{- $node := $affinity.nodeAffinity | default dict }}
+  {{- if eq $spot "preferred" }}
+    {{- $terms := $node.preferredDuringSchedulingIgnoredDuringExecution | default list }}
+    {{- range $expressions }}
+      {{- $terms = append $terms (dict "weight" 100 "preference" (dict "matchExpressions" (list .))) }}
+    {{- end }}
+    {{- $_ := set $node "preferredDuringSchedulingIgnoredDuringExecution" $terms }}
+  {{- else }}
+    {{- $terms := list }}
+    {{- range $own := dig "requiredDuringSchedulingIgnoredDuringExecution" "nodeSelectorTerms" (list dict) $node }}
+      {{- range eq $spot "never" | ternary (list $expressions) (chunk 1 $expressions) }}
+        {{- $terms = append $terms (set (deepCopy $own) "matchExpressions" (concat ($own.matchExpressions | default list) .)) }}
+      {{- end }}
+    {{- end }}
+    {{- $_ := set $node "requiredDuringSchedulingIgnoredDuringExecution" (dict "nodeSelectorTerms" $terms) }}
+  {{- end }}
+  {{- $_ := set $affinity "nodeAffinity" $node }}
+{{- end }}
+{{- toYaml $affinity }}
+{{- end }}

@@ -1,0 +1,63 @@
+{{- range $key, $model := include "segue.models" . | mustFromJson }}
+{{- if $model.autoscaled }}
+{{- $namespace := printf "namespace=%q" $.Release.Namespace }}
+{{- $labels := printf "%s, model_name=%q" $namespace $model.name }}
+---
+# Each trigger asks for its query's value divided by its threshold, and the larger number of workers wins.
+# GPU utilization would mislead, because one request is enough to keep a GPU busy.
+apiVersion: keda.sh/v1alpha1
+kind: ScaledObject
+metadata: {{- include "segue.model.metadata" (list $ $key) | nindent 2 }}
+spec:
+  scaleTargetRef:
+    apiVersion: apps/v1
+    kind: {{ $model.disk.persistent | ternary "StatefulSet" "Deployment" }}
+    name: segue-worker-{{ $key }}
+  minReplicaCount: {{ $model.scaling.min }}
+  maxReplicaCount: {{ $model.scaling.max }}
+  {{- if not $model.scaling.min }}
+  pollingInterval: 5
+  cooldownPeriod: {{ $model.scaling.idleSeconds }}
+  {{- end }}
+  advanced:
+    horizontalPodAutoscalerConfig:
+      behavior:
+        # A new worker takes minutes to load its model, and the queue stays long meanwhile.
+        scaleUp:
+          stabilizationWindowSeconds: 60
+          policies:
+            - {type: Pods, value: 2, periodSeconds: 300}
+        # Queues are empty whenever there are enough workers, so remove one at a time.
+        scaleDown:
+          stabilizationWindowSeconds: {{ $model.scaling.idleSeconds }}
+          policies:
+            - {type: Pods, value: 1, periodSeconds: 300}
+  triggers:
+    # The terms are the concurrent requests; the shed ones, as if each had run for 15 s; and up to one more for
+    # requests that came and went between two scrapes. The ingresses learn of a model from its first worker, so the
+    # last line asks for a worker while they are scraped but have no series for the model.
+    - type: prometheus
+      name: requests
+      metricType: AverageValue
+      metadata:
+        serverAddress: {{ quote $.Values.monitoring.prometheusUrl }}
+        query: |-
+          sum(avg_over_time(segue_ingress_model_requests_in_flight{ {{- $labels -}} }[2m]))
+          + 15 * sum(rate(segue_ingress_model_requests_total{ {{- $labels }}, outcome="shed"}[2m]))
+          + clamp_max(sum(rate(segue_ingress_model_requests_total{ {{- $labels -}} }[2m])), 1)
+          or group(segue_ingress_requests_in_flight{ {{- $namespace -}} })
+        threshold: {{ quote $model.scaling.targetRequests }}
+        # Missing metrics must not look like an idle cluster.
+        ignoreNullValues: "false"
+    # A few very long prompts can fill a worker, too.
+    - type: prometheus
+      name: queue-delay
+      metricType: AverageValue
+      metadata:
+        serverAddress: {{ quote $.Values.monitoring.prometheusUrl }}
+        query: |-
+          sum(avg_over_time(segue_worker_queue_seconds{ {{- $labels -}} }[2m])) or vector(0)
+        threshold: {{ quote $model.scaling.targetQueueSeconds }}
+        activationThreshold: {{ quote $model.scaling.targetQueueSeconds }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,26 @@
+{{- define "segue.catalog.wiring" -}}
+serviceAccountName: segue-catalog
+settings:
+  {{- include "segue.s3Settings" (list . "catalog") | nindent 2 }}
+  etcd_endpoint: {{ .Values.etcd.endpoint | default "segue-etcd:2379" | quote }}
+{{- if or .Values.etcd.tls (not .Values.etcd.endpoint) }}
+  etcd_cert_file: /etc/segue/etcd/tls.crt
+  etcd_key_file: /etc/segue/etcd/tls.key
+  etcd_ca_file: /etc/segue/etcd/ca.crt
+volumes:
+  - {name: etcd-tls, secret: {secretName: segue-etcd-client-tls, defaultMode: 0440}}
+volumeMounts:
+  - {name: etcd-tls, mountPath: /etc/segue/etcd, readOnly: true}
+{{- end }}
+{{- end -}}
+
+{{ include "segue.deployment" (list . "catalog") }}
+---
+# The catalog's state is in etcd, so any replica can serve any call.
+apiVersion: v1
+kind: Service
+metadata: {{- include "segue.metadata" (list . "segue-catalog") | nindent 2 }}
+spec:
+  selector: {app.kubernetes.io/name: segue-catalog}
+  ports:
+    - {name: grpc, port: 7000, targetPort: grpc, appProtocol: tls}

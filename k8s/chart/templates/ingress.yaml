@@ -1,0 +1,39 @@
+{{- define "segue.ingress.wiring" -}}
+port: {name: http, number: 8000}
+tmpSize: 512Mi
+settings:
+  catalog: segue-catalog:7000
+  routers: segue-routers:7000
+  keys_file: /etc/segue/keys/keys.toml
+  tenant_secret: {valueFrom: {secretKeyRef: {name: segue-tenant, key: tenant-secret}}}
+volumes:
+  - {name: keys, secret: {secretName: segue-keys, defaultMode: 0440}}
+volumeMounts:
+  # A subPath mount would not receive updates of the Secret.
+  - {name: keys, mountPath: /etc/segue/keys, readOnly: true}
+{{- end -}}
+
+{{ include "segue.deployment" (list . "ingress") }}
+---
+# The API is plain HTTP. Terminate TLS in front of this Service.
+apiVersion: v1
+kind: Service
+metadata: {{- include "segue.metadata" (list . "segue-ingress") | nindent 2 }}
+spec:
+  selector: {app.kubernetes.io/name: segue-ingress}
+  ports:
+    - {name: http, port: 8000, targetPort: http}
+{{- if .Values.httpRoute.parentRefs }}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {{- include "segue.metadata" (list . "segue") | nindent 2 }}
+spec:
+  {{- toYaml .Values.httpRoute | nindent 2 }}
+  rules:
+    - backendRefs:
+        - {name: segue-ingress, port: 8000}
+      # These cover a whole response, and a default such as Envoy's 15 s would cut streams. Zero disables them,
+      # which leaves the ingress's own deadlines.
+      timeouts: {request: 0s, backendRequest: 0s}
+{{- end }}

@@ -1,0 +1,46 @@
+{{- define "segue.router.config" -}}
+[router.pool]
+{{- range $name, $value := .Values.router.pool }}
+{{ $name }} = {{ toJson $value }}
+{{- end }}
+{{- end -}}
+
+{{- define "segue.router.wiring" -}}
+settings:
+  catalog: segue-catalog:7000
+# The pool's settings need a file. It comes from an annotation, so that it changes and rolls back with the pod.
+podAnnotations:
+  segue/config: {{ include "segue.router.config" . | quote }}
+env:
+  SEGUE_CONFIG: /etc/segue/config/segue.toml
+volumes:
+  - name: config
+    downwardAPI:
+      items:
+        - {path: segue.toml, fieldRef: {fieldPath: "metadata.annotations['segue/config']"}}
+volumeMounts:
+  - {name: config, mountPath: /etc/segue/config, readOnly: true}
+{{- end -}}
+
+{{ include "segue.deployment" (list . "router") }}
+---
+# Ingresses connect to every router through this headless Service; a virtual IP would pin HTTP/2 to one of them.
+# Unready routers are published too, because they can still finish streams and hold requests.
+apiVersion: v1
+kind: Service
+metadata: {{- include "segue.metadata" (list . "segue-routers") | nindent 2 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: segue-router}
+  ports:
+    - {name: grpc, port: 7000, targetPort: grpc, appProtocol: tls}
+---
+# A single address for debugging with grpcurl or `segue top`.
+apiVersion: v1
+kind: Service
+metadata: {{- include "segue.metadata" (list . "segue-router") | nindent 2 }}
+spec:
+  selector: {app.kubernetes.io/name: segue-router}
+  ports:
+    - {name: grpc, port: 7000, targetPort: grpc, appProtocol: tls}

@@ -1,0 +1,41 @@
+{{- range $key, $model := include "segue.models" . | mustFromJson }}
+{{- $selector := dict "app.kubernetes.io/name" "segue-worker" "segue/model" $key }}
+{{- $wiring := include "segue.worker.wiring" (list $ $model) | fromYaml }}
+{{- $_ := set $model "resources" (merge $model.resources $wiring.resources) }}
+{{- $_ = set $model "tolerations" (concat ($model.tolerations | default list) $wiring.tolerations) }}
+---
+apiVersion: apps/v1
+kind: {{ $model.disk.persistent | ternary "StatefulSet" "Deployment" }}
+metadata: {{- include "segue.model.metadata" (list $ $key) | nindent 2 }}
+spec:
+  {{- /* With a number here, every upgrade would undo the autoscaler's work. */}}
+  {{- if not $model.autoscaled }}
+  replicas: {{ $model.scaling.min }}
+  {{- end }}
+  {{- if $model.disk.persistent }}
+  # Routers and peers dial a worker's IP address, so it needs no Service.
+  serviceName: ""
+  podManagementPolicy: Parallel
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec: {{- toYaml $wiring.claim | nindent 8 }}
+  {{- else }}
+  # A new pod may wait for a node, the image and the weights.
+  progressDeadlineSeconds: 2400
+  strategy:
+    rollingUpdate: {{- toYaml $model.rollout | nindent 6 }}
+  {{- end }}
+  selector:
+    matchLabels: {{- toYaml $selector | nindent 6 }}
+  template:
+    {{- include "segue.servicePod" (dict "root" $ "service" "worker" "values" $model "wiring" $wiring "selector" $selector "placement" $model) | nindent 4 }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {{- include "segue.model.metadata" (list $ $key) | nindent 2 }}
+spec:
+  maxUnavailable: {{ $model.disruptionBudget }}
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {{- toYaml $selector | nindent 6 }}
+{{- end }}

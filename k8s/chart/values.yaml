@@ -1,0 +1,182 @@
+# Start from a file in presets/, and put your changes in a second values file. docs/deploy.md is the guide.
+# The objects have fixed names and the NetworkPolicies cover every pod, so give each installation its own namespace.
+
+# The models to serve. Each key becomes the workload segue-worker-KEY, and `KEY: null` removes a preset's model.
+# An entry needs `source`, and may override anything under `worker`:
+#
+#   qwen:
+#     source: Qwen/Qwen3-8B@COMMIT   # A Hugging Face id with a revision, or a path in one of the `volumes`.
+#     name: qwen3                    # The name in the API. The default is the source without its revision.
+#     engine: vllm
+#     args: [--max-model-len=32768]
+#     gpus: 1
+#     scaling: {min: 0, max: 4}
+models: {}
+
+# The defaults of every model. An entry's maps are merged with these, and its lists replace them.
+worker:
+  # native, vllm or remote. Together with `gpus`, this selects the image.
+  engine: native
+  # The vLLM engine's arguments, as for `vllm serve`.
+  args: []
+  # NVIDIA GPUs per worker. For more than one, add --tensor-parallel-size to `args`.
+  gpus: 0
+  # The compute threads follow the CPU limit. The RAM tier takes half of the memory that the loaded model leaves free.
+  # Here and below, a memory request that is left out equals the limit.
+  resources:
+    requests: {cpu: 4}
+    limits: {cpu: 4, memory: 6Gi}
+  scaling:
+    # The number of workers. With a higher `max`, KEDA scales between the two, and `min` may be 0.
+    min: 1
+    # KEDA adds workers above this many concurrent requests per worker, or this average wait for a prefill.
+    targetRequests: 8
+    targetQueueSeconds: 1
+    # How long demand must stay low before a worker is removed.
+    idleSeconds: 900
+  # An old pod stops without waiting for a new one, so a rollout finishes without a spare GPU.
+  # If there is always a spare one, `maxUnavailable: 0` keeps the full capacity.
+  rollout: {maxSurge: 1, maxUnavailable: 1}
+  # How many of a model's workers may be evicted at once.
+  disruptionBudget: 1
+  disk:
+    # Room for the weights and compiled kernels, and for the SSD tier of the KV cache.
+    modelGiB: 4
+    ssdTierGiB: 16
+    # By default a pod uses its node's disk. With a class, it gets a volume that is deleted with it.
+    storageClass: ""
+    # Keep each volume for the next pod, in a StatefulSet. That ties the pod to a node or zone, and cannot surge.
+    persistent: false
+  # Whether the workers run on nodes with one of the `spotNodeLabels`: preferred, required or never.
+  spot: preferred
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  priorityClassName: ""
+  runtimeClassName: ""
+
+  # The remaining keys also exist under `ingress`, `router` and `catalog`.
+  # The service's settings, by their names in docs/settings.md.
+  settings:
+    # The pod's grace period is 5 s longer, which fits a spot node's notice of 30 s.
+    shutdown_grace_s: 25
+  # Further variables, as `NAME: value` or `NAME: {valueFrom: ...}`. Secret settings belong here.
+  env: {}
+  # A full image reference, in place of the one that `images` selects.
+  image: ""
+  volumes: []
+  volumeMounts: []
+  initContainers: []
+  podAnnotations: {}
+
+ingress:
+  replicas: 2
+  resources:
+    requests: {cpu: 500m, memory: 1280Mi}
+    # Loading a large tokenizer briefly takes several times the memory that it keeps.
+    limits: {cpu: 2, memory: 2304Mi}
+  settings:
+    # Keep accepting connections until load balancers have removed the pod, then let streams finish.
+    shutdown_delay_s: 10
+    shutdown_grace_s: 300
+    # This includes the time for which a request is held.
+    request_deadline_s: 1800
+
+router:
+  replicas: 2
+  resources:
+    requests: {cpu: 500m}
+    limits: {cpu: 2, memory: 1Gi}
+  settings:
+    shutdown_grace_s: 60
+  # The table [router.pool] of docs/settings.md.
+  pool:
+    # How long a request is held for a model without workers. It must cover a new node, the image and the weights.
+    no_coverage_wait_s: 900
+
+catalog:
+  replicas: 2
+  resources:
+    requests: {cpu: 250m}
+    limits: {cpu: 1, memory: 512Mi}
+  settings:
+    shutdown_grace_s: 30
+    # A mistyped name should not create a second bucket.
+    s3_create_bucket: false
+
+# Shared settings, such as otlp_endpoint. A change restarts all four services.
+settings:
+  # A pod stays unready until its dependencies arrive. Exiting would only add the kubelet's backoff.
+  startup_wait_s: 86400
+
+images:
+  # The prefix of the images' names. Without one, the images must already be on the nodes.
+  registry: ""
+  # The default is the chart's version.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# A node with any of these labels is a spot node. Only workers run there, and they tolerate a taint with the same key.
+spotNodeLabels: {}
+
+# Where all pods other than workers run.
+placement:
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  priorityClassName: ""
+
+# Where the Secrets come from. The chart itself never contains one.
+#   job           A Job creates the missing ones in the cluster. It needs the bundled etcd and MinIO.
+#   cert-manager  cert-manager issues the certificates, and you create the rest. It needs your own etcd and S3.
+#   manual        You create all of them, for example with `segue secrets`.
+secrets: job
+
+etcd:
+  # Your etcd, as HOST:PORT or dns:///HOST:PORT. Without one, the chart runs a single member, for evaluation only.
+  endpoint: ""
+  # Whether your etcd uses TLS, with the files in the Secret segue-etcd-client-tls.
+  tls: true
+  # The bundled member.
+  resources:
+    requests: {cpu: 250m}
+    limits: {cpu: 1, memory: 1Gi}
+  storage: 8Gi
+  storageClass: ""
+
+s3:
+  # Your object store's URL. Without one, the chart runs a single MinIO, for evaluation only.
+  endpoint: ""
+  bucket: segue
+  region: us-east-1
+
+minio:
+  resources:
+    requests: {cpu: 250m}
+    limits: {cpu: 2, memory: 1Gi}
+  storage: 50Gi
+  storageClass: ""
+
+# These bind cloud roles for the bucket to the ServiceAccounts segue-catalog and segue-worker.
+serviceAccountAnnotations:
+  catalog: {}
+  worker: {}
+
+monitoring:
+  # Install a PodMonitor, the alerts and the Grafana dashboard. This needs the Prometheus Operator.
+  enabled: false
+  # The labels by which your Prometheus selects them.
+  labels: {}
+  # The only namespace that may scrape the pods.
+  namespace: monitoring
+  # The Prometheus that KEDA queries.
+  prometheusUrl: http://prometheus-operated.monitoring.svc:9090
+
+# With `parentRefs`, an HTTPRoute attaches the API to those Gateways.
+httpRoute:
+  parentRefs: []
+  hostnames: []
+
+# Include the Namespace, with Pod Security `restricted`. This is for `helm template`: `helm install` needs it earlier.
+createNamespace: false

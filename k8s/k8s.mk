@@ -1,0 +1,50 @@
+# The recipes for the images, the chart and a release. The main Makefile includes this file.
+BUILDER ?= $(firstword $(foreach tool,docker podman buildah,$(shell command -v $(tool))))
+# Kubernetes expands a bare image name to this prefix, whereas podman and buildah would expand it to localhost.
+REGISTRY ?= docker.io/library
+IMAGES ?= $(SERVICES) etcd minio
+VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
+# Only the command line can set these, so that a stray environment variable cannot select a cluster.
+CONTEXT =
+VALUES =
+image_name = $(REGISTRY)/segue-$(1):$(VERSION)
+# The arguments are the Dockerfile and the build context.
+build_image = $(or $(BUILDER),$(error Install docker, podman or buildah, or set BUILDER)) build -f $(1) -t $(call image_name,$(@:image-%=%)) $(ARGS) $(2)
+
+.PHONY: images image-names version manifests dist test-chart test-images test-k8s
+images: $(addprefix image-,$(IMAGES))  ## Build the images with docker, podman or buildah (IMAGES=worker-vllm for GPUs).
+
+$(addprefix image-,$(SERVICES)): image-%:
+	$(call build_image,services/Dockerfile,--build-arg SERVICE=$* .)
+image-worker-vllm:
+	$(call build_image,services/worker/vllm.Dockerfile,.)
+image-worker-cuda:
+	$(call build_image,services/Dockerfile,--build-arg SERVICE=worker --build-arg TORCH=cuda .)
+image-etcd image-minio: image-%:
+	$(call build_image,k8s/images/$*.Dockerfile,k8s/images)
+
+image-names:  ## Print the names of those images, for pushing or loading them.
+	@printf '%s\n' $(foreach image,$(IMAGES),$(call image_name,$(image)))
+
+version:
+	@echo $(VERSION)
+
+manifests: setup  ## Regenerate the chart's version and schema, and k8s/manifests.
+	@$(BIN)/python -m k8s.render
+
+# setuptools would also pack whatever an earlier run left in build/.
+dist: setup  ## Write a release's wheel, chart and manifests to dist/ (REGISTRY=where its images are).
+	$(if $(filter file,$(origin REGISTRY)),$(error Name the registry of the images: make dist REGISTRY=NAME))
+	@rm -rf build dist
+	@$(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps --no-build-isolation --wheel-dir dist .
+	@$(BIN)/python -m k8s.render --release dist --registry $(REGISTRY)
+
+test-chart: setup  ## Check the chart, and apply its presets to a temporary API server.
+	@$(BIN)/python -m pytest tests/k8s $(ARGS)
+
+test-images: setup  ## Build the images on stand-ins for their base images, without a registry (needs root).
+	@$(BIN)/python -m pytest --capture=no tests/images $(ARGS)
+
+test-k8s: $(if $(CONTEXT),setup)  ## Install Segue into a cluster and disrupt it (CONTEXT=a kubectl context, VALUES=a values file).
+	$(if $(CONTEXT),,$(error Name the cluster's kubectl context: make test-k8s CONTEXT=NAME))
+	@$(BIN)/python -m pytest tests/cluster --context='$(CONTEXT)' $(if $(VALUES),--values='$(VALUES)') $(ARGS)

@@ -1,0 +1,45 @@
+"""The real Dockerfiles build, and their programs start. tests/cluster runs the images as pods."""
+
+from __future__ import annotations
+
+import os
+import shutil
+
+import pytest
+
+from k8s.render import VERSION
+from segue.service.settings import SERVICES
+from tests.images.builds import BUILDAH, build_images, run
+
+pytestmark = pytest.mark.timeout(3_600)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def images() -> None:
+    if os.geteuid() != 0 or not all(map(shutil.which, ("buildah", "debootstrap"))):
+        pytest.skip("unsupported here: the image tests need root, buildah and debootstrap")
+    build_images()
+
+
+def run_in(image: str, *command: str) -> str:
+    container = run(*BUILDAH, "from", "--pull-never", f"docker.io/library/segue-{image}:{VERSION}")
+    try:
+        return run(*BUILDAH, "run", "--isolation=chroot", container, *command)
+    finally:
+        run(*BUILDAH, "rm", container)
+
+
+@pytest.mark.parametrize("service", SERVICES)
+def test_a_service_starts_with_only_its_own_dependencies(service: str) -> None:
+    assert f"SEGUE_{service.upper()}_LISTEN" in run_in(service, "python", "-m", f"segue_{service}", "--help")
+
+
+@pytest.mark.parametrize("store", ["etcd", "minio"])
+def test_a_store_starts(store: str) -> None:
+    assert run_in(store, store, "--version").startswith(store)
+
+
+def test_worker_image_has_no_cuda_libraries() -> None:
+    packages = run_in("worker", "pip", "list", "--format=freeze").split()
+    assert any(package.startswith("torch==") for package in packages)
+    assert not [package for package in packages if package.startswith("nvidia")]

@@ -1,0 +1,152 @@
+"""The chart's values change what they should and nothing else, and mistakes in them are refused."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+import yaml
+
+from k8s.render import HelmError, render
+from segue_worker.engines.vllm.factory import vllm_arguments
+from tests.k8s.rendering import Object, Pod, Rendering, allows, preset, selects
+from tests.support.paths import REPO_ROOT
+
+
+def rendered(values: str, base: str = "evaluation") -> Rendering:
+    return Rendering(render(base, yaml.safe_load(values)))
+
+
+@pytest.mark.parametrize(
+    ("values", "affected"),
+    [
+        ("models: {new: {source: tiny, gpus: 1, settings: {lanes: 2}, env: {A: b}}}", "worker-new"),
+        ("models: {smollm: {name: other}}", "worker-smollm"),
+        ("models: {smollm: null}", "worker-smollm"),
+        ("ingress: {settings: {max_requests: 7}}", "ingress"),
+        ("router: {pool: {floor_mode: static}}", "router"),
+        ("catalog: {settings: {gc_idle_days: 7}, image: 'other:1'}", "catalog"),
+        ("settings: {log_level: debug}", "ingress router catalog worker-smollm"),
+    ],
+)
+def test_a_change_touches_only_its_own_objects(values: str, affected: str) -> None:
+    before, after = preset("evaluation").objects, rendered(values).objects
+    changed = {each["metadata"]["name"] for each in before + after if each not in before or each not in after}
+    assert changed == {f"segue-{name}" for name in affected.split()}
+
+
+def test_scaling_restarts_no_worker() -> None:
+    pod = rendered("models: {smollm: {scaling: {min: 0}}}").pod("worker")
+    assert (pod.workload["spec"]["replicas"], pod.template) == (0, preset("evaluation").pod("worker").template)
+
+
+def test_settings_and_arguments_arrive_unchanged() -> None:
+    arguments = ["--speculative-config", '{"method": "it\'s"}', "--max-model-len", 1_048_576]
+    settings = {"aliases": ["a", "b-*"], "ram_bytes": 1 << 40, "shutdown_grace_s": 89.5, "log_level": "error"}
+    values = {
+        "settings": {"log_level": "debug"},
+        "router": {"pool": {"serve_partial": False, "max_connections": 2_000_000, "floor_mode": "static"}},
+        "models": {"qwen": {"args": arguments, "settings": settings | {"fetch_concurrency": None}}},
+    }
+    rendering = Rendering(render("gpu", values))
+    worker, router = rendering.pod("worker").settings(), rendering.pod("router").settings()
+    assert vllm_arguments(worker) == tuple(map(str, arguments))
+    assert worker.model_dump(mode="json", include=set(settings)) == settings
+    assert (worker.model_name, worker.upload_concurrency, worker.fetch_concurrency) == ("Qwen/Qwen3-8B", 12, None)
+    assert rendering.pod("worker").spec["terminationGracePeriodSeconds"] == 95
+    assert (router.log_level, router.pool.serve_partial, router.pool.max_connections) == ("debug", False, 2_000_000)
+
+
+def test_each_model_has_its_own_image_and_disruption_budget() -> None:
+    models = "{cpu: {source: tiny, engine: native, gpus: 0}, cuda: {source: tiny, engine: native}}"
+    rendering = rendered(f"{{models: {models}, images: {{registry: example.org/a, tag: b}}}}", "gpu")
+    for key, image in {"cpu": "worker", "cuda": "worker-cuda", "qwen": "worker-vllm"}.items():
+        pod = rendering.pod(key)
+        assert pod.containers[0]["image"] == f"example.org/a/segue-{image}:b"
+        assert ("nvidia.com/gpu" in str(pod.spec)) == (pod.settings().device == "cuda") == (key != "cpu")
+        for owner in (pod.workload, rendering.find("PodDisruptionBudget", f"segue-worker-{key}")):
+            assert [each for each in rendering.pods if selects(owner["spec"]["selector"], each.labels)] == [pod]
+
+
+@pytest.mark.parametrize("persistent", [False, True])
+def test_a_purge_waits_only_for_a_disk_that_outlives_its_pod(persistent: bool) -> None:
+    pod = rendered(f"worker: {{disk: {{storageClass: nvme, persistent: {persistent}}}}}").pod("worker")
+    assert ("volumeClaimTemplates" in pod.workload["spec"]) == persistent
+    assert any("ephemeral" in volume for volume in pod.spec["volumes"]) != persistent
+    assert pod.settings().chunk_dir_ephemeral != persistent
+
+
+def can_run(pod: Pod, node_labels: Object) -> bool:
+    required = (
+        pod.spec.get("affinity", {}).get("nodeAffinity", {}).get("requiredDuringSchedulingIgnoredDuringExecution")
+    )
+    return not required or any(selects(term, node_labels) for term in required["nodeSelectorTerms"])
+
+
+def test_only_workers_run_on_spot_nodes() -> None:
+    rendering = rendered("""
+        spotNodeLabels: {a: spot, b: spot}
+        models: {required: {source: tiny, spot: required}, never: {source: tiny, spot: never}}
+        worker: &zone
+          affinity:
+            nodeAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                nodeSelectorTerms: [{matchExpressions: [{key: zone, operator: NotIn, values: [far]}]}]
+        placement: *zone
+    """)
+    on_spot = {rendering.pod("smollm"), rendering.pod("required")}
+    for pod in rendering.pods:
+        assert can_run(pod, {"a": "spot"}) == can_run(pod, {"b": "spot"}) == (pod in on_spot)
+        assert ({"a", "b"} <= {each["key"] for each in pod.spec.get("tolerations", [])}) == (pod in on_spot)
+        assert can_run(pod, {}) == (pod is not rendering.pod("required"))
+        assert not can_run(pod, {"zone": "far"}) and not can_run(pod, {"zone": "far", "a": "spot"})
+    assert not any(pod.spec.keys() & {"affinity", "nodeSelector"} for pod in preset("evaluation").pods)
+
+
+def test_network_policies_follow_the_stores_ports() -> None:
+    stores = "{etcd: {endpoint: 'dns:///etcd:12379', tls: false}, s3: {endpoint: 'http://s3:9001'}}"
+    rendering = rendered(stores, "production")
+    for port, roles in {12379: {"catalog"}, 9001: {"catalog", "worker"}, 2379: set()}.items():
+        assert {pod.role for pod in rendering.pods if allows(rendering, pod, "Egress", "stores", port)} == roles
+    assert "segue-etcd-client-tls" not in str(rendering.objects)
+
+
+def test_the_http_route_does_not_cut_streams() -> None:
+    route = rendered("httpRoute: {parentRefs: [{name: public}]}").find("HTTPRoute", "segue")["spec"]
+    assert route["parentRefs"] == [{"name": "public"}]
+    assert [rule["timeouts"] for rule in route["rules"]] == [{"request": "0s", "backendRequest": "0s"}]
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ("model: {}", "model"),
+        ("models: {Big_One: {source: tiny}}", "Big_One"),
+        ("models: {a: {gpus: 1}}", "source"),
+        ("models: {a: {source: Qwen/Qwen3-8B}}", "models.a: source is Qwen/Qwen3-8B; give"),
+        ("models: {smollm: {scaling: {max: 1}}}", "at least scaling.min, which is 2"),
+        ("worker: {args: [--x]}", "use `settings`"),
+        ("worker: {engine: vllm}", "needs a GPU"),
+        ("worker: {engine: remote}", "engine_url"),
+        ("worker: {resources: {limits: {nvidia.com/gpu: 1}}}", "set `gpus` instead"),
+        ("worker: {spot: required}", "spotNodeLabels is empty"),
+        ("worker: {settings: {lane: 4}}", "lane"),
+        ("worker: {settings: {lanes: 0}}", "lanes"),
+        ("router: {pool: {floor_mode: none}}", "floor_mode"),
+        ("catalog: {settings: {etcd_password: x}}", "etcd_password"),
+        ("s3: {endpoint: 'https://s3.example.org'}", "only for the bundled stores"),
+        ("secrets: cert-manager", "does not cover the bundled stores"),
+    ],
+)
+def test_a_mistake_is_refused(values: str, message: str) -> None:
+    with pytest.raises(HelmError, match=re.escape(message)):
+        rendered(values)
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/deploy.md", "docs/remote.md"])
+def test_documented_values_render_valid_settings(page: str) -> None:
+    examples = re.findall(r"(?s)```yaml\n(.*?)```", (REPO_ROOT / page).read_text())
+    assert examples
+    for example in examples:
+        for pod in rendered(example, "production").servers:
+            pod.settings()

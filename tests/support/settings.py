@@ -1,0 +1,12 @@
+"""The environment variables that the services read."""
+
+from k8s.schema import SETTINGS
+
+
+def known_variables(*services: str) -> set[str]:
+    """Return the names of all environment variables that these services read."""
+    names = {"SEGUE_CONFIG"}
+    for settings in (SETTINGS[service] for service in services):
+        names |= {settings.variable(name) for name in settings.model_fields}
+        names |= {f"SEGUE_{name.upper()}" for name in settings.SHARED}
+    return names
