@@ -1,0 +1,21 @@
+"""These tests install Segue into a real cluster, in namespaces that they create and delete (`make test-k8s`)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.installation import Cluster
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--context", help="The kubectl context of the cluster. There is no default.")
+    parser.addoption("--values", type=Path, help="Chart values that this cluster needs, such as its registry.")
+
+
+@pytest.fixture(scope="session")
+def cluster(pytestconfig: pytest.Config) -> Cluster:
+    if not (context := pytestconfig.getoption("--context")):
+        pytest.exit("name the cluster with --context; the current context is never used", pytest.ExitCode.USAGE_ERROR)
+    return Cluster(context, pytestconfig.getoption("--values"))

@@ -1,0 +1,142 @@
+"""Install the evaluation preset into a namespace of its own, and reach it as an operator or a client would."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import re
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from openai import AsyncOpenAI
+
+from k8s.render import CHART, PRESETS, helm
+from segue_cli.embedded.binaries import KUBECTL, ensure
+from segue_cli.embedded.polling import poll
+from tests.k8s.rendering import Object
+from tests.support.processes import run_command, start_process
+
+TIMEOUT_S = 900
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """A kubectl context, and the file of chart values that its cluster needs."""
+
+    context: str
+    values: Path | None
+
+    @asynccontextmanager
+    async def installation(self) -> AsyncIterator[Installation]:
+        """Yield an empty installation, and delete its namespace afterwards."""
+        installation = Installation(self, f"segue-test-{secrets.token_hex(4)}")
+        await installation.kubectl("version")
+        try:
+            yield installation
+        finally:
+            try:
+                # pytest shows this only after a failure.
+                print(await installation.kubectl("get", "pods,events"))
+                logs = ("logs", "--selector=app.kubernetes.io/part-of=segue", "--all-containers", "--ignore-errors")
+                print(await installation.kubectl(*logs, "--prefix", "--tail=30"))
+            finally:
+                await installation.kubectl("delete", "namespace", installation.namespace, "--ignore-not-found")
+
+
+@dataclass(frozen=True)
+class Installation:
+    """One namespace of a cluster. Every command names the context and the namespace."""
+
+    cluster: Cluster
+    namespace: str
+
+    async def kubectl(self, *arguments: str) -> str:
+        result = await run_command(await self._kubectl_command(*arguments), TIMEOUT_S)
+        assert result.code == 0, result.output
+        return result.stdout
+
+    async def install(self, values: Object | None = None) -> None:
+        """Install with Helm, and wait until the pods are ready."""
+        await self.kubectl("create", "namespace", self.namespace)
+        await self.kubectl("label", "namespace", self.namespace, "pod-security.kubernetes.io/enforce=restricted")
+        await self._helm("install", *self._values_files(), values=values)
+        await self.settle()
+
+    async def apply(self, folder: Path) -> None:
+        """Install with `kubectl apply`, and wait until the pods are ready."""
+        manifests = await self._helm("template", *self._values_files(), values={"createNamespace": True})
+        (folder / "segue.yaml").write_text(manifests)
+        await self.kubectl("apply", f"--filename={folder}/segue.yaml")
+        await self.settle()
+
+    async def upgrade(self, values: Object) -> None:
+        """Change some values of the Helm release, and wait for the rollouts."""
+        await self._helm("upgrade", "--reuse-values", values=values)
+        await self.settle()
+
+    async def settle(self) -> None:
+        """Wait until every rollout is complete, and the old pods are gone."""
+        for workload in (await self.kubectl("get", "deployments,statefulsets", "--output=name")).split():
+            await self.kubectl("rollout", "status", workload)
+        async for _ in poll("the pods are ready", TIMEOUT_S, interval_s=1):
+            if all(map(_is_ready, (await self.pods()).values())):
+                break
+
+    async def pods(self, selector: str = "app.kubernetes.io/name!=segue-secrets") -> dict[str, Object]:
+        listing = json.loads(await self.kubectl("get", "pods", f"--selector={selector}", "--output=json"))
+        return {pod["metadata"]["name"]: pod for pod in listing["items"]}
+
+    async def containers(self) -> dict[tuple[str, str], Object]:
+        """Return the status of each container, by its pod's name and its own."""
+        pods = (await self.pods()).items()
+        return {(name, status["name"]): status for name, pod in pods for status in pod["status"]["containerStatuses"]}
+
+    async def secret(self, name: str) -> dict[str, str]:
+        data = json.loads(await self.kubectl("get", "secret", name, "--output=json"))["data"]
+        return {key: base64.b64decode(value).decode() for key, value in data.items()}
+
+    @asynccontextmanager
+    async def forward(self, target: str, port: int) -> AsyncIterator[str]:
+        """Yield a local HOST:PORT that leads to one pod of `target`."""
+        command = await self._kubectl_command("port-forward", "--address=127.0.0.1", target, f":{port}")
+        async with start_process(command, show_stderr=True) as process:
+            line = await asyncio.wait_for(process.stdout.readline(), TIMEOUT_S)
+            address = re.search(r"127\.0\.0\.1:\d+", line.decode())
+            assert address, f"cannot forward to {target}"
+            yield address[0]
+
+    @asynccontextmanager
+    async def client(self) -> AsyncIterator[AsyncOpenAI]:
+        """Yield a client of one ingress pod. It never retries, which would hide a failed request."""
+        key = (await self.secret("segue-api-key"))["api-key"]
+        async with (
+            self.forward("service/segue-ingress", 8000) as address,
+            AsyncOpenAI(base_url=f"http://{address}/v1", api_key=key, max_retries=0, timeout=TIMEOUT_S) as client,
+        ):
+            yield client
+
+    async def _kubectl_command(self, *arguments: str) -> list[str]:
+        options = (f"--context={self.cluster.context}", f"--namespace={self.namespace}")
+        return [str(await ensure(KUBECTL)), *options, *arguments]
+
+    async def _helm(self, verb: str, *options: str, values: Object | None) -> str:
+        options += (f"--kube-context={self.cluster.context}", f"--namespace={self.namespace}")
+        return await asyncio.to_thread(helm, verb, "segue", CHART, *options, values=values)
+
+    def _values_files(self) -> list[str]:
+        return [f"--values={path}" for path in (PRESETS["evaluation"], self.cluster.values) if path]
+
+
+async def wait_for_model(client: AsyncOpenAI, name: str) -> None:
+    async for _ in poll(f"the ingress lists {name}", interval_s=1):
+        if name in [model.id async for model in client.models.list()]:
+            break
+
+
+def _is_ready(pod: Object) -> bool:
+    conditions = {condition["type"]: condition["status"] for condition in pod["status"].get("conditions", [])}
+    return conditions.get("Ready") == "True" and "deletionTimestamp" not in pod["metadata"]
