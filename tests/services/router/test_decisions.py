@@ -69,7 +69,7 @@ async def test_a_decision_is_stored_completely_and_without_tenant_data() -> None
         (record,) = harness.catalog.decisions
         assert (record.request_id, record.model, record.prompt_tokens) == (generation.request_id, "m", 300)
         assert before - 1 <= record.decided_ms <= time.time() * 1_000 + 1
-        assert record.router == harness.worker.routers[0] and record.facts_revision == harness.catalog.revision
+        assert f"{record.router}/w0" == harness.worker.routers[0] and record.facts_revision == harness.catalog.revision
         assert {candidate.worker for candidate in record.ranked} == {"w0", "w1"} and len(record.terms) == len(
             record.ranked
         )
