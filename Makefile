@@ -102,7 +102,7 @@ lint: setup  ## Check style, types, imports and protos.
 	@$(BIN)/lint-imports --no-cache
 	@$(BIN)/buf lint
 	@$(BIN)/buf format --diff --exit-code
-	@tag=$$(git tag --list 'v*' --sort=-v:refname | head -n 1); \
+	@tag=$$(git tag --list 'v*' --no-contains HEAD --sort=-v:refname | head -n 1); \
 		if [ -n "$$tag" ]; then $(BIN)/buf breaking --against ".git#tag=$$tag"; else echo "buf breaking: no release to compare with"; fi
 	@$(BIN)/python protos/generate.py --check
 

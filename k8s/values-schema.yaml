@@ -40,6 +40,7 @@ definitions:
           volumes: *objects
           volumeMounts: *objects
           initContainers: *objects
+          podLabels: *strings
           podAnnotations: *strings
       name: {type: string, pattern: "^[!-~]{1,256}$"}
       source: {type: string, minLength: 1}
@@ -59,8 +60,8 @@ definitions:
         additionalProperties: false
         properties:
           min: *count
-          max: &positive {type: integer, minimum: 1}
-          targetRequests: *positive
+          max: {type: [integer, "null"], minimum: 1}
+          targetRequests: &positive {type: integer, minimum: 1}
           targetQueueSeconds: {type: number, exclusiveMinimum: 0}
           idleSeconds: {type: integer, minimum: 0, maximum: 3600}
       disk:

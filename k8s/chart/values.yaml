@@ -22,7 +22,7 @@ worker:
   # NVIDIA GPUs per worker. For more than one, add --tensor-parallel-size to `args`.
   gpus: 0
   # The compute threads follow the CPU limit. The RAM tier takes half of the memory that the loaded model leaves free.
-  # Here and below, a memory request that is left out equals the limit.
+  # Here and below, a memory request that is left out equals the limit. When you lower a limit, lower its request too.
   resources:
     requests: {cpu: 4}
     limits: {cpu: 4, memory: 6Gi}
@@ -67,6 +67,7 @@ worker:
   volumes: []
   volumeMounts: []
   initContainers: []
+  podLabels: {}
   podAnnotations: {}
 
 ingress:
@@ -81,6 +82,8 @@ ingress:
     shutdown_grace_s: 300
     # This includes the time for which a request is held.
     request_deadline_s: 1800
+    # Streams and held requests then outlast the replacement of the last router.
+    router_wait_s: 60
 
 router:
   replicas: 2
@@ -115,6 +118,7 @@ images:
   # The default is the chart's version.
   tag: ""
   pullPolicy: IfNotPresent
+  # As in [{name: my-registry}].
   pullSecrets: []
 
 # A node with any of these labels is a spot node. Only workers run there, and they tolerate a taint with the same key.
@@ -142,6 +146,7 @@ etcd:
   resources:
     requests: {cpu: 250m}
     limits: {cpu: 1, memory: 1Gi}
+  # Kubernetes refuses to change these two after the first install.
   storage: 8Gi
   storageClass: ""
 
@@ -155,6 +160,7 @@ minio:
   resources:
     requests: {cpu: 250m}
     limits: {cpu: 2, memory: 1Gi}
+  # Kubernetes refuses to change these two after the first install.
   storage: 50Gi
   storageClass: ""
 

@@ -501,6 +501,8 @@ metadata:
     app.kubernetes.io/part-of: segue
 spec:
   clusterIP: None
+  # gRPC backs off for minutes from a name that does not resolve, but soon retries a refused connection.
+  publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: segue-etcd
   ports:
@@ -586,8 +588,8 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/part-of: segue
         app.kubernetes.io/name: segue-catalog
+        app.kubernetes.io/part-of: segue
       annotations:
         prometheus.io/port: "9100"
         prometheus.io/scrape: "true"
@@ -624,50 +626,34 @@ spec:
             - {name: grpc, containerPort: 7000}
             - {name: metrics, containerPort: 9100}
           env:
-            - name: SEGUE_CATALOG_ETCD_CA_FILE
-              value: "/etc/segue/etcd/ca.crt"
-            - name: SEGUE_CATALOG_ETCD_CERT_FILE
-              value: "/etc/segue/etcd/tls.crt"
-            - name: SEGUE_CATALOG_ETCD_ENDPOINT
-              value: "segue-etcd:2379"
-            - name: SEGUE_CATALOG_ETCD_KEY_FILE
-              value: "/etc/segue/etcd/tls.key"
-            - name: SEGUE_CATALOG_LISTEN
-              value: "0.0.0.0:7000"
-            - name: SEGUE_CATALOG_METRICS_LISTEN
-              value: "0.0.0.0:9100"
             - name: SEGUE_CATALOG_S3_ACCESS_KEY
               valueFrom:
                 secretKeyRef:
                   key: access-key
                   name: segue-catalog-s3
                   optional: true
-            - name: SEGUE_CATALOG_S3_BUCKET
-              value: "segue"
-            - name: SEGUE_CATALOG_S3_CA_FILE
-              value: "/etc/segue/tls/ca.crt"
-            - name: SEGUE_CATALOG_S3_CREATE_BUCKET
-              value: "false"
-            - name: SEGUE_CATALOG_S3_ENDPOINT
-              value: "https://segue-minio:9000"
-            - name: SEGUE_CATALOG_S3_REGION
-              value: "us-east-1"
             - name: SEGUE_CATALOG_S3_SECRET_KEY
               valueFrom:
                 secretKeyRef:
                   key: secret-key
                   name: segue-catalog-s3
                   optional: true
-            - name: SEGUE_CATALOG_SHUTDOWN_GRACE_S
-              value: "30"
-            - name: SEGUE_CATALOG_STARTUP_WAIT_S
-              value: "86400"
-            - name: SEGUE_CATALOG_TLS_CA_FILE
-              value: "/etc/segue/tls/ca.crt"
-            - name: SEGUE_CATALOG_TLS_CERT_FILE
-              value: "/etc/segue/tls/tls.crt"
-            - name: SEGUE_CATALOG_TLS_KEY_FILE
-              value: "/etc/segue/tls/tls.key"
+            - {name: SEGUE_CATALOG_ETCD_CA_FILE, value: "/etc/segue/etcd/ca.crt"}
+            - {name: SEGUE_CATALOG_ETCD_CERT_FILE, value: "/etc/segue/etcd/tls.crt"}
+            - {name: SEGUE_CATALOG_ETCD_ENDPOINT, value: "segue-etcd:2379"}
+            - {name: SEGUE_CATALOG_ETCD_KEY_FILE, value: "/etc/segue/etcd/tls.key"}
+            - {name: SEGUE_CATALOG_LISTEN, value: "0.0.0.0:7000"}
+            - {name: SEGUE_CATALOG_METRICS_LISTEN, value: "0.0.0.0:9100"}
+            - {name: SEGUE_CATALOG_S3_BUCKET, value: "segue"}
+            - {name: SEGUE_CATALOG_S3_CA_FILE, value: "/etc/segue/tls/ca.crt"}
+            - {name: SEGUE_CATALOG_S3_CREATE_BUCKET, value: "false"}
+            - {name: SEGUE_CATALOG_S3_ENDPOINT, value: "https://segue-minio:9000"}
+            - {name: SEGUE_CATALOG_S3_REGION, value: "us-east-1"}
+            - {name: SEGUE_CATALOG_SHUTDOWN_GRACE_S, value: "30"}
+            - {name: SEGUE_CATALOG_STARTUP_WAIT_S, value: "86400"}
+            - {name: SEGUE_CATALOG_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
+            - {name: SEGUE_CATALOG_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
+            - {name: SEGUE_CATALOG_TLS_KEY_FILE, value: "/etc/segue/tls/tls.key"}
           resources:
             limits:
               cpu: 1
@@ -723,8 +709,8 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/part-of: segue
         app.kubernetes.io/name: segue-ingress
+        app.kubernetes.io/part-of: segue
       annotations:
         prometheus.io/port: "9100"
         prometheus.io/scrape: "true"
@@ -760,37 +746,25 @@ spec:
             - {name: http, containerPort: 8000}
             - {name: metrics, containerPort: 9100}
           env:
-            - name: SEGUE_INGRESS_CATALOG
-              value: "segue-catalog:7000"
-            - name: SEGUE_INGRESS_KEYS_FILE
-              value: "/etc/segue/keys/keys.toml"
-            - name: SEGUE_INGRESS_LISTEN
-              value: "0.0.0.0:8000"
-            - name: SEGUE_INGRESS_METRICS_LISTEN
-              value: "0.0.0.0:9100"
-            - name: SEGUE_INGRESS_REQUEST_DEADLINE_S
-              value: "1800"
-            - name: SEGUE_INGRESS_ROUTERS
-              value: "segue-routers:7000"
-            - name: SEGUE_INGRESS_SHUTDOWN_DELAY_S
-              value: "10"
-            - name: SEGUE_INGRESS_SHUTDOWN_GRACE_S
-              value: "300"
-            - name: SEGUE_INGRESS_STARTUP_WAIT_S
-              value: "86400"
             - name: SEGUE_INGRESS_TENANT_SECRET
               valueFrom:
                 secretKeyRef:
                   key: tenant-secret
                   name: segue-tenant
-            - name: SEGUE_INGRESS_TLS_CA_FILE
-              value: "/etc/segue/tls/ca.crt"
-            - name: SEGUE_INGRESS_TLS_CERT_FILE
-              value: "/etc/segue/tls/tls.crt"
-            - name: SEGUE_INGRESS_TLS_KEY_FILE
-              value: "/etc/segue/tls/tls.key"
-            - name: SEGUE_INGRESS_TOKEN_CACHE_BYTES
-              value: "16MiB"
+            - {name: SEGUE_INGRESS_CATALOG, value: "segue-catalog:7000"}
+            - {name: SEGUE_INGRESS_KEYS_FILE, value: "/etc/segue/keys/keys.toml"}
+            - {name: SEGUE_INGRESS_LISTEN, value: "0.0.0.0:8000"}
+            - {name: SEGUE_INGRESS_METRICS_LISTEN, value: "0.0.0.0:9100"}
+            - {name: SEGUE_INGRESS_REQUEST_DEADLINE_S, value: "1800"}
+            - {name: SEGUE_INGRESS_ROUTERS, value: "segue-routers:7000"}
+            - {name: SEGUE_INGRESS_ROUTER_WAIT_S, value: "60"}
+            - {name: SEGUE_INGRESS_SHUTDOWN_DELAY_S, value: "10"}
+            - {name: SEGUE_INGRESS_SHUTDOWN_GRACE_S, value: "300"}
+            - {name: SEGUE_INGRESS_STARTUP_WAIT_S, value: "86400"}
+            - {name: SEGUE_INGRESS_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
+            - {name: SEGUE_INGRESS_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
+            - {name: SEGUE_INGRESS_TLS_KEY_FILE, value: "/etc/segue/tls/tls.key"}
+            - {name: SEGUE_INGRESS_TOKEN_CACHE_BYTES, value: "16MiB"}
           resources:
             limits:
               cpu: 1
@@ -847,8 +821,8 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/part-of: segue
         app.kubernetes.io/name: segue-router
+        app.kubernetes.io/part-of: segue
       annotations:
         prometheus.io/port: "9100"
         prometheus.io/scrape: "true"
@@ -887,26 +861,16 @@ spec:
             - {name: grpc, containerPort: 7000}
             - {name: metrics, containerPort: 9100}
           env:
-            - name: SEGUE_CONFIG
-              value: "/etc/segue/config/segue.toml"
-            - name: SEGUE_ROUTER_CATALOG
-              value: "segue-catalog:7000"
-            - name: SEGUE_ROUTER_FACT_CACHE_SIZE
-              value: "20000"
-            - name: SEGUE_ROUTER_LISTEN
-              value: "0.0.0.0:7000"
-            - name: SEGUE_ROUTER_METRICS_LISTEN
-              value: "0.0.0.0:9100"
-            - name: SEGUE_ROUTER_SHUTDOWN_GRACE_S
-              value: "60"
-            - name: SEGUE_ROUTER_STARTUP_WAIT_S
-              value: "86400"
-            - name: SEGUE_ROUTER_TLS_CA_FILE
-              value: "/etc/segue/tls/ca.crt"
-            - name: SEGUE_ROUTER_TLS_CERT_FILE
-              value: "/etc/segue/tls/tls.crt"
-            - name: SEGUE_ROUTER_TLS_KEY_FILE
-              value: "/etc/segue/tls/tls.key"
+            - {name: SEGUE_CONFIG, value: "/etc/segue/config/segue.toml"}
+            - {name: SEGUE_ROUTER_CATALOG, value: "segue-catalog:7000"}
+            - {name: SEGUE_ROUTER_FACT_CACHE_SIZE, value: "20000"}
+            - {name: SEGUE_ROUTER_LISTEN, value: "0.0.0.0:7000"}
+            - {name: SEGUE_ROUTER_METRICS_LISTEN, value: "0.0.0.0:9100"}
+            - {name: SEGUE_ROUTER_SHUTDOWN_GRACE_S, value: "60"}
+            - {name: SEGUE_ROUTER_STARTUP_WAIT_S, value: "86400"}
+            - {name: SEGUE_ROUTER_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
+            - {name: SEGUE_ROUTER_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
+            - {name: SEGUE_ROUTER_TLS_KEY_FILE, value: "/etc/segue/tls/tls.key"}
           resources:
             limits:
               cpu: 1
@@ -973,8 +937,8 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/part-of: segue
         app.kubernetes.io/name: segue-worker
+        app.kubernetes.io/part-of: segue
         segue/model: smollm
       annotations:
         prometheus.io/port: "9100"
@@ -1022,8 +986,6 @@ spec:
             - {name: grpc, containerPort: 7000}
             - {name: metrics, containerPort: 9100}
           env:
-            - name: HF_HOME
-              value: "/data/huggingface"
             - name: HF_TOKEN
               valueFrom:
                 secretKeyRef:
@@ -1034,60 +996,18 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
-            - name: SEGUE_WORKER_ADVERTISE
-              value: "$(POD_IP):7000"
-            - name: SEGUE_WORKER_CACHE_DIR
-              value: "/data/models"
-            - name: SEGUE_WORKER_CATALOG
-              value: "segue-catalog:7000"
-            - name: SEGUE_WORKER_CHUNK_DIR
-              value: "/data/chunks"
-            - name: SEGUE_WORKER_CHUNK_DIR_CAP
-              value: "2GiB"
-            - name: SEGUE_WORKER_CHUNK_DIR_EPHEMERAL
-              value: "true"
-            - name: SEGUE_WORKER_ENGINE
-              value: "native"
-            - name: SEGUE_WORKER_KV_CACHE_BYTES
-              value: "400MiB"
-            - name: SEGUE_WORKER_LISTEN
-              value: "0.0.0.0:7000"
-            - name: SEGUE_WORKER_METRICS_LISTEN
-              value: "0.0.0.0:9100"
-            - name: SEGUE_WORKER_MODEL
-              value: "HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac"
             - name: SEGUE_WORKER_S3_ACCESS_KEY
               valueFrom:
                 secretKeyRef:
                   key: access-key
                   name: segue-worker-s3
                   optional: true
-            - name: SEGUE_WORKER_S3_BUCKET
-              value: "segue"
-            - name: SEGUE_WORKER_S3_CA_FILE
-              value: "/etc/segue/tls/ca.crt"
-            - name: SEGUE_WORKER_S3_ENDPOINT
-              value: "https://segue-minio:9000"
-            - name: SEGUE_WORKER_S3_REGION
-              value: "us-east-1"
             - name: SEGUE_WORKER_S3_SECRET_KEY
               valueFrom:
                 secretKeyRef:
                   key: secret-key
                   name: segue-worker-s3
                   optional: true
-            - name: SEGUE_WORKER_SERVED_MODEL_NAME
-              value: "HuggingFaceTB/SmolLM2-135M-Instruct"
-            - name: SEGUE_WORKER_SHUTDOWN_GRACE_S
-              value: "25"
-            - name: SEGUE_WORKER_STARTUP_WAIT_S
-              value: "86400"
-            - name: SEGUE_WORKER_TLS_CA_FILE
-              value: "/etc/segue/tls/ca.crt"
-            - name: SEGUE_WORKER_TLS_CERT_FILE
-              value: "/etc/segue/tls/tls.crt"
-            - name: SEGUE_WORKER_TLS_KEY_FILE
-              value: "/etc/segue/tls/tls.key"
             - name: SEGUE_WORKER_WORKER_ID
               valueFrom:
                 fieldRef:
@@ -1096,6 +1016,28 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            - {name: HF_HOME, value: "/data/huggingface"}
+            - {name: SEGUE_WORKER_ADVERTISE, value: "$(POD_IP):7000"}
+            - {name: SEGUE_WORKER_CACHE_DIR, value: "/data/models"}
+            - {name: SEGUE_WORKER_CATALOG, value: "segue-catalog:7000"}
+            - {name: SEGUE_WORKER_CHUNK_DIR, value: "/data/chunks"}
+            - {name: SEGUE_WORKER_CHUNK_DIR_CAP, value: "2GiB"}
+            - {name: SEGUE_WORKER_CHUNK_DIR_EPHEMERAL, value: "true"}
+            - {name: SEGUE_WORKER_ENGINE, value: "native"}
+            - {name: SEGUE_WORKER_KV_CACHE_BYTES, value: "400MiB"}
+            - {name: SEGUE_WORKER_LISTEN, value: "0.0.0.0:7000"}
+            - {name: SEGUE_WORKER_METRICS_LISTEN, value: "0.0.0.0:9100"}
+            - {name: SEGUE_WORKER_MODEL, value: "HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac"}
+            - {name: SEGUE_WORKER_S3_BUCKET, value: "segue"}
+            - {name: SEGUE_WORKER_S3_CA_FILE, value: "/etc/segue/tls/ca.crt"}
+            - {name: SEGUE_WORKER_S3_ENDPOINT, value: "https://segue-minio:9000"}
+            - {name: SEGUE_WORKER_S3_REGION, value: "us-east-1"}
+            - {name: SEGUE_WORKER_SERVED_MODEL_NAME, value: "HuggingFaceTB/SmolLM2-135M-Instruct"}
+            - {name: SEGUE_WORKER_SHUTDOWN_GRACE_S, value: "25"}
+            - {name: SEGUE_WORKER_STARTUP_WAIT_S, value: "86400"}
+            - {name: SEGUE_WORKER_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
+            - {name: SEGUE_WORKER_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
+            - {name: SEGUE_WORKER_TLS_KEY_FILE, value: "/etc/segue/tls/tls.key"}
           resources:
             limits:
               cpu: 1

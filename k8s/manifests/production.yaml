@@ -705,8 +705,8 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/part-of: segue
         app.kubernetes.io/name: segue-catalog
+        app.kubernetes.io/part-of: segue
       annotations:
         prometheus.io/port: "9100"
         prometheus.io/scrape: "true"
@@ -764,48 +764,33 @@ spec:
             - {name: grpc, containerPort: 7000}
             - {name: metrics, containerPort: 9100}
           env:
-            - name: SEGUE_CATALOG_ETCD_CA_FILE
-              value: "/etc/segue/etcd/ca.crt"
-            - name: SEGUE_CATALOG_ETCD_CERT_FILE
-              value: "/etc/segue/etcd/tls.crt"
-            - name: SEGUE_CATALOG_ETCD_ENDPOINT
-              value: "etcd.example.org:2379"
-            - name: SEGUE_CATALOG_ETCD_KEY_FILE
-              value: "/etc/segue/etcd/tls.key"
-            - name: SEGUE_CATALOG_LISTEN
-              value: "0.0.0.0:7000"
-            - name: SEGUE_CATALOG_METRICS_LISTEN
-              value: "0.0.0.0:9100"
             - name: SEGUE_CATALOG_S3_ACCESS_KEY
               valueFrom:
                 secretKeyRef:
                   key: access-key
                   name: segue-catalog-s3
                   optional: true
-            - name: SEGUE_CATALOG_S3_BUCKET
-              value: "segue"
-            - name: SEGUE_CATALOG_S3_CREATE_BUCKET
-              value: "false"
-            - name: SEGUE_CATALOG_S3_ENDPOINT
-              value: "https://s3.example.org"
-            - name: SEGUE_CATALOG_S3_REGION
-              value: "us-east-1"
             - name: SEGUE_CATALOG_S3_SECRET_KEY
               valueFrom:
                 secretKeyRef:
                   key: secret-key
                   name: segue-catalog-s3
                   optional: true
-            - name: SEGUE_CATALOG_SHUTDOWN_GRACE_S
-              value: "30"
-            - name: SEGUE_CATALOG_STARTUP_WAIT_S
-              value: "86400"
-            - name: SEGUE_CATALOG_TLS_CA_FILE
-              value: "/etc/segue/tls/ca.crt"
-            - name: SEGUE_CATALOG_TLS_CERT_FILE
-              value: "/etc/segue/tls/tls.crt"
-            - name: SEGUE_CATALOG_TLS_KEY_FILE
-              value: "/etc/segue/tls/tls.key"
+            - {name: SEGUE_CATALOG_ETCD_CA_FILE, value: "/etc/segue/etcd/ca.crt"}
+            - {name: SEGUE_CATALOG_ETCD_CERT_FILE, value: "/etc/segue/etcd/tls.crt"}
+            - {name: SEGUE_CATALOG_ETCD_ENDPOINT, value: "etcd.example.org:2379"}
+            - {name: SEGUE_CATALOG_ETCD_KEY_FILE, value: "/etc/segue/etcd/tls.key"}
+            - {name: SEGUE_CATALOG_LISTEN, value: "0.0.0.0:7000"}
+            - {name: SEGUE_CATALOG_METRICS_LISTEN, value: "0.0.0.0:9100"}
+            - {name: SEGUE_CATALOG_S3_BUCKET, value: "segue"}
+            - {name: SEGUE_CATALOG_S3_CREATE_BUCKET, value: "false"}
+            - {name: SEGUE_CATALOG_S3_ENDPOINT, value: "https://s3.example.org"}
+            - {name: SEGUE_CATALOG_S3_REGION, value: "us-east-1"}
+            - {name: SEGUE_CATALOG_SHUTDOWN_GRACE_S, value: "30"}
+            - {name: SEGUE_CATALOG_STARTUP_WAIT_S, value: "86400"}
+            - {name: SEGUE_CATALOG_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
+            - {name: SEGUE_CATALOG_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
+            - {name: SEGUE_CATALOG_TLS_KEY_FILE, value: "/etc/segue/tls/tls.key"}
           resources:
             limits:
               cpu: 1
@@ -861,8 +846,8 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/part-of: segue
         app.kubernetes.io/name: segue-ingress
+        app.kubernetes.io/part-of: segue
       annotations:
         prometheus.io/port: "9100"
         prometheus.io/scrape: "true"
@@ -919,42 +904,32 @@ spec:
             - {name: http, containerPort: 8000}
             - {name: metrics, containerPort: 9100}
           env:
-            - name: SEGUE_INGRESS_CATALOG
-              value: "segue-catalog:7000"
-            - name: SEGUE_INGRESS_KEYS_FILE
-              value: "/etc/segue/keys/keys.toml"
-            - name: SEGUE_INGRESS_LISTEN
-              value: "0.0.0.0:8000"
-            - name: SEGUE_INGRESS_METRICS_LISTEN
-              value: "0.0.0.0:9100"
-            - name: SEGUE_INGRESS_REQUEST_DEADLINE_S
-              value: "1800"
-            - name: SEGUE_INGRESS_ROUTERS
-              value: "segue-routers:7000"
-            - name: SEGUE_INGRESS_SHUTDOWN_DELAY_S
-              value: "10"
-            - name: SEGUE_INGRESS_SHUTDOWN_GRACE_S
-              value: "300"
-            - name: SEGUE_INGRESS_STARTUP_WAIT_S
-              value: "86400"
             - name: SEGUE_INGRESS_TENANT_SECRET
               valueFrom:
                 secretKeyRef:
                   key: tenant-secret
                   name: segue-tenant
-            - name: SEGUE_INGRESS_TLS_CA_FILE
-              value: "/etc/segue/tls/ca.crt"
-            - name: SEGUE_INGRESS_TLS_CERT_FILE
-              value: "/etc/segue/tls/tls.crt"
-            - name: SEGUE_INGRESS_TLS_KEY_FILE
-              value: "/etc/segue/tls/tls.key"
+            - {name: SEGUE_INGRESS_CATALOG, value: "segue-catalog:7000"}
+            - {name: SEGUE_INGRESS_KEYS_FILE, value: "/etc/segue/keys/keys.toml"}
+            - {name: SEGUE_INGRESS_LISTEN, value: "0.0.0.0:8000"}
+            - {name: SEGUE_INGRESS_METRICS_LISTEN, value: "0.0.0.0:9100"}
+            - {name: SEGUE_INGRESS_REQUEST_DEADLINE_S, value: "1800"}
+            - {name: SEGUE_INGRESS_REQUEST_MEMORY_BYTES, value: "1536MiB"}
+            - {name: SEGUE_INGRESS_ROUTERS, value: "segue-routers:7000"}
+            - {name: SEGUE_INGRESS_ROUTER_WAIT_S, value: "60"}
+            - {name: SEGUE_INGRESS_SHUTDOWN_DELAY_S, value: "10"}
+            - {name: SEGUE_INGRESS_SHUTDOWN_GRACE_S, value: "300"}
+            - {name: SEGUE_INGRESS_STARTUP_WAIT_S, value: "86400"}
+            - {name: SEGUE_INGRESS_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
+            - {name: SEGUE_INGRESS_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
+            - {name: SEGUE_INGRESS_TLS_KEY_FILE, value: "/etc/segue/tls/tls.key"}
           resources:
             limits:
               cpu: 2
-              memory: 2304Mi
+              memory: 4Gi
             requests:
               cpu: 500m
-              memory: 1280Mi
+              memory: 3Gi
           # /healthz checks only that the event loop responds, so neither a missing dependency nor a long download gets
           # the pod restarted. The probes use HTTP because gRPC probes cannot use TLS.
           startupProbe:
@@ -1004,8 +979,8 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/part-of: segue
         app.kubernetes.io/name: segue-router
+        app.kubernetes.io/part-of: segue
       annotations:
         prometheus.io/port: "9100"
         prometheus.io/scrape: "true"
@@ -1065,24 +1040,15 @@ spec:
             - {name: grpc, containerPort: 7000}
             - {name: metrics, containerPort: 9100}
           env:
-            - name: SEGUE_CONFIG
-              value: "/etc/segue/config/segue.toml"
-            - name: SEGUE_ROUTER_CATALOG
-              value: "segue-catalog:7000"
-            - name: SEGUE_ROUTER_LISTEN
-              value: "0.0.0.0:7000"
-            - name: SEGUE_ROUTER_METRICS_LISTEN
-              value: "0.0.0.0:9100"
-            - name: SEGUE_ROUTER_SHUTDOWN_GRACE_S
-              value: "60"
-            - name: SEGUE_ROUTER_STARTUP_WAIT_S
-              value: "86400"
-            - name: SEGUE_ROUTER_TLS_CA_FILE
-              value: "/etc/segue/tls/ca.crt"
-            - name: SEGUE_ROUTER_TLS_CERT_FILE
-              value: "/etc/segue/tls/tls.crt"
-            - name: SEGUE_ROUTER_TLS_KEY_FILE
-              value: "/etc/segue/tls/tls.key"
+            - {name: SEGUE_CONFIG, value: "/etc/segue/config/segue.toml"}
+            - {name: SEGUE_ROUTER_CATALOG, value: "segue-catalog:7000"}
+            - {name: SEGUE_ROUTER_LISTEN, value: "0.0.0.0:7000"}
+            - {name: SEGUE_ROUTER_METRICS_LISTEN, value: "0.0.0.0:9100"}
+            - {name: SEGUE_ROUTER_SHUTDOWN_GRACE_S, value: "60"}
+            - {name: SEGUE_ROUTER_STARTUP_WAIT_S, value: "86400"}
+            - {name: SEGUE_ROUTER_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
+            - {name: SEGUE_ROUTER_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
+            - {name: SEGUE_ROUTER_TLS_KEY_FILE, value: "/etc/segue/tls/tls.key"}
           resources:
             limits:
               cpu: 2
@@ -1148,8 +1114,8 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/part-of: segue
         app.kubernetes.io/name: segue-worker
+        app.kubernetes.io/part-of: segue
         segue/model: qwen
       annotations:
         prometheus.io/port: "9100"
@@ -1243,12 +1209,6 @@ spec:
             - {name: grpc, containerPort: 7000}
             - {name: metrics, containerPort: 9100}
           env:
-            - name: FLASHINFER_CUBIN_DIR
-              value: "/data/flashinfer/cubins"
-            - name: FLASHINFER_WORKSPACE_BASE
-              value: "/data/flashinfer"
-            - name: HF_HOME
-              value: "/data/huggingface"
             - name: HF_TOKEN
               valueFrom:
                 secretKeyRef:
@@ -1259,62 +1219,23 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
-            - name: SEGUE_WORKER_ADVERTISE
-              value: "$(POD_IP):7000"
-            - name: SEGUE_WORKER_CACHE_DIR
-              value: "/data/models"
-            - name: SEGUE_WORKER_CATALOG
-              value: "segue-catalog:7000"
-            - name: SEGUE_WORKER_CHUNK_DIR
-              value: "/data/chunks"
-            - name: SEGUE_WORKER_CHUNK_DIR_CAP
-              value: "120GiB"
-            - name: SEGUE_WORKER_CHUNK_DIR_EPHEMERAL
-              value: "true"
-            - name: SEGUE_WORKER_DEVICE
-              value: "cuda"
-            - name: SEGUE_WORKER_ENGINE
-              value: "vllm"
-            - name: SEGUE_WORKER_FETCH_CONCURRENCY
-              value: "10"
-            - name: SEGUE_WORKER_LISTEN
-              value: "0.0.0.0:7000"
-            - name: SEGUE_WORKER_METRICS_LISTEN
-              value: "0.0.0.0:9100"
-            - name: SEGUE_WORKER_MODEL
-              value: "Qwen/Qwen3-8B@b968826d9c46dd6066d109eabc6255188de91218"
             - name: SEGUE_WORKER_S3_ACCESS_KEY
               valueFrom:
                 secretKeyRef:
                   key: access-key
                   name: segue-worker-s3
                   optional: true
-            - name: SEGUE_WORKER_S3_BUCKET
-              value: "segue"
-            - name: SEGUE_WORKER_S3_ENDPOINT
-              value: "https://s3.example.org"
-            - name: SEGUE_WORKER_S3_REGION
-              value: "us-east-1"
             - name: SEGUE_WORKER_S3_SECRET_KEY
               valueFrom:
                 secretKeyRef:
                   key: secret-key
                   name: segue-worker-s3
                   optional: true
-            - name: SEGUE_WORKER_SERVED_MODEL_NAME
-              value: "Qwen/Qwen3-8B"
-            - name: SEGUE_WORKER_SHUTDOWN_GRACE_S
-              value: "25"
-            - name: SEGUE_WORKER_STARTUP_WAIT_S
-              value: "86400"
-            - name: SEGUE_WORKER_TLS_CA_FILE
-              value: "/etc/segue/tls/ca.crt"
-            - name: SEGUE_WORKER_TLS_CERT_FILE
-              value: "/etc/segue/tls/tls.crt"
-            - name: SEGUE_WORKER_TLS_KEY_FILE
-              value: "/etc/segue/tls/tls.key"
-            - name: SEGUE_WORKER_UPLOAD_CONCURRENCY
-              value: "12"
+            - name: SEGUE_WORKER_THREADS
+              valueFrom:
+                resourceFieldRef:
+                  divisor: "1"
+                  resource: limits.cpu
             - name: SEGUE_WORKER_WORKER_ID
               valueFrom:
                 fieldRef:
@@ -1323,10 +1244,33 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
-            - name: TRITON_CACHE_DIR
-              value: "/data/triton"
-            - name: VLLM_CACHE_ROOT
-              value: "/data/vllm"
+            - {name: FLASHINFER_CUBIN_DIR, value: "/data/flashinfer/cubins"}
+            - {name: FLASHINFER_WORKSPACE_BASE, value: "/data/flashinfer"}
+            - {name: HF_HOME, value: "/data/huggingface"}
+            - {name: SEGUE_WORKER_ADVERTISE, value: "$(POD_IP):7000"}
+            - {name: SEGUE_WORKER_CACHE_DIR, value: "/data/models"}
+            - {name: SEGUE_WORKER_CATALOG, value: "segue-catalog:7000"}
+            - {name: SEGUE_WORKER_CHUNK_DIR, value: "/data/chunks"}
+            - {name: SEGUE_WORKER_CHUNK_DIR_CAP, value: "120GiB"}
+            - {name: SEGUE_WORKER_CHUNK_DIR_EPHEMERAL, value: "true"}
+            - {name: SEGUE_WORKER_DEVICE, value: "cuda"}
+            - {name: SEGUE_WORKER_ENGINE, value: "vllm"}
+            - {name: SEGUE_WORKER_FETCH_CONCURRENCY, value: "10"}
+            - {name: SEGUE_WORKER_LISTEN, value: "0.0.0.0:7000"}
+            - {name: SEGUE_WORKER_METRICS_LISTEN, value: "0.0.0.0:9100"}
+            - {name: SEGUE_WORKER_MODEL, value: "Qwen/Qwen3-8B@b968826d9c46dd6066d109eabc6255188de91218"}
+            - {name: SEGUE_WORKER_S3_BUCKET, value: "segue"}
+            - {name: SEGUE_WORKER_S3_ENDPOINT, value: "https://s3.example.org"}
+            - {name: SEGUE_WORKER_S3_REGION, value: "us-east-1"}
+            - {name: SEGUE_WORKER_SERVED_MODEL_NAME, value: "Qwen/Qwen3-8B"}
+            - {name: SEGUE_WORKER_SHUTDOWN_GRACE_S, value: "25"}
+            - {name: SEGUE_WORKER_STARTUP_WAIT_S, value: "86400"}
+            - {name: SEGUE_WORKER_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
+            - {name: SEGUE_WORKER_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
+            - {name: SEGUE_WORKER_TLS_KEY_FILE, value: "/etc/segue/tls/tls.key"}
+            - {name: SEGUE_WORKER_UPLOAD_CONCURRENCY, value: "12"}
+            - {name: TRITON_CACHE_DIR, value: "/data/triton"}
+            - {name: VLLM_CACHE_ROOT, value: "/data/vllm"}
           resources:
             limits:
               cpu: 12
@@ -1509,10 +1453,10 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: segue
-  namespace: "segue"
   labels:
     app.kubernetes.io/part-of: segue
+  name: segue
+  namespace: segue
 spec:
   # The jobs are named segue-ingress, segue-router, segue-worker and segue-catalog.
   jobLabel: app.kubernetes.io/name
@@ -1525,10 +1469,10 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: segue
-  namespace: "segue"
   labels:
     app.kubernetes.io/part-of: segue
+  name: segue
+  namespace: segue
 spec:
   # Prometheus alerting rules. They expect the jobs segue-ingress, segue-router, segue-worker and segue-catalog.
   # After a change, run `make manifests`, and update tests/k8s/alerts_test.yaml and docs/runbook.md.

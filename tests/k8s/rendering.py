@@ -72,6 +72,9 @@ def environment(container: Object, secrets: Mapping[str, Mapping[str, bytes]] | 
         origin = variable.get("valueFrom", {})
         if "fieldRef" in origin:
             value = _POD_FIELDS.get(origin["fieldRef"]["fieldPath"], "")
+        elif "resourceFieldRef" in origin:
+            bound, resource = origin["resourceFieldRef"]["resource"].split(".")
+            value = str(container["resources"][bound][resource])
         elif source := origin.get("secretKeyRef"):
             if secrets is not None and source.get("optional") and source["name"] not in secrets:
                 continue

@@ -99,7 +99,7 @@ def test_the_job_can_only_create_secrets_and_read_its_own() -> None:
 def test_gpu_worker_has_room_for_an_8b_model() -> None:
     rendering = preset("gpu")
     settings = rendering.pod("worker").settings()
-    assert (settings.engine, settings.device) == ("vllm", "cuda")
+    assert (settings.engine, settings.device, settings.threads) == ("vllm", "cuda", 12)
     assert not vllm_arguments(settings), "sizes for a CPU must not reach vLLM"
 
     pod = rendering.pod("worker")

@@ -9,7 +9,7 @@ import yaml
 
 from k8s.render import HelmError, render
 from segue_worker.engines.vllm.factory import vllm_arguments
-from tests.k8s.rendering import Object, Pod, Rendering, allows, preset, selects
+from tests.k8s.rendering import Object, Pod, Rendering, allows, environment, preset, selects
 from tests.support.paths import REPO_ROOT
 
 
@@ -38,6 +38,18 @@ def test_a_change_touches_only_its_own_objects(values: str, affected: str) -> No
 def test_scaling_restarts_no_worker() -> None:
     pod = rendered("models: {smollm: {scaling: {min: 0}}}").pod("worker")
     assert (pod.workload["spec"]["replicas"], pod.template) == (0, preset("evaluation").pod("worker").template)
+
+
+def test_null_removes_an_inherited_limit() -> None:
+    rendering = rendered("models: {qwen: {scaling: {max: null}, resources: {limits: {cpu: null}}}}", "production")
+    assert "cpu" not in rendering.pod("worker").containers[0]["resources"]["limits"]
+    assert rendering.pod("worker").workload["spec"]["replicas"] == 2 and not rendering.of_kind("ScaledObject")
+
+
+def test_a_pod_takes_further_labels_and_variables() -> None:
+    pod = rendered("worker: {podLabels: {team: a, segue/model: b}, env: {HOST: $(POD_IP)}}").pod("worker")
+    assert (pod.labels["team"], pod.labels["segue/model"]) == ("a", "smollm")
+    assert environment(pod.containers[0])["HOST"] == "10.0.0.1"
 
 
 def test_settings_and_arguments_arrive_unchanged() -> None:
@@ -129,6 +141,8 @@ def test_the_http_route_does_not_cut_streams() -> None:
         ("worker: {engine: vllm}", "needs a GPU"),
         ("worker: {engine: remote}", "engine_url"),
         ("worker: {resources: {limits: {nvidia.com/gpu: 1}}}", "set `gpus` instead"),
+        ("worker: {engine: remote, gpus: 1}", "set `gpus: 0`"),
+        ("worker: {engine: vllm, gpus: 1, args: [--a, --max-model-len 4096]}", "write --flag=value"),
         ("worker: {spot: required}", "spotNodeLabels is empty"),
         ("worker: {settings: {lane: 4}}", "lane"),
         ("worker: {settings: {lanes: 0}}", "lanes"),

@@ -4,15 +4,16 @@ models:
     source: HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac
     # With two workers, you can delete one in the middle of an answer.
     scaling: {min: 2}
+    # At 45 KiB per token, this holds the model's whole context of 8,192 tokens.
+    settings: {kv_cache_bytes: 400MiB}
 
+# These fit only very small models. Give a larger one its own `resources` and `disk`.
 worker:
   # One thread each, because thread pools that spin are very slow on shared cores.
   resources:
     requests: {cpu: 200m}
     limits: {cpu: 1, memory: 2560Mi}
   disk: {modelGiB: 2, ssdTierGiB: 2}
-  # At 45 KiB per token, this holds SmolLM2-135M's whole context of 8,192 tokens.
-  settings: {kv_cache_bytes: 400MiB}
 
 ingress:
   replicas: 1

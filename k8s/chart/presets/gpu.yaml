@@ -15,6 +15,13 @@ worker:
   # For a network of 25 Gbit/s.
   settings: {upload_concurrency: 12, fetch_concurrency: 10}
 
+ingress:
+  # Room for about 200 prompts of 100,000 tokens on each replica.
+  settings: {request_memory_bytes: 1536MiB}
+  resources:
+    requests: {memory: 3Gi}
+    limits: {memory: 4Gi}
+
 minio:
   resources:
     requests: {cpu: 2}

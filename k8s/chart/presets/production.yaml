@@ -18,6 +18,13 @@ worker:
   # Spot nodes are often reclaimed together, and a worker whose eviction is held back cannot drain.
   disruptionBudget: 50%
 
+ingress:
+  # Room for about 200 prompts of 100,000 tokens on each replica.
+  settings: {request_memory_bytes: 1536MiB}
+  resources:
+    requests: {memory: 3Gi}
+    limits: {memory: 4Gi}
+
 spotNodeLabels:
   karpenter.sh/capacity-type: spot
   eks.amazonaws.com/capacityType: SPOT

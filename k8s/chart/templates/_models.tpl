@@ -7,6 +7,12 @@
   {{- $_ := set $model "name" ($model.name | default (splitList "@" $model.source | first)) }}
   {{- $_ = set $model.scaling "max" ($model.scaling.max | default $model.scaling.min) }}
   {{- $_ = set $model "autoscaled" (gt (int $model.scaling.max) (int $model.scaling.min)) }}
+  {{- /* Helm drops a null only where it overrides a default of the same path. */}}
+  {{- range $map := values $model.resources }}
+    {{- range $name, $value := $map }}
+      {{- if kindIs "invalid" $value }}{{ $_ = unset $map $name }}{{ end }}
+    {{- end }}
+  {{- end }}
   {{- with include "segue.model.problem" (list $ $model) }}
     {{- fail (printf "models.%s: %s" $key .) }}
   {{- end }}
@@ -25,6 +31,10 @@ source is {{ $model.source }}; give an absolute path or OWNER/NAME@COMMIT, so th
 scaling.max is {{ $model.scaling.max }}; raise it to at least scaling.min, which is {{ $model.scaling.min }}
 {{- else if and $model.args (ne $model.engine "vllm") -}}
 args are vLLM's, but the engine is {{ $model.engine }}; use `settings` instead
+{{- else if regexMatch "(?m)^--?[^=\\s]+ " (join "\n" $model.args) -}}
+an item of args {{ toJson $model.args }} has a flag and its value; write --flag=value, or two items
+{{- else if and (eq $model.engine "remote") $model.gpus -}}
+gpus is {{ $model.gpus }}, but the remote engine's worker uses none; set `gpus: 0`
 {{- else if and (eq $model.engine "vllm") (not $model.gpus) (not $model.image) -}}
 gpus is 0, but the vLLM image needs a GPU; set `gpus`, or give your own `image`
 {{- else if dig "limits" "nvidia.com/gpu" 0 $model.resources -}}
@@ -73,6 +83,10 @@ settings:
   cache_dir: /data/models
   {{- if $model.gpus }}
   device: cuda
+  {{- end }}
+  {{- if and (eq $model.engine "vllm") (eq (int $model.gpus) 1) }}
+  # With several GPUs, vLLM limits each rank's threads itself.
+  threads: {valueFrom: {resourceFieldRef: {resource: limits.cpu, divisor: "1"}}}
   {{- end }}
   {{- with $words }}
   vllm_args: {{ join " " . | quote }}

@@ -25,8 +25,7 @@ exactly the pods that it affects, and a rollback restores it. Takes a map:
 {{- $shutdown := addf (dig "settings" "shutdown_delay_s" 0 .values) (dig "settings" "shutdown_grace_s" 30 .values) -}}
 metadata:
   labels:
-    app.kubernetes.io/part-of: segue
-    {{- toYaml .selector | nindent 4 }}
+    {{- merge (dict "app.kubernetes.io/part-of" "segue") .selector (.values.podLabels | default dict) | toYaml | nindent 4 }}
   annotations:
     {{- merge dict (.values.podAnnotations | default dict) (.wiring.podAnnotations | default dict) (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9100") | toYaml | nindent 4 }}
 spec:
@@ -54,13 +53,17 @@ spec:
         - {name: {{ $port.name }}, containerPort: {{ $port.number }}}
         - {name: metrics, containerPort: 9100}
       env:
+        {{- /* References come first, because $(NAME) expands only an earlier variable. */}}
         {{- range $name, $value := $env }}
+        {{- if kindIs "map" $value }}
         - name: {{ $name }}
-          {{- if kindIs "map" $value }}
           {{- toYaml $value | nindent 10 }}
-          {{- else }}
-          value: {{ include "segue.text" $value | quote }}
-          {{- end }}
+        {{- end }}
+        {{- end }}
+        {{- range $name, $value := $env }}
+        {{- if not (kindIs "map" $value) }}
+        - {name: {{ $name }}, value: {{ include "segue.text" $value | quote }}}
+        {{- end }}
         {{- end }}
       resources: {{- toYaml .values.resources | nindent 8 }}
       # /healthz checks only that the event loop responds, so neither a missing dependency nor a long download gets

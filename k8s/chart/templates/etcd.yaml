@@ -90,6 +90,8 @@ kind: Service
 metadata: {{- include "segue.metadata" (list . "segue-etcd") | nindent 2 }}
 spec:
   clusterIP: None
+  # gRPC backs off for minutes from a name that does not resolve, but soon retries a refused connection.
+  publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: segue-etcd
   ports:

@@ -1,6 +1,5 @@
 {{- define "segue.monitoring.metadata" -}}
-{{ include "segue.metadata" (list . "segue") }}
-  {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 2 }}{{ end }}
+{{ merge (dict "labels" (deepCopy .Values.monitoring.labels)) (include "segue.metadata" (list . "segue") | fromYaml) | toYaml }}
 {{- end -}}
 
 {{- if .Values.monitoring.enabled -}}
