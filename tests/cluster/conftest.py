@@ -15,7 +15,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 @pytest.fixture(scope="session")
-def cluster(pytestconfig: pytest.Config) -> Cluster:
+def cluster(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Cluster:
     if not (context := pytestconfig.getoption("--context")):
         pytest.exit("name the cluster with --context; the current context is never used", pytest.ExitCode.USAGE_ERROR)
-    return Cluster(context, pytestconfig.getoption("--values"))
+    return Cluster(context, pytestconfig.getoption("--values"), tmp_path_factory.mktemp("values"))

@@ -25,15 +25,16 @@ TIMEOUT_S = 900
 
 @dataclass(frozen=True)
 class Cluster:
-    """A kubectl context, and the file of chart values that its cluster needs."""
+    """A kubectl context, the file of chart values that its cluster needs, and a folder for generated files."""
 
     context: str
     values: Path | None
+    folder: Path
 
     @asynccontextmanager
     async def installation(self) -> AsyncIterator[Installation]:
         """Yield an empty installation, and delete its namespace afterwards."""
-        installation = Installation(self, f"segue-test-{secrets.token_hex(4)}")
+        installation = Installation(self)
         await installation.kubectl("version")
         try:
             yield installation
@@ -44,39 +45,46 @@ class Cluster:
                 logs = ("logs", "--selector=app.kubernetes.io/part-of=segue", "--all-containers", "--ignore-errors")
                 print(await installation.kubectl(*logs, "--prefix", "--tail=30"))
             finally:
-                await installation.kubectl("delete", "namespace", installation.namespace, "--ignore-not-found")
+                await installation.delete()
 
 
-@dataclass(frozen=True)
 class Installation:
     """One namespace of a cluster. Every command names the context and the namespace."""
 
-    cluster: Cluster
-    namespace: str
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.namespace = f"segue-test-{secrets.token_hex(4)}"
+        self._values_files = [path for path in (PRESETS["evaluation"], cluster.values) if path]
 
     async def kubectl(self, *arguments: str) -> str:
         result = await run_command(await self._kubectl_command(*arguments), TIMEOUT_S)
         assert result.code == 0, result.output
         return result.stdout
 
-    async def install(self, values: Object | None = None) -> None:
+    async def install(self, values: Object) -> None:
         """Install with Helm, and wait until the pods are ready."""
         await self.kubectl("create", "namespace", self.namespace)
         await self.kubectl("label", "namespace", self.namespace, "pod-security.kubernetes.io/enforce=restricted")
-        await self._helm("install", *self._values_files(), values=values)
+        await self._helm("install", values)
         await self.settle()
 
-    async def apply(self, folder: Path) -> None:
+    async def apply(self) -> None:
         """Install with `kubectl apply`, and wait until the pods are ready."""
-        manifests = await self._helm("template", *self._values_files(), values={"createNamespace": True})
-        (folder / "segue.yaml").write_text(manifests)
-        await self.kubectl("apply", f"--filename={folder}/segue.yaml")
+        manifests = await self._helm("template", {"createNamespace": True})
+        await self.kubectl("apply", f"--filename={self._write(manifests)}")
         await self.settle()
 
     async def upgrade(self, values: Object) -> None:
         """Change some values of the Helm release, and wait for the rollouts."""
-        await self._helm("upgrade", "--reuse-values", values=values)
+        await self._helm("upgrade", values)
         await self.settle()
+
+    async def delete(self) -> None:
+        """Delete the namespace, and wait for its pods. The empty namespace takes some minutes longer."""
+        await self.kubectl("delete", "namespace", self.namespace, "--ignore-not-found", "--wait=false")
+        async for _ in poll("the pods are gone", TIMEOUT_S, interval_s=1):
+            if not await self.pods():
+                break
 
     async def settle(self) -> None:
         """Wait until every rollout is complete, and the old pods are gone."""
@@ -123,12 +131,17 @@ class Installation:
         options = (f"--context={self.cluster.context}", f"--namespace={self.namespace}")
         return [str(await ensure(KUBECTL)), *options, *arguments]
 
-    async def _helm(self, verb: str, *options: str, values: Object | None) -> str:
-        options += (f"--kube-context={self.cluster.context}", f"--namespace={self.namespace}")
-        return await asyncio.to_thread(helm, verb, "segue", CHART, *options, values=values)
+    async def _helm(self, verb: str, values: Object) -> str:
+        """Run Helm with these values on top of all earlier ones. `--reuse-values` could not remove a model."""
+        self._values_files.append(self._write(json.dumps(values)))
+        options = (f"--kube-context={self.cluster.context}", f"--namespace={self.namespace}")
+        files = (f"--values={path}" for path in self._values_files)
+        return await asyncio.to_thread(helm, verb, "segue", CHART, *options, *files)
 
-    def _values_files(self) -> list[str]:
-        return [f"--values={path}" for path in (PRESETS["evaluation"], self.cluster.values) if path]
+    def _write(self, text: str) -> Path:
+        path = self.cluster.folder / f"{secrets.token_hex(8)}.yaml"
+        path.write_text(text)
+        return path
 
 
 async def wait_for_model(client: AsyncOpenAI, name: str) -> None:

@@ -15,6 +15,7 @@ from openai import APIConnectionError, AsyncOpenAI
 from segue_cli.embedded.binaries import GRPCURL, ensure
 from segue_cli.embedded.polling import poll
 from tests.cluster.installation import TIMEOUT_S, Cluster, Installation, wait_for_model
+from tests.k8s.rendering import Object
 from tests.support.deployment import RELAXED_WORKER_SETTINGS
 from tests.support.processes import run_command
 
@@ -28,7 +29,6 @@ VALUES = {
         "resources": {"requests": {"cpu": "50m"}, "limits": {"memory": "1280Mi"}},
         "settings": {name: int(text) if text.isdigit() else text for name, text in RELAXED_WORKER_SETTINGS.items()},
     },
-    # Different data types make these different models, whose workers cannot stand in for each other.
     "models": {
         "smollm": None,
         "first": {
@@ -38,7 +38,6 @@ VALUES = {
             "settings": {"shutdown_grace_s": 8},
             "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [ONE_AT_A_TIME]}},
         },
-        "second": {"name": "second", "source": "tiny", "settings": {"dtype": "bfloat16"}},
     },
     "ingress": {"settings": {"stream_keep_alive_s": 1}},
 }
@@ -49,9 +48,17 @@ SENTENCE = "the quick brown fox jumps over the lazy dog "
 async def segue(cluster: Cluster) -> AsyncIterator[Installation]:
     async with cluster.installation() as installation:
         await installation.install(VALUES)
-        async with installation.client() as client:
-            await wait_for_model(client, "first")
+        await installation.upgrade({"models": {"second": await other_model(installation, "second", seed=2)}})
         yield installation
+
+
+async def other_model(segue: Installation, name: str, seed: int) -> Object:
+    """Return the entry of a tiny model with its own weights, so that no other model's worker can serve it."""
+    (pod,) = (await segue.pods(FIRST)).values()
+    script = f"from segue_worker.models import tiny; tiny.SEED = {seed}; tiny.write_tiny(tiny.Path('/data/weights'))"
+    writer = {key: pod["spec"]["containers"][0][key] for key in ("image", "securityContext", "volumeMounts")}
+    writer |= {"name": "weights", "command": ["python", "-c", script]}
+    return {"name": name, "source": "/data/weights", "initContainers": [writer]}
 
 
 async def worker_of(client: AsyncOpenAI, model: str) -> str:
@@ -74,7 +81,8 @@ async def surviving_stream(segue: Installation, client: AsyncOpenAI) -> AsyncIte
 
     async def read() -> None:
         nonlocal text
-        request = {"model": "first", "prompt": "Repeat:", "extra_body": {"guided_regex": f"({SENTENCE}){{10000}}"}}
+        endless = {"guided_regex": f"({SENTENCE})+", "min_tokens": 32_000}
+        request = {"model": "first", "prompt": "Repeat:", "extra_body": endless}
         async with await client.completions.create(**request, max_tokens=32_000, stream=True) as stream:
             async for chunk in stream:
                 text += chunk.choices[0].text
@@ -99,7 +107,7 @@ async def surviving_stream(segue: Installation, client: AsyncOpenAI) -> AsyncIte
 
 async def test_a_third_model_comes_and_goes_without_restarting_another_pod(segue: Installation) -> None:
     before = await running(segue)
-    third = {"name": "third", "source": "tiny", "settings": {"dtype": "float16"}, "disk": {"persistent": True}}
+    third = await other_model(segue, "third", seed=3) | {"disk": {"persistent": True}}
     await segue.upgrade({"models": {"third": third}})
     async with segue.client() as client:
         for model in ("first", "second", "third"):
@@ -144,9 +152,11 @@ async def test_a_stream_and_a_conversation_survive_a_scale_to_zero(segue: Instal
             assert not await segue.pods("app.kubernetes.io/name=segue-worker")
             # This rollout finishes only if a router without any worker becomes ready.
             await segue.upgrade({"router": {"settings": {"shutdown_grace_s": 5}}})
-            held = await client.chat.completions.create(**request, messages=messages, stream=True)
+            held = await client.chat.completions.create(
+                **request, messages=messages, stream=True, stream_options={"include_usage": True}
+            )
             keep_alives = [await anext(held) for _ in range(3)]
-            assert not any(chunk.choices[0].delta.content for chunk in keep_alives)
+            assert not any(choice.delta.content for chunk in keep_alives for choice in chunk.choices)
             async with segue.forward("deployment/segue-ingress", 9100) as address, httpx.AsyncClient() as http:
                 metrics = (await http.get(f"http://{address}/metrics", timeout=TIMEOUT_S)).text
             for model, demand in {"first": 2.0, "second": 0.0}.items():

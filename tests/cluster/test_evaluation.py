@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 from openai import AuthenticationError
 
@@ -15,17 +13,17 @@ pytestmark = pytest.mark.timeout(3_600)
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
-async def test_both_ways_to_install_serve_with_their_own_secrets(cluster: Cluster, tmp_path: Path) -> None:
+async def test_both_ways_to_install_serve_with_their_own_secrets(cluster: Cluster) -> None:
     async with cluster.installation() as segue:
-        await segue.install()
+        await segue.install({})
         await check_serving(segue)
         first_ca = (await segue.secret("segue-operator-tls"))["ca.crt"]
 
     async with cluster.installation() as segue:
-        await segue.apply(tmp_path)
+        await segue.apply()
         await check_serving(segue)
         assert (await segue.secret("segue-operator-tls"))["ca.crt"] != first_ca
-        await check_second_run_of_the_job(segue, tmp_path)
+        await check_second_run_of_the_job(segue)
         await check_confinement_and_clean_exits(segue)
 
 
@@ -40,7 +38,7 @@ async def check_serving(segue: Installation) -> None:
     assert not [name for name, status in (await segue.containers()).items() if status["restartCount"]]
 
 
-async def check_second_run_of_the_job(segue: Installation, folder: Path) -> None:
+async def check_second_run_of_the_job(segue: Installation) -> None:
     async def versions() -> set[str]:
         columns = "--output=custom-columns=:.metadata.name,:.metadata.resourceVersion"
         return set((await segue.kubectl("get", "secrets", columns)).splitlines())
@@ -48,7 +46,7 @@ async def check_second_run_of_the_job(segue: Installation, folder: Path) -> None
     before, pods = await versions(), set(await segue.pods())
     await segue.kubectl("delete", "secret", "segue-viewer-tls")
     await segue.kubectl("delete", "job", "--selector=app.kubernetes.io/name=segue-secrets")
-    await segue.apply(folder)
+    await segue.apply()
     await segue.kubectl("wait", "job", "--all", "--for=condition=Complete", f"--timeout={TIMEOUT_S}s")
     assert [line.split()[0] for line in await versions() - before] == ["segue-viewer-tls"]
     assert set(await segue.pods()) == pods
