@@ -75,7 +75,7 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
             progress = Progress(routed, prompt.ids, slice_tokens(api, tenant), admitted=index > 0)
             output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, shared.stop_token_ids, request_id)
             choices.append(Choice(index, prompt, progress, output, prefill, reported_ids))
-    api.demand.check_room(model.name)
+    api.demand.check_room(tenant.id, model.name)
     return Generation(api, exchange, tenant, request, model, plan, choices)
 
 
@@ -145,7 +145,7 @@ class Generation:
     @contextmanager
     def _count_demand(self) -> Iterator[None]:
         try:
-            with self.api.demand.in_flight(self.model.name, self.exchange.memory.size):
+            with self.api.demand.in_flight(self.tenant.id, self.model.name, self.exchange.memory.size):
                 yield
         finally:
             shed = any(choice.progress.shed for choice in self.choices)

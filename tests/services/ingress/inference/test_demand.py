@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
 
 from segue.contracts.v1.router_pb2 import ErrorDelivery
+from segue_ingress.errors import ApiError
+from segue_ingress.inference.demand import ModelDemand
 from tests.services.ingress.inference.test_keep_alives import Api, every_api, opened
 from tests.services.ingress.support.fakes import RouterCall, fake_catalog, generates, stalls_after
 from tests.services.ingress.support.harness import Harness, eventually, running
@@ -70,7 +75,7 @@ async def test_only_a_lack_of_workers_counts_as_shed(
         assert demand(harness) == (0, 1 - shed, shed)
 
 
-@pytest.mark.parametrize("limit", [{"max_requests": 4}, {"request_memory_bytes": 1 << 20}], ids=str)
+@pytest.mark.parametrize("limit", [{"max_requests": 6}, {"request_memory_bytes": 1 << 20}], ids=str)
 async def test_held_requests_leave_room_for_other_models(folder: Path, limit: dict[str, Any]) -> None:
     started = asyncio.Event()
 
@@ -91,3 +96,25 @@ async def test_held_requests_leave_room_for_other_models(folder: Path, limit: di
             started.set()
             assert [(await task).status_code for task in held] == [200, 200]
             assert demand(harness, "cold") == (0, 2, 1)
+
+
+@pytest.mark.parametrize("second", [("alice", "b"), ("bob", "a")], ids=str)
+@pytest.mark.parametrize(("max_requests", "memory_bytes"), [(128, 1 << 20), (1_024, 128_000)])
+def test_tenants_and_models_share_the_room_for_held_requests(
+    second: tuple[str, str], max_requests: int, memory_bytes: int
+) -> None:
+    directory = Mock(list_models=lambda: [SimpleNamespace(name=name, has_workers=False) for name in "ab"])
+    models = ModelDemand(directory, Mock(max_requests=max_requests, request_memory_bytes=memory_bytes))
+
+    def fill(stack: ExitStack, tenant: str, model: str) -> int:
+        held = 0
+        with suppress(ApiError):
+            while held < max_requests:
+                models.check_room(tenant, model)
+                stack.enter_context(models.in_flight(tenant, model, 1_000))
+                held += 1
+        return held
+
+    for _ in range(2):  # Ended requests return their room.
+        with ExitStack() as stack:
+            assert (fill(stack, "alice", "a"), fill(stack, *second)) == (56, 7)

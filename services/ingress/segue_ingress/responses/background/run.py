@@ -176,7 +176,7 @@ class Run:
         if self._running.cancelled:
             generator.cancel()
         demand, model = self._api.demand, transcript.job.request.model
-        with demand.in_flight(model, self._memory.size):
+        with demand.in_flight(self._tenant.id, model, self._memory.size):
             self._ending = await generator.run()
         demand.count_ended(model, shed=False)  # It retries instead, and stays in flight meanwhile.
         await self._ending_stored.wait()
