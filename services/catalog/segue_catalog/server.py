@@ -129,7 +129,7 @@ async def build(settings: CatalogSettings, service: Service) -> None:
     catalog = create_servicer(settings, etcd, store, metrics)
 
     deadline = time.monotonic() + settings.startup_wait_s
-    await _wait_for_dependency(etcd.revision, deadline, _ETCD_SETTINGS)
+    await _wait_for_dependency("etcd", etcd.revision, deadline, _ETCD_SETTINGS)
     ownership = BucketOwnership(etcd, catalog.keys, store)
 
     async def claim_bucket() -> None:
@@ -143,7 +143,7 @@ async def build(settings: CatalogSettings, service: Service) -> None:
                 raise
             log.warning("continuing without the object store until it responds", error=str(error))
 
-    await _wait_for_dependency(claim_bucket, deadline, f"{_ETCD_SETTINGS}, or {_STORE_SETTINGS}")
+    await _wait_for_dependency("the object store", claim_bucket, deadline, f"{_ETCD_SETTINGS}, or {_STORE_SETTINGS}")
 
     async def end_watch_streams(_timeout_s: float) -> None:
         await catalog.endpoint_watcher.close()
@@ -157,7 +157,7 @@ async def build(settings: CatalogSettings, service: Service) -> None:
     if settings.gc_interval_s:
         service.spawn(collect_periodically(catalog.collector, settings.gc_interval_s), "garbage collection")
     # Before the first endpoint map arrives, the cluster would appear to have no workers.
-    await _wait_for_dependency(catalog.endpoint_watcher.current, deadline, _ETCD_SETTINGS)
+    await _wait_for_dependency("etcd", catalog.endpoint_watcher.current, deadline, _ETCD_SETTINGS)
 
 
 async def _watch_bucket(store: AsyncS3Client, metrics: CatalogMetrics) -> None:
@@ -174,10 +174,12 @@ async def _watch_bucket(store: AsyncS3Client, metrics: CatalogMetrics) -> None:
             log.warning("cannot check the bucket", error=str(error))
 
 
-async def _wait_for_dependency(probe: Callable[[], Awaitable[object]], deadline: float, setting_names: str) -> None:
+async def _wait_for_dependency(
+    name: str, probe: Callable[[], Awaitable[object]], deadline: float, setting_names: str
+) -> None:
     """Retry `probe` until the `time.monotonic` deadline. An error that retrying cannot fix fails immediately."""
     try:
-        await wait_for_dependency("a dependency", probe, _NOT_READY_ERRORS, deadline - time.monotonic())
+        await wait_for_dependency(name, probe, _NOT_READY_ERRORS, deadline - time.monotonic())
     except (EtcdError, StoreError) as error:
         waited = "; startup_wait_s has passed" if isinstance(error, _NOT_READY_ERRORS) else ""
         raise StartError(f"{error}{waited}", remedy=f"check the settings {setting_names}") from error

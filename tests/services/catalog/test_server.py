@@ -8,7 +8,7 @@ import re
 import signal
 from collections.abc import Awaitable, Callable
 from functools import partial
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import grpc
 import pytest
@@ -84,7 +84,9 @@ async def test_start_waits_for_the_stores_user_and_bucket(
     errors = [StoreDeniedError("minio:9000", "InvalidAccessKeyId"), BucketMissingError("minio:9000", "segue")]
     monkeypatch.setattr(AsyncS3Client, "ensure_bucket", AsyncMock(side_effect=[*errors, None]))
     monkeypatch.setattr(BucketOwnership, "claim", AsyncMock())
-    await run_catalog(base_settings | {"startup_wait_s": "86400"}, AsyncMock())
+    with patch("segue.service.startup.log") as log:
+        await run_catalog(base_settings | {"startup_wait_s": "86400"}, AsyncMock())
+    assert ("waiting for the object store",) in [call.args for call in log.warning.call_args_list]
 
 
 async def run_catalog(texts: dict[str, str], check: Callable[[Service], Awaitable[None]]) -> None:

@@ -4,7 +4,8 @@
     models/<fingerprint>                       protobuf Model                             permanent
     names/<served name>                        JSON list of fingerprints                  permanent
     bundles/<served name>                      part of the newest worker's Endpoint       as the name
-    workers/<id>/epoch                         decimal number                             7 days, or while registered
+    workers/<id>/epoch                         decimal number                             7 days from registration,
+                                                                                          or while registered
     workers/<id>/endpoint                      protobuf Endpoint                          lease
     chunks/<fingerprint>/<hash>                protobuf Chunk                             until collected
     uses/<fingerprint>/<hash>                  JSON {day, days}                           until collected
