@@ -35,7 +35,7 @@ def deploy_tiny(sink: Sink | None = None, **options: Any) -> AbstractAsyncContex
         threads=1,
         # The tiny model prefills faster than any tier can load. Very small batches slow it down until restoring wins.
         worker_settings=RELAXED_WORKER_SETTINGS | {"max_num_batched_tokens": "16"},
-        router_settings=RELAXED_ROUTER_SETTINGS,
+        router_settings=RELAXED_ROUTER_SETTINGS | options.pop("router_settings", {}),
         sink=sink or print_log,
         **options,
     )

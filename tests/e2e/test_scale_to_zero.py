@@ -38,7 +38,11 @@ async def test_requests_wait_for_a_new_worker_and_restore_from_the_bucket(
     (config := tmp_path / "segue.toml").write_text("[router.pool]\nno_coverage_wait_s = 900\n")
     monkeypatch.setenv("SEGUE_CONFIG", str(config))
     settings = {"stream_keep_alive_s": "0.2", "router_wait_s": str(TIMEOUT_S)}
-    async with deploy_tiny(workers=1, ingress_settings=settings) as deployment, AsyncExitStack() as stack:
+    router_settings = {"lookup_budget_ms": "10000"}  # The lookup competes with the start of the worker.
+    async with (
+        deploy_tiny(workers=1, ingress_settings=settings, router_settings=router_settings) as deployment,
+        AsyncExitStack() as stack,
+    ):
         cluster, http, model = deployment.cluster, deployment.http, deployment.model
 
         async def expect(service: str, name: str, value: int, **labels: str) -> None:

@@ -54,6 +54,7 @@ class NoCoverageHandler:
         fleet: The live workers.
         endpoints: Returns the endpoints that may be called directly.
         replan_waiting: Makes the router plan its queued requests again.
+        replan: Makes the router plan one held request again, given its id.
         is_active: Returns whether a request id is still in progress.
     """
 
@@ -63,6 +64,7 @@ class NoCoverageHandler:
         fleet: Fleet,
         endpoints: Callable[[], Sequence[Endpoint]],
         replan_waiting: Callable[[], None],
+        replan: Callable[[str], None],
         is_active: Callable[[str], bool],
     ) -> None:
         self.refused = 0
@@ -70,6 +72,7 @@ class NoCoverageHandler:
         self._fleet = fleet
         self._endpoints = endpoints
         self._replan_waiting = replan_waiting
+        self._replan = replan
         self._is_active = is_active
         self._waits: dict[str, _Wait] = {}
         self._listed: Sequence[Endpoint] = ()
@@ -123,7 +126,8 @@ class NoCoverageHandler:
             return _replaced(model) if is_replaced else self._refuse(wait_s)
         # A stream's limit depends on other workers, so it is checked again from time to time.
         delay_s = min(remaining_s, REPLACED_WAIT_S) if pinned else remaining_s
-        self._waits[effect.request_id] = _Wait(model, started_s, loop.call_later(delay_s, self._replan_waiting))
+        timer = loop.call_later(delay_s, self._replan, effect.request_id)
+        self._waits[effect.request_id] = _Wait(model, started_s, timer)
         return plan
 
     def action_for_offer(self, target: WorkerTarget) -> NoCoverage:

@@ -31,6 +31,11 @@ from segue_router.no_coverage import NoCoverageHandler
 from segue_router.tracing import RequestSpans
 
 _LONG_LOOKUP_BUDGET_S = 2.0  # For `Explain`, and for a request that has waited for a worker to start.
+_MAX_HELD_LOOKUPS = 8
+"""A new worker wakes all held requests. Only this many hash and look up at once, each with its own budget.
+
+A hung catalog delays them by at most two budgets in total, because `ChunkLookup` then skips the remaining lookups.
+"""
 
 log = get_logger(__name__)
 
@@ -72,6 +77,7 @@ class Planner:
         self._lookup_budget_s = lookup_budget_s
         self._no_coverage = no_coverage
         self._crashes = crashes
+        self._held_lookups = asyncio.Semaphore(_MAX_HELD_LOOKUPS)
 
     def plan(self, effect: PlanRequested) -> None:
         """Start planning. The result arrives as a `Planned` event."""
@@ -111,35 +117,44 @@ class Planner:
             return Plan(
                 obstacle=Obstacle(ObstacleKind.REFUSED, "the router has not reached the catalog since it started")
             )
-        try:
-            models = listed = await self._models.resolve(request.model)
-        except ModelUnresolvedError as error:
-            return Plan(obstacle=Obstacle(ObstacleKind.REFUSED, str(error)))
-        fingerprints = [model.fingerprint for model in listed]
+        while True:
+            try:
+                listed = await self._models.resolve(request.model)
+            except ModelUnresolvedError as error:
+                return Plan(obstacle=Obstacle(ObstacleKind.REFUSED, str(error)))
+            plan = await self._plan_for_variants(effect, listed)
+            # Wake-ups miss a request that is being planned, so an obstacle must still be true when it is fed. The
+            # fleet was read after the last suspension, but the name's variants may have changed.
+            if plan.obstacle is None or listed == self._models.cached(request.model):
+                return self._no_coverage.apply(effect, plan, [model.fingerprint for model in listed])
+
+    async def _plan_for_variants(self, effect: PlanRequested, models: Sequence[Model]) -> Plan:
+        request = effect.request
         if effect.fingerprint:
-            models = self._pinned_variant(listed, effect.fingerprint)
+            models = self._pinned_variant(models, effect.fingerprint)
             if not models:
                 detail = f"the variant of model {request.model!r} that began this stream is no longer known"
-                return self._no_coverage.apply(
-                    effect, Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail)), fingerprints
-                )
+                return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail))
+        if not models or effect.request_id not in self._no_coverage:
+            return await self._hash_and_rank(effect, models, self._lookup_budget_s)
+        if not self._has_ready_worker(request, models):  # Hundreds of long prompts may be held, so skip hashing.
+            return Plan(obstacle=no_worker(request))
+        # The model's last worker may have stored this conversation in its drain, after the first lookup.
+        async with self._held_lookups:
+            budget_s = max(self._lookup_budget_s, _LONG_LOOKUP_BUDGET_S)
+            return await self._hash_and_rank(replace(effect, query_catalog=True), models, budget_s)
 
-        budget_s = self._lookup_budget_s
-        if models and effect.request_id in self._no_coverage:
-            if not self._has_ready_worker(request, models):  # Hundreds of long prompts may be held, so skip hashing.
-                return self._no_coverage.apply(effect, Plan(obstacle=no_worker(request)), fingerprints)
-            # The model's last worker may have stored this conversation in its drain, after the first lookup.
-            effect, budget_s = replace(effect, query_catalog=True), max(budget_s, _LONG_LOOKUP_BUDGET_S)
-
+    async def _hash_and_rank(self, effect: PlanRequested, models: Sequence[Model], budget_s: float) -> Plan:
+        request = effect.request
         variants = _hash_prompt(models, request)
         lookup_deadline_ms = now_ms() + budget_s * 1_000
-        plan = await self._plan_on_device(variants, effect)
+        plan = await self._plan_on_device(variants, effect, budget_s)
         if plan is None:
             budget_s = max(0.0, lookup_deadline_ms - now_ms()) / 1_000
             variants, revision = await self._look_up_chunks(variants, effect, budget_s)
             plan = plan_request(request, variants, self._fleet, now_ms(), effect.avoid, effect.held)
             plan = replace(plan, revision=revision)
-        return self._no_coverage.apply(effect, plan, fingerprints)
+        return plan
 
     def _has_ready_worker(self, request: GenerationRequest, models: Sequence[Model]) -> bool:
         return any(
@@ -159,7 +174,7 @@ class Planner:
         results = await asyncio.gather(*lookups)
         return [result.variant for result in results], max((result.revision for result in results), default=0)
 
-    async def _plan_on_device(self, variants: Sequence[Variant], effect: PlanRequested) -> Plan | None:
+    async def _plan_on_device(self, variants: Sequence[Variant], effect: PlanRequested, budget_s: float) -> Plan | None:
         """Return a plan of GPU hits, or None if the stored copies of the whole prompt could lead to a better one."""
         request, fleet = effect.request, self._fleet
         # A request that was held for a prefix must be spread over the workers that can fetch it.
@@ -171,7 +186,7 @@ class Planner:
         tokens, variant = max(zip(device_tokens, variants, strict=True), key=lambda pair: pair[0])
         is_new = rest_is_new(request, variant, fleet, tokens)
         if not is_new and (
-            not effect.query_catalog or await self._lookups.has_more(variant, request, tokens, self._lookup_budget_s)
+            not effect.query_catalog or await self._lookups.has_more(variant, request, tokens, budget_s)
         ):
             return None
         plan = plan_on_device(request, variants, device_tokens, fleet, now_ms(), effect.avoid)

@@ -15,7 +15,7 @@ from functools import partial
 
 from segue.contracts.v1 import router_pb2_grpc
 from segue.controller.catalog_facts import Endpoint
-from segue.controller.router.events import CapacityFreed, RouterEvent
+from segue.controller.router.events import CapacityFreed, CoverageCheckDue, RouterEvent
 from segue.controller.router.machine import RouterMachine
 from segue.controller.router.state import Phase
 from segue.controller.routing.fact_cache import FactCache
@@ -99,7 +99,12 @@ class Router:
         )
         self.direct_calls = DirectCalls(service.transport, self.workers.addresses)
         self.uncovered = NoCoverageHandler(
-            self.workers.pool, fleet, self._undrained_endpoints, self._replan_waiting, self._is_active
+            self.workers.pool,
+            fleet,
+            self._undrained_endpoints,
+            self._replan_waiting,
+            lambda request_id: feed(CoverageCheckDue(request_id)),
+            self._is_active,
         )
         self.assignments = Assignments(
             codec,
@@ -224,7 +229,7 @@ class Router:
 
     def _replan_waiting(self) -> None:
         """Plan all queued requests again, after a change that may let them run."""
-        self._feed(CapacityFreed(max(1, self.machine.waiting)))
+        self._feed(CapacityFreed(max(1, self.machine.waiting), wake_uncovered=True))
 
     def _undrained_endpoints(self) -> list[Endpoint]:
         endpoints = self.endpoints.endpoints

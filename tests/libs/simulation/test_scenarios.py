@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
-from segue.simulation.core.schedule import Expectation, RequestSpec, Schedule, Settings, WorkerSpec
+from segue.controller.router.events import CapacityFreed
+from segue.simulation.core.schedule import Expectation, Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
 from segue.simulation.metrics import collect_metrics, unmet_expectations
+from segue.simulation.nodes.router import RouterNode
 from segue.simulation.world import World
 from segue_cli.sim.files import load, scenarios
 
@@ -17,6 +21,15 @@ def test_scenario_meets_its_expectations(name: str) -> None:
     world = World(schedule)
     assert world.run() is None
     assert unmet_expectations(schedule.expect, collect_metrics(world, None)) == []
+
+
+def test_only_a_change_of_coverage_wakes_requests_without_a_worker() -> None:
+    requests = tuple(RequestSpec(f"r{index}", at_ms=500.0) for index in range(3))
+    crash = Fault(at_ms=400.0, kind=FaultKind.CRASH, target="w0", duration_ms=1_000.0)
+    with patch.object(RouterNode, "feed", autospec=True, side_effect=RouterNode.feed) as feed:
+        assert World(Schedule("x", Settings((WorkerSpec("w0"),)), requests, (crash,))).run() is None
+    wakes = [call.args[1] for call in feed.call_args_list if isinstance(call.args[1], CapacityFreed)]
+    assert [wake.slots for wake in wakes if wake.wake_uncovered] == [3]
 
 
 def test_only_known_counters_default_to_zero() -> None:

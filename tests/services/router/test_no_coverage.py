@@ -11,8 +11,9 @@ import pytest
 from segue.controller.protocol import Tier
 from segue.tunnel import CloseReason
 from segue_router import planner
+from segue_router.catalog import chunk_lookup
 from tests.services.router.catalog.test_chunk_lookup import PROMPT, TIER_COSTS
-from tests.services.router.support.fake_catalog import model
+from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, scripted_worker
 from tests.services.router.support.harness import Harness, Stream, eventually, request, running
 
@@ -82,3 +83,63 @@ async def test_a_held_prompt_is_not_hashed_again_for_other_models_workers() -> N
             await (await harness.ingress.submit()).completed(4)
         assert {call.args[1].model for call in make_variant.call_args_list} == {"m"}
         held.cancel()
+
+
+async def hold_conversations(harness: Harness, count: int) -> list[Stream]:
+    """Hold requests that share no prefix, and then store their chunks."""
+    prompts = [type(PROMPT)([index + 1, *PROMPT[1:]]) for index in range(count)]
+    streams = [await harness.ingress.submit(request(len(prompt), tokens=prompt)) for prompt in prompts]
+    await eventually(lambda: harness.metric("uncovered") == count, "held")
+    for prompt in prompts:
+        harness.catalog.publish(prompt[:-1])
+    return streams
+
+
+async def test_more_requests_than_concurrent_lookups_all_find_their_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chunk_lookup, "_MAX_IN_FLIGHT", 8)
+    monkeypatch.setattr(chunk_lookup, "_RPC_TIMEOUT_S", 0.0)  # The longer budget applies.
+    async with running(pool=POOL) as harness, scripted_worker("late", Job.run) as late:
+        streams = await hold_conversations(harness, 24)
+        with patch.object(planner, "plan_request", wraps=planner.plan_request) as plan_request:
+            await harness.catalog.put(late.endpoint)
+            await asyncio.gather(*(stream.completed(4) for stream in streams))
+        assert {len(call.args[1][0].entries) for call in plan_request.call_args_list} == {2}
+
+
+async def test_held_requests_do_not_each_wait_for_a_hung_catalog(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(planner, "_LONG_LOOKUP_BUDGET_S", 0.05)
+    monkeypatch.setattr(chunk_lookup, "_HANG_MS", 0.0)
+    monkeypatch.setattr(chunk_lookup, "_MAX_IN_FLIGHT", 0)  # No lookup starts before the worker does.
+    async with running(pool=POOL, lookup_budget_ms=0) as harness, scripted_worker("late", Job.run) as late:
+        streams = await hold_conversations(harness, 40)
+        monkeypatch.setattr(chunk_lookup, "_MAX_IN_FLIGHT", 256)
+        harness.catalog.lookup_gate.clear()
+        await harness.catalog.put(late.endpoint)
+        await asyncio.gather(*(stream.completed(4) for stream in streams))
+        assert 0 < harness.metric("lookups_total", result="late") <= 16
+
+
+async def test_a_worker_with_new_weights_that_arrives_during_the_lookup_gets_the_request() -> None:
+    async with running(pool=POOL) as harness, scripted_worker("late", Job.run) as late:
+        new, harness.catalog.names["m"] = harness.catalog.names["m"], [model("cd" * 32)]
+        harness.catalog.lookup_gate.clear()
+        stream = await harness.ingress.submit(request(len(PROMPT), tokens=PROMPT))
+        await eventually(lambda: bool(harness.catalog.lookups), "the lookup")
+        harness.catalog.names["m"] = new
+        await harness.catalog.put(late.endpoint)
+        await eventually(lambda: harness.metric("workers") == 1, "the heartbeat")
+        await eventually(lambda: harness.router.models.model(new[0].fingerprint) is not None, "the new weights")
+        harness.catalog.lookup_gate.set()
+        await stream.completed(4)
+
+
+async def test_a_requests_timer_plans_no_other_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue_router.no_coverage.REPLACED_WAIT_S", 0.001)
+    async with running(pool=POOL) as harness:
+        other = await hold(harness, "other")
+        with patch.object(planner, "no_worker", wraps=planner.no_worker) as no_worker:
+            resumed = await harness.ingress.submit(request(40, output_start=39), delivered=1, fingerprint=FINGERPRINT)
+            await eventually(lambda: no_worker.call_count >= 4, "the periodic checks")
+        assert {call.args[0].model for call in no_worker.call_args_list} == {"m"}
+        other.cancel()
+        resumed.cancel()

@@ -114,11 +114,18 @@ class RequestCancelled:
 class CapacityFreed:
     """A worker has room for `slots` more assignments. This is sent for every heartbeat that shows room.
 
-    With `same_models`, no model has gained or lost its workers, so the requests that found no worker are not woken.
+    Requests that found no worker are woken only with `wake_uncovered`, as when a model gains or loses its workers.
     """
 
     slots: int = 1
-    same_models: bool = False
+    wake_uncovered: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class CoverageCheckDue:
+    """A request that found no worker may have waited long enough. It is planned again, if it is still queued."""
+
+    request_id: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,5 +168,6 @@ RouterEvent = (
     | DeadlineReached
     | RequestCancelled
     | CapacityFreed
+    | CoverageCheckDue
     | RoomFound
 )

@@ -117,8 +117,11 @@ class FairQueue:
             rank = (skipped, flow.virtual_time + sum(flow.checked_out.values()) / flow.weight, key)
             if best is None or rank < best:
                 best, chosen = rank, flow.waiters[skipped]
-        if chosen is None:
-            return None
+        return None if chosen is None else self.checkout_key(chosen.key)
+
+    def checkout_key(self, key: str) -> Waiter:
+        """Check out a particular queued request, whatever its position."""
+        chosen = self._by_key[key]
         self._flows[chosen.flow].checked_out[chosen.key] = chosen.cost
         self._remove(chosen)
         return chosen

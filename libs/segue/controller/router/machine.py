@@ -89,6 +89,7 @@ from segue.controller.router.effects import (
 )
 from segue.controller.router.events import (
     CapacityFreed,
+    CoverageCheckDue,
     CrashReported,
     DeadlineReached,
     DeltaReceived,
@@ -307,7 +308,10 @@ class RouterMachine:
             case DeadlineReached():
                 self._on_deadline(event)
             case CapacityFreed():
-                self._start_wake_round(event.slots, same_models=event.same_models)
+                self._start_wake_round(event.slots, wake_uncovered=event.wake_uncovered)
+            case CoverageCheckDue():
+                if event.request_id in self._uncovered:
+                    self._wake(self._queue.checkout_key(event.request_id), wakes_left=0)
             case RoomFound():
                 self._on_room_found(event)
         self._wake_held()
@@ -926,27 +930,30 @@ class RouterMachine:
             self._queue.commit(waiter)
         return waiter is not None
 
-    def _start_wake_round(self, slots: int = 1, *, same_models: bool = True) -> None:
+    def _start_wake_round(self, slots: int = 1, *, wake_uncovered: bool = False) -> None:
         """Wake one queued request per free slot.
 
-        Every queued request is eligible again. With `same_models`, those without a worker are left out, because they
+        Every queued request is eligible again. Those without a worker need `wake_uncovered`, because they
         would use up the tries of other models' requests.
         """
-        self._woken_this_round = set(self._uncovered) if same_models else set()
+        self._woken_this_round = set() if wake_uncovered else set(self._uncovered)
         for _ in range(min(slots, len(self._queue) - len(self._woken_this_round))):
             self._wake_next(self.knobs.wake_passes)
 
     def _wake_next(self, wakes_left: int) -> None:
         """Let the next queued request try a free slot. At most `wakes_left` requests may still try it."""
         waiter = self._queue.checkout(self._woken_this_round) if wakes_left > 0 else None
-        if waiter is None:
-            return
+        if waiter is not None:
+            self._wake(waiter, wakes_left - 1)
+
+    def _wake(self, waiter: Waiter, wakes_left: int) -> None:
+        """Plan a checked-out request again. If it stays blocked, `wakes_left` more requests may try."""
         self._woken_this_round.add(waiter.key)
         self._uncovered.discard(waiter.key)
         state = self._requests[waiter.key]
         if not self._begin_transition(state, Trigger.WOKEN):
             raise ControllerBugError(state.phase.value, Trigger.WOKEN.value, "a queued request that does not wait")
-        state.waiter, state.wakes_left = waiter, wakes_left - 1
+        state.waiter, state.wakes_left = waiter, wakes_left
         self._request_plan(state, query_catalog=state.plan.is_fast_path)
 
     def _note_interruption(self, state: RequestState, process: Process) -> None:

@@ -35,7 +35,7 @@ class FaultKind(Enum):
     STRAY_PLAN = "stray-plan"  # Its last plan is delivered again.
     STRAY_CANCEL = "stray-cancel"  # A cancel and a deadline arrive for another submission of a live request id.
     BAD_ROUTER_MESSAGE = "bad-router-message"  # It receives message `n` of `faults.bad_messages`.
-    WAKE = "wake"  # It is notified of `n` free slots that may not exist.
+    WAKE = "wake"  # It is notified of `n` free slots that may not exist, and one request's coverage check is due.
 
     # On the worker `target`.
     DRAIN = "drain"  # It drains with a grace period of `duration_ms`.

@@ -60,8 +60,8 @@ class Planner:
         catalog_available = self.env.storage.catalog.unavailable_until <= self.env.queue.now
         self._model_resolved = self._model_resolved or catalog_available
         if not self._model_resolved:
-            # A real router refuses, and its ingress tries again. Waiting here stands in for that.
-            return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, "no catalog has answered yet"))
+            # A real router refuses, and its ingress tries again. Waiting for a heartbeat stands in for that.
+            return Plan(obstacle=Obstacle(ObstacleKind.NO_CAPACITY, "no catalog has answered yet"))
         if request.model != workload.MODEL_NAME:
             return plan_request(request, (), self.fleet, self.env.queue.now, effect.avoid)
         variant = self._variant(request)

@@ -85,6 +85,7 @@ class RouterNode(SimulatedProcess):
         self._crash_checker = CrashChecker(knobs.max_worker_losses)
         self._heartbeat_checker = HeartbeatChecker()
         self._inbox = Inbox(self._handle)
+        self._covered = False  # Whether the only model has a ready worker.
         self._timers: dict[TimerId, SetTimer] = {}
         self._submitters: dict[int, Callable[[Delivery | TokenRun], None]] = {}  # By origin.
         self._routes: dict[AssignmentId, tuple[int, Candidate]] = {}  # The tunnel id and candidate of each open route.
@@ -207,6 +208,7 @@ class RouterNode(SimulatedProcess):
                         self.feed(events.WorkerConnected(heartbeat.worker, heartbeat.epoch))
                     if prefixes := updated_prefixes(heartbeat, self.machine.awaited_prefixes):
                         self.feed(events.PrefixesReported(heartbeat.worker, heartbeat.epoch, prefixes))
+                    self._replan_if_coverage_changed()
                     if heartbeat.handing_over:
                         process = (heartbeat.worker, heartbeat.epoch)
                         movable = self.machine.movable(process, self.env.queue.now)
@@ -221,6 +223,14 @@ class RouterNode(SimulatedProcess):
                             self.feed(events.RouteDropped(assignment, candidate.worker, candidate.epoch, "tunnel lost"))
                 case discovery.WorkerUnavailable():
                     self.feed(effect)
+                    self._replan_if_coverage_changed()
+
+    def _replan_if_coverage_changed(self) -> None:
+        """Plan all queued requests again if the model has gained its first ready worker or lost its last one."""
+        ready = (view for view in self.fleet.views().values() if not view.draining)
+        before, self._covered = self._covered, any(workload.FINGERPRINT in view.heartbeat.models for view in ready)
+        if before != self._covered and self.machine.waiting:
+            self.feed(events.CapacityFreed(self.machine.waiting, wake_uncovered=True))
 
     # --- State machine ---
 

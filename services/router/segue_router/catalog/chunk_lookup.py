@@ -29,7 +29,7 @@ from segue.service.logs import get_logger
 from segue_router.clock import Spawn, now_ms
 from segue_router.metrics import RouterMetrics
 
-_RPC_TIMEOUT_S = 2.0
+_RPC_TIMEOUT_S = 2.0  # Or the request's budget, if that is longer.
 _HANG_MS = 500.0
 """The catalog counts as hung once it has left every lookup unanswered for this long, and for a request's budget."""
 _MAX_IN_FLIGHT = 256
@@ -42,6 +42,7 @@ log = get_logger(__name__)
 class _Fetch:
     """A Lookup RPC in flight. `revision` stays 0 unless it succeeds."""
 
+    timeout_s: float
     task: asyncio.Task[None] = field(init=False)
     revision: int = 0
 
@@ -80,7 +81,7 @@ class ChunkLookup:
         if self._is_hung(budget_s) or self._in_flight >= _MAX_IN_FLIGHT:
             self._metrics.record_lookup("skipped")
         else:
-            await self._wait(self._start_fetch(variant, request, start, start + size), budget_s)
+            await self._wait(self._start_fetch(variant, request, start, start + size, budget_s), budget_s)
         if self.cache.entry(variant.model.fingerprint, variant.chain.hash_at(start + size)):
             return True
         tail = self._cached_tail(variant, request, start)
@@ -119,7 +120,7 @@ class ChunkLookup:
         if self._in_flight >= _MAX_IN_FLIGHT:
             self._metrics.record_lookup("skipped")
             return LookupResult(self.from_cache(variant, request))
-        fetch = self._start_fetch(variant, request, 0 if refresh_all else _end_of(entries), request.processed)
+        fetch = self._start_fetch(variant, request, 0 if refresh_all else _end_of(entries), request.processed, budget_s)
         first_hash = _first_uncached_hash(variant, entries)
         if first_hash and first_hash not in self._fetches:
             self._fetches[first_hash] = fetch
@@ -127,8 +128,10 @@ class ChunkLookup:
         await self._wait(fetch, budget_s)
         return LookupResult(self.from_cache(variant, request), fetch.revision)
 
-    def _start_fetch(self, variant: Variant, request: GenerationRequest, start: int, end: int) -> _Fetch:
-        fetch = _Fetch()
+    def _start_fetch(
+        self, variant: Variant, request: GenerationRequest, start: int, end: int, budget_s: float
+    ) -> _Fetch:
+        fetch = _Fetch(max(_RPC_TIMEOUT_S, budget_s))
         self._in_flight += 1
         fetch.task = self._spawn(self._fetch(variant, request, start, end, fetch), "chunk lookup")
         return fetch
@@ -185,13 +188,13 @@ class ChunkLookup:
         )
         append_tokens(query, request.tokens[start:end])
         try:
-            response = await self._call(query)
+            response = await self._call(query, fetch.timeout_s)
             if response is None:
                 self._metrics.record_lookup("failed")
                 del query.tokens[variant.chain.chunking.chunk_tokens :]
                 # Requests start no lookups during a hang, so the last one in flight must find out when it ends.
                 while self._in_flight == 1 and self._unanswered_since_ms is not None:
-                    await self._call(query)
+                    await self._call(query, _RPC_TIMEOUT_S)
                 return
         finally:
             self._in_flight -= 1
@@ -205,13 +208,13 @@ class ChunkLookup:
         self.cache.put(fingerprint, entries, now_ms())
         fetch.revision = int(response.revision)
 
-    async def _call(self, query: chunks_pb2.LookupRequest) -> chunks_pb2.LookupResponse | None:
+    async def _call(self, query: chunks_pb2.LookupRequest, timeout_s: float) -> chunks_pb2.LookupResponse | None:
         """Return the response, or None after an error. A quick error counts as an answer, since it delays nothing."""
         started_ms = now_ms()
         if self._unanswered_since_ms is None:
             self._unanswered_since_ms = started_ms
         try:
-            response: chunks_pb2.LookupResponse = await self._stub.Lookup(query, timeout=_RPC_TIMEOUT_S)
+            response: chunks_pb2.LookupResponse = await self._stub.Lookup(query, timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
             log.debug("chunk lookup failed", code=error.code().name, detail=error.details())
             if now_ms() - started_ms < _HANG_MS:

@@ -73,6 +73,11 @@ class ModelResolver:
             raise ModelUnresolvedError(f"model {name!r} is not cached and the catalog is unavailable")
         return entry.models
 
+    def cached(self, name: str) -> tuple[Model, ...] | None:
+        """Return the name's variants without asking the catalog, or None if they are not cached."""
+        entry = self._entries.get(name)
+        return None if entry is None else entry.models
+
     def model(self, fingerprint: str) -> Model | None:
         """Return a previously resolved variant, even if no name refers to it any longer."""
         return self._by_fingerprint.get(fingerprint)

@@ -194,14 +194,14 @@ class WorkerMonitor:
             self._feed(RoomFound(*process, fitting_elsewhere(self.fleet, self._machine.movable(process, now_ms()))))
         if self._machine.waiting:
             # Wake at least one request on every heartbeat. A needless wake-up only costs one plan.
-            self._feed(CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active), same_models=True))
+            self._feed(CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))
 
     def _replan_if_coverage_changed(self) -> None:
         """Plan all queued requests again if a model has gained its first ready worker or lost its last one."""
         ready = (view for view in self.fleet.views().values() if not view.draining)
         before, self._covered = self._covered, {pair for view in ready for pair in _coverage(view.heartbeat)}
         if before != self._covered and self._machine.waiting:
-            self._feed(CapacityFreed(self._machine.waiting))
+            self._feed(CapacityFreed(self._machine.waiting, wake_uncovered=True))
 
     def _identify_tunnels(self, pool: TunnelPool, worker: str) -> None:
         """Tell the pool which epoch each of the worker's tunnels reaches.

@@ -388,12 +388,26 @@ def test_requests_without_a_worker_do_not_use_up_another_models_slot() -> None:
         driver.plan(obstacle=ObstacleKind.NO_WORKER)
     driver.feed(events.RequestCancelled("cancelled", 1))
     enqueue(driver, "warm")
-    driver.feed(events.CapacityFreed(1, same_models=True))
-    assert (driver.machine.phase("held"), driver.machine.phase("warm")) == (Phase.WAITING, Phase.PLANNING)
     driver.feed(events.CapacityFreed(1))
+    assert (driver.machine.phase("held"), driver.machine.phase("warm")) == (Phase.WAITING, Phase.PLANNING)
+    driver.feed(events.CapacityFreed(1, wake_uncovered=True))
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="held")
-    driver.feed(events.CapacityFreed(1, same_models=True))
+    driver.feed(events.CapacityFreed(1))
     assert driver.machine.phase("held") is Phase.PLANNING
+
+
+def test_a_coverage_check_wakes_only_its_own_request() -> None:
+    driver = Driver()
+    for name in ("first", "due"):
+        driver.submit(replace(request(name), model="cold"))
+        driver.plan(obstacle=ObstacleKind.NO_WORKER)
+    enqueue(driver, "warm")
+    driver.feed(events.CoverageCheckDue("due"))
+    assert driver.machine.phase("due") is Phase.PLANNING
+    for name in ("due", "warm", "unknown"):
+        assert driver.feed(events.CoverageCheckDue(name)) == []
+    driver.plan(obstacle=ObstacleKind.NO_COVERAGE, request_id="due")
+    assert driver.machine.phase("due") is Phase.DONE and driver.machine.waiting == 2
 
 
 def test_new_request_does_not_overtake_queued_requests() -> None:
