@@ -17,7 +17,7 @@ from segue_cli.embedded.polling import poll
 from tests.cluster.installation import TIMEOUT_S, Cluster, Installation, wait_for_model
 from tests.k8s.rendering import Object
 from tests.support.deployment import RELAXED_WORKER_SETTINGS
-from tests.support.processes import run_command
+from tests.support.processes import CommandResult, run_command
 
 pytestmark = pytest.mark.timeout(1_800)
 
@@ -195,9 +195,14 @@ async def test_grpcurl_needs_the_operators_certificate(segue: Installation, tmp_
     for name, content in (await segue.secret("segue-operator-tls")).items():
         (tmp_path / name).write_text(content)
     grpcurl = (str(await ensure(GRPCURL)), "-cacert=ca.crt", "-authority=segue-router")
-    async with segue.forward("service/segue-router", 7000) as address:
-        call = (address, "segue.v1.Router/ListWorkers")
-        allowed = await run_command([*grpcurl, "-cert=tls.crt", "-key=tls.key", *call], 120, cwd=tmp_path, env={})
-        anonymous = await run_command([*grpcurl, *call], 120, cwd=tmp_path, env={})
+
+    async def list_workers(*options: str) -> CommandResult:
+        # A reset connection ends a port-forward, so each call has its own.
+        async with segue.forward("service/segue-router", 7000) as address:
+            command = [*grpcurl, *options, address, "segue.v1.Router/ListWorkers"]
+            return await run_command(command, TIMEOUT_S, cwd=tmp_path, env={})
+
+    allowed, anonymous = await list_workers("-cert=tls.crt", "-key=tls.key"), await list_workers()
     assert allowed.code == 0 and anonymous.code != 0, allowed.output + anonymous.output
-    assert {each["worker"] for each in json.loads(allowed.stdout)["workers"]} >= set(await segue.pods(FIRST))
+    listed = {each["endpoint"]["worker"] for each in json.loads(allowed.stdout)["workers"] if each.get("listed")}
+    assert listed == set(await segue.pods("app.kubernetes.io/name=segue-worker"))
