@@ -8,7 +8,6 @@ import pytest
 from pydantic import ByteSize, TypeAdapter
 
 from k8s.render import CHART, PRESETS, generated_files, helm
-from segue.models.reference import HubModel
 from segue.secrets import SECRET_NAMES
 from segue.service.access import SERVER_ROLES, Role
 from segue.service.settings import SERVICES
@@ -54,7 +53,7 @@ class TestEveryPreset:
                 assert container["resources"]["limits"].keys() >= {"cpu", "memory"}
 
     def test_pins_its_model(self, name: str) -> None:
-        assert HubModel.parse(preset(name).pod("worker").settings().model).is_pinned
+        assert re.fullmatch(r".+@[0-9a-f]{40}", preset(name).pod("worker").settings().model)
 
     @pytest.mark.parametrize("service", SERVICES)
     def test_gives_a_service_time_to_start_and_to_drain(self, name: str, service: str) -> None:

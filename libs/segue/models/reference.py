@@ -21,10 +21,5 @@ class HubModel:
         match = _REFERENCE.fullmatch(text)
         return cls(match[1], match[2]) if match else None
 
-    @property
-    def is_pinned(self) -> bool:
-        """Whether the revision is a full commit hash, so that every download gets the same files."""
-        return re.fullmatch(r"[0-9a-f]{40}", self.revision or "") is not None
-
     def __str__(self) -> str:
         return f"{self.repository}@{self.revision}" if self.revision else self.repository
