@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-import httpx
+import httpx2
 import uvloop
 
 from benchmarks.support.cpu import cpu_seconds
@@ -123,7 +123,7 @@ class Bench:
     cluster: Cluster
     tokens_per_s: int
     supervisor: Supervisor
-    http: httpx.AsyncClient
+    http: httpx2.AsyncClient
 
     async def ingress_metric(self, index: int, name: str) -> float:
         return await read_metric(self.http, self.cluster.ingress_metrics_urls[index], f"segue_ingress_{name}")
@@ -185,11 +185,11 @@ async def start_bench(tokens_per_s: int, responses: int) -> AsyncIterator[Bench]
             restart=False,  # A holder that came back at once would claim some of its own responses.
             worker_settings={name: str(value) for name, value in settings.items()},
         )
-        limits = httpx.Limits(max_keepalive_connections=0)
+        limits = httpx2.Limits(max_keepalive_connections=0)
         async with (
             run_cluster(spec, sink) as cluster,
             Supervisor(sink) as supervisor,
-            httpx.AsyncClient(timeout=TIMEOUT_S, limits=limits) as http,
+            httpx2.AsyncClient(timeout=TIMEOUT_S, limits=limits) as http,
         ):
             yield Bench(cluster, tokens_per_s, supervisor, http)
 

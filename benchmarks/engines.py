@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 
 from benchmarks.support.flags import parse_flags
 from benchmarks.support.llama_cpp import convert, llama_server
@@ -125,7 +125,7 @@ class Server:
 
 
 async def start(
-    system: str, settings: Settings, folder: Path, http: httpx.AsyncClient, stack: AsyncExitStack
+    system: str, settings: Settings, folder: Path, http: httpx2.AsyncClient, stack: AsyncExitStack
 ) -> Server:
     """Start a system, and leave it to `stack` to stop it."""
     sink, model = stack.enter_context(log_file(f"engines-{system}")), served_name(settings.model)

@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import numpy as np
 
 from benchmarks.support.flags import parse_flags
@@ -245,7 +245,7 @@ def failed_checks(system: str, condition: str, summary: Summary) -> list[str]:
 
 
 @asynccontextmanager
-async def start(system: str, settings: Settings, http: httpx.AsyncClient) -> AsyncIterator[Workload]:
+async def start(system: str, settings: Settings, http: httpx2.AsyncClient) -> AsyncIterator[Workload]:
     """Start a system, and leave it stopped."""
     folder = resolve(settings.model, default_cache(), lambda *_: None)
     # vLLM gets the native engine's default lanes and batch size.

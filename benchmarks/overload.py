@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from itertools import count, repeat
 from pathlib import Path
 
-import httpx
+import httpx2
 import uvloop
 
 from benchmarks.support.report import progress, spread, write_report
@@ -68,7 +68,7 @@ class Request:
 class Clients:
     """The tenants' ways of sending requests. Each method returns when all of its requests have ended."""
 
-    def __init__(self, http: httpx.AsyncClient) -> None:
+    def __init__(self, http: httpx2.AsyncClient) -> None:
         self._http = http
         self._seeds = count()
 
@@ -102,13 +102,13 @@ class Clients:
                 "POST", "/completions", json={**body, "stream": True}, headers=headers
             ) as response:
                 await _receive(response, request)
-        except httpx.TransportError as error:
+        except httpx2.TransportError as error:
             request.status = type(error).__name__
         request.ended = time.monotonic()
         return request
 
 
-async def _receive(response: httpx.Response, request: Request) -> None:
+async def _receive(response: httpx2.Response, request: Request) -> None:
     if response.status_code != 200:
         request.status, request.retry_after_s = str(response.status_code), float(response.headers.get("retry-after", 0))
     async for line in response.aiter_lines():
@@ -186,10 +186,10 @@ async def run(rounds: int, seconds: float) -> dict[str, object]:
             ingress_settings={"keys_file": str(keys_file)},
             restart=False,
         )
-        limits = httpx.Limits(max_connections=None, max_keepalive_connections=0)
+        limits = httpx2.Limits(max_connections=None, max_keepalive_connections=0)
         async with (
             run_cluster(spec) as cluster,
-            httpx.AsyncClient(base_url=cluster.base_url, limits=limits, timeout=120) as http,
+            httpx2.AsyncClient(base_url=cluster.base_url, limits=limits, timeout=120) as http,
         ):
             clients = Clients(http)
             for index in range(rounds):

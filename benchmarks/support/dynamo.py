@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import httpx
+import httpx2
 import numpy as np
 
 from benchmarks.support.servers import server_spec
@@ -64,7 +64,7 @@ async def run_dynamo(
         *(_PYTHON, "-P", "-m", "dynamo.frontend", *_PLANES, "--router-mode", "kv"),
         *("--http-host", "127.0.0.1", "--http-port", address.rpartition(":")[2]),
     )
-    async with httpx.AsyncClient() as http, Supervisor(sink) as supervisor:
+    async with httpx2.AsyncClient() as http, Supervisor(sink) as supervisor:
 
         async def lists_model() -> bool:
             return "echo" in (await http.get(f"http://{address}/v1/models")).text

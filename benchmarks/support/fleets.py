@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
-import httpx
+import httpx2
 
 from benchmarks.support.servers import (
     LMCACHE_PYTHON,
@@ -116,7 +116,7 @@ class SegueFleet(Fleet):
 class VllmFleet(Fleet):
     """`vllm serve` processes behind vllm-router, which learns of every change at once, as with ideal discovery."""
 
-    def __init__(self, http: httpx.AsyncClient, sink: Sink) -> None:
+    def __init__(self, http: httpx2.AsyncClient, sink: Sink) -> None:
         self._router_port, self._metrics_port = free_ports(2)
         self.base_url = f"http://127.0.0.1:{self._router_port}/v1"
         self.supervisor = Supervisor(self._log)
@@ -183,7 +183,7 @@ async def segue_fleet(model: str, settings: Mapping[str, str], sink: Sink) -> As
 
 @asynccontextmanager
 async def vllm_fleet(
-    http: httpx.AsyncClient, folder: Path, model: str, settings: Mapping[str, str], sink: Sink, *, lmcache: bool
+    http: httpx2.AsyncClient, folder: Path, model: str, settings: Mapping[str, str], sink: Sink, *, lmcache: bool
 ) -> AsyncIterator[Fleet]:
     """Run vLLM with a worker's settings. With `lmcache`, each node has a cache of `ram_bytes`, and they share MinIO."""
     worker = WorkerSettings(**{**settings, "vllm_python": LMCACHE_PYTHON} if lmcache else settings)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import gguf
-import httpx
+import httpx2
 
 from benchmarks.support.report import progress
 from benchmarks.support.servers import health_probe, server_spec
@@ -20,7 +20,7 @@ from segue_cli.embedded.state import user_cache
 _SERVER = Program("llama-server", "llama.cpp 9222 cpu_*", usable=lambda _path: False)
 
 
-def llama_server(http: httpx.AsyncClient, weights: Path, port: int, arguments: Sequence[str]) -> ChildSpec:
+def llama_server(http: httpx2.AsyncClient, weights: Path, port: int, arguments: Sequence[str]) -> ChildSpec:
     """Describe `llama-server` on loopback."""
     argv = (str(find(_SERVER)), "--model", str(weights), "--host", "127.0.0.1", "--port", str(port), *arguments)
     return server_spec("llama-server", argv, health_probe(http, port))

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-import httpx
+import httpx2
 
 from benchmarks.support.report import REPORTS
 from segue_cli.demo.admin_client import describe
@@ -58,7 +58,7 @@ async def wait_for_checkpoints(worker: WorkerHandle) -> None:
 
 
 def plain_vllm(
-    http: httpx.AsyncClient,
+    http: httpx2.AsyncClient,
     folder: Path,
     model: str,
     settings: WorkerSettings,
@@ -85,7 +85,7 @@ def plain_vllm(
     return server_spec(f"vllm-{port}", argv, health_probe(http, port), environment)
 
 
-def vllm_router(http: httpx.AsyncClient, worker_urls: Sequence[str], port: int, metrics_port: int) -> ChildSpec:
+def vllm_router(http: httpx2.AsyncClient, worker_urls: Sequence[str], port: int, metrics_port: int) -> ChildSpec:
     """Describe a cache-aware `vllm-router` with its default load thresholds and retries."""
     argv = (
         *(_VLLM_ROUTER, "--policy", "cache_aware", "--host", "127.0.0.1", "--port", str(port)),
@@ -154,7 +154,7 @@ def server_spec(name: str, argv: Sequence[str], probe: Probe, env: Mapping[str, 
     )
 
 
-def health_probe(http: httpx.AsyncClient, port: int) -> Probe:
+def health_probe(http: httpx2.AsyncClient, port: int) -> Probe:
     async def is_ready() -> bool:
         return (await http.get(f"http://127.0.0.1:{port}/health", timeout=5)).is_success
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-import httpx
+import httpx2
 
 TIMEOUT_S = 900.0
 
@@ -49,7 +49,7 @@ OnToken = Callable[[Stream], None]
 class Client:
     """Requests greedy completions of a fixed length from the API at `base_url`, which ends in `/v1`."""
 
-    http: httpx.AsyncClient
+    http: httpx2.AsyncClient
     base_url: str
     model: str
 
@@ -84,16 +84,16 @@ class Client:
                 async for line in response.aiter_lines():
                     if line.startswith("data: {") and _record(stream, json.loads(line[6:])) and on_token:
                         on_token(stream)
-        except httpx.TransportError as error:
+        except httpx2.TransportError as error:
             stream.error = repr(error)
         if not stream.error and stream.usage.get("completion_tokens") != output_tokens:
             stream.error = f"it ended after {len(stream.arrivals_s)} of {output_tokens} tokens"
         return stream
 
 
-def http_client() -> httpx.AsyncClient:
+def http_client() -> httpx2.AsyncClient:
     """Return a client that opens a connection for each request, because llama-server drops reused ones."""
-    return httpx.AsyncClient(timeout=TIMEOUT_S, limits=httpx.Limits(max_keepalive_connections=0))
+    return httpx2.AsyncClient(timeout=TIMEOUT_S, limits=httpx2.Limits(max_keepalive_connections=0))
 
 
 def decode_rate(batch: Sequence[Stream]) -> float:

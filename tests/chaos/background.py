@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-import httpx
+import httpx2
 
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue_cli.exactness import Generation
@@ -154,7 +154,7 @@ class BackgroundLoad:
                         answer.stored = await self._fetch("GET", f"{url}/{answer.id}", timeout=None)
                         events = self._events("GET", f"{url}/{answer.id}?stream=true", timeout=None)
                         answer.replay = [event async for event in events]
-                except (TimeoutError, httpx.TransportError, _StatusError, _UnavailableError) as error:
+                except (TimeoutError, httpx2.TransportError, _StatusError, _UnavailableError) as error:
                     answer.error = f"it could not be read again: {error!r}"
 
     async def _run_client(self, ingress: str, polls: bool) -> None:
@@ -189,7 +189,7 @@ class BackgroundLoad:
             **(answer.sampling or {"temperature": 0}),
         }
         url = next(self._urls(answer.ingress))
-        with suppress(httpx.TransportError, _UnavailableError):
+        with suppress(httpx2.TransportError, _UnavailableError):
             if answer.polls:
                 answer.response = await self._fetch("POST", url, json=body)
             else:
@@ -201,7 +201,7 @@ class BackgroundLoad:
         while answer.running:
             await asyncio.sleep(_RETRY_S)
             url, seen = f"{next(urls)}/{answer.id}", len(answer.events)
-            with suppress(httpx.TransportError, _UnavailableError):
+            with suppress(httpx2.TransportError, _UnavailableError):
                 if answer.polls:
                     answer.response = await self._fetch("GET", url)
                 else:
@@ -234,7 +234,7 @@ async def _record(answer: Answer, events: AsyncIterator[Json]) -> None:
         answer.response = event.get("response", answer.response)
 
 
-async def _check_status(response: httpx.Response) -> None:
+async def _check_status(response: httpx2.Response) -> None:
     if response.status_code != 200:
         error = _UnavailableError if response.status_code == 503 else _StatusError
         raise error(f"HTTP {response.status_code}: {(await response.aread()).decode()}")

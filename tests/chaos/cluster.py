@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 
 import grpc.aio
-import httpx
+import httpx2
 
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import router_pb2, router_pb2_grpc
@@ -62,7 +62,7 @@ class ChaosCluster(Cluster):
         proxies: The proxy in front of each replica, by name. The catalogs share one, like a Kubernetes Service.
     """
 
-    def __init__(self, spec: ClusterSpec, supervisor: Supervisor, stack: AsyncExitStack, http: httpx.AsyncClient):
+    def __init__(self, spec: ClusterSpec, supervisor: Supervisor, stack: AsyncExitStack, http: httpx2.AsyncClient):
         super().__init__(replace(spec, routers=2, restart=False), supervisor, lambda _step, _fraction: None)
         self.http = http
         self.replicas: dict[str, Replica] = {}
@@ -205,8 +205,8 @@ class ChaosCluster(Cluster):
 @asynccontextmanager
 async def run_chaos_cluster(spec: ClusterSpec, sink: Sink) -> AsyncIterator[ChaosCluster]:
     """Yield a ready cluster, and kill it when the context ends."""
-    limits = httpx.Limits(max_connections=None, max_keepalive_connections=0)
-    async with AsyncExitStack() as stack, httpx.AsyncClient(limits=limits) as http, Supervisor(sink) as supervisor:
+    limits = httpx2.Limits(max_connections=None, max_keepalive_connections=0)
+    async with AsyncExitStack() as stack, httpx2.AsyncClient(limits=limits) as http, Supervisor(sink) as supervisor:
         cluster = ChaosCluster(spec, supervisor, stack, http)
         try:
             await cluster.start()

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 
 import grpc
-import httpx
+import httpx2
 
 from segue.contracts.v1.common_pb2 import GenerationRequest
 from segue.contracts.v1.worker_pb2 import WorkerGenerateRequest
@@ -148,7 +148,7 @@ class Injector:
         if fault.kind.component in ("ingress", "cluster"):
             await self._aim_at_background(fault)
         self._load.wake()
-        with suppress(TimeoutError, httpx.TransportError, grpc.aio.AioRpcError):
+        with suppress(TimeoutError, httpx2.TransportError, grpc.aio.AioRpcError):
             async with asyncio.timeout(_AIM_TIMEOUT_S):
                 while not await self._is_streaming(fault):
                     if not self._load.running:
@@ -233,7 +233,7 @@ class Injector:
         counts = {}
         if names := _SYMPTOMS.get(fault.kind.component):
             for worker in self._cluster.healthy("worker"):
-                with suppress(httpx.TransportError):  # Another fault may hit the worker just now.
+                with suppress(httpx2.TransportError):  # Another fault may hit the worker just now.
                     metrics = await self._cluster.metrics(worker)
                     counts[worker.child.pid] = sum(metrics.get(name, 0) for name in names)
         return counts

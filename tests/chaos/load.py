@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
-import httpx
+import httpx2
 
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue_cli.embedded.children import Child, ChildFailedError
@@ -160,7 +160,7 @@ class Load:
         except _ApiError as error:
             stream.error = str(error)
             stream.outcome = Outcome.QUARANTINED if _QUARANTINE.search(stream.error) else Outcome.FAILED
-        except httpx.TransportError as error:
+        except httpx2.TransportError as error:
             stream.error = repr(error)
             stream.outcome = Outcome.RETRIED if await _was_killed(process) else Outcome.FAILED
         stream.times.append(time.monotonic())

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 from openai import APIConnectionError, AsyncOpenAI
 
@@ -157,7 +157,7 @@ async def test_a_stream_and_a_conversation_survive_a_scale_to_zero(segue: Instal
             )
             keep_alives = [await anext(held) for _ in range(3)]
             assert not any(choice.delta.content for chunk in keep_alives for choice in chunk.choices)
-            async with segue.forward("deployment/segue-ingress", 9100) as address, httpx.AsyncClient() as http:
+            async with segue.forward("deployment/segue-ingress", 9100) as address, httpx2.AsyncClient() as http:
                 metrics = (await http.get(f"http://{address}/metrics", timeout=TIMEOUT_S)).text
             for model, demand in {"first": 2.0, "second": 0.0}.items():
                 assert f'segue_ingress_model_requests_in_flight{{model_name="{model}"}} {demand}' in metrics

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 
@@ -54,7 +54,7 @@ class Fuzzer:
         failures: Each failed request with its response.
     """
 
-    def __init__(self, http: httpx.Client, model: str) -> None:
+    def __init__(self, http: httpx2.Client, model: str) -> None:
         self.document = http.get("/openapi.json").json()
         self.cases: Counter[str] = Counter()
         self.served: Counter[str] = Counter()
@@ -91,7 +91,7 @@ class Fuzzer:
 
         run_case()
 
-    def _send_with_repairs(self, case: Any) -> httpx.Response:
+    def _send_with_repairs(self, case: Any) -> httpx2.Response:
         body, valid = case.body if case.operation.body else b"", VALID_BODIES.get(case.path, {})
         if not isinstance(body, dict):
             response = self.send(case.method, case.formatted_path, body)
@@ -114,7 +114,7 @@ class Fuzzer:
                 break
         return response
 
-    def send(self, method: str, path: str, body: object) -> httpx.Response:
+    def send(self, method: str, path: str, body: object) -> httpx2.Response:
         """Send one request, and record a server error in its status or in its event stream."""
         content = body if isinstance(body, bytes) else json.dumps(body, default=repr).encode()
         response = self._http.request(method, path, content=content)
@@ -150,7 +150,7 @@ def make_cheap(body: dict[str, Any], valid: dict[str, Any]) -> dict[str, Any]:
     return body | {name: 2 for name, top in ceilings.items() if 2 < numbers.get(name, 0) <= top}
 
 
-def field_at_fault(response: httpx.Response) -> str:
+def field_at_fault(response: httpx2.Response) -> str:
     """Return the top-level field that an error names, if any. Anthropic's errors do so only in their message."""
     if not response.is_client_error:
         return ""
@@ -173,11 +173,11 @@ async def deployment() -> AsyncIterator[Deployment]:
 
 @pytest.fixture
 def fuzzer(deployment: Deployment) -> Iterator[Fuzzer]:
-    with httpx.Client(
+    with httpx2.Client(
         base_url=deployment.cluster.base_url.removesuffix("/v1"),
         headers={"content-type": "application/json"},
         # Reusing an idle connection would race with the server's keep-alive timeout on a busy machine.
-        limits=httpx.Limits(max_keepalive_connections=0),
+        limits=httpx2.Limits(max_keepalive_connections=0),
         timeout=TIMEOUT_S,
         trust_env=False,
     ) as http:

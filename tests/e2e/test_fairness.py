@@ -11,7 +11,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from segue.secrets.api_keys import generate_key
@@ -47,7 +47,7 @@ async def deploy_for_tenants(folder: Path, engine: EngineName, **worker_settings
         yield deployment
 
 
-async def complete(deployment: Deployment, tenant: str, prompt: list[int], **fields: Any) -> httpx.Response:
+async def complete(deployment: Deployment, tenant: str, prompt: list[int], **fields: Any) -> httpx2.Response:
     body = {"model": deployment.model, "prompt": prompt, "ignore_eos": True, "return_token_ids": True, **fields}
     headers = {"authorization": f"Bearer {KEYS[tenant]}"}
     return await deployment.http.post(

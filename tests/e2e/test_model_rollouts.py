@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from segue_cli.demo.admin_client import describe
@@ -59,7 +59,7 @@ class Rollout:
         (folder / "tokenizer.json").write_text(json.dumps(tokenizer))
         return folder
 
-    async def post(self, path: str, model: str, **body: Any) -> httpx.Response:
+    async def post(self, path: str, model: str, **body: Any) -> httpx2.Response:
         url = self.deployment.cluster.base_url.removesuffix("/v1") + path
         return await self.deployment.http.post(url, json={"model": model, **body})
 

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 
 from segue_cli.embedded.polling import poll
@@ -75,7 +75,7 @@ async def test_first_session_from_start_to_ctrl_c(tmp_path: Path, monkeypatch: p
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
     monkeypatch.setenv("no_proxy", "example.com")
     options = ("--alias", "echo=claude-*", "--alias", "echo=gpt-6", "--tool-call-parser", "echo=generic")
-    async with segue_up(*options) as up, httpx.AsyncClient(trust_env=False, timeout=TIMEOUT_S) as http:
+    async with segue_up(*options) as up, httpx2.AsyncClient(trust_env=False, timeout=TIMEOUT_S) as http:
         example = await up.wait_for_output(CURL_EXAMPLE)
         curl = await run_command(["env", "-u", "http_proxy", "bash", "-c", example[0]], TIMEOUT_S)
         *chunks, last = re.findall("^data: (.*)", curl.stdout, re.MULTILINE)
@@ -112,13 +112,13 @@ async def test_crashed_services_restart_and_a_hangup_stops_them_gracefully(tmp_p
     # If the tests run under nohup, the child would inherit an ignored SIGHUP. A handler is not inherited.
     if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
         signal.signal(signal.SIGHUP, lambda *_: None)
-    async with segue_up("--workers", "1") as up, httpx.AsyncClient(timeout=TIMEOUT_S) as http:
+    async with segue_up("--workers", "1") as up, httpx2.AsyncClient(timeout=TIMEOUT_S) as http:
         url = (await up.wait_for_output(CURL_EXAMPLE))["url"] + "/completions"
         for service in ("worker", "ingress"):
             os.kill(up.pids(service)[0], signal.SIGKILL)
             await up.wait_for_output(f"{service}.*starting it again")
             async for _ in poll(f"the API answers after the {service} was killed"):
-                with suppress(httpx.HTTPError):
+                with suppress(httpx2.HTTPError):
                     if (await http.post(url, json={"model": "echo", "prompt": "hello", "max_tokens": 4})).is_success:
                         break
         assert await up.stop(signal.SIGHUP) == 0

@@ -12,7 +12,7 @@ import venv
 import zipfile
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 
 from tests.e2e.support import TIMEOUT_S
@@ -50,7 +50,7 @@ def segue(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     subprocess.run([*PIP, "--python", environment / "bin/python", "install", "--no-deps", wheel], check=True)
     # Python does not read the .pth files of a folder that is added this way, so the editable install stays hidden.
     (site_packages,) = environment.glob("lib/python*/site-packages")
-    (site_packages / "dependencies.pth").write_text(str(Path(httpx.__file__).parents[1]))
+    (site_packages / "dependencies.pth").write_text(str(Path(httpx2.__file__).parents[1]))
     return environment / "bin/segue"
 
 
@@ -76,7 +76,7 @@ async def test_segue_up_answers_a_chat_and_imports_nothing_from_the_users_folder
     async with start_process(command, env=env, cwd=tmp_path, show_stderr=True) as up, asyncio.timeout(TIMEOUT_S):
         url = await api_url(up.stdout)
         chat = {"model": "tiny", "messages": [{"role": "user", "content": "Hello"}], "max_tokens": 4, "min_tokens": 4}
-        async with httpx.AsyncClient(trust_env=False, timeout=TIMEOUT_S) as http:
+        async with httpx2.AsyncClient(trust_env=False, timeout=TIMEOUT_S) as http:
             reply = await http.post(url, json=chat)
     assert reply.status_code == 200, reply.text
     assert reply.json()["usage"]["completion_tokens"] == 4

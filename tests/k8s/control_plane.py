@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 
 from segue.secrets.certificates import Authority
 from segue_cli.embedded.binaries import KUBECTL, Program, find
@@ -70,7 +70,7 @@ def control_plane(folder: Path) -> Iterator[ControlPlane]:
     tls.load_cert_chain(folder / "tls.crt", folder / "tls.key")
 
     async def ready() -> bool:
-        async with httpx.AsyncClient(verify=tls, trust_env=False) as http:
+        async with httpx2.AsyncClient(verify=tls, trust_env=False) as http:
             return (await http.get(f"{url}/readyz")).is_success
 
     server = (

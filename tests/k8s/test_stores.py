@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 
 from segue.chunks.tiers.object_store import ObjectStoreTier
@@ -93,7 +93,7 @@ class Stores:
             get = probe["httpGet"]
             (port,) = (entry["containerPort"] for entry in container["ports"] if entry["name"] == get["port"])
             url = f"{get.get('scheme', 'http')}://127.0.0.1:{self.ports[str(port)]}{get['path']}"
-            async with httpx.AsyncClient(verify=False, trust_env=False) as http:
+            async with httpx2.AsyncClient(verify=False, trust_env=False) as http:
                 return (await http.get(url)).is_success
 
         arguments = [self.localize(name, text) for text in container.get("args") or container["command"][1:]]
@@ -132,7 +132,7 @@ async def test_etcd_admits_only_the_catalogs_client_certificate(stores: Stores) 
         async with etcd_client(endpoint, tls=tls) as client:
             with pytest.raises(EtcdError):
                 await client.revision()
-    async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{stores.ports['9100']}") as metrics_port:
+    async with httpx2.AsyncClient(base_url=f"http://127.0.0.1:{stores.ports['9100']}") as metrics_port:
         assert (await metrics_port.post("/v3/kv/range", json={"key": "AA=="})).status_code == 404
 
 

@@ -10,7 +10,7 @@ from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import httpx
+import httpx2
 
 from segue_cli.demo.admin_client import AdminClient, describe
 from segue_cli.demo.api_client import ApiClient
@@ -43,7 +43,7 @@ class Deployment:
     spans: OtlpReceiver
     api: ApiClient
     admin: AdminClient
-    http: httpx.AsyncClient
+    http: httpx2.AsyncClient
 
     @property
     def model(self) -> str:
@@ -129,8 +129,8 @@ async def deploy(
                 tls_dir=tls_dir,
             )
             # Reusing an idle connection would race with the server's keep-alive timeout on a busy machine.
-            limits = httpx.Limits(max_keepalive_connections=0)
-            async with run_cluster(spec, sink) as cluster, httpx.AsyncClient(timeout=120, limits=limits) as http:
+            limits = httpx2.Limits(max_keepalive_connections=0)
+            async with run_cluster(spec, sink) as cluster, httpx2.AsyncClient(timeout=120, limits=limits) as http:
                 (name,) = cluster.model_folders
                 async with aclosing(AdminClient(cluster, name)) as admin:
                     yield Deployment(cluster, spans, ApiClient(cluster.base_url, name, http), admin, http)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-import httpx
+import httpx2
 import pytest
 import yaml
 
@@ -48,7 +48,7 @@ def promtool(*arguments: str | Path, stdin: str = "") -> None:
 class Prometheus:
     """A client of a running Prometheus server."""
 
-    http: httpx.AsyncClient
+    http: httpx2.AsyncClient
 
     async def get(self, path: str, **params: str) -> Any:
         """Return the `data` of a call to the HTTP API."""
@@ -82,14 +82,14 @@ async def run_prometheus(folder: Path, jobs: Mapping[str, Sequence[str]]) -> Asy
         f"--web.listen-address={address}",
     )
     async with (
-        httpx.AsyncClient(base_url=f"http://{address}", trust_env=False, timeout=60) as http,
+        httpx2.AsyncClient(base_url=f"http://{address}", trust_env=False, timeout=60) as http,
         Supervisor() as supervisor,
     ):
 
         async def is_ready() -> bool:
             try:
                 return (await http.get("/-/ready")).is_success
-            except httpx.TransportError:
+            except httpx2.TransportError:
                 return False
 
         await supervisor.start(ChildSpec("prometheus", argv, probe=is_ready, restart=False))

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import httpx
+import httpx2
 
 from segue_cli.embedded.children import Child, ChildSpec, Sink, Supervisor
 from segue_cli.embedded.ports import free_ports
@@ -39,7 +39,7 @@ class VllmServer:
 
     async def metric(self, name: str) -> float:
         """Return the sum of a metric over its labels."""
-        async with httpx.AsyncClient(timeout=120) as http:
+        async with httpx2.AsyncClient(timeout=120) as http:
             text = (await http.get(f"{self.url}/metrics")).text
         return sum(map(float, re.findall(rf"(?m)^vllm:{name}{{.*}} (\S+)$", text)))
 
@@ -54,7 +54,7 @@ async def vllm_servers(
         url = f"http://127.0.0.1:{port}"
 
         async def is_ready() -> bool:
-            async with httpx.AsyncClient() as http:
+            async with httpx2.AsyncClient() as http:
                 return (await http.get(f"{url}/health")).is_success
 
         spec = ChildSpec(

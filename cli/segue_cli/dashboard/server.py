@@ -17,7 +17,7 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
 
-import httpx
+import httpx2
 from starlette.applications import Starlette
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import Request
@@ -40,7 +40,7 @@ _RESPONSE_HEADERS = {
     "cache-control": "no-store",
 }
 _MAX_REQUESTS = 64
-_API_TIMEOUT = httpx.Timeout(600.0, connect=RPC_TIMEOUT_S)  # A long prefill on a CPU takes minutes.
+_API_TIMEOUT = httpx2.Timeout(600.0, connect=RPC_TIMEOUT_S)  # A long prefill on a CPU takes minutes.
 
 
 @asynccontextmanager
@@ -60,13 +60,13 @@ async def serve_dashboard(
         StartError: If the port is in use or the TLS files cannot be used.
     """
     token = secrets.token_hex(16)
-    # The proxy settings in the environment do not apply to loopback, and httpx fails on some of them.
-    is_remote = api_url is not None and not _LOOPBACK_HOST.fullmatch(httpx.URL(api_url).host)
+    # The proxy settings in the environment do not apply to loopback, and httpx2 fails on some of them.
+    is_remote = api_url is not None and not _LOOPBACK_HOST.fullmatch(httpx2.URL(api_url).host)
     # Reusing an idle connection would race with the ingress's keep-alive timeout.
-    limits = httpx.Limits(max_keepalive_connections=0)
+    limits = httpx2.Limits(max_keepalive_connections=0)
     async with (
         open_reader(router, catalog) as reader,
-        aclosing(httpx.AsyncClient(timeout=_API_TIMEOUT, limits=limits, trust_env=is_remote)) as http,
+        aclosing(httpx2.AsyncClient(timeout=_API_TIMEOUT, limits=limits, trust_env=is_remote)) as http,
     ):
         app = _guard(_Api(reader, http, api_url, api_key).application(), token)
         server = HttpServer(app, f"127.0.0.1:{port}", _MAX_REQUESTS)
@@ -85,7 +85,7 @@ async def serve_dashboard(
 class _Api:
     """The page's API. Errors have the form of the ingress's errors."""
 
-    def __init__(self, reader: ClusterReader, http: httpx.AsyncClient, api_url: str | None, api_key: str) -> None:
+    def __init__(self, reader: ClusterReader, http: httpx2.AsyncClient, api_url: str | None, api_key: str) -> None:
         self._reader = reader
         self._http = http
         self._api_url = api_url
@@ -127,11 +127,11 @@ class _Api:
         )
         try:
             answer = await self._http.send(call, stream=True)
-        except httpx.HTTPError as error:
+        except httpx2.HTTPError as error:
             return _error(502, f"API at {self._api_url}: {str(error) or type(error).__name__}")
 
         async def body() -> AsyncIterator[bytes]:
-            with suppress(httpx.HTTPError):  # The page reports a stream that ends early.
+            with suppress(httpx2.HTTPError):  # The page reports a stream that ends early.
                 async for data in answer.aiter_bytes():
                     yield data
 

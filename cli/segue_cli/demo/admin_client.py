@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import grpc.aio
-import httpx
+import httpx2
 from prometheus_client.parser import text_string_to_metric_families
 
 from segue.continuation.tenancy import DEFAULT_TENANT, salt
@@ -165,7 +165,7 @@ async def describe(target: str) -> worker_pb2.DescribeResponse:
         return response
 
 
-async def read_metric(http: httpx.AsyncClient, url: str, name: str, **labels: str) -> float:
+async def read_metric(http: httpx2.AsyncClient, url: str, name: str, **labels: str) -> float:
     """Scrape a `/metrics` URL and return the sum of one metric's samples that have these labels."""
     response = await http.get(url, timeout=_RPC_TIMEOUT_S)
     families = text_string_to_metric_families(response.raise_for_status().text)

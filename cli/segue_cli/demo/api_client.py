@@ -10,7 +10,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-import httpx
+import httpx2
 from pydantic import BaseModel
 
 from segue_cli.embedded.polling import poll
@@ -168,7 +168,7 @@ class BackgroundStream:
 class ApiClient:
     """Send requests for one model. Methods that generate raise StreamBrokenError unless the stream completes."""
 
-    def __init__(self, base_url: str, model: str, http: httpx.AsyncClient) -> None:
+    def __init__(self, base_url: str, model: str, http: httpx2.AsyncClient) -> None:
         self.model = model
         self._base_url = base_url
         self._http = http
@@ -197,7 +197,7 @@ class ApiClient:
         body |= {"ignore_eos": True, "background": True, "stream": True}
         request = self._http.build_request("POST", url, json=body, headers=_REPORT_IDS, timeout=_TIMEOUT_S)
         async for _ in poll("the background response ends", _BACKGROUND_TIMEOUT_S, _RECONNECT_INTERVAL_S):
-            with suppress(httpx.TransportError):
+            with suppress(httpx2.TransportError):
                 await self._read_events(request, stream, on_delta)
             if stream.ended:
                 break
@@ -215,7 +215,7 @@ class ApiClient:
         return list(response.raise_for_status().json()["tokens"])
 
     async def _read_events(
-        self, request: httpx.Request, stream: BackgroundStream, on_delta: DeltaCallback | None
+        self, request: httpx2.Request, stream: BackgroundStream, on_delta: DeltaCallback | None
     ) -> None:
         async with aclosing(await self._http.send(request, stream=True)) as response:
             reconnecting = bool(stream.events)
@@ -281,7 +281,7 @@ class ApiClient:
         return Answer.measure(text, finish_reason, served, start, arrivals, sampling)
 
 
-async def _require_ok(response: httpx.Response) -> None:
+async def _require_ok(response: httpx2.Response) -> None:
     if response.status_code != 200:
         await response.aread()
         raise StreamBrokenError(f"HTTP {response.status_code}: {response.text}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-import httpx
+import httpx2
 
 from segue_cli.demo.admin_client import AdminClient, read_metric
 from segue_cli.demo.api_client import Answer, ApiClient
@@ -70,5 +70,5 @@ def _check_exactness(report: Report, turn: Turn, undisturbed: Answer) -> None:
 
 
 async def _count_declines(cluster: Cluster) -> float:
-    async with httpx.AsyncClient() as http:
+    async with httpx2.AsyncClient() as http:
         return await read_metric(http, cluster.metrics_urls["router"], "segue_router_declines_total")

@@ -7,7 +7,7 @@ import tomllib
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 
-import httpx
+import httpx2
 import pytest
 from typer.testing import CliRunner
 
@@ -20,12 +20,12 @@ NOWHERE = "127.0.0.1:1"
 
 
 @asynccontextmanager
-async def dashboard(api_url: str | None = None) -> AsyncIterator[httpx.AsyncClient]:
+async def dashboard(api_url: str | None = None) -> AsyncIterator[httpx2.AsyncClient]:
     """Serve the dashboard of an unreachable cluster, and yield a client that has the token."""
     async with serve_dashboard(Target(NOWHERE), NOWHERE, api_url, api_key="secret") as link:
         url, token = link.split("#")
         assert url.startswith("http://127.0.0.1:")
-        async with httpx.AsyncClient(base_url=url, headers={"x-token": token}, trust_env=False, timeout=60) as http:
+        async with httpx2.AsyncClient(base_url=url, headers={"x-token": token}, trust_env=False, timeout=60) as http:
             yield http
 
 
@@ -73,7 +73,7 @@ async def test_chat_is_streamed_and_cancelled_when_one_side_leaves(
         api_url = f"http://127.0.0.1:{ingress.sockets[0].getsockname()[1]}/v1"
         http = await serving.enter_async_context(dashboard(api_url))
         request = http.build_request("POST", "/api/chat/completions", content=b"{}")
-        async with httpx.AsyncClient(trust_env=False) as browser, browser_stream(browser, request) as (response, body):
+        async with httpx2.AsyncClient(trust_env=False) as browser, browser_stream(browser, request) as (response, body):
             assert await anext(body) == b"first"
             await (response if leaver == "browser" else serving).aclose()
             head = await asyncio.wait_for(received, 60)
@@ -83,8 +83,8 @@ async def test_chat_is_streamed_and_cancelled_when_one_side_leaves(
 
 @asynccontextmanager
 async def browser_stream(
-    browser: httpx.AsyncClient, request: httpx.Request
-) -> AsyncIterator[tuple[httpx.Response, AsyncIterator[bytes]]]:
+    browser: httpx2.AsyncClient, request: httpx2.Request
+) -> AsyncIterator[tuple[httpx2.Response, AsyncIterator[bytes]]]:
     async with aclosing(await browser.send(request, stream=True)) as response, aclosing(response.aiter_raw()) as body:
         yield response, body
 

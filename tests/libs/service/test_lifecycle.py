@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 import grpc
-import httpx
+import httpx2
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
@@ -109,7 +109,7 @@ async def test_startup_objects_are_excluded_from_garbage_collection() -> None:
 async def test_sigterm_shuts_down_in_order() -> None:
     async with sample() as service:
         port, metrics = await wait_until_ready(service)
-        async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{metrics}") as http:
+        async with httpx2.AsyncClient(base_url=f"http://127.0.0.1:{metrics}") as http:
             assert (await http.get("/readyz")).status_code == 200
             assert "segue_sample_seen_total 3.0" in (await http.get("/metrics")).text
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
@@ -129,7 +129,7 @@ async def test_unready_reason_set_during_build_persists() -> None:
         assert service.process.stderr is not None
         while b'"serving"' not in (line := await asyncio.wait_for(service.process.stderr.readline(), 60)):
             assert line, "ended before it served"
-        async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{metrics}") as http:
+        async with httpx2.AsyncClient(base_url=f"http://127.0.0.1:{metrics}") as http:
             response = await http.get("/readyz")
         assert (response.status_code, response.text) == (503, "not ready: loading\n")
 
@@ -139,7 +139,7 @@ async def test_service_is_unready_but_responsive_during_the_shutdown_delay() -> 
         port, metrics = await wait_until_ready(service)
         async with (
             grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel,
-            httpx.AsyncClient(base_url=f"http://127.0.0.1:{metrics}") as http,
+            httpx2.AsyncClient(base_url=f"http://127.0.0.1:{metrics}") as http,
         ):
             watch = health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest(service=""))
             assert (await watch.read()).status == SERVING

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
-import httpx
+import httpx2
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -24,10 +24,10 @@ class Counters:
 
 
 @asynccontextmanager
-async def serving(metrics: Metrics) -> AsyncIterator[httpx.AsyncClient]:
+async def serving(metrics: Metrics) -> AsyncIterator[httpx2.AsyncClient]:
     port = await metrics.start("127.0.0.1:0")
     try:
-        async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}") as client:
+        async with httpx2.AsyncClient(base_url=f"http://127.0.0.1:{port}") as client:
             yield client
     finally:
         await metrics.stop()

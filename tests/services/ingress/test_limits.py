@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 from pydantic import ValidationError
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
@@ -53,7 +53,7 @@ async def test_worst_case_bodies_leave_the_process_small_and_serving(folder: Pat
     async with (
         asyncio.timeout(120),
         ingress_process(folder, context, script) as ingress,
-        httpx.AsyncClient(timeout=120) as http,
+        httpx2.AsyncClient(timeout=120) as http,
         http.stream("POST", f"http://127.0.0.1:{ingress.port}{TEXT}", json=live) as stream,
     ):
         lines = (line async for line in stream.aiter_lines() if line)

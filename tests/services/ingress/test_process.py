@@ -8,7 +8,7 @@ import signal
 import socket
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 
 from segue.contracts.v1.common_pb2 import FinishReason
@@ -34,7 +34,7 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm(folder:
             "--routers", router.address, "--catalog", catalog.address,
             "--otlp-endpoint", receiver.endpoint,
         ) as ingress,
-        httpx.AsyncClient(timeout=60) as http,
+        httpx2.AsyncClient(timeout=60) as http,
     ):  # fmt: skip
         base = "http://" + (await ingress.wait_for_log(r"listening.* listen=(\S+)"))[1]
         metrics = "http://" + (await ingress.wait_for_log(r"metrics=(\S+)"))[1]

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
@@ -73,7 +73,7 @@ async def test_process_exports_telemetry_and_finishes_streams_on_sigterm() -> No
         otlp_receiver() as receiver,
         fake_catalog() as catalog,
         scripted_worker("w0") as worker,
-        httpx.AsyncClient(timeout=60) as http,
+        httpx2.AsyncClient(timeout=60) as http,
     ):
         catalog.endpoints["w0"] = worker.endpoint
         async with start_router(

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-import httpx
+import httpx2
 import pytest
 from pydantic_core import from_json
 
@@ -40,12 +40,12 @@ def last_prompt(harness: Harness) -> str:
     return TOKENIZER.decode(harness.router.calls[-1].prompt, skip_special_tokens=False)
 
 
-async def post(harness: Harness, path: str = "", **fields: Any) -> httpx.Response:
+async def post(harness: Harness, path: str = "", **fields: Any) -> httpx2.Response:
     body = {"model": "m", "max_tokens": 500, "messages": [QUESTION], **fields}
     return await harness.http.post(f"/v1/messages{path}?beta=true", json=body)
 
 
-def named_events(response: httpx.Response) -> list[Json]:
+def named_events(response: httpx2.Response) -> list[Json]:
     events = []
     for frame in response.text.removesuffix("\n\n").split("\n\n"):
         name, data = frame.split("\ndata: ")

@@ -6,7 +6,7 @@ import json
 from collections.abc import AsyncIterator
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from segue_ingress.http.fields import IGNORED_FIELDS_HEADER, MEDIA_NOTE
@@ -60,7 +60,7 @@ async def harness(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Har
         yield shared
 
 
-async def post(harness: Harness, path: str, *history: Json, **fields: Any) -> httpx.Response:
+async def post(harness: Harness, path: str, *history: Json, **fields: Any) -> httpx2.Response:
     body = {"model": "m", "input" if path.startswith(RESPONSES) else "messages": history or [USER]}
     return await harness.http.post(path, json=body | ({"max_tokens": 9} if path == MESSAGES else {}) | fields)
 

@@ -12,7 +12,7 @@ from typing import Any
 from unittest.mock import patch
 
 import grpc
-import httpx
+import httpx2
 import pytest
 from openai.lib.streaming.chat import ChatCompletionStreamState
 from openai.types.chat import ChatCompletionChunk
@@ -82,7 +82,7 @@ class Stream:
 
     call: RouterCall
 
-    def __init__(self, api: Api, response: httpx.Response) -> None:
+    def __init__(self, api: Api, response: httpx2.Response) -> None:
         self.events: list[Any] = []
         self._api = api
         self._lines = response.aiter_lines()

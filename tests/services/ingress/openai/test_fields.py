@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from functools import reduce
 from typing import Any, get_args
 
-import httpx
+import httpx2
 import pytest
 from typing_extensions import get_type_hints, is_typeddict
 
@@ -167,7 +167,7 @@ async def harness(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Har
         yield shared
 
 
-async def observe(harness: Harness, api: str, fields: Json) -> tuple[httpx.Response, object]:
+async def observe(harness: Harness, api: str, fields: Json) -> tuple[httpx2.Response, object]:
     """Send a request. Return the response, and all that the router and the client saw except for ids and times."""
     harness.router.calls.clear()
     response = await harness.http.post(f"/v1/{api}", json={"seed": 1} | BASE[api] | fields)
@@ -180,7 +180,7 @@ async def observe(harness: Harness, api: str, fields: Json) -> tuple[httpx.Respo
     return response, (requests, re.sub(r'"id": "[^"]*"', "", json.dumps(bodies)))
 
 
-def documents(response: httpx.Response) -> list[Json]:
+def documents(response: httpx2.Response) -> list[Json]:
     return parse_events(response.text)[:-1] if response.text.startswith("data:") else [response.json()]
 
 
@@ -192,7 +192,7 @@ def without(sample: Json, path: str) -> Json:
     return copy
 
 
-def assert_valid(response: httpx.Response) -> None:
+def assert_valid(response: httpx2.Response) -> None:
     assert response.status_code == 200, response.text
     assert IGNORED_FIELDS_HEADER not in response.headers
     models = {"chat.completion": chat_types.ChatCompletion, "chat.completion.chunk": chat_types.ChatCompletionChunk}

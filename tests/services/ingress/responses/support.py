@@ -9,7 +9,7 @@ import json
 from functools import cache
 from typing import Any, get_args
 
-import httpx
+import httpx2
 import openai
 from openai.lib.streaming.responses import ResponseStreamState
 from openai.types.responses import Response, ResponseStreamEvent
@@ -114,7 +114,7 @@ class Api:
         text = _TOKENIZER.decode(self.routed.tokens, skip_special_tokens=False)
         return text.replace("<start_of_turn>", "").split("<end_of_turn>")
 
-    async def post(self, **fields: Any) -> httpx.Response:
+    async def post(self, **fields: Any) -> httpx2.Response:
         return await self.http.post("/v1/responses", json={"model": "m", "input": "hi", **fields})
 
     async def create(self, **fields: Any) -> Any:

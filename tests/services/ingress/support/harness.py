@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-import httpx
+import httpx2
 
 from segue.models.bundle import unpack
 from segue.service.lifecycle import Service
@@ -45,7 +45,7 @@ class Harness:
     service: Service
     routers: list[FakeRouter]
     catalog: FakeCatalog
-    http: httpx.AsyncClient
+    http: httpx2.AsyncClient
 
     @property
     def base_url(self) -> str:
@@ -58,11 +58,11 @@ class Harness:
     def metric(self, name: str, **labels: str) -> float:
         return self.service.metrics.registry.get_sample_value(f"segue_ingress_{name}", labels) or 0.0
 
-    async def chat(self, text: str = "hi", **fields: Any) -> httpx.Response:
+    async def chat(self, text: str = "hi", **fields: Any) -> httpx2.Response:
         body = {"model": "m", "messages": [{"role": "user", "content": text}], **fields}
         return await self.http.post("/v1/chat/completions", json=body)
 
-    async def start_stream(self, **fields: Any) -> httpx.Response:
+    async def start_stream(self, **fields: Any) -> httpx2.Response:
         """Start a streaming chat and return once its first event has been sent."""
         body = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "stream": True, **fields}
         return await self.http.send(self.http.build_request("POST", "/v1/chat/completions", json=body), stream=True)
@@ -147,7 +147,7 @@ async def running(
         async with asyncio.TaskGroup() as tasks:
             service = Service(settings, tasks)
             ingress = await build(settings, service)
-            client = httpx.AsyncClient(base_url=f"http://127.0.0.1:{ingress.server.port}", timeout=TIMEOUT_S)
+            client = httpx2.AsyncClient(base_url=f"http://127.0.0.1:{ingress.server.port}", timeout=TIMEOUT_S)
             try:
                 await eventually(lambda: ingress.tunnels.counters.up == len(routers), "routers connected")
                 await eventually(lambda: not ingress.tokenizers._loads, "the first loads of tokenizers ended")

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 from unittest.mock import patch
 
-import httpx
+import httpx2
 
 from segue_ingress.tenants import Tenants, quota
 from tests.services.ingress.support.fakes import Script
@@ -44,7 +44,7 @@ class TwoTenants:
     def responses(self, status: int, endpoint: str = "/v1/completions") -> float:
         return self.harness.metric("requests_total", endpoint=endpoint, code=str(status))
 
-    async def post(self, key: str, path: str = "/v1/completions", **fields: Any) -> httpx.Response:
+    async def post(self, key: str, path: str = "/v1/completions", **fields: Any) -> httpx2.Response:
         body = {"model": "m", "prompt": [50], **fields}
         return await self.harness.http.post(path, json=body, headers={"x-api-key": key})
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-import httpx
+import httpx2
 import pytest
 
 from segue.contracts.v1.common_pb2 import FINISH_REASON_LENGTH
@@ -40,7 +40,7 @@ async def harness(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         yield harness
 
 
-async def complete(harness: Harness, prompt: object, **fields: Any) -> httpx.Response:
+async def complete(harness: Harness, prompt: object, **fields: Any) -> httpx2.Response:
     return await harness.http.post("/v1/completions", json={"model": "m", "prompt": prompt, **fields})
 
 
@@ -70,7 +70,7 @@ async def test_every_route_needs_a_key_except_the_public_ones(harness: Harness) 
 
 @pytest.mark.parametrize("stream", [False, True])
 async def test_all_apis_and_keys_of_a_tenant_share_its_limits(harness: Harness, stream: bool) -> None:
-    async def call_each_api(key: str) -> list[httpx.Response]:
+    async def call_each_api(key: str) -> list[httpx2.Response]:
         headers = {"authorization": f"Bearer {key}"}
         return [await harness.http.post(path, json=APIS[path] | {"stream": stream}, headers=headers) for path in APIS]
 

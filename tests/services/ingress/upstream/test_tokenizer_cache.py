@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-import httpx
+import httpx2
 import pytest
 
 from segue.models.bundle import CHAT_TEMPLATE, TOKENIZER, Bundle, pack, read_bundle, unpack
@@ -195,7 +195,7 @@ async def test_the_ids_of_earlier_turns_do_not_cross_tokenizers(folder: Path, tm
     reply = byte_level(()).encode("the hall", add_special_tokens=False).ids
     history = [{"role": role, "content": text} for role, text in (("user", "the"), ("assistant", "the hall"))]
 
-    async def respond(**fields: object) -> httpx.Response:
+    async def respond(**fields: object) -> httpx2.Response:
         return (await harness.http.post("/v1/responses", json={"model": "m", **fields})).raise_for_status()
 
     async def continue_both_ways() -> list[tuple[str, int]]:

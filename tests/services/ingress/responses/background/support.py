@@ -13,7 +13,7 @@ from typing import Any
 from unittest.mock import patch
 
 import grpc
-import httpx
+import httpx2
 from prometheus_client import CollectorRegistry
 
 from segue.backoff import Backoff
@@ -84,7 +84,7 @@ class StoringCatalog(FakeCatalog):
 class Stream:
     """An open event stream, and the events that have been read from it."""
 
-    def __init__(self, response: httpx.Response) -> None:
+    def __init__(self, response: httpx2.Response) -> None:
         assert response.status_code == 200
         self.events: list[Any] = []
         self.lines = response.aiter_lines()
@@ -160,7 +160,7 @@ class BackgroundApi(Api):
             assert quota.running == quota.background == quota._promised_tokens == 0
 
 
-def _checked(response: httpx.Response) -> Any:
+def _checked(response: httpx2.Response) -> Any:
     assert response.status_code == 200, response.text
     check_response(response.json())
     return response.json()

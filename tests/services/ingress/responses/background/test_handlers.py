@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 
 from segue.contracts.v1.common_pb2 import FinishReason
@@ -61,7 +61,7 @@ async def test_a_response_that_is_cancelled_before_it_has_loaded_reaches_no_rout
 async def test_deleting_stops_the_router_and_breaks_the_streams(api: BackgroundApi) -> None:
     stream, call = await api.start_stalled("hel")
     assert (await api.http.delete(f"/v1/responses/{stream.id}")).status_code == 200
-    with pytest.raises(httpx.TransportError):
+    with pytest.raises(httpx2.TransportError):
         await stream.read()
     await eventually(call.ended.is_set, "the router's request ended")
     await api.wait_idle()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from segue.contracts.v1.common_pb2 import FinishReason
@@ -22,7 +22,7 @@ async def drain(api: BackgroundApi, stream: Stream) -> None:
     """Drain an ingress, which must break its reader's connection without a further event."""
     events = len(stream.events)
     await api.harness.ingress.drain(TIMEOUT_S)
-    with pytest.raises(httpx.TransportError):
+    with pytest.raises(httpx2.TransportError):
         await stream.read()
     assert len(stream.events) == events
 
