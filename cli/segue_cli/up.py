@@ -17,6 +17,7 @@ from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeEl
 
 from segue_cli.connection import Target, console
 from segue_cli.discovery import LocalCluster, announce
+from segue_cli.embedded.children import ChildFailedError
 from segue_cli.embedded.cluster import START_ERRORS, Cluster, ClusterSpec, run_cluster
 from segue_cli.embedded.logs import ClusterLogs
 from segue_cli.embedded.ports import port_is_free
@@ -49,11 +50,15 @@ def run(spec: ClusterSpec, *, fresh: bool, verbose: bool) -> int:
         fresh: Delete the previous state first.
         verbose: Show every log line, not only warnings and errors.
     """
+    logs = ClusterLogs(spec.state / "logs", console, verbose=verbose)
     try:
         if fresh:
             clear_state(spec.state)
-        with closing(ClusterLogs(spec.state / "logs", console, verbose=verbose)) as logs:
+        with closing(logs):
             asyncio.run(_serve(spec, logs))
+    except ChildFailedError as error:
+        _report(f"{error}\nIts log is {_short_path(logs.path(error.name))}")
+        return 1
     except START_ERRORS as error:
         _report(str(error))
         return 1
@@ -113,6 +118,7 @@ async def _serve(spec: ClusterSpec, logs: ClusterLogs) -> None:
     async with AsyncExitStack() as outer_stack, AsyncExitStack() as stack:
         with _startup_progress() as progress:
             cluster = await stack.enter_async_context(run_cluster(spec, logs, progress))
+            logs.starting = False
             dashboard = serve_dashboard(Target(cluster.router_target), cluster.catalog_target, cluster.base_url)
             dashboard_link = await outer_stack.enter_async_context(dashboard)
         addresses = LocalCluster(

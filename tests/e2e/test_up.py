@@ -17,6 +17,7 @@ import pytest
 
 from segue_cli.embedded.polling import poll
 from tests.e2e.support import SEGUE, TIMEOUT_S
+from tests.support.paths import REPO_ROOT
 from tests.support.processes import alive, descendants, run_command, start_process
 
 UP = (*SEGUE, "up", "--echo", "--port", "0")
@@ -71,9 +72,11 @@ async def segue_up(*flags: str) -> AsyncIterator[UpProcess]:
 
 
 async def test_first_session_from_start_to_ctrl_c(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The user has a proxy, and a Python without the optional names of `os`, `socket` and `mmap`."""
     # A user's proxy cannot reach this machine's loopback ports. This one refuses every connection.
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
     monkeypatch.setenv("no_proxy", "example.com")
+    monkeypatch.setenv("PYTHONPATH", str(REPO_ROOT / "tests/support/minimal_python"), prepend=os.pathsep)
     options = ("--alias", "echo=claude-*", "--alias", "echo=gpt-6", "--tool-call-parser", "echo=generic")
     async with segue_up(*options) as up, httpx2.AsyncClient(trust_env=False, timeout=TIMEOUT_S) as http:
         example = await up.wait_for_output(CURL_EXAMPLE)
@@ -85,6 +88,8 @@ async def test_first_session_from_start_to_ctrl_c(tmp_path: Path, monkeypatch: p
         assert [len(up.pids(service)) for service in ("catalog", "router", "ingress", "worker")] == [1, 1, 1, 2]
 
         assert " info " not in up.output and ".segue/logs" in up.output
+        for name in ("catalog", "router", "ingress", "worker-0"):
+            assert "optional names removed" in (tmp_path / f".segue/logs/{name}.log").read_text()
         router = await up.wait_for_output(r"router +(\S+) \(gRPC\)")
         assert f"listen={router[1]}" in (tmp_path / ".segue/logs/router.log").read_text()
 
@@ -151,6 +156,21 @@ async def test_an_invalid_chat_template_stops_the_start(tmp_path: Path) -> None:
     (tmp_path / "chat.jinja").write_text("{% if %}")
     result = await run_command([*UP, "--chat-template", f"echo={tmp_path / 'chat.jinja'}"], TIMEOUT_S)
     assert result.code == 1 and "chat.jinja is unusable: line 1" in "".join(result.stderr.splitlines())
+
+
+@pytest.mark.slow
+async def test_a_crash_at_the_first_start_gives_one_error_without_waiting_for_the_workers(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(
+        "import signal, socket, sys\n"
+        "if 'segue_worker' in sys.orig_argv: signal.signal(signal.SIGTERM, signal.SIG_IGN); signal.pause()\n"
+        "if 'segue_ingress' in sys.orig_argv: del socket.SO_SNDBUF\n"
+    )
+    result = await run_command(UP, TIMEOUT_S, env=os.environ | {"PYTHONPATH": str(tmp_path)})
+    before, _, error = result.stderr.partition("segue up: ingress exited with code 1")
+    assert result.code == 1 and "no attribute 'SO_SNDBUF'" in error, result.output
+    assert " error " not in before and "supervisor: " not in result.output
+    assert error.endswith("Its log is .segue/logs/ingress.log\n")
+    assert "SO_SNDBUF" in (tmp_path / ".segue/logs/ingress.log").read_text()
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from contextlib import asynccontextmanager, suppress
 from importlib.resources import files
 from pathlib import Path
 
+from segue import portability
 from segue.service.machine import usable_cores
 from segue_cli.demo.admin_client import AdminClient, describe, drain
 from segue_cli.demo.api_client import ApiClient
@@ -200,4 +201,4 @@ def _evict_from_os_cache(folder: Path) -> None:
             # The running server may remove its temporary files at any moment.
             with suppress(FileNotFoundError), Path(parent, name).open("rb") as file:
                 os.fsync(file.fileno())
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                portability.drop_from_page_cache(file.fileno())

@@ -10,11 +10,9 @@ If the parent is killed with SIGKILL, Linux kills the children through PR_SET_PD
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import enum
 import os
 import signal
-import sys
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
@@ -24,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
+from segue import portability
 from segue.backoff import Backoff
 
 Sink = Callable[[str, str], None]
@@ -31,9 +30,6 @@ Sink = Callable[[str, str], None]
 Probe = Callable[[], Awaitable[bool]]
 """Returns True once the child is ready. False or any exception means that it is not ready yet."""
 
-_PR_SET_PDEATHSIG = 1
-# Loaded up front, because dlopen between fork and exec could deadlock on a lock held by another thread.
-_LIBC = ctypes.CDLL(None) if sys.platform == "linux" else None
 _TAIL_LINES = 40
 _MAX_LINE_BYTES = 16_384
 _REAP_TIMEOUT_S = 30.0
@@ -160,15 +156,19 @@ class Child:
             self.kill()
             await self.wait_ended(_REAP_TIMEOUT_S)
 
-    async def run(self) -> None:
-        """Run and restart the program until it is stopped. Cancelling this kills the process."""
+    async def run(self, on_crash: Callable[[ChildFailedError], bool]) -> None:
+        """Run and restart the program until it is stopped. Cancelling this kills the process.
+
+        Args:
+            on_crash: Receives each unexpected exit, and returns whether a restart is allowed.
+        """
         backoff = Backoff(self.spec.restart_delay_s, self.spec.max_restart_delay_s, jitter=0)
         crashes = 0
         try:
             while not self._stop_requested.is_set():
                 start = time.monotonic()
                 await self._run_process()
-                if self._stop_requested.is_set() or not self.spec.restart:
+                if self._stop_requested.is_set() or not on_crash(self._exit_error()) or not self.spec.restart:
                     return
                 if time.monotonic() - start >= _BACKOFF_RESET_S:
                     crashes = 0
@@ -197,7 +197,7 @@ class Child:
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.STDOUT,
                 start_new_session=True,
-                preexec_fn=partial(_die_with_parent, os.getpid()),
+                preexec_fn=partial(portability.die_with_parent, os.getpid()),
             )
         except OSError as error:
             self.exit_code = 127
@@ -260,7 +260,10 @@ class Child:
 
     def _require_ready(self) -> None:
         if self.state is not State.READY:
-            raise ChildFailedError(self.spec.name, _describe_exit(self.exit_code), list(self.tail))
+            raise self._exit_error()
+
+    def _exit_error(self) -> ChildFailedError:
+        return ChildFailedError(self.spec.name, _describe_exit(self.exit_code), list(self.tail))
 
 
 class Supervisor:
@@ -269,6 +272,7 @@ class Supervisor:
     def __init__(self, sink: Sink | None = None) -> None:
         self._sink: Sink = sink or (lambda _name, _line: None)
         self._tasks: dict[Child, asyncio.Task[None]] = {}
+        self._fatal_crash: asyncio.Future[ChildFailedError] | None = None
 
     @property
     def children(self) -> tuple[Child, ...]:
@@ -291,8 +295,34 @@ class Supervisor:
     def spawn(self, spec: ChildSpec) -> Child:
         """Start a child without waiting, so that several can start in parallel."""
         child = Child(spec, self._sink)
-        self._tasks[child] = asyncio.create_task(child.run(), name=f"child {spec.name}")
+        self._tasks[child] = asyncio.create_task(child.run(self._on_crash), name=f"child {spec.name}")
         return child
+
+    async def run_first_start(self, steps: Awaitable[None]) -> None:
+        """Await steps that start children. Until they succeed, a crash is fatal, since a restart would fail as well.
+
+        Raises:
+            ChildFailedError: As soon as any child exits, even while the steps wait for another one.
+        """
+        crash = self._fatal_crash = asyncio.get_running_loop().create_future()
+        task = asyncio.ensure_future(steps)
+        try:
+            await asyncio.wait({task, crash}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+        if crash.done():
+            for child in self.children:
+                if child.state is State.STARTING:  # It has nothing to save, and may ignore SIGTERM while it loads.
+                    child.kill()
+            raise crash.result()
+        task.result()
+        self._fatal_crash = None
+
+    def _on_crash(self, error: ChildFailedError) -> bool:
+        if self._fatal_crash is not None and not self._fatal_crash.done():
+            self._fatal_crash.set_result(error)
+        return self._fatal_crash is None
 
     async def stop(self, child: Child) -> None:
         """Stop a child gracefully and forget it."""
@@ -319,15 +349,6 @@ class Supervisor:
                 for task in self._tasks.values():
                     task.cancel()
                 await asyncio.wait(self._tasks.values(), timeout=_REAP_TIMEOUT_S)
-
-
-def _die_with_parent(parent_pid: int) -> None:
-    """Ask the kernel for SIGKILL when the parent dies. This runs in the child, between fork and exec."""
-    if _LIBC is None:
-        return
-    _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent_pid:  # The parent died before prctl, so no signal will come.
-        os._exit(1)
 
 
 def _describe_exit(code: int | None) -> str:

@@ -10,7 +10,7 @@ import asyncio
 import os
 import urllib.request
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -70,7 +70,7 @@ class ClusterSpec:
 
     Attributes:
         state: Folder for all data that outlives the run.
-        models: Hugging Face ids, model folders, GGUF files, or `tiny`.
+        models: Hugging Face ids, model folders, or `tiny`.
         workers: Number of workers per model.
         routers: Number of routers.
         ingresses: Number of ingresses. Only the first listens on `port`.
@@ -79,7 +79,7 @@ class ClusterSpec:
         port: Port of the HTTP API. 0 chooses a free one.
         engine: The workers' engine. The echo engine needs no weights and ignores `models`.
         servers: The remote engine's servers, which replace `models` and `workers`.
-        model_cache: Folder for converted models.
+        model_cache: Folder for the test model and links to downloads.
         otlp_endpoint: URL of a trace collector.
         model_options: The NAME=VALUE arguments of each option that concerns only the model that is served as NAME.
         worker_settings: Further worker settings by name, such as `{"lanes": "4"}`.
@@ -353,12 +353,14 @@ class Cluster:
         """Wait for all workers and models to be known. Routers and ingresses report ready without any."""
         for target in self.router_targets:
             async for _ in poll(f"the router at {target} receives heartbeats from {', '.join(self.workers)}"):
-                if await _connected_workers(self, target) >= set(self.workers):
-                    break
+                with suppress(grpc.aio.AioRpcError):  # The supervisor reports a crash, with its cause.
+                    if await _connected_workers(self, target) >= set(self.workers):
+                        break
         for url in self.ingress_metrics_urls:
             async for _ in poll(f"the API lists {', '.join(self.model_folders)}"):
-                if await asyncio.to_thread(_count_served_models, url) >= len(self.model_folders):
-                    break
+                with suppress(OSError):
+                    if await asyncio.to_thread(_count_served_models, url) >= len(self.model_folders):
+                        break
 
 
 @asynccontextmanager
@@ -380,7 +382,7 @@ async def run_cluster(
             raise PortTakenError(spec.port)
         async with Supervisor(sink) as supervisor:
             cluster = Cluster(spec, supervisor, progress or (lambda _step, _fraction: None))
-            await cluster.start()
+            await supervisor.run_first_start(cluster.start())
             yield cluster
 
 

@@ -13,6 +13,7 @@ from rich.text import Text
 _MAX_FILE_BYTES = 32 << 20
 # A warning or error of a Segue service in either log format, or a notice from the process supervisor.
 _WARNING = re.compile(r'[\d:.]+ (warning|error) |\{"time": "[^"]+", "level": "(warning|error)"|supervisor: ')
+_START_FAILURE = re.compile("cannot start: |stopping on a failure")
 
 
 class ClusterLogs:
@@ -22,10 +23,14 @@ class ClusterLogs:
         folder: Where the files go. It is created with the first line.
         console: Receives warnings and errors.
         verbose: Send every line to the console.
+
+    Attributes:
+        starting: While this is set, fatal errors stay off the console, because the failed start reports the first one.
     """
 
     def __init__(self, folder: Path, console: Console, *, verbose: bool) -> None:
         self.folder = folder
+        self.starting = True
         self._console = console
         self._verbose = verbose
         self._files: dict[str, RotatingFileHandler] = {}
@@ -34,13 +39,17 @@ class ClusterLogs:
         if process not in self._files:
             self.folder.mkdir(parents=True, exist_ok=True)
             self._files[process] = RotatingFileHandler(
-                self.folder / f"{process}.log", maxBytes=_MAX_FILE_BYTES, backupCount=1, encoding="utf-8"
+                self.path(process), maxBytes=_MAX_FILE_BYTES, backupCount=1, encoding="utf-8"
             )
         self._files[process].handle(logging.makeLogRecord({"msg": line}))
-        warning = _WARNING.match(line)
+        warning = _WARNING.match(line) and not (self.starting and _START_FAILURE.search(line))
         if warning or self._verbose:
             prefix = (f"{process:<10} | ", "yellow" if warning else "cyan")
             self._console.print(Text.assemble(prefix, line), soft_wrap=True)
+
+    def path(self, process: str) -> Path:
+        """Return the log file of a process."""
+        return self.folder / f"{process}.log"
 
     def close(self) -> None:
         """Close the files."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import random
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
@@ -22,6 +21,7 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
+from segue import portability
 from segue.silence import silence_timeout
 from segue.supervision import spawn
 from segue.tunnel import (
@@ -211,7 +211,7 @@ class TunnelPool:
         self._registry = registry
         self._hooks = hooks or Hooks()
         self._clock = clock
-        cpus = len(os.sched_getaffinity(0))
+        cpus = portability.schedulable_cores()
         self._core = PoolCore(policy, rng or random.Random(), clock(), cpus=cpus)  # noqa: S311 - not used for secrets
         self._config = config or TunnelConfig()
         self._guard = PublicationGuard(registry.binding_lock)

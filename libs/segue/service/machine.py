@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from segue import portability
+
 _ROOT = Path("/")
 
 
@@ -18,7 +20,7 @@ def physical_memory() -> int:
 
 def usable_cores(root: Path = _ROOT) -> int:
     """Return the cores that the process may run on, or its CPU limit rounded up if that is lower."""
-    cores = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    cores = [portability.schedulable_cores()]
     for folder in _control_groups("cpu", root):
         words = _read(folder / "cpu.max") or _read(folder / "cpu.cfs_quota_us") + _read(folder / "cpu.cfs_period_us")
         if len(words) == 2 and words[0].isdecimal():

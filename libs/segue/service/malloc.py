@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
+
+from segue.portability import mallopt
 
 MAX_ARENAS = 2
 PROMPT_BUFFER_BYTES = 2 << 20
@@ -20,7 +21,7 @@ def limit_arenas() -> bool:
     glibc creates up to eight arenas per core, and memory freed in one cannot be reused by another, so the native
     engine's resident set would grow for hours at constant load. Its few, large allocations cause little contention.
     """
-    return "MALLOC_ARENA_MAX" not in os.environ and _mallopt(_M_ARENA_MAX, MAX_ARENAS)
+    return "MALLOC_ARENA_MAX" not in os.environ and mallopt(_M_ARENA_MAX, MAX_ARENAS)
 
 
 def keep_freed_memory(buffer_bytes: int = PROMPT_BUFFER_BYTES) -> None:
@@ -30,14 +31,5 @@ def keep_freed_memory(buffer_bytes: int = PROMPT_BUFFER_BYTES) -> None:
     takes a third of a transfer's CPU time. Fixed thresholds also keep glibc from adapting to the largest buffer so far,
     after which the peaks of separate bursts would add up in each thread's heap.
     """
-    _mallopt(_M_MMAP_THRESHOLD, buffer_bytes)
-    _mallopt(_M_TRIM_THRESHOLD, max(2 * buffer_bytes, _MIN_KEPT_BYTES))
-
-
-def _mallopt(parameter: int, value: int) -> bool:
-    try:
-        mallopt = ctypes.CDLL(None).mallopt
-    except AttributeError:
-        return False
-    mallopt.argtypes, mallopt.restype = (ctypes.c_int, ctypes.c_int), ctypes.c_int
-    return bool(mallopt(parameter, value))
+    mallopt(_M_MMAP_THRESHOLD, buffer_bytes)
+    mallopt(_M_TRIM_THRESHOLD, max(2 * buffer_bytes, _MIN_KEPT_BYTES))

@@ -72,6 +72,24 @@ async def test_failed_start_reports_the_output_and_is_not_retried(tmp_path: Path
         assert supervisor.children == ()
 
 
+@pytest.mark.parametrize("was_ready", [False, True])
+async def test_a_crash_ends_the_first_start_while_another_child_loads(tmp_path: Path, was_ready: bool) -> None:
+    async def steps() -> None:
+        if was_ready:
+            (await supervisor.start(spec(tmp_path, "ingress"))).kill()
+        else:
+            supervisor.spawn(spec(tmp_path, "ingress", "raise SystemExit(3)"))
+        await loading.wait_started()
+
+    lines: list[str] = []
+    async with Supervisor(lambda _name, line: lines.append(line)) as supervisor:
+        loading = supervisor.spawn(spec(tmp_path, "worker", SILENT, ready_timeout_s=3_600))
+        with pytest.raises(ChildFailedError, match=r"^ingress (was killed|exited with code 3)"):
+            await supervisor.run_first_start(steps())
+    assert loading.exit_code == -signal.SIGKILL
+    assert not [line for line in lines if "starting it again" in line]
+
+
 async def test_missing_program_fails_the_start() -> None:
     async with Supervisor() as supervisor:
         with pytest.raises(ChildFailedError, match="cannot be started"):

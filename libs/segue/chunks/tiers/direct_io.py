@@ -12,15 +12,14 @@ import fcntl
 import mmap
 import os
 from collections.abc import Callable
-from contextlib import suppress
 
+from segue import portability
 from segue.chunks.tiers.extents import ALIGNMENT
 from segue.chunks.tiers.stall_watch import StallWatch
 
 PIECE_BYTES = 8 << 20
 """The most that one system call moves, so that a slow disk can be told from a hung one."""
 
-_O_DIRECT = getattr(os, "O_DIRECT", 0)
 _REFUSALS = frozenset({errno.EINVAL, errno.EFAULT})
 
 
@@ -35,7 +34,7 @@ class DirectFile:
     def __init__(self, fd: int, watch: StallWatch) -> None:
         self._fd, self._watch = fd, watch
         self._offset = 0
-        self._direct = bool(_O_DIRECT)
+        self._direct = bool(portability.O_DIRECT)
         self._cached_bytes = 0
         self._is_written = False
 
@@ -66,7 +65,7 @@ class DirectFile:
         if blocks:
             try:
                 if not self._offset:
-                    fcntl.fcntl(self._fd, fcntl.F_SETFL, _O_DIRECT)
+                    fcntl.fcntl(self._fd, fcntl.F_SETFL, portability.O_DIRECT)
                 return call(self._fd, [blocks], self._offset)
             except OSError as error:
                 if error.errno not in _REFUSALS:
@@ -79,8 +78,7 @@ class DirectFile:
         self._cached_bytes = 0
         if self._is_written:
             os.fsync(self._fd)  # Only clean pages can be dropped.
-        with suppress(AttributeError):  # macOS lacks this call.
-            os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        portability.drop_from_page_cache(self._fd)
 
     def close(self) -> None:
         with self._watch.call():

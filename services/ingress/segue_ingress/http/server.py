@@ -12,6 +12,7 @@ from typing import cast
 import uvicorn
 from starlette.types import ASGIApp
 
+from segue import portability
 from segue.service.errors import StartError
 from segue_ingress.http.connection import BoundedProtocol, ConnectionTable
 
@@ -64,8 +65,7 @@ class HttpServer:
         # Connections inherit these sizes. By default the kernel would buffer megabytes for each slow reader.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         # The rest of the send buffer is for bytes on their way, which a client that does not read cannot fill.
-        with contextlib.suppress(OSError):  # Some sandboxed kernels lack the option.
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+        portability.limit_unsent_bytes(self._socket, _UNSENT_BYTES)
         # This bounds the bytes read per connection and loop iteration, before any handler can reject them.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
         self.port = int(self._socket.getsockname()[1])

@@ -12,19 +12,17 @@ A message is a length and then a pickle. A reply is a result or an exception.
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import os
 import pickle
-import platform
 import resource
 import signal
 import socket
 import struct
 import sys
 from contextlib import suppress
-from pathlib import Path
 
+from segue import portability
 from segue.models.bundle import unpack
 from segue.models.errors import ModelError
 from segue.service.malloc import keep_freed_memory
@@ -48,9 +46,8 @@ def _load(control: socket.socket, cpu_s: float) -> LocalTokenizer | None:
     signal.setitimer(signal.ITIMER_PROF, cpu_s)
     try:
         tokenizer = LocalTokenizer(parse_model_files(unpack(_receive(control))))
-        if platform.libc_ver()[0] == "glibc":
-            ctypes.CDLL(None).malloc_trim(0)  # Most of the memory held the parsed JSON.
-        reply = _dump((tokenizer.facts(), _memory_bytes()[0]), _MAX_FACTS_BYTES)
+        portability.release_freed_memory()  # Most of the memory held the parsed JSON.
+        reply = _dump((tokenizer.facts(), portability.process_memory()[0]), _MAX_FACTS_BYTES)
     except BaseException as error:  # A panic in Rust is not an `Exception`.
         expected = isinstance(error, ModelError | BundleError)
         _send(control, pickle.dumps(BundleError(abbreviate(str(error) if expected else repr(error), 600))))
@@ -106,25 +103,13 @@ def _read_exactly(connection: socket.socket, length: int) -> bytearray:
     return data
 
 
-def _memory_bytes() -> tuple[int, int]:
-    """Return the resident size, and the size that RLIMIT_DATA counts. Without /proc, both are the peak."""
-    if sys.platform != "linux":
-        return (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss,) * 2
-    pages = Path("/proc/self/statm").read_text().split()
-    return int(pages[1]) * resource.getpagesize(), int(pages[5]) * resource.getpagesize()
-
-
 def _limit_memory(further_bytes: int) -> None:
-    if sys.platform == "linux":
-        hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
-        limit = _memory_bytes()[1] + further_bytes
-        resource.setrlimit(resource.RLIMIT_DATA, (limit if hard == resource.RLIM_INFINITY else min(limit, hard), hard))
+    portability.limit_memory(portability.process_memory()[1] + further_bytes)
 
 
 def _main(load_cpu_s: float) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    with suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")  # The kernel must end this process before the ingress.
+    portability.maximize_oom_score()  # The kernel must end this process before the ingress.
     keep_freed_memory()
     control = socket.socket(fileno=0)
     if (tokenizer := _load(control, load_cpu_s)) is None:

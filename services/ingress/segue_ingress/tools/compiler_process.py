@@ -16,6 +16,7 @@ from dataclasses import replace
 
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer
 
+from segue import portability
 from segue_ingress.errors import abbreviate
 from segue_ingress.tools.formats import HERMES
 from segue_ingress.tools.grammar import build_grammar
@@ -89,8 +90,7 @@ def _serve() -> None:
 
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    if sys.platform == "linux":
-        resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
+    portability.limit_memory(MAX_MEMORY_BYTES)
     threading.stack_size(_STACK_BYTES)
     thread = threading.Thread(target=_serve)
     thread.start()

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
-import sys
-import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+
+from segue import portability
 
 _NICENESS = 10
 
@@ -18,7 +16,4 @@ def background_executor(threads: int, name: str) -> ThreadPoolExecutor:
 
 def lower_priority() -> None:
     """Give the calling thread a low scheduling priority."""
-    # Only Linux has per-thread niceness. Elsewhere the call would slow down the whole process.
-    if sys.platform == "linux":
-        with suppress(OSError):
-            os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), _NICENESS)
+    portability.set_thread_niceness(_NICENESS)

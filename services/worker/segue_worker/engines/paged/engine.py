@@ -8,9 +8,10 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 
+from segue import portability
 from segue.continuation.chain import root
 from segue.continuation.chunking import CHUNK_TOKENS, NATIVE_CHUNKING
 from segue.continuation.layout import GroupRange
@@ -344,8 +345,7 @@ def map_host_memory(size: int) -> mmap.mmap:
         raise StartError(
             f"cannot allocate {size >> 20} MiB of host memory ({error.strerror})", remedy="lower the setting ram_bytes"
         ) from error
-    with suppress(AttributeError, OSError):  # Huge pages save page faults and TLB misses, where the kernel has them.
-        memory.madvise(mmap.MADV_HUGEPAGE)
+    portability.prefer_huge_pages(memory)
     return memory
 
 

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from segue import portability
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue_worker.engines.vllm.host import protocol
@@ -43,7 +44,7 @@ class HostProcess:
     def __init__(self, python: str, environment: Mapping[str, str]) -> None:
         self._socket, host_socket = socket.socketpair()
         self._socket.setblocking(False)
-        self._memory_file = os.fdopen(os.memfd_create("segue-ram-tier"), "r+b")
+        self._memory_file = portability.shared_memory_file("segue-ram-tier")
         self._received = bytearray()
         descriptors = host_socket.fileno(), self._memory_file.fileno()
         try:

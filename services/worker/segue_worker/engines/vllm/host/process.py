@@ -25,6 +25,7 @@ from multiprocessing import resource_tracker
 from pathlib import Path
 from typing import NoReturn
 
+from segue import portability
 from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, VLLM_VERSIONS, Channel, HostStartError, StartFailed
 
 _ALTERNATIVE = "Alternatively, run `vllm serve` yourself and use --engine remote, which stores no KV cache"
@@ -132,7 +133,7 @@ def start_guardian(socket_fd: int) -> Path:
 def _kill_on_hangup(group: int, *fds: int) -> None:
     poller = select.poll()
     for fd in fds:
-        poller.register(fd, select.POLLRDHUP)
+        poller.register(fd, portability.POLL_PEER_CLOSED)
     poller.poll()
     _kill(group)
 

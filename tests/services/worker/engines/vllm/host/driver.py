@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from segue import portability
 from segue.controller.protocol import PromptLogprobs, TokenLogprobs
 from segue_worker.engines.vllm.host import protocol
 
@@ -77,7 +78,8 @@ class Host:
 def running_host(python: str, environment: Mapping[str, str]) -> Iterator[Host]:
     ours, theirs = socket.socketpair()
     ours.settimeout(300)
-    fds = (theirs.detach(), os.memfd_create("memory"))
+    with portability.shared_memory_file("memory") as memory_file:
+        fds = (theirs.detach(), os.dup(memory_file.fileno()))
     command = protocol.host_command(python, *fds)
     with ours, subprocess.Popen(command, pass_fds=fds, env=environment, start_new_session=True) as process:
         os.close(fds[0])
