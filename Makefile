@@ -1,18 +1,21 @@
-# `make help` lists the targets. They need Python 3.11 or newer and make, but not root.
+# `make help` lists the targets. They need Python 3.11 to 3.14 and make, but not root.
 PYTHON ?= python3
 ARGS ?=
 ENGINE =
 VENV := .venv
 BIN := $(VENV)/bin
 SERVICES := router worker catalog ingress
-PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile
+CREATE_VENV := $(PYTHON) cli/create_venv.py
+export PIP_DISABLE_PIP_VERSION_CHECK := 1
+# tests/conftest.py chooses the number of processes from the cores and the memory. ARGS="-n 2" overrides it.
+PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist loadfile
 # The ingress's tests read chat templates and reference renderers from these. Their dependencies are large and unused.
 REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12 prime-pydantic-config==0.4.3
 
 include services/worker/vllm.mk benchmarks/benchmarks.mk k8s/k8s.mk
 
 .DEFAULT_GOAL := help
-.PHONY: help setup up demo test test-slow test-long test-full test-clients test-agents $(addprefix test-,$(SERVICES)) lint format protos docs lock clean
+.PHONY: help setup up demo test test-slow test-long test-full test-newest test-clients test-agents $(addprefix test-,$(SERVICES)) lint format protos docs lock clean
 
 help:  ## List the targets.
 	@grep -hE '^[a-z0-9%-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | awk -F'\t' '{printf "  %-12s %s\n", $$1, $$2}'
@@ -20,18 +23,16 @@ help:  ## List the targets.
 	@echo "               or one folder of tests, such as test-pool, test-cache or test-e2e."
 	@echo "The benchmarks are: $(sort $(BENCHMARKS))" | fold -s -w 110
 
-# pip prints nothing for minutes otherwise; torch is the large one (docs/deploy.md: how to take the CPU build).
 $(VENV)/.runtime: pyproject.toml requirements.lock
 	@echo "setting up $(VENV) (once; a few minutes)"
-	@$(PYTHON) -c 'import sys; sys.exit("Python >= 3.11 is needed, this is " + sys.version.split()[0] + "; set PYTHON=...") if sys.version_info < (3, 11) else None'
-	@$(PYTHON) -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint requirements.lock --editable '.[embedded]'
+	@$(CREATE_VENV) --torch requirements.lock $(VENV)
+	@$(BIN)/python -m pip install --constraint requirements.lock --editable '.[embedded]'
 	@touch $@
 
 $(VENV)/.installed: $(VENV)/.runtime
 	@echo "adding the linters and test tools to $(VENV)"
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint requirements.lock --editable '.[dev]'
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check $(REFERENCES)
+	@$(BIN)/python -m pip install --constraint requirements.lock --editable '.[dev]'
+	@$(BIN)/python -m pip install $(REFERENCES)
 	@touch $@
 
 setup: $(VENV)/.installed  ## Install everything into .venv, including the linters and test tools.
@@ -57,12 +58,19 @@ test-long: setup  ## Run only those of them that CI leaves out.
 test-full: setup  ## Run all of these (ARGS=--soak for their full sizes).
 	@$(PYTEST) -m "not vllm" $(ARGS)
 
+# Without its stamp, the environment returns to the lock the next time.
+test-newest: setup  ## Run CI's tests on the newest dependencies, even beyond the caps on minio and uvicorn.
+	@rm $(VENV)/.runtime
+	@$(BIN)/python -m pip install --upgrade --upgrade-strategy eager --editable '.[dev]'
+	@$(BIN)/python -m pip install --upgrade --no-warn-conflicts minio uvicorn
+	@$(PYTEST) -m "not long and not vllm" $(ARGS)
+
 .venv-clients/.installed: tests/clients/requirements.txt
 .venv-aider/.installed: tests/agents/requirements.txt
 .venv-clients/.installed .venv-aider/.installed:
 	@echo "setting up $(@D) (once; a few minutes)"
-	@$(PYTHON) -m venv $(@D)
-	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
+	@$(CREATE_VENV) $(if $(filter .venv-clients,$(@D)),--torch $<) $(@D)
+	@$(@D)/bin/python -m pip install --requirement $<
 	@touch $@
 
 test-clients: $(VENV)/.runtime .venv-clients/.installed  ## Run third-party SDKs and benchmark tools against a live cluster.
@@ -77,9 +85,9 @@ test-agents: setup .venv-agents/.installed .venv-aider/.installed  ## Run Codex,
 	@$(BIN)/python -m pytest tests/agents $(ARGS)
 
 $(addprefix .venv-,$(SERVICES)): .venv-%: pyproject.toml requirements.lock
-	@$(PYTHON) -m venv $@
-	@$@/bin/python -m pip install --quiet --disable-pip-version-check --constraint requirements.lock --editable '.[$*,test$(MORE_EXTRAS)]'
-	@$(if $(filter ingress,$*),$@/bin/python -m pip install --quiet --disable-pip-version-check $(REFERENCES))
+	@$(CREATE_VENV) $(if $(filter worker,$*),--torch requirements.lock) $@
+	@$@/bin/python -m pip install --constraint requirements.lock --editable '.[$*,test$(MORE_EXTRAS)]'
+	@$(if $(filter ingress,$*),$@/bin/python -m pip install $(REFERENCES))
 	@touch $@
 
 # The tests of the worker's KV transfer and of the ingress's background responses use a real catalog.
@@ -120,8 +128,8 @@ docs: setup  ## Regenerate docs/settings.md from the settings classes.
 # pip resolves only for the machine that it runs on, and would leave out the CUDA packages beside a CPU build of torch.
 # uv resolves for every platform and adds markers. pip still does all installing.
 lock:  ## Update requirements.lock after a change of dependencies (ARGS=--upgrade for newer versions).
-	@$(PYTHON) -m venv --clear .venv-lock
-	@.venv-lock/bin/python -m pip install --quiet --disable-pip-version-check uv
+	@$(CREATE_VENV) --clear .venv-lock
+	@.venv-lock/bin/python -m pip install uv
 	@.venv-lock/bin/uv pip compile pyproject.toml --extra dev --universal --python-version 3.11 --quiet --no-annotate \
 		--custom-compile-command 'make lock' --output-file requirements.lock $(ARGS)
 	@rm -rf .venv-lock

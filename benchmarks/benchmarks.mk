@@ -3,30 +3,30 @@ BENCHMARKS := $(filter-out __init__,$(basename $(notdir $(wildcard benchmarks/*.
 
 .venv-vllm-router/.installed:
 	@echo "installing vllm-router into $(@D)"
-	@$(PYTHON) -m venv --clear $(@D)
-	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check vllm-router==0.1.17
+	@$(CREATE_VENV) --clear $(@D)
+	@$(@D)/bin/python -m pip install vllm-router==0.1.17
 	@touch $@
 
 # LMCache runs inside vLLM, so this environment also sees vLLM's packages, without changing them.
 .venv-vllm-lmcache/.installed: benchmarks/support/vllm-lmcache.lock | $(VLLM_CPU)
 	@echo "installing LMCache for vLLM into $(@D)"
-	@$(PYTHON) -m venv --clear $(@D)
-	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --requirement $<
+	@$(CREATE_VENV) --clear $(@D)
+	@$(@D)/bin/python -m pip install --no-deps --requirement $<
 	@$(or $(SEGUE_TEST_VLLM_PYTHON),.venv-vllm-cpu/bin/python) -c 'import site; print(*site.getsitepackages(), sep="\n")' \
 		> $$(echo $(@D)/lib/python*/site-packages)/vllm.pth
 	@touch $@
 
 .venv-lmcache/.installed: benchmarks/support/lmcache.lock
 	@echo "installing LMCache into $(@D)"
-	@$(PYTHON) -m venv --clear $(@D)
-	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check $$(grep '^torch==' $<)
-	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --requirement $<
+	@$(CREATE_VENV) --clear --torch $< $(@D)
+	@$(@D)/bin/python -m pip install $$(grep '^torch==' $<)
+	@$(@D)/bin/python -m pip install --no-deps --requirement $<
 	@touch $@
 
 .venv-dynamo/.installed: benchmarks/support/dynamo.lock
 	@echo "installing Dynamo into $(@D)"
-	@$(PYTHON) -m venv --clear $(@D)
-	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --requirement $<
+	@$(CREATE_VENV) --clear $(@D)
+	@$(@D)/bin/python -m pip install --no-deps --requirement $<
 	@touch $@
 
 # What each benchmark compares Segue with. `engines` installs llama.cpp itself, from conda-forge.

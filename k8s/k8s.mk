@@ -36,7 +36,7 @@ manifests: setup  ## Regenerate the chart's version and schema, and k8s/manifest
 dist: setup  ## Write a release's wheel, chart and manifests to dist/ (REGISTRY=where its images are).
 	$(if $(filter file,$(origin REGISTRY)),$(error Name the registry of the images: make dist REGISTRY=NAME))
 	@rm -rf build dist
-	@$(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps --no-build-isolation --wheel-dir dist .
+	@$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .
 	@$(BIN)/python -m k8s.render --release dist --registry $(REGISTRY)
 
 test-chart: setup  ## Check the chart, and apply its presets to a temporary API server.

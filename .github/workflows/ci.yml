@@ -17,14 +17,15 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
     container:
       # As root on Debian, .ci/run installs etcd and Prometheus by itself.
-      image: python:3.11-bookworm
+      image: python:${{ matrix.python }}-bookworm
       # The tests kill process trees, whose orphans need an init process. vLLM needs more than the default shared memory.
       options: --init --shm-size=2g
-    env:
-      # The CPU build of torch is several gigabytes smaller, and CI installs it twice.
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
       - uses: actions/checkout@v5
         with:

@@ -13,8 +13,6 @@ jobs:
   kind:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    env:
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
       - name: Make room for the images and the workers' disks
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup

@@ -72,8 +72,6 @@ jobs:
     permissions:
       contents: write
       packages: write
-    env:
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
       - uses: actions/checkout@v5
         with:

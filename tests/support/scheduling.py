@@ -1,4 +1,4 @@
-"""How pytest-xdist divides the tests between its processes."""
+"""How many processes pytest-xdist starts, and how it divides the tests between them."""
 
 from __future__ import annotations
 
@@ -7,9 +7,20 @@ from functools import cache
 
 from xdist.scheduler import LoadFileScheduling
 
+from segue.service import machine
 from tests.support.paths import REPO_ROOT
 
 _DEPLOYMENT_USER = re.compile(r"(def test_|@pytest\.fixture.*\n.*def )\w+\([^)]*deployment: Deployment")
+# A test process and its clusters. This gives two processes to a machine that is sold with 8 GB.
+_PROCESS_BYTES = 3_500 << 20
+# Every process imports all tests, and beyond this number the longest file decides the duration.
+_MAX_PROCESSES = 12
+
+
+def process_count() -> int:
+    """Return one process per core, as far as the memory suffices. A container's limits count for both."""
+    memory = machine.memory_below_limit() or machine.physical_memory()
+    return max(1, min(machine.usable_cores(), memory // _PROCESS_BYTES, _MAX_PROCESSES))
 
 
 class SharedClusterScheduling(LoadFileScheduling):

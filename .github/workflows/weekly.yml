@@ -1,5 +1,5 @@
-# A failure here means that Segue or its test shim needs work before it can support vLLM's newest release.
-name: Newest vLLM
+# A failure here means that Segue needs work before it can support the newest release of vLLM or of a dependency.
+name: Weekly
 
 on:
   schedule:
@@ -13,12 +13,16 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {target: test-vllm-newest, python: "3.11"}
+          - {target: test-newest, python: "3.14"}
     container:
-      image: python:3.11-bookworm
+      image: python:${{ matrix.python }}-bookworm
       # The tests kill process trees, whose orphans need an init process. vLLM needs more than the default shared memory.
       options: --init --shm-size=2g
-    env:
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
       - uses: actions/checkout@v5
         with:
@@ -27,4 +31,4 @@ jobs:
         run: apt-get update -qq && apt-get install -y -qq --no-install-recommends etcd-server
         env:
           DEBIAN_FRONTEND: noninteractive
-      - run: make test-vllm-newest
+      - run: make ${{ matrix.target }}

@@ -1,0 +1,95 @@
+"""Create a virtual environment for the Makefile, with the build of PyTorch that suits this machine.
+
+This runs before anything is installed, on whichever Python the user has. It therefore uses only the standard library,
+and no syntax that would keep an old Python from reaching the check of its version.
+"""
+
+import argparse
+import importlib.util
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+OLDEST_PYTHON, NEWEST_PYTHON = (3, 11), (3, 14)
+TORCH_CPU_INDEX = "https://download.pytorch.org/whl/cpu"
+PROBE_TIMEOUT_S = 10.0
+_PIP = "pip>=25.1"  # Earlier versions show no progress while they unpack, which takes minutes.
+
+
+def check_python() -> None:
+    """Exit with the remedy if this Python cannot create an environment for Segue."""
+    version = sys.version_info[:2]
+    this, oldest, newest = (f"{major}.{minor}" for major, minor in (version, OLDEST_PYTHON, NEWEST_PYTHON))
+    other = f"name another, as in `make up PYTHON=python{newest}`"
+    if version < OLDEST_PYTHON:
+        sys.exit(f"Segue needs Python {oldest} to {newest}, and {sys.executable} is {this}: {other}.")
+    if version > NEWEST_PYTHON:
+        _report(f"Segue is tested on Python {oldest} to {newest}. If {this} fails, delete .venv and {other}.")
+    if not all(map(importlib.util.find_spec, ("venv", "ensurepip"))):
+        sys.exit(
+            f"{sys.executable} cannot create virtual environments. "
+            f"On Debian and Ubuntu, run `sudo apt install python{this}-venv`. Otherwise, {other}."
+        )
+
+
+def install_cpu_torch(python: Path, version: str) -> None:
+    """Install the CPU build of torch if it is the right one and available. Otherwise a later install takes the default.
+
+    The default build for Linux brings 3 GB of CUDA libraries. Only torch itself may come from PyTorch's index. The
+    user's other sources still apply, and pip prefers a build from them such as `+cu130` or `+rocm7.2` to `+cpu`.
+    """
+    pip = [str(python), "-m", "pip"]
+    if "GPU" in _output(["nvidia-smi", "--list-gpus"]) or f"Version: {version}" in _output([*pip, "show", "torch"]):
+        return
+    if re.search(r"\.(index-url=|no-index='(1|true|yes|on))", _output([*pip, "config", "list"]), re.IGNORECASE):
+        obstacle = "your pip settings choose the index"
+    else:
+        _report("There is no NVIDIA GPU; looking for the CPU build of torch.")
+        # pip itself asks, so that the user's proxy and certificates apply. The user's sources must not answer.
+        sources = dict.fromkeys(("PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "PIP_FIND_LINKS"), TORCH_CPU_INDEX)
+        listing = _output([*pip, "index", "versions", "--retries", "0", "torch"], PROBE_TIMEOUT_S, **sources)
+        install = [*pip, "install", "--no-deps", "--extra-index-url", TORCH_CPU_INDEX, f"torch=={version}"]
+        if f"{version}+cpu" in listing and subprocess.call(install) == 0:
+            return
+        obstacle = f"{TORCH_CPU_INDEX} did not supply it"
+    _report(
+        f"Leaving the build of torch to pip, because {obstacle}. The default one also runs on a CPU, but is 3 GB "
+        "larger. PIP_EXTRA_INDEX_URL can name a source of the CPU build."
+    )
+
+
+def _output(command: "list[str]", timeout_s: float = 120.0, **variables: str) -> str:
+    """Return the standard output of a command, or nothing if it is missing, fails or times out."""
+    try:
+        environment = {**os.environ, "PIP_QUIET": "0", **variables}
+        return subprocess.check_output(command, env=environment, stderr=subprocess.DEVNULL, timeout=timeout_s).decode()
+    except (OSError, subprocess.SubprocessError):
+        return ""
+
+
+def _report(message: str) -> None:
+    print(message, flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--clear", action="store_true", help="Replace an existing environment.")
+    parser.add_argument("--torch", type=Path, metavar="LOCK", help="The lock file that gives the version of torch.")
+    options = parser.parse_args()
+    python = options.folder / "bin/python"
+    # A working environment keeps its own Python, which the user may have named only for the first command.
+    if options.clear or not _output([str(python), "-m", "pip", "--version"]):
+        check_python()
+        if subprocess.call([sys.executable, "-m", "venv", *(["--clear"] if options.clear else []), options.folder]):
+            sys.exit(1)
+        subprocess.call([str(python), "-m", "pip", "install", "--quiet", "--retries", "0", _PIP])  # This may fail.
+    if options.torch:
+        (version,) = re.findall(r"^torch==(\S+)", options.torch.read_text(), re.MULTILINE)
+        install_cpu_torch(python, version)
+
+
+if __name__ == "__main__":
+    main()

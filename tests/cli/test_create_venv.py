@@ -1,0 +1,106 @@
+"""The first step of `make up`, with real pip and package indexes on loopback."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import threading
+import venv
+import zipfile
+from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pip
+import pytest
+
+from cli import create_venv
+
+
+@pytest.fixture
+def indexes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Serve an index for each of two builds of an empty torch. pip has no settings, and can reach nothing else."""
+    for build in ("cpu", "rocm"):
+        (tmp_path / build / "torch").mkdir(parents=True)
+        with zipfile.ZipFile(tmp_path / build / f"torch/torch-1.0+{build}-py3-none-any.whl", "w") as wheel:
+            info = f"torch-1.0+{build}.dist-info"
+            wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: torch\nVersion: 1.0+{build}\n")
+            wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+            wheel.writestr(f"{info}/RECORD", "")
+    for name in [name for name in os.environ if name.startswith("PIP_")]:
+        monkeypatch.delenv(name)
+    variables = {"PIP_CONFIG_FILE": os.devnull, "PIP_RETRIES": "0", "PIP_NO_CACHE_DIR": "1", "PATH": str(tmp_path)}
+    for name, value in (variables | {"https_proxy": "http://127.0.0.1:9", "no_proxy": "127.0.0.1"}).items():
+        monkeypatch.setenv(name, value)
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        monkeypatch.setattr(create_venv, "TORCH_CPU_INDEX", f"{url}/cpu")
+        monkeypatch.setattr(create_venv, "PROBE_TIMEOUT_S", 100.0)
+        yield url
+        server.shutdown()
+
+
+def install_torch(folder: Path) -> list[str]:
+    """Run the step in a new environment, which borrows this one's pip, and return what it installed."""
+    venv.create(folder / "venv", symlinks=True)
+    (packages,) = folder.glob("venv/lib/*/site-packages")
+    (packages / "pip").symlink_to(pip.__path__[0])
+    create_venv.install_cpu_torch(folder / "venv/bin/python", "1.0")
+    return [path.stem for path in packages.glob("*.dist-info")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "installed"),
+    [
+        ({}, ["torch-1.0+cpu"]),
+        ({"PIP_EXTRA_INDEX_URL": "{}/unrelated"}, ["torch-1.0+cpu"]),
+        ({"PIP_EXTRA_INDEX_URL": "{}/rocm"}, ["torch-1.0+rocm"]),
+        ({"PIP_INDEX_URL": "{}/rocm"}, []),
+        ({"PIP_NO_INDEX": "true"}, []),
+    ],
+)
+def test_the_cpu_build_is_taken_unless_the_user_chose_otherwise(
+    indexes: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, str], installed: list[str]
+) -> None:
+    for name, value in settings.items():
+        monkeypatch.setenv(name, value.format(indexes))
+    assert install_torch(tmp_path) == installed
+
+
+@pytest.mark.usefixtures("indexes")
+def test_a_machine_with_a_gpu_keeps_the_default_build(tmp_path: Path) -> None:
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho 'GPU 0: H100'\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    assert install_torch(tmp_path) == []
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("indexes")
+def test_a_silent_index_is_given_up_whatever_the_users_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("PIP_TIMEOUT", "3600")
+    monkeypatch.setattr(create_venv, "PROBE_TIMEOUT_S", 2.0)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setattr(create_venv, "TORCH_CPU_INDEX", f"http://127.0.0.1:{silent.getsockname()[1]}")
+        assert install_torch(tmp_path) == []
+    assert "did not supply it" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("defect", "remedy"),
+    [
+        ("sys.modules['ensurepip'] = None", f"apt install python3.{sys.version_info.minor}-venv"),
+        ("sys.version_info = (3, 9, 0)", "is 3.9: name another, as in `make up PYTHON="),
+    ],
+)
+def test_an_unusable_python_gets_a_remedy_and_no_environment(tmp_path: Path, defect: str, remedy: str) -> None:
+    program = f"import runpy, sys; {defect}; runpy.run_path({create_venv.__file__!r}, run_name='__main__')"
+    result = subprocess.run([sys.executable, "-c", program, tmp_path], capture_output=True, text=True, timeout=60)
+    assert result.returncode == 1 and remedy in result.stderr and "Traceback" not in result.stderr
+    assert not list(tmp_path.iterdir())
