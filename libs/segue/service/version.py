@@ -1,8 +1,8 @@
 """The protocol version, which both ends check when a service connects to another (docs/operate.md, "Upgrades").
 
 Every channel from `open_channel` names the version in its user agent. A server answers the calls in `_CONNECTING_CALLS`
-with its own version in the initial metadata, and the caller checks that with `check_server`, because a server from
-before version 2 checks nothing itself.
+with its own version in the initial metadata, and the caller checks that with `check_server`, so that both ends log
+a mismatch.
 """
 
 from __future__ import annotations

@@ -98,11 +98,6 @@ class Keys:
         """Return the prefix of one kind of per-chunk record, for one model or for all."""
         return self._join(kind, fingerprint, "") if fingerprint else self._join(kind, "")
 
-    @property
-    def obsolete(self) -> list[bytes]:
-        """The prefixes of the records that garbage collection deletes unread."""
-        return [self._join(kind, "") for kind in ("replicas", "directories", "removals")]
-
     def retention(self, owner: str) -> bytes:
         return self._join("retentions", owner)
 

@@ -7,7 +7,6 @@
 3. `decisions` deletes old routing decisions, and `responses` deletes expired responses.
 4. `objects` aborts abandoned multipart uploads.
 5. `confirmations` forgets the purge progress of workers and volumes that are gone, and `epochs` their epochs.
-6. `obsolete` deletes kinds of records that are not in use.
 
 Records are removed before their objects, so a run can crash at any point and the next run finishes its work.
 

@@ -37,7 +37,6 @@ from segue_catalog.gc.marking import (
     mark,
 )
 from segue_catalog.gc.objects import CHUNK_OBJECTS_PREFIX, abort_stale_uploads, delete_due_objects, record_orphans
-from segue_catalog.gc.obsolete import remove_obsolete_records
 from segue_catalog.gc.ownership import OWNER_MISMATCH_WARNING, BucketOwnership
 from segue_catalog.gc.repair import MissingObjectSearch
 from segue_catalog.gc.responses import remove_responses, remove_unused_journals
@@ -118,7 +117,6 @@ class Collector:
             yield "uploads", abort_stale_uploads(run)
         yield "confirmations", remove_old_confirmations(run)
         yield "epochs", remove_old_epochs(run)
-        yield "obsolete", remove_obsolete_records(run)
 
     async def _remove_expired_chunks(self, run: Run) -> Phase:
         overrides = await self._retentions.read_overrides()

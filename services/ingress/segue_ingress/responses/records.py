@@ -194,7 +194,7 @@ def _decode(header: bytes, packed_ids: bytes, job: bytes) -> Record:
     fields = json.loads(header)  # A schema at the nesting limit of the request parser is one level deeper here.
     if turn := fields["turn"]:
         ids = TokenIds.from_bytes(packed_ids)
-        turn = TurnTokens(bytes.fromhex(turn["digest"]), turn["text_length"], ids, turn.get("answer", 0))
+        turn = TurnTokens(bytes.fromhex(turn["digest"]), turn["text_length"], ids, turn["answer"])
     return Record(fields["response"], fields["input"], turn, BackgroundJob.FromString(job) if job else None)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from segue.contracts.v1 import maintenance_pb2
-from segue_catalog.etcd.transaction import Put
 from segue_catalog.facts.garbage import TOMBSTONE_MS
 from segue_catalog.gc.marking import ChunkInfo, expire_owner, mark
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, hashes, object_keys
@@ -80,20 +79,6 @@ async def test_corrupt_chunk_supersedes_no_tail(truncated: bool) -> None:
     for receipt in MAIN[2].receipts:
         cluster.objects[receipt.key] = MemoryObject(bytes(1 if truncated else receipt.size), cluster.now_ms)
     assert not (await cluster.collect()).collected
-
-
-async def test_records_of_ssd_copies_are_ignored_and_deleted() -> None:
-    cluster = MemoryCatalog()
-    await cluster.checkpoint(MAIN)
-    await cluster.collect()
-    before, chunk_id = set(cluster.etcd.keys), f"{TENANTS[0].fingerprint}/{MAIN[0].hash}"
-    names = ["directories/v", f"removals/v/{chunk_id}", *(f"replicas/{chunk_id}/v{index}" for index in range(150))]
-    for name in names:
-        cluster.etcd.transact((), [Put(f"{cluster.keys.prefix}{name}".encode(), b"{}")], ())
-    await cluster.collect(dry_run=True)
-    assert len(cluster.etcd.keys) == len(before) + len(names)
-    await cluster.collect()
-    assert set(cluster.etcd.keys) == before
 
 
 async def test_maximum_age_removes_younger_descendants_and_applies_to_one_owner() -> None:
