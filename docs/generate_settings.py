@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from segue.service.settings import ServiceSettings, describe_default, is_secret, is_table, table_keys
+from segue.service.settings import SHARED_SETTINGS, ServiceSettings, describe_default, is_secret, is_table, table_keys
 from segue_catalog.settings import CatalogSettings
 from segue_ingress.settings import IngressSettings
 from segue_router.settings import RouterSettings
@@ -60,7 +60,7 @@ def _section(settings: type[ServiceSettings]) -> Iterator[str]:
 
 def _row(settings: type[ServiceSettings], name: str) -> tuple[str, str, str]:
     field = settings.model_fields[name]
-    label = f"`{name}`" + (" *shared*" if name in settings.SHARED else "") + (" *secret*" if is_secret(field) else "")
+    label = f"`{name}`" + (" *shared*" if name in SHARED_SETTINGS else "") + (" *secret*" if is_secret(field) else "")
     default = describe_default(field).removeprefix("default: ").replace(f"{Path.home()}/", "~/")
     return label, default if default in ("required", "none") else f"`{default}`", str(field.description)
 

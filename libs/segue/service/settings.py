@@ -4,7 +4,7 @@ The router's `shutdown_grace_s` can be set in these places, in order of preceden
 
 1. the flag `--shutdown-grace-s`;
 2. the variable `SEGUE_ROUTER_SHUTDOWN_GRACE_S`;
-3. the variable `SEGUE_SHUTDOWN_GRACE_S`, because the setting is in `ServiceSettings.SHARED`;
+3. the variable `SEGUE_SHUTDOWN_GRACE_S`, because the setting is in `SHARED_SETTINGS`;
 4. the key `shutdown_grace_s` in the config file's `[router]` table;
 5. the same key at the top of the file, again only for shared settings.
 
@@ -47,6 +47,22 @@ S = TypeVar("S", bound="ServiceSettings")
 
 SERVICES = ("router", "worker", "catalog", "ingress")
 """The service names, which are also the top-level tables of a config file."""
+
+SHARED_SETTINGS = (
+    "otlp_endpoint",
+    "log_level",
+    "log_format",
+    "tls_cert_file",
+    "tls_key_file",
+    "tls_ca_file",
+    "insecure",
+    "startup_wait_s",
+    "shutdown_grace_s",
+    "shutdown_delay_s",
+    "keepalive_s",
+    "tenant_secret",
+)
+"""Settings that can be given once for all services. A service ignores the ones that it does not have."""
 
 # For a Service named segue-router, Kubernetes adds SEGUE_ROUTER_PORT, SEGUE_ROUTER_SERVICE_HOST and more to every pod.
 _KUBERNETES_LINK = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)$")
@@ -108,22 +124,6 @@ class ServiceSettings(BaseSettings):
     model_config = SettingsConfigDict(extra="forbid", frozen=True, enable_decoding=False)
 
     service: ClassVar[str] = ""
-    SHARED: ClassVar[frozenset[str]] = frozenset(
-        {
-            "otlp_endpoint",
-            "log_level",
-            "log_format",
-            "tls_cert_file",
-            "tls_key_file",
-            "tls_ca_file",
-            "insecure",
-            "startup_wait_s",
-            "shutdown_grace_s",
-            "shutdown_delay_s",
-            "keepalive_s",
-        }
-    )
-    """Settings that can be given once for all services."""
 
     listen: Address = Field("127.0.0.1:0", description="Address of the service's API; port 0 picks a free port")
     metrics_listen: Annotated[Address, OBSERVABILITY] = Field(
@@ -313,7 +313,7 @@ def _group_of(field: FieldInfo) -> Group:
 
 def _help_text(settings: type[ServiceSettings], name: str) -> str:
     field = settings.model_fields[name]
-    variables = settings.variable(name) + (f" or SEGUE_{name.upper()}" if name in settings.SHARED else "")
+    variables = settings.variable(name) + (f" or SEGUE_{name.upper()}" if name in SHARED_SETTINGS else "")
     return f"{field.description} [{variables}; {describe_default(field)}]"
 
 
@@ -367,7 +367,7 @@ def _read_flags(settings: type[ServiceSettings], argv: Sequence[str]) -> tuple[d
 
 
 def _read_environment(settings: type[ServiceSettings], environ: Mapping[str, str]) -> dict[str, _Input]:
-    shared = {f"SEGUE_{name.upper()}": name for name in settings.SHARED}
+    shared = {f"SEGUE_{name.upper()}": name for name in SHARED_SETTINGS if name in settings.model_fields}
     own = {settings.variable(name): name for name, field in settings.model_fields.items() if not is_table(field)}
     known = shared | own  # The service's own variables come last, so they take precedence below.
     service_prefixes = tuple(f"SEGUE_{service.upper()}_" for service in SERVICES)
@@ -410,10 +410,11 @@ def _read_file(settings: type[ServiceSettings], path: Path) -> dict[str, _Input]
 
     problems, inputs = [], {}
     for key, value in document.items():
-        if key in settings.SHARED:
-            inputs[key] = _Input(value, f"{path}: {key}")
+        if key in SHARED_SETTINGS:
+            if key in settings.model_fields:
+                inputs[key] = _Input(value, f"{path}: {key}")
         elif key not in SERVICES:
-            hint = _suggest(key, [*settings.SHARED, *SERVICES])
+            hint = _suggest(key, [*SHARED_SETTINGS, *SERVICES])
             problems.append(f"{path}: {key}: unknown setting at the top level; {hint}")
     for key, value in table.items():
         if key in settings.model_fields:
@@ -434,7 +435,7 @@ def _suggest(unknown: str, known: Iterable[str], prefix: str = "") -> str:
     matches = difflib.get_close_matches(unknown.removeprefix(prefix).replace("-", "_"), names, n=1, cutoff=0.8)
     if matches:
         return f"did you mean {prefix}{matches[0]}?"
-    return "see --help or docs/settings.md, and CHANGELOG.md for removed settings"
+    return "see --help or docs/settings.md"
 
 
 def _format_problem(settings: type[ServiceSettings], problem: ErrorDetails, inputs: Mapping[str, _Input]) -> str:

@@ -29,7 +29,6 @@ class IngressSettings(ServiceSettings):
     """The OpenAI-compatible HTTP API of a Segue cluster."""
 
     service: ClassVar[str] = "ingress"
-    SHARED: ClassVar[frozenset[str]] = ServiceSettings.SHARED | {"tenant_secret"}
 
     listen: Address = Field("127.0.0.1:8000", description="Address of the HTTP API; port 0 picks a free port")
     routers: tuple[Address, ...] = Field(

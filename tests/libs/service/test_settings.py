@@ -123,7 +123,7 @@ def test_constructor_ignores_the_environment(monkeypatch: pytest.MonkeyPatch) ->
         (["--attempts"], {}, ["--attempts", "expected one argument"]),
         ([], {"SEGUE_ROUTER_ATEMPTS": "1"}, ["SEGUE_ROUTER_ATEMPTS", "did you mean SEGUE_ROUTER_ATTEMPTS?"]),
         ([], {"SEGUE_ROUTER_WHATEVER": "1"}, ["SEGUE_ROUTER_WHATEVER", "unknown setting"]),
-        ([], {"SEGUE_ROUTER_LOG_FILE": "1"}, ["SEGUE_ROUTER_LOG_FILE", "unknown setting; see --help", "CHANGELOG.md"]),
+        ([], {"SEGUE_ROUTER_LOG_FILE": "1"}, ["SEGUE_ROUTER_LOG_FILE", "unknown setting; see --help", "settings.md"]),
         ([], {"SEGUE_LOG_LEVLE": "1"}, ["SEGUE_LOG_LEVLE", "did you mean SEGUE_LOG_LEVEL?"]),
         (["--tls-cert-file=a.pem"], {}, ["tls_cert_file is set without tls_key_file"]),
         (["--tls-ca-file=a.pem"], {}, ["set all three"]),
