@@ -14,6 +14,7 @@ from segue.contracts.v1.registration_pb2 import BundleRef, ListModelsRequest, Li
 from segue.counters import gauge
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
+from segue.service.startup import wait_for_dependency
 from segue.service.version import checked_response
 from segue_ingress.errors import model_not_found, model_unusable
 from segue_ingress.text.token_cache import CacheScope
@@ -26,6 +27,10 @@ _REFRESH_INTERVAL_S = 3.0
 _MIN_ON_DEMAND_INTERVAL_S = 0.5
 
 log = get_logger(__name__)
+
+
+class _CatalogUnavailableError(Exception):
+    """The catalog did not return its model list."""
 
 
 @dataclass(frozen=True)
@@ -87,14 +92,13 @@ class ModelDirectory:
         Raises:
             StartError: If the catalog stays unavailable for `timeout_s`.
         """
-        deadline = asyncio.get_running_loop().time() + timeout_s
-        while not await self._refresh():
-            if asyncio.get_running_loop().time() > deadline:
-                raise StartError(
-                    f"catalog unavailable at {catalog_address} after {timeout_s:g} s",
-                    remedy="start the catalog first, or correct the setting `catalog`",
-                )
-            await asyncio.sleep(random.uniform(0.1, 0.5))  # noqa: S311
+        try:
+            await wait_for_dependency("the catalog", self._fetch, (_CatalogUnavailableError,), timeout_s)
+        except _CatalogUnavailableError as error:
+            raise StartError(
+                f"catalog unavailable at {catalog_address} after {timeout_s:g} s ({error})",
+                remedy="start the catalog first, or correct the setting `catalog`",
+            ) from error
 
     async def run(self) -> None:
         """Refresh the list periodically until cancelled."""
@@ -150,19 +154,22 @@ class ModelDirectory:
             raise model_not_found(name)
         return self._models[served_name]
 
-    async def _refresh(self) -> bool:
-        """Fetch the model list and return whether the call succeeded."""
+    async def _refresh(self) -> None:
+        try:
+            await self._fetch()
+        except _CatalogUnavailableError as error:
+            log.debug("catalog unavailable", error=str(error))
+
+    async def _fetch(self) -> None:
         try:
             call = self._stub.ListModels(ListModelsRequest(), timeout=_RPC_TIMEOUT_S)
             response: ListModelsResponse = await checked_response(call, "catalog")
         except grpc.aio.AioRpcError as error:
-            log.debug("catalog unavailable", code=error.code().name, detail=error.details())
-            return False
+            raise _CatalogUnavailableError(f"{error.code().name}: {error.details()}") from error
         finally:
             # Counted from the call's end, or every request queued in `find` would wait out a timeout of its own.
             self._last_refresh_at = asyncio.get_running_loop().time()
         self._update(response)
-        return True
 
     def _update(self, response: ListModelsResponse) -> None:
         by_fingerprint = {model.fingerprint: model for model in response.models}

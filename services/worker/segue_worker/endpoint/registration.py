@@ -27,6 +27,7 @@ from segue.controller.wire.convert import to_proto
 from segue.models.bundle import Bundle, pieces_of
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
+from segue.service.startup import wait_for_dependency
 from segue.service.version import checked_response
 from segue_worker.kv_transfer.catalog.client import CatalogError
 
@@ -129,25 +130,25 @@ class Registration:
             models=[cast(registration_pb2.Model, to_proto(model)) for model in models],
             names=names,
         )
-        deadline = time.monotonic() + timeout_s
-        failures = 0
-        while True:
+
+        async def attempt() -> _Lease:
             try:
                 await self._try_publish_bundle()
-                self._lease = await self._request_lease(epoch=0)
-                return self._lease.epoch
+                return await self._request_lease(epoch=0)
             except grpc.aio.AioRpcError as error:
-                if error.code() not in _RETRYABLE:
-                    raise RegistrationRefusedError(
-                        f"the catalog at {self._catalog_address} rejected worker {self.worker_id!r} ({_status(error)})",
-                        remedy="correct the setting or version that the message names",
-                    ) from error
-                if time.monotonic() >= deadline:
-                    raise CatalogUnreachableError(self._catalog_address, timeout_s, _status(error)) from error
-                if not failures:
-                    log.warning("waiting for the catalog", target=self._catalog_address, error=_status(error))
-            failures += 1
-            await asyncio.sleep(min(_retry_delay_s(failures, _MAX_RETRY_S), deadline - time.monotonic()))
+                if error.code() in _RETRYABLE:
+                    raise CatalogError(_status(error)) from error
+                raise RegistrationRefusedError(
+                    f"the catalog at {self._catalog_address} rejected worker {self.worker_id!r} ({_status(error)})",
+                    remedy="correct the setting or version that the message names",
+                ) from error
+
+        backoff = Backoff(_FIRST_RETRY_S, _MAX_RETRY_S, jitter=1.0)
+        try:
+            self._lease = await wait_for_dependency("the catalog", attempt, (CatalogError,), timeout_s, backoff)
+        except CatalogError as error:
+            raise CatalogUnreachableError(self._catalog_address, timeout_s, str(error)) from error
+        return self._lease.epoch
 
     async def run(self) -> None:
         """Renew the lease until `deregister` is called, retrying through catalog outages of any length.

@@ -6,7 +6,6 @@ import asyncio
 import random
 import re
 import secrets
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import PurePosixPath
@@ -16,7 +15,7 @@ from tokenizers import Tokenizer
 
 from segue.controller.protocol import GenerationRequest, Sampling
 from segue.service.errors import StartError
-from segue.service.logs import get_logger
+from segue.service.startup import wait_for_dependency
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.remote.client import Client
@@ -25,12 +24,9 @@ from segue_worker.settings import WorkerSettings
 
 GRAMMAR_FLAG = """--structured-outputs-config '{"backend": "guidance", "enable_in_reasoning": true}'"""
 
-_RETRY_S = 0.5
 _TEXT = "Seven wizards quickly judged 1984 boxes of frozen plums"
 _PROMPT_TOKENS = 8
 _DRAWS = 6
-
-log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,21 +86,15 @@ def _last_part(model: str) -> str:
 
 
 async def _list_models(client: Client, wait_s: float) -> list[ServedModel]:
-    deadline, is_first = time.monotonic() + wait_s, True
-    while True:
-        try:
-            response = await client.get("/v1/models")
-            if not response.is_server_error:
-                break
-            problem = f"the vLLM server answered with status {response.status_code}"
-        except ServerError as error:
-            problem = str(error)
-        if time.monotonic() + _RETRY_S > deadline:
-            raise StartError(f"{client.url}: {problem}", remedy="start `vllm serve` there, or correct the URL")
-        if is_first:
-            log.warning("waiting for the vLLM server", url=client.url, error=problem)
-        is_first = False
-        await asyncio.sleep(_RETRY_S)
+    async def attempt() -> httpx2.Response:
+        if (response := await client.get("/v1/models")).is_server_error:
+            raise ServerError(f"the vLLM server answered with status {response.status_code}")
+        return response
+
+    try:
+        response = await wait_for_dependency(f"the vLLM server at {client.url}", attempt, (ServerError,), wait_s)
+    except ServerError as error:
+        raise StartError(f"{client.url}: {error}", remedy="start `vllm serve` there, or correct the URL") from error
     if response.status_code in (httpx2.codes.UNAUTHORIZED, httpx2.codes.FORBIDDEN):
         raise StartError(
             f"the vLLM server at {client.url} refuses access (status {response.status_code})",
