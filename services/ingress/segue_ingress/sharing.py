@@ -15,6 +15,11 @@ from contextlib import asynccontextmanager
 _STARTS_PER_ITERATION = 8
 
 
+def fair_share(room: int) -> int:
+    """Return how much one of several tenants may hold of the room that the others leave. `Budget` explains the rule."""
+    return room * 7 // 8 if room > 1 else room
+
+
 class Budget:
     """A quantity of which each tenant may hold seven eighths of what the other tenants leave.
 
@@ -42,7 +47,7 @@ class Budget:
 
     def share_of(self, room: int) -> int:
         """Return how much of its room a tenant may hold."""
-        return room * 7 // 8 if room > 1 and self._is_shared() else room
+        return fair_share(room) if self._is_shared() else room
 
     def try_take(self, tenant: str) -> bool:
         """Take one unit if the tenant's share allows it, and return whether it did."""

@@ -2,7 +2,7 @@
 
 A request for a model without workers keeps its slot and memory for the minutes that a worker needs to start. If several
 models are served, such requests may therefore take only half of either. Each flow, which is one tenant's requests for
-one model, gets a `Budget` share of that half.
+one model, gets a `fair_share` of that half.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from segue.counters import counter_by, gauge
 from segue_ingress.errors import unavailable
 from segue_ingress.settings import IngressSettings
-from segue_ingress.sharing import Budget
+from segue_ingress.sharing import fair_share
 from segue_ingress.upstream.model_directory import ModelDirectory
 
 _RETRY_AFTER_S = 10.0
@@ -48,22 +48,24 @@ class ModelDemand:
 
     def read(self) -> list[tuple[Sequence[str], DemandCounters]]:
         """Return the counters of exactly the models that are listed now."""
-        return [((model.name,), self._counters[model.name]) for model in self._directory.list_models()]
+        return [
+            ((model.name,), replace(self._counters[model.name], requests_in_flight=self._requests[model.name].total()))
+            for model in self._directory.list_models()
+        ]
 
     def check_room(self, tenant: str, model: str) -> None:
         """Shed a new request with `ApiError` (503) if it would be held, and its flow has used up its share."""
         listed = self._directory.list_models()
         without_workers = [other.name for other in listed if not other.has_workers]
         # A model's first request is always held, because it makes the autoscaler start a worker.
-        if len(listed) == 1 or model not in without_workers or not self._counters[model].requests_in_flight:
+        if len(listed) == 1 or model not in without_workers or not self._requests[model].total():
             return
 
         def is_full(usage: _Usage, capacity: int) -> bool:
             # Usage is summed here, because running requests become held when their model loses its workers.
-            budget = Budget(capacity, is_shared=lambda: True)
             own = usage[model][tenant]
             others = sum(usage[name].total() for name in without_workers) - own
-            return own >= budget.share_of(capacity - others)
+            return own >= fair_share(capacity - others)
 
         if is_full(self._requests, self._max_held_requests) or is_full(self._bytes, self._max_held_bytes):
             self.count_ended(model, shed=True)
@@ -76,13 +78,11 @@ class ModelDemand:
     @contextmanager
     def in_flight(self, tenant: str, model: str, memory_bytes: int) -> Iterator[None]:
         """Count a request and its reserved memory during the block."""
-        self._counters[model].requests_in_flight += 1
         self._requests[model][tenant] += 1
         self._bytes[model][tenant] += memory_bytes
         try:
             yield
         finally:
-            self._counters[model].requests_in_flight -= 1
             self._requests[model][tenant] -= 1
             self._bytes[model][tenant] -= memory_bytes
 
