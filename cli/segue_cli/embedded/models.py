@@ -1,4 +1,4 @@
-"""Download or convert the local cluster's models once, before its workers start."""
+"""Download the local cluster's models once, before its workers start."""
 
 from __future__ import annotations
 
@@ -19,32 +19,31 @@ DEMO_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 Progress = Callable[[str, float], None]
 """Receives a description of the current step and the completed fraction, from 0 to 1."""
 
-# A conversion takes a minute or two on two cores; a hub download may take far longer.
 _PREPARE_TIMEOUT_S = 3_600.0
 
 
 class ModelUnavailableError(RuntimeError):
-    """A model cannot be downloaded, converted or served. The message includes the remedy."""
+    """A model cannot be downloaded or served. The message includes the remedy."""
 
 
 def default_cache() -> Path:
-    """Return the folder of converted models, `$XDG_CACHE_HOME/segue/models`, which all local clusters share."""
+    """Return the folder of prepared models, `$XDG_CACHE_HOME/segue/models`, which all local clusters share."""
     return user_cache() / "models"
 
 
 def served_name(model: str) -> str:
-    """Return a model's name in the API: a hub id without its revision, or a path's name without `.gguf`."""
-    if "/" in model or model.endswith(".gguf"):
+    """Return a model's name in the API: a hub id without its revision, or a folder's name."""
+    if "/" in model:
         path = Path(model).expanduser()
         if path.exists() or model.startswith((".", "~", "/")):
-            return path.resolve().name.removesuffix(".gguf")
+            return path.resolve().name
     return model.partition("@")[0]
 
 
 async def prepare(
     model: str, cache: Path, progress: Progress, engine: str = "native", tokenizer: str | None = None
 ) -> Path:
-    """Return a Hugging Face model folder for `model`, downloading or converting it if necessary.
+    """Return a Hugging Face model folder for `model`, downloading it if necessary.
 
     The work runs in a child process, which reports progress as JSON lines. That makes it cancellable and keeps torch
     out of this process. The native `engine` refuses an unknown model family before its weights are downloaded.

@@ -1,4 +1,4 @@
-"""Errors in finding, converting and loading a model."""
+"""Errors in finding, downloading and loading a model."""
 
 from __future__ import annotations
 

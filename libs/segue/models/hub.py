@@ -38,6 +38,7 @@ from segue.models.errors import (
 from segue.models.reference import HubModel
 
 Progress = Callable[[str, float], None]
+"""Receives a description of the current stage, and the overall progress from 0 to 1."""
 
 _WEIGHTS = "model.safetensors"
 _WEIGHTS_INDEX = "model.safetensors.index.json"
@@ -152,7 +153,7 @@ def _download(
     if missing:
         raise ModelFilesError(
             f"model '{model}' has no {', '.join(missing)}",
-            "Choose a transformers model with safetensors weights, or download a .gguf file and pass its path",
+            "Choose a transformers model with safetensors weights; GGUF files are not supported",
         )
 
     def get(name: str, bar: type[_HiddenBar] = _HiddenBar) -> Path:

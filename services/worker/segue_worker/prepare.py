@@ -1,4 +1,4 @@
-"""Download or convert a model in a separate process, so that the `segue` command need not import PyTorch.
+"""Download a model in a separate process, so that the `segue` command need not import PyTorch.
 
 The output is JSON lines: `{"stage", "fraction"}` for progress, and finally either `{"folder"}` or `{"error"}`.
 """
@@ -23,8 +23,10 @@ def _print_event(**fields: object) -> None:
 def main() -> int:
     """Prepare the model named on the command line, and return the exit status."""
     parser = argparse.ArgumentParser(description="Make a model ready to load.")
-    parser.add_argument("--model", required=True, help="a built-in name, a folder, a .gguf file or a hub id")
-    parser.add_argument("--cache-dir", required=True, type=Path, help="where converted models are kept")
+    parser.add_argument("--model", required=True, help="a built-in name, a folder or a hub id")
+    parser.add_argument(
+        "--cache-dir", required=True, type=Path, help="where the test model and links to downloads are kept"
+    )
     parser.add_argument("--engine", default="native", help="the engine that will load the model")
     parser.add_argument("--tokenizer", type=Path, help="a tokenizer.json that replaces the model's own")
     args = parser.parse_args()

@@ -44,7 +44,7 @@ class WorkerSettings(ServiceSettings):
     )
     model: Annotated[str, MODEL] = Field(
         "HuggingFaceTB/SmolLM2-360M-Instruct",
-        description="Hugging Face id as OWNER/NAME[@REVISION], model folder, .gguf file, or tiny (a test model)",
+        description="Hugging Face id as OWNER/NAME[@REVISION], model folder, or tiny (a test model)",
     )
     served_model_name: Annotated[str, MODEL] = Field(
         "", description="Model name in the API; unset: the last path component of model"
@@ -67,7 +67,7 @@ class WorkerSettings(ServiceSettings):
         None, description="Format of the model's tool calls; unset: detected from the chat template"
     )
     cache_dir: Annotated[Path, MODEL] = Field(
-        Path("~/.cache/segue"), description="Folder for converted models and links to Hugging Face downloads"
+        Path("~/.cache/segue"), description="Folder for the test model and links to Hugging Face downloads"
     )
     device: Annotated[str, MODEL] = Field("auto", description="cpu, cuda or cuda:N; auto uses CUDA if available")
     dtype: Annotated[Literal["auto", "float32", "float16", "bfloat16"], MODEL] = Field(
@@ -226,7 +226,7 @@ class WorkerSettings(ServiceSettings):
     @property
     def model_name(self) -> str:
         """The model's name in the API."""
-        return self.served_model_name or Path(self.model).name.removesuffix(".gguf").partition("@")[0]
+        return self.served_model_name or Path(self.model).name.partition("@")[0]
 
     @property
     def runs_vllm(self) -> bool:

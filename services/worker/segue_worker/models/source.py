@@ -5,24 +5,26 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-import re
 import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from segue.models.bundle import TOKENIZER
 from segue.models.errors import ModelFilesError, ModelMissingError, NoTokenizerError
 from segue.models.reference import HubModel
 from segue.service.logs import get_logger
-from segue_worker.models.gguf_convert import Progress, convert_gguf
 from segue_worker.models.tiny import write_tiny
+
+if TYPE_CHECKING:
+    from segue.models.hub import Progress
 
 log = get_logger(__name__)
 
 BUILT_IN = ("tiny",)
-_FORMAT_VERSION = 1  # Part of each cached folder's name. Raise it when a converter's output changes.
+_TINY_FOLDER = "tiny-1"  # Raise the number when the output of `write_tiny` changes.
 _LOCK_TIMEOUT_S = 1800.0
 _LOCK_POLL_S = 0.2
 
@@ -36,11 +38,11 @@ def resolve(
     *,
     needs_weights: bool = True,
 ) -> Path:
-    """Return a model's folder, downloading, converting or generating it on first use.
+    """Return a model's folder, downloading or generating it on first use.
 
     Args:
-        model: A Hugging Face id (`owner/name[@revision]`), a model folder, a .gguf file, or the test model "tiny".
-        cache_dir: Where converted and generated models, and links to downloads, are kept.
+        model: A Hugging Face id (`owner/name[@revision]`), a model folder, or the test model "tiny".
+        cache_dir: Where the test model and links to downloads are kept.
         progress: Receives progress reports.
         check_model_type: Receives a hub model's `model_type`. An engine raises a `ModelError` from it to avoid
             downloading weights that it cannot run.
@@ -48,18 +50,21 @@ def resolve(
         needs_weights: If false, a folder may lack the weights, and none are downloaded.
 
     Raises:
-        ModelError: If the model cannot be found, downloaded or converted.
+        ModelError: If the model cannot be found or downloaded, or its files are unusable.
     """
     if tokenizer is not None:
         _check_tokenizer(tokenizer)
     if model == "tiny":
-        return _build_once(cache_dir, f"tiny-{_FORMAT_VERSION}", write_tiny, progress)
+        return _build_once(cache_dir, _TINY_FOLDER, write_tiny, progress)
     path = Path(model).expanduser()
     if path.is_dir():
         return _check_folder(path.resolve(), check_model_type, tokenizer is None, needs_weights)
-    if path.is_file():
-        return _from_gguf(path.resolve(), cache_dir, progress)
-    looks_local = model.startswith((".", "/", "~")) or model.endswith(".gguf")
+    if path.is_file() or path.suffix == ".gguf":
+        raise ModelFilesError(
+            f"model {model!r}: GGUF and other single files are not supported",
+            "Pass the hub id or the folder of the original model, with config.json and safetensors weights",
+        )
+    looks_local = model.startswith((".", "/", "~"))
     if not looks_local and (hub_model := HubModel.parse(model)):
         from segue.models import hub
 
@@ -67,7 +72,7 @@ def resolve(
     problem = "no such file or folder" if looks_local else "not a built-in model, a path or a hub id (owner/name)"
     raise ModelMissingError(
         f"model {model!r}: {problem}",
-        f"Built in: {', '.join(BUILT_IN)}; or pass a hub id, a model folder or a .gguf file",
+        f"Built in: {', '.join(BUILT_IN)}; or pass a hub id or a model folder",
     )
 
 
@@ -103,25 +108,13 @@ def _check_folder(
     if not (folder / "config.json").is_file():
         raise ModelFilesError(f"{folder} has no config.json", "Point --model at a Hugging Face model folder")
     if needs_weights and not any(folder.glob("*.safetensors")):
-        raise ModelFilesError(
-            f"{folder} has no .safetensors file", "Save the model with safetensors, or pass a .gguf file"
-        )
+        raise ModelFilesError(f"{folder} has no .safetensors file", "Save the model with safetensors")
     if needs_tokenizer and not (folder / TOKENIZER).is_file():
         # A model that the engine refuses anyway should not send the operator off to convert its tokenizer.
         with suppress(ValueError, LookupError, TypeError):
             check_model_type(str(json.loads((folder / "config.json").read_bytes())["model_type"]))
         raise NoTokenizerError(str(folder))
     return folder
-
-
-def _from_gguf(file: Path, cache_dir: Path, progress: Progress) -> Path:
-    from blake3 import blake3
-
-    if file.suffix != ".gguf":
-        raise ModelFilesError(f"{file} is not a .gguf file", "Pass a .gguf file or a model folder")
-    digest = blake3().update_mmap(file).hexdigest()[:16]
-    name = f"{re.sub(r'[^A-Za-z0-9.-]+', '-', file.stem)}-{digest}-{_FORMAT_VERSION}"
-    return _build_once(cache_dir, name, lambda folder: convert_gguf(file, folder, progress), progress)
 
 
 def _build_once(cache_dir: Path, name: str, build: Callable[[Path], None], progress: Progress) -> Path:
@@ -170,9 +163,9 @@ def _locked(lock: Path, name: str, progress: Progress) -> Iterator[None]:
             except BlockingIOError as error:
                 if time.monotonic() > deadline:
                     raise ModelFilesError(
-                        f"another process has been converting {name} for {_LOCK_TIMEOUT_S:.0f} s",
+                        f"another process has been writing {name} for {_LOCK_TIMEOUT_S:.0f} s",
                         f"Stop that process, then start again (lock: {lock})",
                     ) from error
-                progress(f"waiting for another process that converts {name}", 0.0)
+                progress(f"waiting for another process that writes {name}", 0.0)
                 time.sleep(_LOCK_POLL_S)
         yield

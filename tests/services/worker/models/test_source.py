@@ -1,4 +1,4 @@
-"""Resolving a model name to a folder: generation, GGUF conversion, interrupted builds and error messages."""
+"""Resolving a model name to a folder: generation, interrupted builds and error messages."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ import os
 import signal
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from segue.models.errors import (
     HubUnreachableError,
@@ -22,7 +21,6 @@ from segue.models.errors import (
 )
 from segue_worker.engines.native.model.load import inspect
 from segue_worker.models import source
-from segue_worker.models.gguf_convert import convert_gguf
 from segue_worker.models.source import resolve
 from segue_worker.models.tiny import write_tiny
 
@@ -58,7 +56,7 @@ def test_the_tiny_model_generates_varied_tokens_and_tokenizes_any_text(tmp_path:
     assert special == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.parametrize("name", ["./nowhere", "/no/such/folder", "~/nope", "missing.gguf", "gemma-9", "a/b/c"])
+@pytest.mark.parametrize("name", ["./nowhere", "/no/such/folder", "~/nope", "gemma-9", "a/b/c"])
 def test_a_missing_model_lists_the_alternatives(tmp_path: Path, name: str) -> None:
     with pytest.raises(ModelMissingError, match=r"Built in: tiny"):
         resolve(name, tmp_path, check_progress)
@@ -96,14 +94,14 @@ def test_offline_mode_suggests_a_local_folder(tmp_path: Path, monkeypatch: pytes
         resolve("unknown/missing-model", tmp_path, check_progress)
 
 
-def test_an_invalid_gguf_file_leaves_nothing_in_the_cache(tmp_path: Path) -> None:
-    for name, error in (("model.gguf", "not a readable GGUF"), ("model.bin", "not a .gguf file")):
-        file = tmp_path / name
-        file.write_bytes(b"not a model" * 10)
-        with pytest.raises(ModelFilesError, match=error):
-            resolve(str(file), tmp_path / "cache", check_progress)
-    leftovers = [path for path in (tmp_path / "cache").iterdir() if path.suffix != ".lock"]
-    assert leftovers == []
+@pytest.mark.parametrize("name", ["model.gguf", "model.bin", "missing.gguf", "owner/missing.gguf"])
+def test_a_single_file_is_refused_with_a_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.chdir(tmp_path)
+    if "missing" not in name:
+        Path(name).touch()
+    with pytest.raises(ModelFilesError, match=rf"{name}': GGUF .* not supported\. Pass the hub id or the folder"):
+        resolve(name, tmp_path / "cache", check_progress)
+    assert not (tmp_path / "cache").exists()
 
 
 def _build_slowly(
@@ -120,7 +118,7 @@ def _build_slowly(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_killed_conversion_is_never_used_and_a_second_one_waits(tmp_path: Path) -> None:
+def test_a_killed_build_is_never_used_and_a_second_one_waits(tmp_path: Path) -> None:
     context = multiprocessing.get_context("spawn")
     started, proceed = context.Event(), context.Event()
     victim = context.Process(target=_build_slowly, args=(tmp_path, started, proceed))
@@ -141,7 +139,7 @@ def test_a_killed_conversion_is_never_used_and_a_second_one_waits(tmp_path: Path
         proceed.set()
 
     def must_not_build(_: Path) -> None:
-        raise AssertionError("converted twice")
+        raise AssertionError("built twice")
 
     folder = source._build_once(tmp_path, "slow", must_not_build, on_progress)
     builder.join(30)
@@ -150,82 +148,6 @@ def test_a_killed_conversion_is_never_used_and_a_second_one_waits(tmp_path: Path
     assert "another process" in waited[0]
     assert (folder / "model.safetensors").is_file()
     assert [path.name for path in tmp_path.iterdir() if path.suffix != ".lock"] == ["slow"]
-
-
-def test_llama_gguf_converts_back_to_the_model_it_came_from(tmp_path: Path) -> None:
-    """The file is written as llama.cpp's converter would: with short names and interleaved query and key rows."""
-    from gguf import GGUFWriter
-
-    torch.manual_seed(1)
-    config = LlamaConfig(
-        vocab_size=64,
-        hidden_size=32,
-        intermediate_size=48,
-        num_hidden_layers=2,
-        num_attention_heads=4,
-        num_key_value_heads=2,
-        head_dim=8,
-        max_position_embeddings=512,
-        initializer_range=0.3,
-    )
-    model = LlamaForCausalLM(config)
-    names = {
-        "self_attn.q_proj": "attn_q",
-        "self_attn.k_proj": "attn_k",
-        "self_attn.v_proj": "attn_v",
-        "self_attn.o_proj": "attn_output",
-        "mlp.gate_proj": "ffn_gate",
-        "mlp.up_proj": "ffn_up",
-        "mlp.down_proj": "ffn_down",
-        "input_layernorm": "attn_norm",
-        "post_attention_layernorm": "ffn_norm",
-    }
-    writer = GGUFWriter(tmp_path / "model.gguf", "llama")
-    writer.add_context_length(512)
-    writer.add_embedding_length(32)
-    writer.add_block_count(2)
-    writer.add_feed_forward_length(48)
-    writer.add_head_count(4)
-    writer.add_head_count_kv(2)
-    writer.add_key_length(8)
-    writer.add_value_length(8)
-    writer.add_rope_dimension_count(8)
-    writer.add_layer_norm_rms_eps(1e-6)
-    writer.add_rope_freq_base(10000.0)
-    writer.add_vocab_size(64)
-    writer.add_tokenizer_model("gpt2")
-    writer.add_token_list([chr(65 + i) for i in range(63)] + ["AB"])
-    writer.add_token_types([1] * 64)
-    writer.add_token_merges(["A B"])
-    writer.add_bos_token_id(2)
-    writer.add_eos_token_id(1)
-    for key, value in model.state_dict().items():
-        array = value.numpy()
-        head = {
-            "model.embed_tokens.weight": "token_embd",
-            "model.norm.weight": "output_norm",
-            "lm_head.weight": "output",
-        }
-        if key in head:
-            writer.add_tensor(f"{head[key]}.weight", array)
-            continue
-        _, _, layer, rest = key.split(".", 3)
-        part = rest.removesuffix(".weight")
-        heads = {"self_attn.q_proj": 4, "self_attn.k_proj": 2}.get(part)
-        if heads:
-            array = array.reshape(heads, 2, 4, 32).swapaxes(1, 2).reshape(array.shape)
-        writer.add_tensor(f"blk.{layer}.{names[part]}.weight", np.ascontiguousarray(array))
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
-    convert_gguf(tmp_path / "model.gguf", tmp_path / "out", check_progress)
-    converted = AutoModelForCausalLM.from_pretrained(tmp_path / "out", dtype=torch.float32)
-    assert converted.config.model_type == "llama"
-    for key, value in model.state_dict().items():
-        assert torch.equal(converted.state_dict()[key], value), key
-    ids = torch.arange(40)[None]
-    torch.testing.assert_close(converted(ids).logits, model(ids).logits, atol=1e-4, rtol=1e-4)
 
 
 def test_every_error_carries_a_remedy() -> None:

@@ -89,7 +89,7 @@ def resolve_dtype(dtype: str, device: torch.device, stored: torch.dtype | None) 
     """Choose the compute dtype.
 
     "auto" means float32 on a CPU, whatever the checkpoint holds. On CUDA it means 16 bits, also for float32
-    checkpoints such as converted GGUF files.
+    checkpoints.
 
     Raises:
         UnsupportedDeviceError: If the dtype is unknown or not supported on the device.
@@ -140,7 +140,7 @@ def inspect(
     if getattr(config, "quantization_config", None) is not None:
         raise UnsupportedArchitectureError(
             f"{folder} holds quantized weights",
-            "Use an unquantized checkpoint, or a .gguf file (it is dequantized once)",
+            "Use an unquantized checkpoint, or the vLLM engine",
         )
     target = resolve_device(device)
     resolved = resolve_dtype(dtype, target, config.get_text_config().dtype)
