@@ -33,6 +33,7 @@ from segue.controller.wire.convert import from_proto
 from segue.service.channel import open_channel
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
+from segue_cli.embedded.polling import poll
 from segue_worker.endpoint.registration import Registration
 from segue_worker.engines.base import Engine
 from segue_worker.engines.native.engine import NativeEngine
@@ -150,9 +151,9 @@ class ModelWorker(Worker):
         await self.wait_idle()
         unit = max(TAIL_TOKENS, self.engine.describe().page_size)
         end = (len(turn.tokens) - 1) // unit * unit
-        async with asyncio.timeout(TIMEOUT_S):
-            while not (chain := await self.lookup(turn)) or chain[-1].chunk.end < end:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
+        async for _ in poll(f"{end} tokens are stored", TIMEOUT_S):
+            if (chain := await self.lookup(turn)) and chain[-1].chunk.end >= end:
+                break
         return chain
 
     async def only_at_peer(self, chain: Sequence[ChunkEntry], peer: ModelWorker) -> tuple[ChunkEntry, ...]:

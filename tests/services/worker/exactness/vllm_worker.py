@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
@@ -12,6 +11,7 @@ from segue.continuation.object_format import PAGES_TENSOR
 from segue.continuation.objects import ObjectView
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import Tier
+from segue_cli.embedded.polling import poll
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.factory import load_vllm_engine
 from segue_worker.engines.vllm.host import protocol
@@ -35,9 +35,9 @@ class VllmWorker(ModelWorker):
     async def wait_until_stored(self, turn: Turn) -> tuple[ChunkEntry, ...]:
         """Also wait for the last chunk's recurrent state, which may be stored after its other objects."""
         groups = len(self.engine.describe().layout.groups)
-        async with asyncio.timeout(TIMEOUT_S):
-            while len((chain := await super().wait_until_stored(turn))[-1].chunk.receipts) < groups:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
+        async for _ in poll("the last chunk has all its layer groups", TIMEOUT_S):
+            if len((chain := await super().wait_until_stored(turn))[-1].chunk.receipts) >= groups:
+                break
         return chain
 
     async def restore(
