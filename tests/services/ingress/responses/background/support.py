@@ -33,7 +33,7 @@ _CALLS = (
     "ReleaseBackgroundLease", "StartBackground", "SyncBackground", "FinishBackground", "CancelBackground",
     "ReadBackground",
 )  # fmt: skip
-_LEASE_S = 3_600  # A lease ends only when a test ends it.
+LEASE_S = 3_600  # A lease ends only when a test ends it.
 
 
 class StoringCatalog(FakeCatalog):
@@ -77,7 +77,7 @@ class StoringCatalog(FakeCatalog):
             await context.abort(grpc.StatusCode.UNAVAILABLE, "object store unavailable")
         reply = await getattr(self._real, name)(request, context)
         if name == "RenewBackgroundLease":
-            reply.ttl_s = _LEASE_S
+            reply.ttl_s = LEASE_S
         return reply
 
 
@@ -197,7 +197,7 @@ async def running_cluster(folder: Path, **catalog_settings: Any) -> AsyncIterato
     async with AsyncExitStack() as stack:
         stack.enter_context(patch.object(run, "_RETRY", Backoff(initial_s=0.01, max_s=0.02)))
         stack.enter_context(
-            patch.multiple(holder, _RENEWALS_PER_LEASE=20 * _LEASE_S, _LEASE_RETRY_S=0.01, _IDLE_SYNC_S=0.02)
+            patch.multiple(holder, _RENEWALS_PER_LEASE=20 * LEASE_S, _LEASE_RETRY_S=0.01, _IDLE_SYNC_S=0.02)
         )
         stack.enter_context(patch.object(holder, "_LEASE_WAIT_S", TIMEOUT_S))
         catalog = StoringCatalog(folder, **catalog_settings)

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import httpx2
 import pytest
 
 from segue.contracts.v1.common_pb2 import FinishReason
-from segue_ingress.responses.background import transcript
+from segue_ingress.responses.background import holder, transcript
 from tests.services.ingress.inference.test_demand import demand
-from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, Stream, text_of
+from tests.services.ingress.responses.background.support import LEASE_S, BackgroundApi, Cluster, Stream, text_of
 from tests.services.ingress.responses.support import spelt_out
 from tests.services.ingress.support.fakes import VARIANT, stalls_after
 from tests.services.ingress.support.harness import TIMEOUT_S, eventually
@@ -122,6 +123,22 @@ async def test_an_ingress_that_loses_its_lease_stops_and_claims_under_a_new_one(
     assert await stream.read() == await api.events(stream.id) and stream.text == "hello"
     await eventually(call.ended.is_set, "the first submission ended")
     assert api.harness.metric("background_leases_lost_total") == api.harness.metric("background_claims_total") == 1
+
+
+async def test_an_ingress_that_cannot_renew_its_lease_stops_once_it_has_expired(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Mock(return_value=0.0)
+    monkeypatch.setattr(holder, "time", Mock(monotonic=clock))
+    api, catalog = await cluster.add_ingress(), cluster.catalog
+    stream, call = await api.start_stalled("hel")
+    await stream.close()
+    with catalog.failing("RenewBackgroundLease"):
+        for now_s, leases_lost in ((0, 0), (LEASE_S - 1, 0), (LEASE_S + 1, 1)):
+            clock.return_value = now_s
+            await catalog.wait_for_calls("RenewBackgroundLease")
+            assert api.harness.metric("background_leases_lost_total") == leases_lost
+        await eventually(call.ended.is_set, "the submission ended")
 
 
 async def test_a_new_response_is_not_counted_as_a_claim(api: BackgroundApi, monkeypatch: pytest.MonkeyPatch) -> None:

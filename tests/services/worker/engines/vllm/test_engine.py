@@ -105,6 +105,14 @@ async def test_another_tenants_chunks_are_not_restored() -> None:
         assert not run.reservation.chunks_to_restore
 
 
+async def test_another_tenants_pages_are_not_reused() -> None:
+    async with scripted() as (driver, host):
+        tokens = prompt(2 * PAGE + 1)
+        await prefill(driver, host, tokens)
+        assert driver.reserve(tokens).reservation.cached_tokens == 2 * PAGE
+        assert driver.reserve(tokens, tenant_salt="cd" * 32).reservation.cached_tokens == 0
+
+
 @pytest.mark.parametrize("ending", ["finish_load", "release", "timeout"])
 async def test_a_job_waits_while_another_restores_its_prefix(ending: str) -> None:
     async with scripted() as (driver, host):
