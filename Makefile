@@ -9,8 +9,9 @@ CREATE_VENV := $(PYTHON) cli/create_venv.py
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # tests/conftest.py chooses the number of processes from the cores and the memory. ARGS="-n 2" overrides it.
 PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist loadfile
-# The ingress's tests read chat templates and reference renderers from these. Their dependencies are large and unused.
-REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12 prime-pydantic-config==0.4.3
+# The ingress's tests read chat templates and reference renderers from the first two, which import the others.
+# Their remaining dependencies are large and unused.
+REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12 prime-pydantic-config==0.4.3 httpx==0.28.1
 
 include services/worker/vllm.mk benchmarks/benchmarks.mk k8s/k8s.mk
 

@@ -156,6 +156,7 @@ class ResponsesBody(GenerationBody):
     prompt: Annotated[Any, unsupported("there are no stored prompt templates")] = None
     personality: Annotated[Any, unsupported("only instructions can set a style")] = None
     moderation: Annotated[Any, unsupported("there is no moderation model")] = None
+    storage_routing: Annotated[Any, unsupported("responses are stored only in the operator's bucket")] = None
 
     # vLLM's extensions
     chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
