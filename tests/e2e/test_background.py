@@ -39,6 +39,8 @@ from tests.support.output_gate import OutputGate
 from tests.support.processes import frozen
 from tests.support.router_client import Tenant
 
+pytestmark = pytest.mark.slow
+
 Json = dict[str, Any]
 
 CHUNK_TOKENS = 256
@@ -230,7 +232,6 @@ async def test_response_is_streamed_polled_and_continued(deployment: Deployment)
         assert_continues(parent, await create(api, "more", previous_response_id=parent.id))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["ingress", "worker", "cluster"])
 async def test_tool_call_and_json_answer_are_unchanged_by_kill(site: Site, victim: str) -> None:
     cluster, worker = site.deployment.cluster, site.deployment.cluster.workers["worker-0"]
@@ -279,7 +280,6 @@ async def test_tool_call_and_json_answer_are_unchanged_by_kill(site: Site, victi
         assert resumed["cached_tokens"] >= cached_tokens > answer.usage.input_tokens, attempts
 
 
-@pytest.mark.slow
 async def test_response_finishes_without_a_client_after_its_holder_is_killed(site: Site) -> None:
     fields, ingress = request("No client is connected."), site.deployment.cluster.ingress
     expected, queued = await site.uninterrupted(fields), await site.start(fields)
@@ -305,7 +305,6 @@ async def test_response_finishes_without_a_client_after_its_holder_is_killed(sit
         assert (await stream.get_final_response()).output_text == expected.output_text
 
 
-@pytest.mark.slow
 async def test_draining_holder_releases_its_lease(site: Site) -> None:
     fields, ingress = request("The holder drains."), site.deployment.cluster.ingress
     expected, queued = await site.uninterrupted(fields), await site.start(fields)
@@ -327,7 +326,6 @@ async def test_draining_holder_releases_its_lease(site: Site) -> None:
     assert ingress.exit_code == 0
 
 
-@pytest.mark.slow
 async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site) -> None:
     fields = request("The holder is frozen.")
     expected = await site.uninterrupted(fields)
@@ -361,7 +359,6 @@ async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site) ->
     assert events[-1].response.segue["attempt_details"][0]["resumed_at"] >= PAUSED_AT
 
 
-@pytest.mark.slow
 async def test_only_its_tenant_can_cancel_a_response_and_that_frees_the_worker(site: Site) -> None:
     stream = await site.start(request("This is cancelled.") | {"stream": True})
     events = [await anext(stream)]
@@ -385,7 +382,6 @@ async def test_only_its_tenant_can_cancel_a_response_and_that_frees_the_worker(s
     await assert_whole_stream(site.second, events)
 
 
-@pytest.mark.slow
 async def test_bucket_outage_refuses_new_responses_and_delays_running_ones(site: Site) -> None:
     async def write_failures() -> float:
         return await site.metric(0, "write_failures_total") + await site.metric(1, "write_failures_total")
@@ -415,7 +411,6 @@ async def test_bucket_outage_refuses_new_responses_and_delays_running_ones(site:
     assert_same_answer(events[-1].response, expected)
 
 
-@pytest.mark.slow
 async def test_delete_and_purge_stop_running_responses_and_remove_their_objects(site: Site) -> None:
     fields = request("This is removed.") | {"stream": True}
     streams = [await site.start(fields, tenant) for tenant in (DEFAULT_TENANT, OTHER_TENANT)]

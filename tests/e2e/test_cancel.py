@@ -16,6 +16,8 @@ from tests.e2e.support import TIMEOUT_S, random_prompt
 from tests.support.deployment import Deployment
 from tests.support.streams import RecordedStream, record_stream
 
+pytestmark = pytest.mark.slow
+
 LONG_OUTPUT = {"max_tokens": 3_000}
 # The tiny model continues these prompts for over 1,200 tokens without a stop token.
 PROMPTS = [random_prompt(400, seed) for seed in (0, 1, 4)]
@@ -65,7 +67,6 @@ async def test_cancel_by_request_id_ends_the_stream_with_an_error(deployment: De
     assert repeated.value.code() is grpc.StatusCode.NOT_FOUND
 
 
-@pytest.mark.slow
 async def test_disconnects_at_random_moments_leak_nothing(deployment: Deployment) -> None:
     """The disconnects hit requests while they are queued, offered, restoring, prefilling or decoding."""
     rng = random.Random(4)
@@ -81,7 +82,6 @@ async def test_disconnects_at_random_moments_leak_nothing(deployment: Deployment
     assert len((await deployment.api.complete(random_prompt(50, seed=1), 8)).served.token_ids) == 8
 
 
-@pytest.mark.slow
 async def test_disconnect_cancels_requests_that_wait_for_a_lane(deployment: Deployment) -> None:
     completed = await count_results(deployment, "completed")
     clients = [asyncio.create_task(record_stream(deployment, PROMPTS[n % 3], LONG_OUTPUT)) for n in range(40)]

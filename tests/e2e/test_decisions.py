@@ -16,6 +16,8 @@ from tests.e2e.support import TIMEOUT_S, random_prompt, recorded_attempts, run_s
 from tests.support.deployment import Deployment
 from tests.support.router_client import Tenant
 
+pytestmark = pytest.mark.slow
+
 
 async def decisions(deployment: Deployment, *arguments: str) -> Any:
     """Return the JSON output of a successful `segue decisions` command."""
@@ -50,7 +52,6 @@ async def test_explain_shows_the_score_terms_and_the_stored_chain(deployment: De
     }
 
 
-@pytest.mark.slow
 async def test_decision_is_listed_shown_and_replayed(deployment: Deployment) -> None:
     served = (await deployment.api.complete(random_prompt(300, seed=4_711), 8)).served
     await recorded_attempts(deployment, served.request_id)
@@ -65,7 +66,6 @@ async def test_decision_is_listed_shown_and_replayed(deployment: Deployment) -> 
     assert await decisions(deployment, "replay", served.request_id) == {"replayed": 1, "skipped": {}, "different": []}
 
 
-@pytest.mark.slow
 async def test_replaying_all_decisions_gives_the_same_choices(deployment: Deployment) -> None:
     """This also covers the decisions of any earlier tests on the shared cluster."""
     prompts = [random_prompt(40 + 90 * n, seed=900 + n % 3) for n in range(8)]

@@ -18,6 +18,8 @@ from tests.support.deployment import Deployment
 from tests.support.router_client import Tenant, generate_request
 from tests.support.streams import record_stream
 
+pytestmark = pytest.mark.slow
+
 SAMPLINGS: dict[str, Sampling] = {
     "high temperature": {"temperature": 1.5, "seed": 3},
     "top-p": {"temperature": 1.0, "top_p": 0.5, "seed": 4},
@@ -128,7 +130,6 @@ async def test_next_chat_turn_reuses_the_generated_tokens(deployment: Deployment
     assert not await reference.errors([first.generation, second.generation])
 
 
-@pytest.mark.slow
 async def test_immediate_follow_up_is_routed_to_its_kv_cache(deployment: Deployment) -> None:
     """An agent sends its next turn before any heartbeat or checkpoint can announce the new prefix."""
     for seed in range(8):
@@ -136,7 +137,6 @@ async def test_immediate_follow_up_is_routed_to_its_kv_cache(deployment: Deploym
         assert_history_reused(first, await next_turn(deployment, first, seed))
 
 
-@pytest.mark.slow
 async def test_random_arrivals_with_shared_prefixes_all_complete(deployment: Deployment) -> None:
     async def send(index: int) -> None:
         await asyncio.sleep(random.Random(index).uniform(0, 3))

@@ -17,6 +17,8 @@ from tests.services.worker.harness import EPOCH
 from tests.services.worker.harness import running as worker_running
 from tests.support.fault_proxy import FaultProxy
 
+pytestmark = pytest.mark.slow
+
 LOSSES = 4
 
 

@@ -22,6 +22,8 @@ from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
 from tests.support.deployment import RELAXED_WORKER_SETTINGS, Deployment
 from tests.support.router_client import Tenant, generate
 
+pytestmark = pytest.mark.slow
+
 
 async def first_chunk_hashes(admin: AdminClient, count: int, **filters: str) -> set[str]:
     """Wait until the first chunks of `count` prompts are published, and return their hashes."""
@@ -62,7 +64,6 @@ def copy_with_other_weights(source: Path, destination: Path) -> Path:
     return destination
 
 
-@pytest.mark.slow
 async def test_two_variants_behind_one_name_keep_their_caches_apart(
     tmp_path: Path, reference: ReferenceModel, soak: bool
 ) -> None:

@@ -14,6 +14,8 @@ import pytest
 from tests.e2e.support import random_prompt
 from tests.support.deployment import Deployment
 
+pytestmark = pytest.mark.slow
+
 MESSAGES = [{"role": "user", "content": "Tell me about the sea."}]
 MAX_TOKENS = 24
 

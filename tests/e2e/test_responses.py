@@ -19,6 +19,8 @@ from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, deploy_tiny, print_log, run_
 from tests.support.deployment import Deployment
 from tests.support.processes import frozen
 
+pytestmark = pytest.mark.slow
+
 OTHER_TENANT, LIMITED_TENANT = "other", "limited"
 
 
@@ -142,7 +144,6 @@ async def test_a_tenant_at_its_storage_quota_is_refused_until_it_deletes(deploym
         assert (await create(limited, "hi")).store
 
 
-@pytest.mark.slow
 async def test_a_conversation_survives_a_full_restart_and_a_store_outage(tmp_path: Path) -> None:
     async with deploy_tiny(state=tmp_path, workers=1) as deployment, client(deployment.cluster.base_url) as api:
         parent = await create(api, "This prompt outlives the cluster. " * 100)

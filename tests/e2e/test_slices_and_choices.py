@@ -24,6 +24,8 @@ from segue_ingress.upstream.router_tunnels import RouterTunnels
 from tests.e2e.support import PAGE_SIZE, TIMEOUT_S, random_prompt, recorded_attempts
 from tests.support.deployment import Deployment
 
+pytestmark = pytest.mark.slow
+
 CONSTRAINED = {"grammar": "start: /([a-z]{3}[0-9])+/", "min_tokens": 9_999, "logprobs": 3, "prompt_logprobs": 2}
 
 
@@ -115,7 +117,6 @@ async def test_slices_continue_on_cached_kv_with_the_same_output(client: Client,
     assert sorted(attempt.usage.computed_tokens for attempt in attempts) == [1] * 9 + [300]
 
 
-@pytest.mark.slow
 async def test_sliced_streams_finish_when_they_outnumber_the_lanes(client: Client) -> None:
     requests = [client.request(random_prompt(5, seed), 24) for seed in range(1610, 1650)]
     outputs = await asyncio.gather(*(client.run(request, slice_tokens=3) for request in requests))
@@ -150,7 +151,6 @@ async def test_too_many_prompt_logprobs_are_a_400(client: Client) -> None:
     assert refused.value.status == 400 and "fewer alternatives" in refused.value.message
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["worker", "router"])
 async def test_grammar_and_logprobs_survive_a_kill(client: Client, deployment: Deployment, victim: str) -> None:
     prompt, shared, cluster = random_prompt(30, seed=1602), SharedPrompt(), deployment.cluster

@@ -17,6 +17,8 @@ from tests.support.deployment import Deployment
 from tests.support.otlp import ReceivedSpan
 from tests.support.streams import RecordedStream, record_stream
 
+pytestmark = pytest.mark.slow
+
 ROOT = "POST /v1/completions"
 INFERENCE = "text_completion tiny"
 SEQUENTIAL_PHASES = ["worker.reserve", "worker.restore", "worker.prefill", "worker.decode"]
@@ -32,7 +34,6 @@ EXPECTED_SPANS = {
 }
 
 
-@pytest.mark.slow
 async def test_restored_request_has_a_span_for_every_phase(deployment: Deployment) -> None:
     first = await deployment.api.complete(random_prompt(4_096, seed=7_000), 16)
     await deployment.admin.wait_until_durable(first.processed)
@@ -125,7 +126,6 @@ async def test_failed_generation_records_its_error_type(deployment: Deployment) 
     assert inference.error and inference.attributes["error.type"] == "cancelled"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("victim", "span_name"), [("worker", "offer"), ("router", "generate")])
 async def test_resumed_attempt_links_to_the_one_that_was_killed(
     deployment: Deployment, victim: str, span_name: str

@@ -147,7 +147,9 @@ async def running(
         async with asyncio.TaskGroup() as tasks:
             service = Service(settings, tasks)
             ingress = await build(settings, service)
-            client = httpx2.AsyncClient(base_url=f"http://127.0.0.1:{ingress.server.port}", timeout=TIMEOUT_S)
+            # There is no TLS here, and loading the system's certificates would take longer than the rest of the start.
+            url = f"http://127.0.0.1:{ingress.server.port}"
+            client = httpx2.AsyncClient(base_url=url, timeout=TIMEOUT_S, verify=False)
             try:
                 await eventually(lambda: ingress.tunnels.counters.up == len(routers), "routers connected")
                 await eventually(lambda: not ingress.tokenizers._loads, "the first loads of tokenizers ended")
