@@ -65,7 +65,8 @@ def complete_upload(
         SubElement(part, "PartNumber", str(number))
         SubElement(part, "ETag", f'"{part_etag}"')
     body = getbytes(document)
-    headers = _precondition(overwrite) | {"Content-Type": "application/xml", "Content-MD5": md5sum_hash(body)}
+    headers = _precondition(overwrite)
+    headers |= {"Content-Type": "application/xml", "Content-MD5": md5sum_hash(body)}
     response = client._execute("POST", bucket, key, body=body, headers=headers, query_params={"uploadId": upload_id})
     # S3 sends the status line before it joins the parts, so the body of a 200 response can still be an error.
     etag = findtext(ElementTree.fromstring(response.data), "ETag")  # noqa: S314 - the store is trusted

@@ -210,7 +210,7 @@ def _without_old_reasoning(items: list[Json], max_bytes: int) -> list[Json]:
 
     The limit is far more than the prompt can hold, so this affects only reasoning that the chat template leaves out.
     """
-    kept = []
+    kept: list[Json] = []
     for item in reversed(items):
         if item["type"] == "reasoning":
             item = {key: value for key, value in item.items() if key != "encrypted_content"}  # It repeats `content`.

@@ -46,7 +46,9 @@ class BackgroundStoreClient:
     async def renew_lease(self, holder: str) -> pb.RenewBackgroundLeaseResponse:
         """Extend a holder's lease, or get a new holder if `holder` is empty."""
         request = pb.RenewBackgroundLeaseRequest(holder=holder)
-        return await _reply(self._stub.RenewBackgroundLease(request, timeout=_LEASE_TIMEOUT_S))
+        call = self._stub.RenewBackgroundLease(request, timeout=_LEASE_TIMEOUT_S)
+        reply: pb.RenewBackgroundLeaseResponse = await _reply(call)
+        return reply
 
     async def release_lease(self, holder: str) -> None:
         request = pb.ReleaseBackgroundLeaseRequest(holder=holder)
@@ -63,7 +65,9 @@ class BackgroundStoreClient:
         await _reply(self._stub.FinishBackground(request, timeout=TIMEOUT_S))
 
     async def read(self, positions: Sequence[pb.OutputPosition]) -> pb.ReadBackgroundResponse:
-        return await _reply(self._stub.ReadBackground(pb.ReadBackgroundRequest(positions=positions), timeout=TIMEOUT_S))
+        request = pb.ReadBackgroundRequest(positions=positions)
+        reply: pb.ReadBackgroundResponse = await _reply(self._stub.ReadBackground(request, timeout=TIMEOUT_S))
+        return reply
 
     async def start(self, holder: str, tenant_id: str, response: PutResponseRequest) -> bool:
         """Store a new response for a client, and give it to the holder. Return False if storing is disabled."""

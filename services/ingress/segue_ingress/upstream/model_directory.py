@@ -6,6 +6,7 @@ import asyncio
 import random
 import time
 from dataclasses import dataclass
+from typing import Any
 
 import grpc
 
@@ -127,7 +128,7 @@ class ModelDirectory:
                 failures.append(str(error))
                 continue
             if tokenizer.digest.hex() == bundle.tokenizer:
-                fields = vars(model) | {"vocab_size": model.vocab_size or tokenizer.vocab_size}
+                fields: dict[str, Any] = vars(model) | {"vocab_size": model.vocab_size or tokenizer.vocab_size}
                 return ServedModel(**fields, tokenizer=tokenizer, bundle=bundle.digest)
             failures.append("its workers use another tokenizer than they published")
         raise model_unusable(model.name, failures[0])

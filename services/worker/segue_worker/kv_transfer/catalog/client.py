@@ -107,7 +107,8 @@ class CatalogClient:
     async def cleanup_rules(self, known_version: str) -> cleanup_pb2.CleanupRules:
         """Return the purges and retention limits, or only their version if it is `known_version`."""
         request = cleanup_pb2.GetCleanupRulesRequest(known_version=known_version)
-        return await self._call(self._stub.GetCleanupRules, request)
+        rules: cleanup_pb2.CleanupRules = await self._call(self._stub.GetCleanupRules, request)
+        return rules
 
     async def confirm_purges(self, progress: cleanup_pb2.ConfirmPurgesRequest) -> None:
         await self._call(self._stub.ConfirmPurges, progress)
