@@ -56,9 +56,9 @@ def _install(folder: Path) -> None:
         answer, pause_at = find_answer(lane)
         index = len(lane.tokens) - request.output_start
         if index == pause_at and not (folder / "paused").exists():
-            pause(lane.tokens)
+            pause(list(lane.tokens))
         if index == len(answer) - 1:
-            (folder / request.request_id).write_text(json.dumps(lane.tokens))
+            (folder / request.request_id).write_text(json.dumps(list(lane.tokens)))
         scripted = torch.full_like(logits, -1e4)
         scripted[answer[index]] = 0.0
         return sample(lane, scripted, answer[index])
