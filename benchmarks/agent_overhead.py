@@ -58,6 +58,8 @@ BUSY_AGENTS = 8
 STREAMS, STREAM_TOKENS = 128, 400
 PAUSE_S, IDLE_S = 0.3, 2.0
 SETTLE_S = 1.5  # Long enough for checkpoints and batched records to be written.
+WARM_UP_S = 10.0  # Long enough for the history's chunks to be stored.
+MAX_COMPUTED_TOKENS = 1_024  # A step that computes more has missed the prefix cache.
 TIMEOUT_S = 60.0
 END_OF_BODY = b"\r\n0\r\n\r\n"
 WORDS = [word for word in demo_text().split() if word.isascii() and word.isalpha()]
@@ -259,7 +261,7 @@ async def measure_steps(
     async def go_on(messages: list[Json], answer: Answer, rng: random.Random) -> None:
         for _ in range(STEPS):
             answer = await step(messages, answer.text.upper() if rewrite else answer.text, rng, calls=rewrite)
-            if answer.computed_tokens > 1_024:
+            if answer.computed_tokens > MAX_COMPUTED_TOKENS:
                 raise RuntimeError(f"a step missed the prefix cache: {answer.stream[-1_000:]!r}")
             answers.append(answer)
             await asyncio.sleep(PAUSE_S if agents == 1 else 0)
@@ -348,7 +350,7 @@ async def run(names: list[str], cases: list[str], rounds: int) -> None:
             progress(f"starting {name}")
             systems[name] = await stack.enter_async_context(start(name, model, folder / name))
             await chat(systems[name].address, history, STEP_TOKENS)
-        await asyncio.sleep(10)  # The history's chunks are being stored.
+        await asyncio.sleep(WARM_UP_S)
         for index in range(rounds):
             progress(f"round {index + 1} of {rounds}")
             for name in names[::-1] if index % 2 else names:

@@ -48,6 +48,7 @@ DELAY_ANSWERS, DELAY_TOKENS = 5, 25
 MAX_TOKENS = 30_000  # No response gets this far before it is cancelled.
 MAX_CONTEXT = 1 << 19  # The echo engine's KV cache holds four contexts.
 SPILL_INTERVAL_S = 20.0
+MIN_PACE = 0.5  # Below this fraction of the worker's token rate, a steady state measures an overloaded machine.
 CONCURRENT_CALLS = 16
 TIMEOUT_S = 120.0
 SIGNALS = {"kill -9": signal.SIGKILL, "a drain": signal.SIGTERM}
@@ -297,7 +298,7 @@ async def measure_steady_state(bench: Bench, count: int, windows: int) -> list[F
             results.append({name: (after[name] - before[name]) / elapsed_s for name in after})
             await bench.check_holds(0, count)
             fewest = min(sum(at > started for at in stream.token_times) for stream in streams)
-            if fewest < bench.tokens_per_s * elapsed_s / 2:
+            if fewest < MIN_PACE * bench.tokens_per_s * elapsed_s:
                 raise RuntimeError(f"a response got only {fewest} tokens in {elapsed_s:.0f} s; is the machine idle?")
     return results
 

@@ -1,0 +1,177 @@
+"""Run a benchmark at its smallest size and without peers, as `python -m tests.harnesses.small_benchmarks NAME FOLDER`.
+
+The report goes to FOLDER. Its figures mean nothing, and the checks that depend on the machine's speed are switched off.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+from importlib import import_module
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any
+from unittest.mock import AsyncMock, MagicMock, patch
+
+Function = Callable[..., Any]
+
+
+@dataclass(frozen=True)
+class SmallRun:
+    """How to shrink one benchmark.
+
+    Attributes:
+        flags: Its command line.
+        figure: The keys that lead to a positive number in its results.
+        constants: New values for names in its module, or for dotted names elsewhere.
+        wrappers: For such names, a function from the original to its replacement.
+    """
+
+    flags: str
+    figure: tuple[str | int, ...]
+    constants: Mapping[str, object] = field(default_factory=dict)
+    wrappers: Mapping[str, Function] = field(default_factory=dict)
+
+
+def _on_echo(run_cluster: Function) -> Function:
+    """Use echo workers, which start without importing torch. They store nothing, so their folders stay empty."""
+
+    @asynccontextmanager
+    async def run(spec: Any, *args: object) -> AsyncIterator[object]:
+        settings = {**spec.worker_settings, "engine": "echo"}
+        async with run_cluster(replace(spec, engine="native", worker_settings=settings), *args) as cluster:
+            for worker in cluster.workers.values():
+                worker.chunk_dir.mkdir(parents=True, exist_ok=True)
+            yield cluster
+
+    return run
+
+
+def _with_steady_state(measure_delay: Function) -> Function:
+    """Also measure a steady state in this cluster, because the case `steady` would start a second one."""
+
+    async def measure(bench: object, *args: object) -> object:
+        assert await resolve_name("benchmarks.background.measure_steady_state")(bench, 2, 1)
+        return await measure_delay(bench, *args)
+
+    return measure
+
+
+def _always_busy(running_requests: Function) -> Function:
+    """Let a node be lost even if its answer has already ended."""
+
+    async def count(*args: object) -> int:
+        return await running_requests(*args) + 1
+
+    return count
+
+
+def _any_gap(longest_gap_ms: Function) -> Function:
+    """Accept a stream that ends before the prefill beside it."""
+
+    async def gap_ms(*args: object) -> float:
+        try:
+            return await longest_gap_ms(*args)
+        except ExceptionGroup as errors:
+            if "ended before the prefill" not in repr(errors):
+                raise
+            return 1.0
+
+    return gap_ms
+
+
+_ECHO_DEPLOYMENT = {"tests.support.deployment.run_cluster": _on_echo}
+_ECHO_SERVERS = {"benchmarks.support.servers.run_cluster": _on_echo}
+# `decode_rate` rejects streams that did not overlap, so it gets a test of its own.
+_ANY_DECODE_RATE = {"decode_rate": len}
+
+RUNS = {
+    "agent_overhead": SmallRun(
+        "--rounds 1 --systems segue",
+        ("segue", "token.tokens_per_event", "median"),
+        {"EARLIER_CALLS": 1, "STEPS": 1, "BUSY_AGENTS": 2, "STREAMS": 2, "STREAM_TOKENS": 4, "STEP_MS": 1}
+        | {"PAUSE_S": 0, "IDLE_S": 0.01, "SETTLE_S": 0, "WARM_UP_S": 0, "MAX_COMPUTED_TOKENS": math.inf},
+    ),
+    "background": SmallRun(
+        "--cases delay takeover --responses 2 --rounds 1 --load-rounds 0",
+        ("Time to continue, s", "After a drain", "One response", "median"),
+        {"DELAY_ANSWERS": 1, "DELAY_TOKENS": 4, "SPILL_INTERVAL_S": 0.1, "MIN_PACE": 0},
+        {"SIGNALS": lambda signals: {"a drain": signals["a drain"]}, "measure_delay": _with_steady_state},
+    ),
+    "catalog": SmallRun(
+        "--records 10 --rounds 1",
+        ("16_per_call", "published_chunks_per_s", "median"),
+        {"LOOKUPS_PER_ROUND": 1, "WORKERS": 1, "CHUNKS_PER_WORKER": 2},
+    ),
+    "checkpoint_overhead": SmallRun("--model tiny --rounds 1", ("published_chunks",)),
+    "engines": SmallRun(
+        "--systems segue --model tiny --threads 1 --rounds 1 --long-tokens 64 --prefill-tokens 32 --output-tokens 4",
+        ("systems", "segue", "rounds", 0, "warm_cached_tokens"),
+        {"STREAMS": 2, "SEGUE_WAKE_S": 0, **_ANY_DECODE_RATE},
+        {"longest_gap_ms": _any_gap, **_ECHO_SERVERS},
+    ),
+    "headline": SmallRun(
+        "--systems segue --model tiny --system-tokens 32 --task-tokens 256 --pause-s 0 --agents 2 --steady-rounds 1 "
+        "--steady-steps 1 --overflow-agents 2 --overflow-steps 1 --node-loss-steps 1",
+        ("systems", "segue", "node_loss", 0, "steps"),
+        {"SETTLE_S": 0, "benchmarks.support.fleets._SEGUE_WAKE_S": 0},
+        {
+            **_ECHO_SERVERS,
+            "failed_checks": lambda check: lambda *args: check(*args)[:0],
+            "benchmarks.support.fleets.SegueFleet.running_requests": _always_busy,
+        },
+    ),
+    "kv_data_path": SmallRun(
+        "--engines native --no-lmcache --chunks 1 --rounds 1", ("native", "peer_restore", "gb_per_s", "median")
+    ),
+    "overload": SmallRun(
+        "--rounds 1 --seconds 1",
+        ("statuses", "light: 200"),
+        {"WORKERS": 1, "ANSWER_TOKENS": 2, "ANSWER_S": 0, "WARM_UP_S": 0, "LIGHT_PER_S": 4, "CLOSED_LOOP_CLIENTS": 2},
+        {"completed_per_s": lambda rate: lambda *args: rate(*args) or 1.0},  # So short a window may have no token.
+    ),
+    "routing_ablation": SmallRun(
+        "--requests 20 --seeds 1",
+        ("hold_on_busy_workers", 0, "with", "held", "median"),
+        {"BUSY_LOADS": (0.1,), "BUSY_SEEDS": 1},
+        {
+            "BUSY_CASES": lambda cases: cases[:1],
+            "load": lambda load: lambda name: replace(load(name), requests=load(name).requests[:2]),
+        },
+    ),
+    "routing_decision": SmallRun("--workers 8 --prompts 1 --rounds 1", ("ms", "restore, 8 workers", "median")),
+    "tenant_timing": SmallRun("--rounds 2", ("ttft_ms", "other_tenant", "median"), wrappers=_ECHO_DEPLOYMENT),
+    "ttft_prediction": SmallRun("--requests 4", ("all", "requests"), wrappers=_ECHO_DEPLOYMENT),
+    "tunnel": SmallRun("--rounds 1 --payloads 20", ("tunnel_with_stalled_route", "round_trip_p50_ms", "median")),
+    # This benchmark would start vLLM four times, so one echo cluster stands in for both of its servers.
+    "vllm_engine": SmallRun(
+        "--model tiny --rounds 1 --streams 1 --output-tokens 4 --history-tokens 300 --kv-cache-bytes 16MiB",
+        ("restart_without_ssd", "ttft_ms", "segue", "median"),
+        {"Supervisor": MagicMock(), **_ANY_DECODE_RATE}
+        | {"segue_cli.demo.admin_client.AdminClient.wait_until_durable": AsyncMock()},
+        {
+            **_ECHO_DEPLOYMENT,
+            "Comparison": lambda create: lambda segue, _url, rounds: create(segue, segue.cluster.base_url, rounds),
+        },
+    ),
+}
+
+
+def main(name: str, folder: str) -> None:
+    def qualified(target: str) -> str:
+        return target if "." in target else f"benchmarks.{name}.{target}"
+
+    patch("benchmarks.support.report.REPORTS", Path(folder)).start()  # Other modules copy it when they are imported.
+    benchmark, run = import_module(f"benchmarks.{name}"), RUNS[name]
+    wrapped = {target: wrap(resolve_name(qualified(target))) for target, wrap in run.wrappers.items()}
+    for target, value in {**run.constants, **wrapped}.items():
+        patch(qualified(target), value).start()
+    sys.argv[1:] = run.flags.split()
+    benchmark.main()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,31 @@
+"""Every benchmark still runs and writes its report. A new benchmark needs an entry in `small_benchmarks.RUNS`."""
+
+from __future__ import annotations
+
+import json
+import sys
+from functools import reduce
+from operator import getitem
+from pathlib import Path
+
+import pytest
+
+from benchmarks.support.streams import Stream, decode_rate
+from tests.harnesses.small_benchmarks import RUNS
+from tests.support.paths import REPO_ROOT
+from tests.support.processes import run_command
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(660)]
+
+
+@pytest.mark.parametrize("name", sorted(path.stem for path in REPO_ROOT.glob("benchmarks/[!_]*.py")))
+async def test_a_small_run_writes_its_report(name: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "tests.harnesses.small_benchmarks", name, str(tmp_path)]
+    result = await run_command(command, 600, cwd=REPO_ROOT, show_stderr=True)
+    assert result.code == 0, result.stdout
+    results = json.loads((tmp_path / f"{name}.json").read_text())["results"]
+    assert reduce(getitem, RUNS[name].figure, results) > 0
+
+
+def test_the_decode_rate_counts_only_the_time_in_which_all_streams_decode() -> None:
+    assert decode_rate([Stream(0, [1, 5, 6, 7]), Stream(0, [5, 7, 20])]) == 1.5
