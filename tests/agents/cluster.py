@@ -1,4 +1,4 @@
-"""A real cluster whose two workers replay a script (see scripted_worker/sitecustomize.py)."""
+"""A real cluster whose workers replay a script (see scripted_worker/sitecustomize.py)."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ class ScriptedCluster:
 
 
 @asynccontextmanager
-async def scripted_cluster(model: Model, folder: Path) -> AsyncIterator[ScriptedCluster]:
+async def scripted_cluster(model: Model, folder: Path, workers: int = 2) -> AsyncIterator[ScriptedCluster]:
     """Run a cluster that requires `KEY`. Its model has SmolLM2's vocabulary, so that prompts have realistic lengths."""
     vocabulary = await prepare(DEMO_MODEL, default_cache(), lambda _step, _fraction: None) / "tokenizer.json"
     model_folder = model.write_folder(folder / model.family, vocabulary)
@@ -101,6 +101,7 @@ async def scripted_cluster(model: Model, folder: Path) -> AsyncIterator[Scripted
         async with (
             deploy(
                 str(model_folder),
+                workers=workers,
                 threads=1,
                 worker_settings=_WORKER_SETTINGS,
                 router_settings=RELAXED_ROUTER_SETTINGS,

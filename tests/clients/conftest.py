@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import os
-import re
-import subprocess
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests.clients.scenarios import MODEL
+from tests.clients.server import segue_up
 
 # Keep the clients from contacting their makers' servers.
 os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
@@ -28,17 +26,8 @@ def server(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
     if url := pytestconfig.getoption("--server"):
         yield url
         return
-    flags = ["--model", MODEL, "--device", "cpu", "--workers", "1", "--port", "0"]
-    command = [pytestconfig.getoption("--segue"), "up", *flags, "--state", tmp_path_factory.mktemp("state")]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as up, ThreadPoolExecutor() as background:
-        try:
-            matches = (re.search(r"curl (http://\S+)/v1/", line) for line in up.stdout)
-            match = next(filter(None, matches), None)
-            assert match, "`segue up` exited before the cluster was ready"
-            background.submit(up.stdout.read)  # A full pipe would block the command.
-            yield match[1]
-        finally:
-            up.terminate()
+    with segue_up(pytestconfig.getoption("--segue"), MODEL, tmp_path_factory.mktemp("state")) as url:
+        yield url
 
 
 @pytest.fixture(autouse=True)
