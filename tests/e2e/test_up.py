@@ -152,6 +152,7 @@ async def test_chat_template_without_a_model_name_is_refused() -> None:
     assert "--chat-template chat.jinja: expected NAME=FILE, where NAME is echo" in result.stderr
 
 
+@pytest.mark.slow
 async def test_an_invalid_chat_template_stops_the_start(tmp_path: Path) -> None:
     (tmp_path / "chat.jinja").write_text("{% if %}")
     result = await run_command([*UP, "--chat-template", f"echo={tmp_path / 'chat.jinja'}"], TIMEOUT_S)

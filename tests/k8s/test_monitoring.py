@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import pytest
 import yaml
 
 from tests.k8s.rendering import preset
@@ -13,6 +14,7 @@ from tests.support.prometheus import ALERTS, DASHBOARD, alert_rules, needs_prome
 UNIT_TESTS = REPO_ROOT / "tests/k8s/alerts_test.yaml"
 
 
+@pytest.mark.slow
 @needs_prometheus
 def test_promtool_accepts_the_alerts_and_their_unit_tests() -> None:
     promtool("check", "rules", "--lint-fatal", ALERTS)

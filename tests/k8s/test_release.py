@@ -16,6 +16,7 @@ from tests.support.paths import REPO_ROOT
 JOBS = yaml.safe_load((REPO_ROOT / ".github/workflows/release.yml").read_text())["jobs"]
 
 
+@pytest.mark.slow
 def test_the_packaged_chart_names_only_images_that_the_workflow_pushes(tmp_path: Path) -> None:
     write_release(tmp_path, "example.org/team")
     pods = [pod for name in PRESETS for pod in Rendering((tmp_path / f"segue-{name}.yaml").read_text()).pods]

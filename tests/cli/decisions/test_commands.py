@@ -59,6 +59,7 @@ async def records(catalog: RunningCatalog) -> list[decisions_pb2.DecisionRecord]
     return stored
 
 
+@pytest.mark.slow
 async def test_list_filters_by_request_time_worker_and_reason(
     cli: Cli, records: list[decisions_pb2.DecisionRecord]
 ) -> None:

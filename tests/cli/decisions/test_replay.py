@@ -22,6 +22,7 @@ def scored(*ttfts_ms: float) -> list[Candidate]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("avoid", [(), tuple(f"w{index}" for index in range(15))])
 def test_a_stored_decision_replays_identically(avoid: tuple[str, ...], soak: bool) -> None:
     for seed in range(2_000 if soak else 50):

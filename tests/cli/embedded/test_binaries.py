@@ -93,6 +93,7 @@ def test_first_usable_program_on_path_wins(tmp_path: Path, monkeypatch: pytest.M
     assert find(ETCD) == tmp_path / "3.5.9" / "etcd"
 
 
+@pytest.mark.slow
 async def test_concurrent_installs_download_once_and_the_next_start_is_offline(channel: Channel) -> None:
     messages: list[str] = []
 
@@ -109,6 +110,7 @@ async def test_concurrent_installs_download_once_and_the_next_start_is_offline(c
     assert channel.requests == [] and len(messages) == 3
 
 
+@pytest.mark.slow
 async def test_install_killed_during_the_download_is_redone(channel: Channel) -> None:
     channel.resume.clear()
     installing = asyncio.create_task(ensure(channel.program))

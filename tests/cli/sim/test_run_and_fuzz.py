@@ -70,6 +70,7 @@ def test_unusable_output_path_is_rejected_while_parsing(command: str) -> None:
     assert result.exit_code == 2 and "Invalid value" in result.output
 
 
+@pytest.mark.slow
 def test_fuzz_reports_coverage() -> None:
     result = runner.invoke(app, "fuzz --seeds 6 --start 50 --json")
     assert result.exit_code == 0, result.output
@@ -78,6 +79,7 @@ def test_fuzz_reports_coverage() -> None:
     assert report["coverage"]["router event"]["Submitted"] > 0 and report["events_median"] > 0
 
 
+@pytest.mark.slow
 def test_parallel_fuzzing_matches_serial_fuzzing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fuzz, "_SEEDS_PER_BATCH", 3)
     serial = [result for batch in fuzz.run_batches(range(6), 1) for result in batch]

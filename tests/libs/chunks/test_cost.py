@@ -53,6 +53,7 @@ def test_continuous_load_is_sampled_periodically() -> None:
     assert meter.estimate().bytes_per_ms == pytest.approx(2_000, rel=0.1)
 
 
+@pytest.mark.slow
 @given(
     latency=st.floats(0.1, 50),
     rate=st.floats(1e3, 1e6),

@@ -26,12 +26,14 @@ VARIANT = NumericVariant("cpu", "float32", "none", "paged", "fp32", 1)
 LAYOUT = Layout.from_layers([LayerSpec(0, None, 1, 8, "float32"), LayerSpec(1, 64, 1, 8, "float32")])
 
 
+@pytest.mark.slow
 @given(tensors.flatmap(lambda items: st.tuples(st.just(items), st.permutations(items))))
 def test_weights_do_not_depend_on_order(pair):
     items, shuffled = pair
     assert weights(iter(shuffled)) == weights(items)
 
 
+@pytest.mark.slow
 @given(tensors, tensors)
 def test_different_tensors_have_different_weights(first, second):
     def by_name(items):

@@ -73,6 +73,7 @@ tokens_lists = st.sampled_from([16, 32, 240, 256]).flatmap(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(groups, tokens_lists, st.integers(0, 3), st.integers(0, 2**32))
 def test_round_trip(group, tokens, chunk, seed):

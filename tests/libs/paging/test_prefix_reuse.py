@@ -49,6 +49,7 @@ class Worker:
         return plan_request(request, [make_variant(MODEL, request)], self.fleet(), 0.0).ranked[0].candidate
 
 
+@pytest.mark.slow
 @given(
     prompt=st.integers(1, 800),
     answer=st.integers(1, 300),
@@ -100,6 +101,7 @@ def test_a_shared_template_page_does_not_skip_the_catalog_lookup() -> None:
     assert device_prefix(request, make_variant(MODEL, request), worker.fleet(), 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer_tokens", [40, 300, 500])
 @pytest.mark.parametrize("window", [128, 1_024])
 def test_a_rewritten_answer_continues_from_the_window_at_its_prompts_end(window: int, answer_tokens: int) -> None:

@@ -199,6 +199,7 @@ class Workload:
         return [self.engine.read(part.group, part.pages, 0, part.end - part.start) for part in capture.groups]
 
 
+@pytest.mark.slow
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(st.randoms(), st.sampled_from([(70, 70), (260, 120), (500, 150)]), st.integers(10, 50))
 def test_short_workloads(rng: random.Random, pages: tuple[int, int], num_actions: int) -> None:

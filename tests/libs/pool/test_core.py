@@ -160,6 +160,7 @@ def test_keeping_a_vanished_endpoint_protects_all_of_its_cells(sim: Simulation) 
     assert not sim.active(second.key)
 
 
+@pytest.mark.slow
 def test_repeated_swaps_keep_draining_writers_bounded(sim: Simulation) -> None:
     connect_workers(sim, 4)
     sessions = []
@@ -209,6 +210,7 @@ def test_close_covered_ends_routes_at_commit(sim: Simulation) -> None:
     assert [closed.reason for closed in session.closes] == [CloseReason.RETIRED]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", StaleMode)
 def test_stale_mode_decides_about_an_uncovered_cell(mode: StaleMode) -> None:
     sim = Simulation(STATIC.updated(stale_mode=mode, min_fresh_ratio=0.5))
@@ -451,6 +453,7 @@ def test_a_probe_ends_a_quarantine() -> None:
     sim.close()
 
 
+@pytest.mark.slow
 def test_cell_without_writers_is_redialed_quickly(sim: Simulation) -> None:
     listed = connect_workers(sim, 3)
     for entry in listed:
@@ -536,6 +539,7 @@ def test_swap_before_the_first_map_is_refused(sim: Simulation) -> None:
     assert sim.core.generations.pending is None
 
 
+@pytest.mark.slow
 def test_expired_periodic_generation_is_not_retried(sim: Simulation) -> None:
     (only,) = connect_workers(sim, 1)
     sim.up[only.key] = False

@@ -90,6 +90,7 @@ def test_server_may_have_an_ipv6_address(account: Path) -> None:
         assert ApiServer("::1", port, account, 0).get("name") is None
 
 
+@pytest.mark.slow
 def test_waiting_program_handles_sigterm(account: Path) -> None:
     command = [sys.executable, "-c", "import pathlib, segue.secrets.__main__ as job; job.main(pathlib.Path())"]
     with serve(account, 403) as port:

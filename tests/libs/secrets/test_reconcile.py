@@ -58,6 +58,7 @@ def assert_consistent(secrets: dict[str, Secret]) -> None:
     assert keys == {key_digest(secrets["segue-api-key"]["api-key"].decode().strip()): "default"}
 
 
+@pytest.mark.slow
 def test_run_killed_at_any_point_is_completed_by_the_next() -> None:
     for call in FIRST_RUN_CALLS:
         store = MemoryStore({}, {call: kill})
@@ -66,6 +67,7 @@ def test_run_killed_at_any_point_is_completed_by_the_next() -> None:
         assert_consistent(run(store.secrets))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rival_writes", [1, 2, 9, 10, 12, 13, 16])
 def test_run_adopts_what_a_concurrent_run_has_written(rival_writes: int) -> None:
     secrets: dict[str, Secret] = {}

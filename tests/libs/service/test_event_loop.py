@@ -68,6 +68,7 @@ async def test_grpcio_still_needs_the_workaround() -> None:
     assert int(result.stdout) > 190, "grpcio empties its poller socket now, so segue.service.event_loop can go"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "message"),
     [

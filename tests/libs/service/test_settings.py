@@ -50,6 +50,7 @@ def load_error(argv: list[str], environ: dict[str, str]) -> str:
     return str(caught.value)
 
 
+@pytest.mark.slow
 @hypothesis_settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(places=st.sets(st.sampled_from(["flag", "own variable", "shared variable", "own key", "shared key"])))
 def test_precedence_for_every_combination_of_sources(tmp_path: Path, places: set[str]) -> None:

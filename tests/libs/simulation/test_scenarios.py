@@ -14,6 +14,7 @@ from segue.simulation.world import World
 from segue_cli.sim.files import load, scenarios
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", scenarios())
 def test_scenario_meets_its_expectations(name: str) -> None:
     schedule = load(name)

@@ -32,6 +32,7 @@ async def listed(catalog: RunningCatalog, *workers: str, name: str = "gemma") ->
     return [bundle.digest for served in names if served.name == name for bundle in served.bundles]
 
 
+@pytest.mark.slow
 async def test_a_large_bundle_survives_collection_and_the_loss_of_etcd(catalog: RunningCatalog) -> None:
     bundle = pack({"tokenizer.json": os.urandom(35 << 20)})
     assert not await put(catalog, bundle.digest)

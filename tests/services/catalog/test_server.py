@@ -42,6 +42,7 @@ def base_settings(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) 
     return {"etcd_endpoint": etcd_server.endpoint, "etcd_prefix": prefix, **timeouts, **s3_server.service_settings}
 
 
+@pytest.mark.slow
 async def test_process_creates_its_bucket_serves_and_stops_cleanly(base_settings: dict[str, str]) -> None:
     address = ServiceAddress.allocate()
     spec = service_spec("catalog", address, base_settings | {"s3_bucket": f"new-{hex_id(4)}"}, restart=False)

@@ -126,6 +126,7 @@ async def test_tokenizing_stops_at_the_context(folder: Path) -> None:
     assert meter.tokens < 20_000
 
 
+@pytest.mark.slow
 async def test_a_long_prompt_is_tokenized_in_few_steps(folder: Path) -> None:
     tokenizer, text, steps = load_model(folder), "the hall, " * 60_000, []
     run_step = tokenizer.runner

@@ -59,6 +59,7 @@ async def test_stalled_uploads_leave_memory_to_others(folder: Path, limits: dict
         assert (await tenants.post("bob", TOKENIZE, prompt="a " * 10_000)).json()["count"] >= 20_000
 
 
+@pytest.mark.slow
 async def test_running_requests_leave_memory_to_others(folder: Path) -> None:
     async with two_tenants(folder, stalls_after([]), request_memory_bytes=16 << 20) as tenants:
         calls = tenants.harness.router.calls

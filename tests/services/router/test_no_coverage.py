@@ -68,6 +68,7 @@ async def test_the_offer_has_the_chunks_that_were_stored_during_the_hold(monkeyp
         assert (candidate.tier, candidate.cached_tokens) == (Tier.OBJECT, 592)
 
 
+@pytest.mark.slow
 async def test_held_requests_are_not_shed_when_a_worker_appears() -> None:
     async with running(pool=POOL, max_queue_wait_s=0) as harness, scripted_worker("late", Job.run) as late:
         streams = [await hold(harness) for _ in range(40)]

@@ -80,6 +80,7 @@ async def test_a_duplicate_id_makes_the_older_process_exit(catalog: Process, lau
     assert (await wait_for_endpoint(catalog, "shared", min_epoch=epoch + 1)).address == newer.target
 
 
+@pytest.mark.slow
 def test_an_echo_worker_does_not_import_torch_or_the_s3_client() -> None:
     program = """
 import asyncio, sys

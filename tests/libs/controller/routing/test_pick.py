@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -37,6 +38,7 @@ CANDIDATES = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(
     scores=st.dictionaries(CANDIDATES, st.sampled_from([10.0, 10.1, 50.0, 90.0, 500.0]), min_size=1, max_size=16),
     counts=st.dictionaries(WORKERS, st.integers(0, 5)),

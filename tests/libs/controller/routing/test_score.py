@@ -119,6 +119,7 @@ def test_loading_overlaps_with_queueing() -> None:
     assert predict_ttft_ms(80, 50, 5, 10, 2, 7) == 80 + 5 + 20 + 7
 
 
+@pytest.mark.slow
 def test_each_workers_best_candidate_matches_a_brute_force_search(monkeypatch: pytest.MonkeyPatch, soak: bool) -> None:
     monkeypatch.setattr(calibration, "SNAP_TOLERANCE", 0.0)
     for seed in range(20_000 if soak else 400):
@@ -212,6 +213,7 @@ def test_the_shortlist_includes_the_only_worker_with_the_prefix(tier: Tier) -> N
     assert best_of(plan_for(fleet, request, avoid=["holder"])).worker != "holder"
 
 
+@pytest.mark.slow
 def test_the_shortlist_breaks_ties_as_the_full_ranking_does() -> None:
     workers = [heartbeat(f"w{index}") for index in range(200)]
     short, full = fleet_of(*workers), observe(Fleet(SCORE_ALL), *workers)

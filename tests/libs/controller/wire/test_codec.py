@@ -86,6 +86,7 @@ ATTACH = [kind for kind in typing.get_args(protocol.AttachValue) if kind is not 
 RELAXED = settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted(PROTOS, key=lambda kind: kind.__name__), ids=lambda kind: kind.__name__)
 @RELAXED
 @given(data=st.data())
@@ -101,6 +102,7 @@ def test_every_value_round_trips_through_protobuf(kind: type, data: st.DataObjec
     assert from_proto(kind, parsed, **envelope_fields) == value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TUNNEL, ids=lambda kind: kind.__name__)
 @RELAXED
 @given(data=st.data())
@@ -119,6 +121,7 @@ def test_tunnel_messages_round_trip(kind: type, data: st.DataObject) -> None:
             codec.decode(codec.encode(value))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ATTACH, ids=lambda kind: kind.__name__)
 @RELAXED
 @given(data=st.data())
@@ -267,6 +270,7 @@ def test_messages_without_required_fields_are_rejected(build: Any, reason: str) 
     assert caught.value.reason == reason and codec.counts[reason] == 1
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(st.binary(max_size=60), st.integers(0, 2000), st.integers(0, 255))
 def test_arbitrary_bytes_raise_only_wire_errors(noise: bytes, position: int, byte: int) -> None:

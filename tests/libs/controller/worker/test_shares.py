@@ -264,6 +264,7 @@ def test_long_prompts_of_one_tenant_do_not_fill_the_engines_prefill_queue() -> N
     assert device.started[5:] == [heavy[2]]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 4)), max_size=30), st.integers(1, 6), st.booleans())
 def test_every_answer_ends_although_paused_ones_return_at_once(
     arrivals: list[tuple[str, int]], lanes: int, tight: bool

@@ -14,6 +14,7 @@ from segue_cli.sim.files import load
 from tests.support.paths import REPO_ROOT
 
 
+@pytest.mark.slow
 def test_first_seeds_leave_no_state_in_the_fair_queue() -> None:
     for schedule in (load("router-loss-full-queue"), *map(generate, range(25))):
         world = World(schedule)

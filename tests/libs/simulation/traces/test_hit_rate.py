@@ -25,6 +25,7 @@ def test_baselines_reach_their_known_hit_rates(policy: str, computed_blocks: lis
     assert result.max_over_mean_work == pytest.approx(max(computed_blocks) / fmean(computed_blocks))
 
 
+@pytest.mark.slow
 def test_segue_matches_the_balanced_baseline() -> None:
     requests = generate_trace(CHAT)
     segue, balanced = untimed_hit_rate(requests, "segue"), untimed_hit_rate(requests, "balanced")

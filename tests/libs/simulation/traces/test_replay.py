@@ -44,6 +44,7 @@ def test_a_repeated_prompt_may_be_shorter_than_a_block() -> None:
     assert len(replay(requests, ReplayConfig("segue", TierSet.LOCAL, ReportError.NONE, 0)).finished) == 2
 
 
+@pytest.mark.slow
 def test_agents_steps_rarely_compute_a_prefix_again() -> None:
     requests = scale_to_load(generate_trace(AGENT, 100), 0.3, TierSet.OBJECT, 8)
     summary = summarize(replay(requests, ReplayConfig("segue", TierSet.OBJECT, ReportError.REDRAWN, 0)))

@@ -16,6 +16,7 @@ from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog
 from tests.services.catalog.support.server import RunningCatalog, found_hashes, invalid_field
 
 
+@pytest.mark.slow
 async def test_prefixes_around_the_read_batch_sizes_are_found_exactly(catalog: RunningCatalog) -> None:
     tenant, tokens = Tenant(), make_tokens(range(660))
     chunks, written = tenant.chain(tokens, groups=[FULL]), 0
@@ -44,6 +45,7 @@ async def test_known_hash_replaces_the_salt(
 CHUNK_IDS = st.lists(st.integers(1, 2), max_size=4)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(
     published=st.lists(st.tuples(CHUNK_IDS, st.integers(0, 15)), max_size=5),

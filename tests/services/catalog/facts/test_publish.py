@@ -162,6 +162,7 @@ async def test_concurrent_publishers_on_two_instances_agree_on_one_winner(
         assert object_keys([recorded[winner.hash].chunk]) == object_keys([winner])
 
 
+@pytest.mark.slow
 async def test_long_chain_can_be_published_and_published_again_after_its_collection(
     catalog: RunningCatalog, tenant: Tenant
 ) -> None:

@@ -155,6 +155,7 @@ async def test_requests_fail_at_the_end_of_the_grace_period(folder: Path) -> Non
         await harness.wait_idle()
 
 
+@pytest.mark.slow
 async def test_concurrent_disconnects_leak_nothing(folder: Path) -> None:
     async with running(folder, generates(TOKENS, pause_s=0.002), generates(TOKENS, pause_s=0.002)) as harness:
 

@@ -183,6 +183,7 @@ async def test_a_users_own_image_is_refused(harness: Harness, api: str) -> None:
         assert response.status_code == 400 and "[4].content[1].type" in response.text and "only text" in response.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", APIS)
 async def test_screenshots_fit_the_default_limits_and_hold_no_memory(harness: Harness, api: str) -> None:
     script, reserved = harness.router.script, []

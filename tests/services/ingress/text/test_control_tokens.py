@@ -59,6 +59,7 @@ def test_tokens_split_over_messages_stay_text(parts: list[str], metaspace: bool)
     assert_plain(model, encode(model, Conversation([Message("user", part) for part in parts])), "".join(parts))
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(ORDINARY)).map("".join))
 def test_ordinary_text_keeps_its_ids(text: str) -> None:
     model = tool_model(JOIN)

@@ -101,6 +101,7 @@ class Replica:
         return await build_chat_prompt(self.model, self.cache, scope, Conversation(list(messages), tools))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 @settings(max_examples=8, deadline=None)
 @given(st.sampled_from(KINDS), st.sampled_from([4_000, 1 << 20]), st.data())
@@ -158,6 +159,7 @@ async def test_tenants_share_no_stretches(monkeypatch: pytest.MonkeyPatch) -> No
     assert replica.encoded == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_long_stretch_that_grows_is_tokenized_from_its_last_piece(
     kind: str, monkeypatch: pytest.MonkeyPatch

@@ -46,6 +46,7 @@ def unusual_ids(model: LocalTokenizer, text: str) -> list[int]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("special_markers", [True, pytest.param(False, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", FAMILIES)
 async def test_each_step_repeats_the_previous_prompt_and_answer(

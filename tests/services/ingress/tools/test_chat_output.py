@@ -41,6 +41,7 @@ def last_grammar_allows(harness: Harness, text: str) -> bool:
     return matcher.consume_tokens(ids(text)[:-1]) and matcher.is_accepting()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("template", "output", "choice"),
     [
@@ -83,6 +84,7 @@ async def test_surplus_call_ends_generation(tmp_path: Path, fields: dict[str, ob
         await harness.wait_idle()
 
 
+@pytest.mark.slow
 async def test_tool_choices_and_truncation(tmp_path: Path) -> None:
     async with answering(tmp_path, HERMES, HERMES_CALL) as harness:
         (cut,) = (await harness.chat(tools=TOOLS, tool_choice=TOOLS[0], max_tokens=33)).json()["choices"]

@@ -46,6 +46,7 @@ async def compiler() -> AsyncIterator[GrammarCompiler]:
     await compiler.aclose()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("constraint", "reason"), REFUSED.values(), ids=REFUSED)
 async def test_refusals(compiler: GrammarCompiler, constraint: Constraint, reason: str) -> None:
     with pytest.raises(ApiError, match=reason) as refusal:
@@ -65,6 +66,7 @@ REFUSED_TOOLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call_format", [QWEN3_CODER, GEMMA4], ids=["tagged", "raw strings"])
 @pytest.mark.parametrize(("schema", "reason"), REFUSED_TOOLS.values(), ids=REFUSED_TOOLS)
 async def test_refusals_of_tools(

@@ -289,6 +289,7 @@ def markup(spelling: CallFormat) -> list[str]:
 FRAGMENTS = [F, G, F[:27], "<think>", "</think>", "<tool", "</tool_", " " * 70, "\\u00", *"{}[]\"',;:\\ \nf1é<"]
 
 
+@pytest.mark.slow
 @settings(max_examples=600)
 @given(st.sampled_from(list(CALL_FORMATS.values())), st.data(), st.booleans(), st.booleans())
 def test_result_is_independent_of_the_split(spelling: CallFormat, data: st.DataObject, forced: bool, cut: bool) -> None:
@@ -305,6 +306,7 @@ def test_result_is_independent_of_the_split(spelling: CallFormat, data: st.DataO
 TEXTS = st.lists(st.sampled_from([*FRAGMENTS, *markup(HERMES)]), max_size=6).map("".join)
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from([HERMES, LLAMA3, MISTRAL_NEMO, MISTRAL_ARGS, KIMI_K2]),
     st.dictionaries(TEXTS, TEXTS | st.lists(st.integers() | st.floats(-1e300, 1e300) | st.none()), max_size=3),

@@ -119,6 +119,7 @@ def test_random_calls_come_back(name: str, arguments_by_tool: dict[str, Json], c
     assert json.dumps(parsed.decoded_calls, sort_keys=True) == json.dumps(calls, sort_keys=True)  # 1 is not True.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WRITERS)
 def test_arguments_stream_and_a_cut_call_stays_a_call(name: str) -> None:
     calls: list[Call] = [("write", {"path": "a.py", "text": "one two"}), ("edit", {"edits": [{"new": "three four"}]})]

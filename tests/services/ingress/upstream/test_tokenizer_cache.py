@@ -123,6 +123,7 @@ async def test_files_that_misbehave_on_some_input_fail_only_that_request(
         await harness.wait_idle()
 
 
+@pytest.mark.slow
 async def test_a_large_step_does_not_delay_a_small_one_and_killed_processes_are_replaced(folder: Path) -> None:
     bundle = changed(folder, {CHAT_TEMPLATE: PLAIN})
     async with running(folder, generates([50]), isolated=True) as harness:

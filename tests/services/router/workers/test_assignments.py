@@ -7,6 +7,8 @@ import math
 from dataclasses import replace
 from unittest.mock import patch
 
+import pytest
+
 from segue.contracts.v1 import router_pb2
 from segue.contracts.v1.worker_pb2 import TunnelMessage
 from segue.controller.fences import Fence
@@ -70,6 +72,7 @@ async def test_successful_request_is_delivered_and_measured() -> None:
         assert harness.metric("workers") == 1
 
 
+@pytest.mark.slow
 async def test_concurrent_streams_stay_separate() -> None:
     async with running(Job.run, Job.run) as harness:
         streams = [await harness.ingress.submit(request(6, 1 + i % 7)) for i in range(200)]

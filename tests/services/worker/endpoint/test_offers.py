@@ -163,6 +163,7 @@ async def test_the_deltas_of_one_step_share_a_frame() -> None:
         assert sum(len(exchange.deltas) for exchange in exchanges) > 2 * frames
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_misses_no_token() -> None:
     async with running() as worker, connect(worker) as router:
         exchange = await router.offer(PROMPT, 2_000)

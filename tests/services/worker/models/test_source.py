@@ -40,6 +40,7 @@ def test_the_tiny_model_is_reproducible_and_cached(tmp_path: Path) -> None:
     assert (first / "model.safetensors").stat().st_mtime_ns == stamp, "made once"
 
 
+@pytest.mark.slow
 def test_the_tiny_model_generates_varied_tokens_and_tokenizes_any_text(tmp_path: Path) -> None:
     folder = resolve("tiny", tmp_path, check_progress)
     tokenizer = AutoTokenizer.from_pretrained(folder)

@@ -46,6 +46,7 @@ async def test_tokens_that_were_not_stored_are_never_seen_and_may_change(cluster
     assert second.harness.metric("background_claims_total") == 1
 
 
+@pytest.mark.slow
 async def test_a_takeover_submits_the_same_request_after_the_stored_tokens(cluster: Cluster) -> None:
     first = await cluster.add_ingress()
     stream, call = await first.start_stalled('{"a', text={"format": {"type": "json_object"}}, presence_penalty=0.5)

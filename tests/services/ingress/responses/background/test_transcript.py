@@ -56,6 +56,7 @@ def comparable(events: list[Any]) -> Any:
     return json.loads(re.sub(r"_[0-9a-f]{32}|(?<=call_)[0-9a-f]{24}", "", json.dumps(kept)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", ANSWERS)
 async def test_events_match_the_foreground_and_are_the_same_for_every_reader(api: BackgroundApi, answer: str) -> None:
     text, fields = ANSWERS[answer]

@@ -54,6 +54,7 @@ async def computed_tokens(worker: RunningWorker, *exchanges: Exchange) -> list[i
     return [result.usage.computed_tokens for result in results]
 
 
+@pytest.mark.slow
 async def test_a_hundred_followers_share_one_prefill_without_being_rechecked_every_step() -> None:
     async with (
         paused_worker(num_pages=20_000, max_requests=200, lanes=101, max_num_batched_tokens=102) as worker,

@@ -55,6 +55,7 @@ async def test_a_long_prompt_streams_and_ends_with_the_servers_hits(driver: Driv
     assert (run.tokens, run.ranges, driver.engine.stats().largest_group.reserved) == ((7, 8, 9, 10), [], 0)
 
 
+@pytest.mark.slow
 async def test_every_lane_gets_a_connection_and_cancelling_closes_it(driver: Driver, server: ScriptedServer) -> None:
     runs = [driver.submit(driver.reserve(prompt(10), 1_000)) for _ in range(driver.info.lanes)]
     calls = [await server.calls.get() for _ in runs]

@@ -96,6 +96,7 @@ class Allocator:
         }
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(WINDOWS, st.integers(20, 200), st.randoms(use_true_random=True))
 def test_the_ledger_never_counts_fewer_blocks_than_are_used(windows, blocks: int, rng) -> None:

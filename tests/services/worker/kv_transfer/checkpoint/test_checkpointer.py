@@ -257,6 +257,7 @@ async def test_a_drain_never_uploads_a_corrupt_local_copy(start_worker):
 # --- Tracing ---
 
 
+@pytest.mark.slow
 async def test_checkpoints_appear_in_the_trace_of_their_request(start_worker, model):
     trace_id, parent_id = "4b" * 16, "1a" * 8
     worker = await start_worker()

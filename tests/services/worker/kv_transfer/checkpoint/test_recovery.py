@@ -99,6 +99,7 @@ def lose_objects(bucket, entries) -> None:
             bucket.delete(receipt.key)
 
 
+@pytest.mark.slow
 async def test_three_times_the_kv_cache_reaches_the_ssd_and_then_s3_although_uploads_are_stalled(start, bucket):
     prompts = [random_tokens(1_024, seed) for seed in range(12)]
     worker = await start(ssd_bytes=1 << 30, ram_bytes=1, checkpoint=CheckpointSettings(timeout_s=3_600))

@@ -74,6 +74,7 @@ async def test_chunks_that_overtake_their_parent_are_published_after_it(start_wo
     assert published(worker) == ranges
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ram_bytes", [0, RAM_BYTES], ids=["ssd", "ram"])
 async def test_a_stalled_store_does_not_hold_up_local_tiers_and_reused_chunks_go_first(start_worker, ram_bytes):
     worker = await start_worker("origin", checkpoint=ONE_UPLOAD, ram_bytes=ram_bytes)
@@ -131,6 +132,7 @@ async def test_reused_chunks_outlast_an_outage_of_any_length(start_worker):
     assert worker.engine.outcomes(reused + used_once) == [True] * 5 + [False] * 2
 
 
+@pytest.mark.slow
 async def test_chunks_that_were_never_uploaded_become_durable_when_a_restarted_worker_restores_them(start_worker):
     worker = await start_worker("origin")
     with failing_uploads(worker):

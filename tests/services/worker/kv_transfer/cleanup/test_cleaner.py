@@ -281,6 +281,7 @@ async def test_a_hung_read_is_blamed_on_the_disk_and_does_not_keep_other_chunks_
     assert not node.places(SECRET) | node.places(NEWER)
 
 
+@pytest.mark.slow
 async def test_a_volume_applies_a_missed_purge_before_serving_and_only_once(start):
     node = await start()
     await node.worker.save(KEPT)

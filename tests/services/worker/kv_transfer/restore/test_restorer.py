@@ -109,6 +109,7 @@ async def test_a_shared_fetch_is_checked_against_the_tokens_of_each_request(star
     assert (mismatched.end, mismatched.boundary) == (RestoreEnd.CORRUPT, 256)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit_in_chunks", [0.1, 0.7, 1.0, 1.5])
 async def test_fetched_bytes_stay_within_the_limit_or_one_chunk(start_worker, stored, limit_in_chunks):
     chunk_bytes = sum(receipt.size for receipt in stored[0].chunk.receipts)
@@ -319,6 +320,7 @@ async def test_close_waits_for_the_current_load_and_stops_the_rest(start_worker,
     assert await restore == (RestoreEnd.STOPPED, 256)
 
 
+@pytest.mark.slow
 async def test_cancellation_at_any_moment_leaks_nothing(start_worker, stored):
     worker = await start_worker(ssd_bytes=0, restore=replace(RESTORE, fetch_bytes=400_000))
     for attempt in range(40):

@@ -54,6 +54,7 @@ async def test_checkpointed_chunks_are_advertised_and_restored_from_ram(start_wo
     assert worker.store.counts.transfers["read"] == worker.ssd.counts.transfers["read"] == 0
 
 
+@pytest.mark.slow
 async def test_a_restart_rebuilds_the_index_and_restored_objects_come_from_ram_the_next_time(start_worker, stored):
     worker = await start_worker(ram_bytes=RAM_BYTES)
     assert [set(await worker.restore(stored)) for _ in range(2)] == [{Tier.OBJECT}, {Tier.RAM}]

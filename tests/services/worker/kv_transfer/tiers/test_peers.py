@@ -65,6 +65,7 @@ def start_reader(start_worker, origin, link):
     return start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held_in", ["ram", "ssd"])
 async def test_chunks_that_are_not_in_s3_are_restored_from_a_peer_and_cached(origin, start_reader, entries, held_in):
     worker = await start_reader(ram_bytes=RAM_BYTES)
@@ -104,6 +105,7 @@ async def test_a_worker_that_leaves_the_endpoint_map_stays_a_peer_for_a_while():
     assert known() == {"back": 2, "restarted": 4} and "gone" not in peers._peers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_probe_fails", [False, True])
 async def test_peers_are_measured_on_discovery_and_replaced_on_restart(origin, link, start_reader, first_probe_fails):
     link.refuse = first_probe_fails
@@ -119,6 +121,7 @@ async def test_peers_are_measured_on_discovery_and_replaced_on_restart(origin, l
     assert worker.peers.find("worker") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["stale_epoch", "missing", "corrupt", "failed"])
 async def test_a_failing_peer_falls_back_to_s3(origin, servicer, link, start_reader, entries, fault):
     """Each fault is named after the reason under which the peer tier counts it."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -71,6 +72,7 @@ def unmasked_slots(pages: torch.Tensor, bias: torch.Tensor) -> list[int]:
     return slots[bias == 0].tolist()
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(steps())
 def test_rows_see_their_window_and_nothing_else(step: tuple[list[TokenSpan], list[TokenSpan]]) -> None:

@@ -31,6 +31,7 @@ def test_every_family_has_a_toy_model() -> None:
     assert covered == {family.name for family in FAMILIES.values()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TOY_MODELS)
 def test_a_batch_below_across_and_beyond_the_window_matches_transformers(tmp_path: Path, name: str) -> None:
     pair = ModelPair.load(write_toy_model(tmp_path, name))
@@ -45,6 +46,7 @@ def test_a_batch_below_across_and_beyond_the_window_matches_transformers(tmp_pat
         assert pair.max_logit_gap(prompt, harness.output(key)) < TOLERANCE
 
 
+@pytest.mark.slow
 def test_longrope_is_served_up_to_the_length_at_which_its_frequencies_change(tmp_path: Path) -> None:
     pair = ModelPair.load(write_toy_model(tmp_path, "phi3-longrope"))
     assert pair.model.descriptor.max_context == LONGROPE_CONTEXT

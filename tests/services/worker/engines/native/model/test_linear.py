@@ -24,6 +24,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("quantization", "layer"), [("none", linear.Float32Linear), ("float16", linear.Float16Linear)])
 @pytest.mark.parametrize("name", ["gemma3", "qwen2-window", "qwen3", "qwen3-moe", "phi3-window"])
 def test_packed_layers_match_transformers(
@@ -45,6 +46,7 @@ def test_packed_layers_match_transformers(
         assert pair.max_logit_gap(prompt, harness.run(harness.job("a", prompt, 16))) < 1e-4
 
 
+@pytest.mark.slow
 def test_new_batch_sizes_do_not_keep_adding_memory() -> None:
     layer = linear.Float32Linear(nn.Linear(576, 192))
 

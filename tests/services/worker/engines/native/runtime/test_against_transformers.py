@@ -17,6 +17,7 @@ from tests.services.worker.engines.native.harness import PAGE, Harness, ModelPai
 TOLERANCE = 1e-4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["tiny", "llama", "qwen3"])
 @pytest.mark.parametrize("length", [1, 15, 16, 17, 63, 64, 65, 600])
 def test_prompt_lengths_around_page_and_step_boundaries(pairs: dict[str, ModelPair], family: str, length: int) -> None:
@@ -52,6 +53,7 @@ def test_decode_past_the_sliding_window(tiny: ModelPair, harness: Harness) -> No
     assert tiny.max_logit_gap(prompt, output) < TOLERANCE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("boundary", [0, 1, 255, 256, 511, 512, 513, 700, 1199])
 def test_prefill_from_a_cached_prefix_needs_only_its_window(tiny: ModelPair, harness: Harness, boundary: int) -> None:
     prompt = tiny.prompt(1200, seed=2)
@@ -65,6 +67,7 @@ def test_prefill_from_a_cached_prefix_needs_only_its_window(tiny: ModelPair, har
     assert tiny.max_logit_gap(prompt, again) < TOLERANCE
 
 
+@pytest.mark.slow
 def test_the_tiny_model_is_sensitive_to_wrong_kv_cache(tiny: ModelPair, harness: Harness) -> None:
     prompt = tiny.prompt(400, seed=4)
     empty = harness.run(harness.job("empty", prompt, 20, computed=399))
@@ -76,6 +79,7 @@ def test_the_tiny_model_is_sensitive_to_wrong_kv_cache(tiny: ModelPair, harness:
     assert tiny.max_logit_gap(prompt, wrong) > TOLERANCE
 
 
+@pytest.mark.slow
 def test_branches_with_a_copied_partial_page_are_independent(tiny: ModelPair, harness: Harness) -> None:
     prompt = tiny.prompt(300, seed=6)
     tables = harness.tables(400)
@@ -93,6 +97,7 @@ def test_branches_with_a_copied_partial_page_are_independent(tiny: ModelPair, ha
     assert tiny.max_logit_gap(other, harness.output("right")) < TOLERANCE
 
 
+@pytest.mark.slow
 def test_a_stop_token_ends_the_job_without_being_computed(tiny: ModelPair, harness: Harness) -> None:
     prompt = tiny.prompt(150, seed=8)
     free = harness.run(harness.job("free", prompt, 30))

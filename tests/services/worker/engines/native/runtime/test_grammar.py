@@ -30,6 +30,7 @@ def harness(tiny: ModelPair, tokenizer: LLTokenizer) -> Iterator[Harness]:
         yield running
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
 def test_json_is_valid_and_resumes_at_any_token(harness: Harness, tokenizer: LLTokenizer, temperature: float) -> None:
     properties = {"né": {"type": "string", "maxLength": 4}, "ok": {"type": "boolean"}}

@@ -113,6 +113,7 @@ def test_decode_steps_are_measured_and_upload_no_page_tables(tiny: ModelPair) ->
         assert set(harness.loop.costs().prefill) == {256}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lanes", [8, 1])
 async def test_warm_up_excludes_compilation_from_the_costs(
     tiny: ModelPair, folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch, lanes: int
@@ -150,6 +151,7 @@ def test_time_spent_on_earlier_prompts_is_reported_as_queueing(
     assert [event.queued_ms for event in finished] == [0, 36, 56]
 
 
+@pytest.mark.slow
 def test_one_lane_and_eight_lanes_sample_the_same_tokens(tiny: ModelPair) -> None:
     prompts = {key: tiny.prompt(30 + 50 * key, seed=key) for key in range(8)}
     sampling = Sampling(temperature=1.0, seed=5)
@@ -213,6 +215,7 @@ def recycling_pages(harness: Harness, tokens: int, **options: int) -> RecyclingP
     return RecyclingPages(harness, tables, **options)
 
 
+@pytest.mark.slow
 def test_windowed_pages_may_be_reused_while_the_job_runs(tiny: ModelPair, harness: Harness) -> None:
     prompt = tiny.prompt(1500, seed=7)
     pages = recycling_pages(harness, 1600)
@@ -234,6 +237,7 @@ def test_prefill_starts_at_the_page_tables_position(tiny: ModelPair, harness: Ha
     assert tiny.max_logit_gap(prompt, output) < 1e-4
 
 
+@pytest.mark.slow
 def test_a_page_table_error_fails_only_its_job(tiny: ModelPair, harness: Harness) -> None:
     harness.loop.submit(harness.job("healthy", tiny.prompt(200, seed=9), 60))
     broken = recycling_pages(harness, 200, broken_at=120)

@@ -65,6 +65,7 @@ SAMPLINGS = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(SAMPLINGS, st.integers(0, 2**32 - 1), st.lists(st.integers(0, 31), min_size=1, max_size=12), st.integers(0, 3))
 def test_all_parameters_agree_with_numpy(sampling: Sampling, seed: int, tokens: list[int], choice: int) -> None:
@@ -97,6 +98,7 @@ def test_a_token_without_weight_is_never_sampled(weights: list[float], quantile:
     assert inverse_cdf(row, 1.0 - 2.0**-53) == int(torch.nonzero(row)[-1])
 
 
+@pytest.mark.slow
 def test_frequencies_follow_the_distribution() -> None:
     logits = torch.tensor([0.0, 1.0, 2.0, -1.0])
     sampler = Sampler(Sampling(temperature=1.0, seed=99))
@@ -147,6 +149,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_sampled_and_resumed_outputs_match_the_reference(tiny: ModelPair, harness: Harness, name: str) -> None:
     sampling = CASES[name]
@@ -165,6 +168,7 @@ def test_sampled_and_resumed_outputs_match_the_reference(tiny: ModelPair, harnes
     harness.finish("background")
 
 
+@pytest.mark.slow
 def test_presence_and_frequency_penalties_ignore_the_prompt(tiny: ModelPair, harness: Harness) -> None:
     sampling = Sampling(temperature=0.7, presence_penalty=2.0, frequency_penalty=2.0, seed=6)
     prompt = tiny.prompt(90, seed=13)

@@ -54,6 +54,7 @@ def test_another_version_is_refused(tmp_path: Path) -> None:
     assert f"has vLLM 0.99.0, but Segue supports only {VLLM_VERSION}" in message and "--engine remote" in message
 
 
+@pytest.mark.slow
 def test_flashinfer_finds_its_packaged_kernels_in_a_writable_folder(tmp_path: Path) -> None:
     environment = install_vllm(tmp_path, VLLM_VERSION) | {"FLASHINFER_CUBIN_DIR": str(tmp_path / "cache")}
     for module in ("torch", "vllm"):
