@@ -35,6 +35,17 @@ def spawn(work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
     return task
 
 
+async def shield(future: asyncio.Future[T]) -> T:
+    """Await a future that the caller's cancellation leaves running. Its error is then discarded.
+
+    Since Python 3.14, `asyncio.shield` logs such an error, which a client can provoke and which may quote a request.
+    """
+    if not future.done():
+        future.add_done_callback(lambda done: done.cancelled() or done.exception())  # This marks it as retrieved.
+        await asyncio.wait([future])
+    return future.result()
+
+
 async def run_to_completion(work: Awaitable[T], on_cancel: Callable[[], None] | None = None) -> T:
     """Await `work`, and postpone the caller's cancellation until it has ended.
 
@@ -46,15 +57,13 @@ async def run_to_completion(work: Awaitable[T], on_cancel: Callable[[], None] | 
     """
     future = asyncio.ensure_future(work)
     try:
-        return await asyncio.shield(future)
+        return await shield(future)
     except asyncio.CancelledError:
         if on_cancel is not None:
             on_cancel()
         while not future.done():
             with suppress(asyncio.CancelledError):
                 await asyncio.wait([future])
-        # The outcome no longer matters, but asyncio would report an unretrieved error as a crash.
-        future.exception()
         raise
 
 

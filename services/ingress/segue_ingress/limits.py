@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TypeVar
 
+from segue.supervision import shield
 from segue_ingress.errors import ApiError, bad_request, overloaded
 from segue_ingress.sharing import Budget, FairSemaphore
 
@@ -46,7 +47,7 @@ async def offload(step: Callable[[], T], *, inline: bool = False) -> T:
     async with _TURNS.turn(CURRENT_TENANT.get()):
         running = asyncio.get_running_loop().run_in_executor(_EXECUTOR, step)
         try:
-            return await asyncio.shield(running)
+            return await shield(running)
         except asyncio.CancelledError:
             # A thread cannot be interrupted. A client that disconnects still holds its slot and pays for the step.
             await asyncio.wait([running])

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from segue.supervision import spawn
+from segue.supervision import shield, spawn
 from segue_ingress.limits import CURRENT_TENANT, PIPELINED_STEPS, offload
 from segue_ingress.sharing import FairSemaphore
 from segue_ingress.text import tokenizer_process
@@ -159,7 +159,7 @@ class _Runner:
                 writer.write(LENGTH.pack(len(request)) + request)
             del request
             try:
-                reply = await asyncio.shield(pending)
+                reply = await shield(pending)
             except asyncio.CancelledError:
                 # The step runs anyway, so a client that disconnects keeps its turn and cannot queue more steps.
                 await asyncio.wait([pending], timeout=_STEP_END_TIMEOUT_S)

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from segue.service.logs import get_logger
-from segue.supervision import spawn
+from segue.supervision import shield, spawn
 from segue_worker.endpoint.interpreter import Interpreter
 from segue_worker.endpoint.registration import Registration
 from segue_worker.kv_transfer.base import Checkpointer
@@ -89,7 +89,7 @@ class Drainer:
             log.info("draining", grace_s=round(grace_s, 1), assignments=len(self._interpreter.machine))
         if self._task is None:
             self._task = spawn(self._run(), name="drain")
-        return await asyncio.shield(self._task)
+        return await shield(self._task)
 
     @contextmanager
     def serving_peer(self) -> Iterator[None]:

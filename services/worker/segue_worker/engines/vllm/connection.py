@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from segue.service.logs import get_logger
-from segue.supervision import run_to_completion, spawn
+from segue.supervision import run_to_completion, shield, spawn
 from segue_worker.engines.base import PendingCall
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.process import HostProcess
@@ -85,7 +85,7 @@ class HostConnection:
         kind, answer = type(command).__name__.lower(), asyncio.get_running_loop().create_future()
         self._copies[command.id] = _PendingCopy(kind, PendingCall("copy KV cache"), answer)
         self.send(command)
-        copied: protocol.Copied = await asyncio.shield(answer)
+        copied: protocol.Copied = await shield(answer)
         if copied.error:
             raise CopyError(f"vLLM could not {kind} KV cache: {copied.error}")
         return copied.groups

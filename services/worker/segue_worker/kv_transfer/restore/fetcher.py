@@ -24,6 +24,7 @@ from segue.chunks.gate import ByteGate
 from segue.chunks.tiers.base import TierKind
 from segue.chunks.verification import check_tokens
 from segue.continuation.errors import TokenMismatchError
+from segue.supervision import shield
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.tiers.hedged_read import (
     FetchedObject,
@@ -61,7 +62,7 @@ class SharedFetch:
 
     async def result(self, request: ObjectRequest) -> FetchResult:
         """Wait for the object on behalf of `request`. Cancelling the wait does not cancel the fetch."""
-        result = await asyncio.shield(self.future)
+        result = await shield(self.future)
         if isinstance(result, FetchedObject):
             try:
                 check_tokens(result.cached.view, request.tokens)  # Another prompt may have brought it into RAM.
