@@ -186,19 +186,24 @@ async def measure_round(server: Server, settings: Settings, text: PromptGenerato
 
 async def longest_gap_ms(client: Client, short_prompt: list[int], long_prompt: list[int]) -> float:
     """Return the longest pause in a stream while another request is prefilled, and then cancel that stream."""
-    arrivals_s: asyncio.Queue[float] = asyncio.Queue()
+    arrivals_s: asyncio.Queue[float | None] = asyncio.Queue()
+
+    async def next_arrival_s() -> float:
+        if (arrival_s := await arrivals_s.get()) is None:
+            raise RuntimeError(f"a stream of {length} tokens ended before the prefill beside it")
+        return arrival_s
+
     async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
         # This many tokens outlast the prefill even if each step takes only a few of the prompt's tokens.
         length = len(long_prompt) // 2 + 64
         decode = tasks.create_task(
             client.complete(short_prompt, length, lambda stream: arrivals_s.put_nowait(stream.arrivals_s[-1]))
         )
-        times_s = [await arrivals_s.get() for _ in range(4)][-1:]
+        decode.add_done_callback(lambda _: arrivals_s.put_nowait(None))
+        times_s = [await next_arrival_s() for _ in range(4)][-1:]
         prefilled_s = (await client.complete(long_prompt, 1)).arrivals_s[0]
         while times_s[-1] <= prefilled_s:
-            if decode.done() and arrivals_s.empty():
-                raise RuntimeError(f"a stream of {length} tokens ended before the prefill beside it")
-            times_s.append(await arrivals_s.get())
+            times_s.append(await next_arrival_s())
         decode.cancel()
     return max(later - earlier for earlier, later in itertools.pairwise(times_s)) * 1e3
 

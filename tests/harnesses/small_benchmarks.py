@@ -69,6 +69,16 @@ def _always_busy(running_requests: Function) -> Function:
     return count
 
 
+def _without_verdict(failed_checks: Function) -> Function:
+    """Run the checks, but report none as failed."""
+
+    def check(*args: object) -> list[str]:
+        failed_checks(*args)
+        return []
+
+    return check
+
+
 def _any_gap(longest_gap_ms: Function) -> Function:
     """Accept a stream that ends before the prefill beside it."""
 
@@ -86,7 +96,7 @@ def _any_gap(longest_gap_ms: Function) -> Function:
 _ECHO_DEPLOYMENT = {"tests.support.deployment.run_cluster": _on_echo}
 _ECHO_SERVERS = {"benchmarks.support.servers.run_cluster": _on_echo}
 # `decode_rate` rejects streams that did not overlap, so it gets a test of its own.
-_ANY_DECODE_RATE = {"decode_rate": len}
+_ANY_DECODE_RATE = {"decode_rate": lambda _streams: 1.0}
 
 RUNS = {
     "agent_overhead": SmallRun(
@@ -120,7 +130,7 @@ RUNS = {
         {"SETTLE_S": 0, "benchmarks.support.fleets._SEGUE_WAKE_S": 0},
         {
             **_ECHO_SERVERS,
-            "failed_checks": lambda check: lambda *args: check(*args)[:0],
+            "failed_checks": _without_verdict,
             "benchmarks.support.fleets.SegueFleet.running_requests": _always_busy,
         },
     ),
