@@ -7,9 +7,11 @@ BIN := $(VENV)/bin
 SERVICES := router worker catalog ingress
 CREATE_VENV := $(PYTHON) cli/create_venv.py
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
+# A virtual environment refuses pip's setting `user`.
+export PIP_USER := 0
 # tests/conftest.py chooses the number of processes from the cores and the memory. ARGS="-n 2" overrides it.
 PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist loadfile
-# The ingress's tests read chat templates and reference renderers from the first two, which import the others.
+# The ingress's tests read chat templates and reference renderers from trl and renderers, which import the rest.
 # Their remaining dependencies are large and unused.
 REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12 prime-pydantic-config==0.4.3 httpx==0.28.1
 
@@ -47,10 +49,10 @@ demo: $(ENGINE_SETUP) $(VENV)/.runtime  ## Show a conversation surviving killed 
 # The tests start hundreds of Python processes. Without cached bytecode, each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-test: setup  ## Run the unit tests and the end-to-end core on real etcd and MinIO.
+test: setup  ## Run the fast tests, on real etcd and MinIO.
 	@$(PYTEST) -m "not slow and not vllm" $(ARGS)
 
-test-slow: setup  ## Run only the slow fault suites.
+test-slow: setup  ## Run only the slow tests.
 	@$(PYTEST) -m "slow and not vllm" $(ARGS)
 
 test-long: setup  ## Run only those of them that CI leaves out.
@@ -60,7 +62,7 @@ test-full: setup  ## Run all of these (ARGS=--soak for their full sizes).
 	@$(PYTEST) -m "not vllm" $(ARGS)
 
 # Without its stamp, the environment returns to the lock the next time.
-test-newest: setup  ## Run CI's tests on the newest dependencies, even beyond the caps on minio and uvicorn.
+test-newest: setup  ## Run CI's tests on the newest dependencies, apart from torch and aetcd.
 	@rm $(VENV)/.runtime
 	@$(BIN)/python -m pip install --upgrade --upgrade-strategy eager --editable '.[dev]'
 	@$(BIN)/python -m pip install --upgrade --no-warn-conflicts minio uvicorn
@@ -70,7 +72,7 @@ test-newest: setup  ## Run CI's tests on the newest dependencies, even beyond th
 .venv-aider/.installed: tests/agents/requirements.txt
 .venv-clients/.installed .venv-aider/.installed:
 	@echo "setting up $(@D) (once; a few minutes)"
-	@$(CREATE_VENV) $(if $(filter .venv-clients,$(@D)),--torch $<) $(@D)
+	@$(CREATE_VENV) --clear $(if $(filter .venv-clients,$(@D)),--torch $<) $(@D)
 	@$(@D)/bin/python -m pip install --requirement $<
 	@touch $@
 
@@ -82,7 +84,7 @@ test-clients: $(VENV)/.runtime .venv-clients/.installed  ## Run third-party SDKs
 	@$(BIN)/python -m tests.agents.install
 	@touch $@
 
-test-agents: setup .venv-agents/.installed .venv-aider/.installed  ## Run Codex, Claude Code, opencode, aider and the AI SDK against a live cluster.
+test-agents: setup .venv-aider/.installed .venv-agents/.installed  ## Run Codex, Claude Code, opencode, aider and the AI SDK against a live cluster.
 	@$(BIN)/python -m pytest tests/agents $(ARGS)
 
 $(addprefix .venv-,$(SERVICES)): .venv-%: pyproject.toml requirements.lock

@@ -47,7 +47,8 @@ def install_cpu_torch(python: Path, version: str) -> None:
         obstacle = "your pip settings choose the index"
     else:
         _report("There is no NVIDIA GPU; looking for the CPU build of torch.")
-        # pip itself asks, so that the user's proxy and certificates apply. The user's sources must not answer.
+        # pip itself asks, so that the user's proxy and certificates apply.
+        # The user's sources are replaced, because their answer would hide that this index is unreachable.
         sources = dict.fromkeys(("PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "PIP_FIND_LINKS"), TORCH_CPU_INDEX)
         listing = _output([*pip, "index", "versions", "--retries", "0", "torch"], PROBE_TIMEOUT_S, **sources)
         install = [*pip, "install", "--no-deps", "--extra-index-url", TORCH_CPU_INDEX, f"torch=={version}"]
@@ -55,8 +56,8 @@ def install_cpu_torch(python: Path, version: str) -> None:
             return
         obstacle = f"{TORCH_CPU_INDEX} did not supply it"
     _report(
-        f"Leaving the build of torch to pip, because {obstacle}. The default one also runs on a CPU, but is 3 GB "
-        "larger. PIP_EXTRA_INDEX_URL can name a source of the CPU build."
+        f"torch will come from pip's own sources, because {obstacle}. Unless they have the CPU build, "
+        "that adds 3 GB of CUDA libraries, and it still runs on a CPU."
     )
 
 
@@ -83,9 +84,12 @@ def main() -> None:
     # A working environment keeps its own Python, which the user may have named only for the first command.
     if options.clear or not _output([str(python), "-m", "pip", "--version"]):
         check_python()
-        if subprocess.call([sys.executable, "-m", "venv", *(["--clear"] if options.clear else []), options.folder]):
+        if subprocess.call([sys.executable, "-m", "venv", "--clear", options.folder]):
             sys.exit(1)
-        subprocess.call([str(python), "-m", "pip", "install", "--quiet", "--retries", "0", _PIP])  # This may fail.
+        # The user's sources may have no newer pip, and the bundled one works too.
+        subprocess.call([str(python), "-m", "pip", "install", "--quiet", "--retries", "0", _PIP])
+    else:
+        _report(f"Keeping the Python of {options.folder}. Delete that folder to change it.")
     if options.torch:
         (version,) = re.findall(r"^torch==(\S+)", options.torch.read_text(), re.MULTILINE)
         install_cpu_torch(python, version)

@@ -27,8 +27,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Install etcd
-        run: apt-get update -qq && apt-get install -y -qq --no-install-recommends etcd-server
+      - name: Install etcd and Prometheus
+        run: apt-get update -qq && apt-get install -y -qq --no-install-recommends etcd-server prometheus
         env:
           DEBIAN_FRONTEND: noninteractive
       - run: make ${{ matrix.target }}

@@ -10,7 +10,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, closing, contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
 
 from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
@@ -54,9 +54,9 @@ def run(spec: ClusterSpec, *, fresh: bool, verbose: bool) -> int:
     try:
         if fresh:
             clear_state(spec.state)
-        with closing(logs):
-            asyncio.run(_serve(spec, logs))
+        asyncio.run(_serve(spec, logs))
     except ChildFailedError as error:
+        logs(error.name, f"segue up: {error.name} {error.reason}")  # The process may have logged nothing itself.
         _report(f"{error}\nIts log is {_short_path(logs.path(error.name))}")
         return 1
     except START_ERRORS as error:
@@ -68,6 +68,8 @@ def run(spec: ClusterSpec, *, fresh: bool, verbose: bool) -> int:
     except (KeyboardInterrupt, asyncio.CancelledError):
         _report("interrupted; all processes are stopped")
         return 130
+    finally:
+        logs.close()
     return 0
 
 

@@ -1,4 +1,4 @@
-"""Every call that depends on the operating system, the C library or the build of Python.
+"""The calls that some operating systems, C libraries or builds of Python lack.
 
 A build of Python has only the names that its own headers had. conda-forge builds against old ones, so it lacks
 `os.memfd_create` even on a new kernel. This module therefore asks the C library or uses Linux's own numbers where it

@@ -92,6 +92,18 @@ def test_a_silent_index_is_given_up_whatever_the_users_timeout(
     assert "did not supply it" in capsys.readouterr().out
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("indexes")
+def test_a_broken_environment_is_replaced_and_a_working_one_is_kept(tmp_path: Path) -> None:
+    folder = tmp_path / "venv"
+    (folder / "bin").mkdir(parents=True)
+    (folder / "bin/python").symlink_to(tmp_path / "deleted/python")
+    for is_kept in (False, True):
+        (folder / "marker").touch()
+        subprocess.run([sys.executable, create_venv.__file__, folder], check=True, timeout=100)
+        assert (folder / "bin/python").exists() and (folder / "marker").exists() == is_kept
+
+
 @pytest.mark.parametrize(
     ("defect", "remedy"),
     [

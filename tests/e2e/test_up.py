@@ -171,7 +171,8 @@ async def test_a_crash_at_the_first_start_gives_one_error_without_waiting_for_th
     assert result.code == 1 and "no attribute 'SO_SNDBUF'" in error, result.output
     assert " error " not in before and "supervisor: " not in result.output
     assert error.endswith("Its log is .segue/logs/ingress.log\n")
-    assert "SO_SNDBUF" in (tmp_path / ".segue/logs/ingress.log").read_text()
+    log = (tmp_path / ".segue/logs/ingress.log").read_text()
+    assert "SO_SNDBUF" in log and log.endswith("ingress exited with code 1\n")
 
 
 @pytest.mark.slow

@@ -168,7 +168,10 @@ class Child:
             while not self._stop_requested.is_set():
                 start = time.monotonic()
                 await self._run_process()
-                if self._stop_requested.is_set() or not on_crash(self._exit_error()) or not self.spec.restart:
+                if self._stop_requested.is_set():
+                    return
+                restart_allowed = on_crash(self._exit_error())
+                if not (restart_allowed and self.spec.restart):
                     return
                 if time.monotonic() - start >= _BACKOFF_RESET_S:
                     crashes = 0
@@ -320,9 +323,11 @@ class Supervisor:
         self._fatal_crash = None
 
     def _on_crash(self, error: ChildFailedError) -> bool:
-        if self._fatal_crash is not None and not self._fatal_crash.done():
+        if self._fatal_crash is None:  # No first start is running or has failed.
+            return True
+        if not self._fatal_crash.done():
             self._fatal_crash.set_result(error)
-        return self._fatal_crash is None
+        return False
 
     async def stop(self, child: Child) -> None:
         """Stop a child gracefully and forget it."""

@@ -13,6 +13,7 @@ from rich.text import Text
 _MAX_FILE_BYTES = 32 << 20
 # A warning or error of a Segue service in either log format, or a notice from the process supervisor.
 _WARNING = re.compile(r'[\d:.]+ (warning|error) |\{"time": "[^"]+", "level": "(warning|error)"|supervisor: ')
+# The messages with which `segue.service.lifecycle` reports a fatal error.
 _START_FAILURE = re.compile("cannot start: |stopping on a failure")
 
 
