@@ -56,7 +56,6 @@ def fill(worker: ModelWorker, prompt_tokens: int) -> list[Turn]:
         turns.append(turn)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("full", ["lanes", "memory"])
 async def test_another_tenant_starts_soon_and_the_paused_answer_is_unchanged(worker: ModelWorker, full: str) -> None:
     heavy = fill(worker, 20 if full == "lanes" else 600)
