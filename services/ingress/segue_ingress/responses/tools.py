@@ -31,8 +31,9 @@ _CUSTOM_PARAMETERS = {
 }
 _INPUT_OPENING = re.compile(r'\s*\{\s*"input"\s*:\s*"')
 # Whole characters of a JSON string: plain text, a short escape, a \u escape or a surrogate pair.
+# The repetition is not possessive, because before Python 3.11.5 that would also match part of an escape.
 _STRING_CHARACTERS = re.compile(
-    r'(?:[^"\\]+|\\["\\/bfnrt]|\\u(?i:(?!d[89a-f])[0-9a-f]{4}|d[89ab][0-9a-f]{2}\\(?-i:u)d[c-f][0-9a-f]{2}))++'
+    r'(?:[^"\\]+|\\["\\/bfnrt]|\\u(?i:(?!d[89a-f])[0-9a-f]{4}|d[89ab][0-9a-f]{2}\\(?-i:u)d[c-f][0-9a-f]{2}))+'
 )
 _MAX_PENDING_CHARACTERS = 64
 _REQUIRED_KEYS: dict[str, Json] = {
