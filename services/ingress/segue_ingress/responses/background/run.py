@@ -229,7 +229,7 @@ class _Generator:
     async def run(self) -> Ending:
         """Generate until the output ends, fails, is cancelled or reaches its deadline."""
         job, error, cancelled = self._transcript.job, None, False
-        remaining_s = 0 if self._cancelled else (job.deadline_ms - unix_ms()) / 1_000
+        remaining_s = (job.deadline_ms - unix_ms()) / 1_000
         try:
             async with asyncio.timeout(remaining_s) as self._timeout:
                 await self._generate()
@@ -255,7 +255,8 @@ class _Generator:
                     "The answer was interrupted, and this model's engine cannot resume its grammar, penalties or "
                     "seed; send the request again."
                 )
-            await asyncio.sleep(0)  # A response that is cancelled or past its deadline stops here, not at a router.
+            if self._cancelled or unix_ms() >= self._transcript.job.deadline_ms:
+                raise TimeoutError  # The timeout in `run` could fire only after the request has reached a router.
             tokens_before = self.tokens
             try:
                 await self._api.router_client.generate(self._progress, self, SharedPrompt())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
 import httpx2
 import pytest
@@ -53,6 +54,13 @@ async def test_a_response_that_is_cancelled_before_it_has_loaded_reaches_no_rout
         cancelling = asyncio.create_task(api.cancel(response_id))
         run, _ = api.harness.ingress.api.holder._runs[response_id]
         await eventually(lambda: run._running.cancelled, "the holder learnt of the cancellation")
+        generate = run._generate
+
+        async def generate_during_a_sync(*arguments: Any) -> Any:
+            asyncio.get_running_loop().call_soon(run.cancel_response)  # Every sync repeats the cancellation.
+            return await generate(*arguments)
+
+        run._generate = generate_during_a_sync
     assert (await cancelling)["status"] == "cancelled"
     await api.create()  # An earlier submission would arrive before this one.
     assert len(api.harness.router.calls) == 1
