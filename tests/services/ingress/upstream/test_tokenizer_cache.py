@@ -96,18 +96,23 @@ async def test_files_that_cannot_be_loaded_fail_only_their_model(folder: Path, m
 
 @pytest.mark.slow
 @linux_only
+@pytest.mark.parametrize("endless", [True, False])
 async def test_files_that_misbehave_on_some_input_fail_only_that_request(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+    folder: Path, monkeypatch: pytest.MonkeyPatch, endless: bool
 ) -> None:
-    monkeypatch.setattr(isolated_tokenizer, "SMALL_STEP_CPU_S", 0.5)
-    traps = {
+    # On a slow machine, a short limit would stop the other steps before they fail by themselves.
+    monkeypatch.setattr(isolated_tokenizer, "SMALL_STEP_CPU_S", 0.5 if endless else 30.0)
+    endless_traps = {
         "loop": (FOREVER, "needs over 0.5 s"),
         "power": ("{{ (messages|length + 8) ** 999999999 > 0 }}", "needs over 0.5 s"),
+    }
+    failing_traps = {
         "memory": ("{{ (messages[0].content * 999999999)|length }}", "MemoryError"),
         "escape": ("{{ messages.__class__.__mro__ }}", "unsafe"),
         "Z": ("", "it crashed"),
         "x" * 60: ("", "PanicException"),
     }
+    traps = endless_traps if endless else failing_traps
     template = "".join(f"{{% if messages[0].content == '{k}' %}}{v}{{% endif %}}" for k, (v, _) in traps.items())
     backtracking = {"type": "Split", "pattern": {"Regex": "(x+x+)+(?=y)"}, "behavior": "Isolated", "invert": False}
     hostile = changed(folder, {CHAT_TEMPLATE: template + PLAIN}, normalizer=doubling("Z"), pre_tokenizer=backtracking)
