@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from copy import copy
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import pytest
@@ -27,6 +28,7 @@ from tests.support.deployment import Deployment
 pytestmark = pytest.mark.slow
 
 CONSTRAINED = {"grammar": "start: /([a-z]{3}[0-9])+/", "min_tokens": 9_999, "logprobs": 3, "prompt_logprobs": 2}
+CLOSING = [3, 4]  # special tokens
 
 
 @dataclass
@@ -63,6 +65,22 @@ class Output:
 
 
 @dataclass
+class Budget:
+    """A `Thinking` that puts `CLOSING` after five tokens, and announces that only if it is `expected`."""
+
+    output: Output
+    expected: bool
+
+    @property
+    def tokens_left(self) -> int:
+        return 5 if self.expected and not self.output.tokens else 0
+
+    @property
+    def closing(self) -> Sequence[int]:
+        return CLOSING if len(self.output.tokens) == 5 else ()
+
+
+@dataclass
 class Client:
     model: str
     tunnels: RouterTunnels
@@ -87,12 +105,13 @@ class Client:
         slice_tokens: int = 1_024,
         shared: SharedPrompt | None = None,
         on_first_token: Callable[[], Awaitable[None]] | None = None,
+        thinking: Callable[[Output], Budget | None] = lambda _: None,
     ) -> Output:
         client = RouterClient(self.tunnels, router_wait_s=TIMEOUT_S, slice_tokens=slice_tokens)
         options = copy(request)
         options.ClearField("tokens")
         output = Output(Progress(options, TokenIds(request.tokens), slice_tokens), on_first_token)
-        await client.generate(output.result, output, shared or SharedPrompt())
+        await client.generate(output.result, output, shared or SharedPrompt(), thinking(output))
         return output
 
 
@@ -115,6 +134,16 @@ async def test_slices_continue_on_cached_kv_with_the_same_output(client: Client,
     attempts = await recorded_attempts(deployment, request.request_id, at_least=10)
     assert {attempt.outcome for attempt in attempts} == {decisions_pb2.ATTEMPT_OUTCOME_COMPLETED}
     assert sorted(attempt.usage.computed_tokens for attempt in attempts) == [1] * 9 + [300]
+
+
+async def test_workers_continue_after_the_tokens_that_close_reasoning(client: Client) -> None:
+    prompt, sampling = random_prompt(40, seed=1603), CONSTRAINED | {"grammar": "start: /[a-z]+/ <[3]> <[4]> /[0-9]+/"}
+    sampling["logit_bias"] = {CLOSING[0]: -100}
+    sliced = await client.run(client.request(prompt, 60, **sampling), thinking=partial(Budget, expected=True))
+    interrupted = await client.run(client.request(prompt, 60, **sampling), thinking=partial(Budget, expected=False))
+    interrupted.assert_equals(sliced)
+    assert sliced.tokens[5:7] == CLOSING and len(sliced.tokens) == 60
+    assert len(sliced.result.attempts) == 1 and len(set(sliced.tokens[7:])) <= 10  # The grammar went on to digits.
 
 
 async def test_sliced_streams_finish_when_they_outnumber_the_lanes(client: Client) -> None:

@@ -1,8 +1,7 @@
 """The bodies of POST /v1/messages and POST /v1/messages/count_tokens, including their beta fields.
 
-Hints that Segue does not follow, such as `thinking.budget_tokens` and a tool's `defer_loading`, are left undeclared so
-that the response names them as ignored. Refusing them would lock out Claude Code. `mcp_servers` is undeclared too,
-because it lists hosted tools.
+Hints that Segue does not follow, such as a tool's `defer_loading`, are left undeclared so that the response names them
+as ignored. Refusing them would lock out Claude Code. `mcp_servers` is undeclared too, because it lists hosted tools.
 """
 
 from __future__ import annotations
@@ -81,6 +80,7 @@ class ToolChoiceConfig(Body):
 
 class ThinkingConfig(Body):
     type: Literal["enabled", "adaptive", "between_tools", "disabled"]
+    budget_tokens: Annotated[int, Field(ge=0)] | None = None
     display: Literal["summarized", "omitted", "updates", "titles"] = "summarized"
 
 

@@ -72,6 +72,8 @@ def _to_request(body: MessagesBody) -> InferenceRequest:
         top_p=body.top_p,
         top_k=body.top_k,
         max_tokens=body.max_tokens,
+        thinking_token_budget=body.thinking.budget_tokens if body.thinking else None,
+        budget_param="thinking.budget_tokens",
         stop=body.stop_sequences,
         constraint=JsonSchema(output_format.json_schema, strict=True) if output_format else None,
         constraint_param="output_config.format" if body.output_config.format else "output_format",

@@ -7,6 +7,7 @@ An API adapter translates its body to a `request`, passes it to `generation`, an
 - `router_request` applies the defaults and builds what routers and workers receive.
 - `choice_slots` limits how many choices run at once.
 - `choice_output` turns the tokens of one choice into events, whatever their source and batching.
+- `thinking` decides when a thinking budget ends the reasoning.
 - `serving_details` reports workers, cache reuse and timings.
 - `tracing` describes the request in a span.
 

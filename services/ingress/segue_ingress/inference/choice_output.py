@@ -17,6 +17,7 @@ from segue_ingress.inference.events import (
     ToolCallStart,
 )
 from segue_ingress.inference.request import InferenceRequest
+from segue_ingress.inference.thinking import ThinkingBudget, ThinkingMeter
 from segue_ingress.text.detokenizer import Detokenizer, TokenBytes
 from segue_ingress.text.messages import Message, ToolCall
 from segue_ingress.text.stop_strings import StopMatcher
@@ -37,6 +38,7 @@ class ChoiceOutput:
         logprobs: One entry for each of them, if requested.
         reasoning_tokens: The number of tokens up to the end of the reasoning.
         ended_by_text: Whether a stop string or a surplus call has ended the output, which workers cannot know.
+        thinking: The use of the thinking `budget`, if there is one.
     """
 
     def __init__(
@@ -46,11 +48,13 @@ class ChoiceOutput:
         token_bytes: TokenBytes,
         stop_ids: Collection[int],
         id_seed: str = "",
+        budget: ThinkingBudget | None = None,
     ) -> None:
         self.ids: list[int] = []
         self.logprobs: list[Logprob] = []
         self.reasoning_tokens = 0
         self.ended_by_text = False
+        self.thinking = ThinkingMeter(budget, plan, token_bytes) if budget else None
         self._request = request
         self._token_bytes = token_bytes
         self._stop_ids = frozenset(stop_ids)
@@ -78,6 +82,8 @@ class ChoiceOutput:
             is_plain = not self._ended_by_token and token not in self._token_bytes.special_ids
             is_spelt = is_plain or self._is_spelt(token)
             deltas = parser.feed(self._detokenizer.feed(token, spell_special=True) if is_spelt else "")
+            if self.thinking:
+                self.thinking.count(token, in_reasoning=parser.in_reasoning)
             if request.stop:
                 deltas = self._apply_stop_strings(deltas)
             self._record(deltas)

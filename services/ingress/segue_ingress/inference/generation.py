@@ -12,6 +12,7 @@ from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, Tok
 from segue.token_ids import TOKEN_BYTES
 from segue_ingress.errors import ApiError
 from segue_ingress.http.endpoint import Exchange
+from segue_ingress.http.fields import IGNORED_FIELDS_HEADER
 from segue_ingress.inference.choice_output import ChoiceOutput, decode_prompt_logprobs
 from segue_ingress.inference.choice_slots import ChoiceSlots
 from segue_ingress.inference.context import ApiContext
@@ -20,6 +21,7 @@ from segue_ingress.inference.prompts import Prompt, tokenize_input
 from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.inference.router_request import build_router_request
 from segue_ingress.inference.serving_details import serving_details
+from segue_ingress.inference.thinking import ThinkingBudget, plan_budget
 from segue_ingress.inference.tracing import inference_span, record_response
 from segue_ingress.limits import offload
 from segue_ingress.metrics import RequestCounters, RequestMetrics
@@ -65,6 +67,7 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
             _count_cache_lookup(api.metrics.counters, prompt.chat)
         shared = build_router_request(request, prompt.ids, grammar, model, tenant, api.settings)
         exchange.memory.add(request.n * choice_bytes(shared))
+        budget = await _plan_thinking(exchange, request, model, plan, shared)
         prefill = SharedPrompt()
         reported_ids = prompt.unpack(exchange.memory) if exchange.request.headers.get(_IDS_HEADER) == "1" else None
         for choice_index in range(request.n):
@@ -73,7 +76,7 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
             routed = GenerationRequest(request_id=request_id, choice_index=choice_index)
             routed.MergeFrom(shared)
             progress = Progress(routed, prompt.ids, slice_tokens(api, tenant), admitted=index > 0)
-            output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, shared.stop_token_ids, request_id)
+            output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, shared.stop_token_ids, request_id, budget)
             choices.append(Choice(index, prompt, progress, output, prefill, reported_ids))
     api.demand.check_room(tenant.id, model.name)
     return Generation(api, exchange, tenant, request, model, plan, choices)
@@ -203,7 +206,7 @@ class _ChoiceRun:
     async def generate(self) -> Finished:
         api, choice = self.generation.api, self.choice
         self.submitted_at = time.monotonic()
-        await api.router_client.generate(choice.progress, self, choice.prefill)
+        await api.router_client.generate(choice.progress, self, choice.prefill, choice.output.thinking)
         rest, finished = choice.output.finish(), self._summarize()
         count_finished(api.metrics, finished)
         self.finished = True
@@ -291,6 +294,20 @@ def _plan_output(request: InferenceRequest, model: ServedModel, chat: ChatPrompt
         parallel=request.parallel_tool_calls,
         constraint=request.constraint,
     )
+
+
+async def _plan_thinking(
+    exchange: Exchange, request: InferenceRequest, model: ServedModel, plan: OutputPlan, routed: GenerationRequest
+) -> ThinkingBudget | None:
+    """Return the thinking budget that applies. Closing the reasoning takes a resume, without which it is ignored."""
+    if request.thinking_token_budget is None or plan.reasoning is None:
+        return None
+    if routed.unresumable:
+        headers = exchange.response.headers
+        ignored = filter(None, [headers.get(IGNORED_FIELDS_HEADER), request.budget_param])
+        headers[IGNORED_FIELDS_HEADER] = ", ".join(ignored)
+        return None
+    return await plan_budget(model.tokenizer, plan, request.thinking_token_budget, routed.max_new_tokens)
 
 
 def slice_tokens(api: ApiContext, tenant: Tenant) -> int:

@@ -50,6 +50,8 @@ class InferenceRequest:
     """0 only reads the prompt."""
     clip_max_tokens: bool = True
     """Whether `max_tokens` shrinks to fit the context. Agents ask for a fixed budget, however long their prompt is."""
+    thinking_token_budget: int | None = None
+    """The most tokens of reasoning, or None for no limit."""
     min_tokens: int = 0
     stop: Sequence[str] = ()
     stop_token_ids: Sequence[int] = ()
@@ -71,6 +73,7 @@ class InferenceRequest:
     # The API's names for these fields, for errors.
     input_param: str = "messages"
     constraint_param: str = "response_format"
+    budget_param: str = "thinking_token_budget"
 
 
 def reasoning_variables(effort: str | None) -> dict[str, object]:

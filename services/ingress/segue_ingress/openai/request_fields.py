@@ -63,6 +63,7 @@ class GenerationBody(OutputFormatFields):
     min_p: float | None = Field(None, ge=0, le=1)
     repetition_penalty: float | None = Field(None, ge=0.001, le=1_000)
     min_tokens: int = Field(0, ge=0)
+    thinking_token_budget: int = Field(-1, ge=-1)
     ignore_eos: bool = False
     stop_token_ids: Items[TokenId] = Field(default_factory=list, max_length=_MAX_STOP_TOKENS)
     include_stop_str_in_output: bool = False
@@ -90,7 +91,6 @@ class GenerationBody(OutputFormatFields):
     logprob_token_ids: Annotated[Any, unsupported("only the most likely tokens can be reported", [])] = None
     logits_processors: Annotated[Any, unsupported("workers run no custom code", [])] = None
     vllm_xargs: Annotated[Any, unsupported("workers run no custom code", {})] = None
-    thinking_token_budget: Annotated[Any, unsupported("reasoning has no limit apart from max_tokens", -1)] = None
     repetition_detection: Annotated[Any, unsupported("repetition is not detected", {})] = None
     watermarking: Annotated[Any, unsupported("watermarking is not implemented", False)] = None
     return_token_offsets: Annotated[Any, unsupported("token offsets are not reported", False)] = None
@@ -141,6 +141,7 @@ class GenerationBody(OutputFormatFields):
             seed=self.seed,
             priority=self.priority,
             min_tokens=self.min_tokens,
+            thinking_token_budget=None if self.thinking_token_budget < 0 else self.thinking_token_budget,
             stop=[self.stop] if isinstance(self.stop, str) else self.stop or (),
             stop_token_ids=self.stop_token_ids,
             ignore_eos=self.ignore_eos,

@@ -42,10 +42,12 @@ class OutputParser:
 
     Attributes:
         stopped: Whether a surplus call has ended the answer. Generation should then be cancelled.
+        in_reasoning: Whether the text so far ends inside reasoning. The end marker clears it without any lookahead.
     """
 
     def __init__(self, plan: OutputPlan, id_seed: str = "") -> None:
         self.stopped = False
+        self.in_reasoning = plan.reasoning_open
         self._plan = plan
         self._scanner = Scanner()
         self._answer = _Answer(plan, id_seed)
@@ -101,11 +103,13 @@ class OutputParser:
 
     def _read_reasoning(self, markers: ReasoningFormat) -> Reading[None]:
         scanner, end = self._scanner, pattern(markers.end)
+        self.in_reasoning = True
         if self._plan.tools and not self._plan.needs_grammar:
             self._drafts = _DraftCalls(self._plan, self._answer)
         yield from scanner.copy(_NEWLINES, _discard)
         yield from scanner.copy_until([end], self._drafts.feed if self._drafts else self._answer.reasoning, trim=True)
         closed = yield from scanner.accept(end)
+        self.in_reasoning = False
         if self._drafts:
             self._drafts.finish(recover=not closed and not scanner.cut_short)
             self._drafts = None
@@ -123,7 +127,9 @@ class OutputParser:
                 name = recipient[1].strip().removeprefix(self._plan.call_format.name_prefix)
                 yield from self._reader.read_message_call(name, _MESSAGE_ENDS)
             elif _ANALYSIS.search(header):
+                self.in_reasoning = True
                 yield from scanner.copy_until(_MESSAGE_ENDS, answer.reasoning)
+                self.in_reasoning = False
             elif self._plan.needs_grammar:
                 yield from scanner.copy_rest(answer.text)
             else:

@@ -2,7 +2,7 @@
 
 A request is resumed after the loss of its router, and after each *slice* of a long output. Workers reserve KV cache
 for all the tokens that a submission may generate, so slices keep one open-ended request from holding a whole context.
-An `unresumable` request is a single slice.
+An `unresumable` request is a single slice. A thinking budget also ends a slice, and adds tokens of its own.
 """
 
 from __future__ import annotations
@@ -48,6 +48,8 @@ class Progress:
         self.stopped = self.submitted = self.shed = False
         self._slice_tokens = request.max_new_tokens if request.unresumable else slice_tokens
         self._slice_start = 0
+        self._slice_limit: int | None = None  # The length of the output at which a thinking budget ends the slice.
+        self._abandoned = 0  # The submissions that `take_back` has ended.
         self._last_attempt = 0  # The router's number for the last attempt of the previous slice.
         self._attempt_offset = 0  # Converts the current router's attempt numbers to those in `attempts`.
         self._usage_is_final = False
@@ -67,11 +69,12 @@ class Progress:
 
     @property
     def _slice_end(self) -> int:
-        return min(self._slice_start + self._slice_tokens, self.request.max_new_tokens)
+        end = min(self._slice_start + self._slice_tokens, self.request.max_new_tokens)
+        return end if self._slice_limit is None else min(end, self._slice_limit)
 
     @property
     def _sliced(self) -> bool:
-        return self.request.max_new_tokens > self._slice_tokens
+        return self.request.max_new_tokens > self._slice_tokens or self._slice_limit is not None
 
     @property
     def finished(self) -> bool:
@@ -99,6 +102,8 @@ class Progress:
         message = AttachMessage()
         submit, request = message.submit, message.submit.request  # Filled in place, so that the prompt is copied once.
         request.CopyFrom(self.request)
+        if self._abandoned:  # A router refuses the id of a submission whose cancellation it has not yet read.
+            request.request_id += f"-r{self._abandoned}"
         append_tokens(request, self._prompt + self.delivered)
         request.max_new_tokens = self.slice_remaining
         request.deadline_ms = max(1, remaining_ms)  # Zero would select the router's default deadline.
@@ -127,6 +132,25 @@ class Progress:
             for report in batch.started:
                 self._add_attempt(report)
         return tokens, batch.logprobs[overlap:]
+
+    def limit_slice(self, tokens: int) -> None:
+        """End the slice that is about to begin after at most this many tokens. 0 sets no limit."""
+        self._slice_limit = len(self.delivered) + tokens if tokens else self.request.max_new_tokens
+
+    def take_back(self, tokens: int) -> None:
+        """Forget the last tokens, and end the slice before them. The caller must cancel its submission."""
+        self._slice_limit = len(self.delivered) - tokens
+        del self.delivered[self._slice_limit :]
+        self._abandoned += 1
+
+    def insert(self, tokens: Sequence[int]) -> list[int]:
+        """Append tokens between two slices as if they had been generated, and return those before the output's end."""
+        start = len(self.delivered)
+        for token in tokens:
+            if not self.finished:
+                self.delivered.append(token)
+        self._slice_start = len(self.delivered)
+        return self.delivered[start:]
 
     def update_usage(self, usage: Usage) -> None:
         """Record a router's usage, except for cache hits that describe a resumed input rather than the prompt."""

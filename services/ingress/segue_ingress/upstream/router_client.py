@@ -46,6 +46,7 @@ from segue_ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
 _DEADLINE_SLACK_S = 0.5
 _MAX_DEADLINE_S = 86_400.0
 _MAX_ROUTER_LOSSES = 5  # Per request, so that one which crashes routers cannot keep doing so.
+_MAX_CLOSINGS = 8  # Each costs a submission, so a model that keeps reopening its reasoning is stopped.
 _FULL_RETRY_RANGE_S = (0.05, 0.45)
 _REFUSED_RETRY_RANGE_S = (0.5, 1.5)
 _STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
@@ -71,6 +72,18 @@ class TokenSink(Protocol):
 
     def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
         """Take new tokens without waiting. Returning False stops the generation."""
+
+
+class Thinking(Protocol):
+    """A thinking budget, as it stands after the tokens that the sink has received."""
+
+    @property
+    def tokens_left(self) -> int:
+        """The tokens after which `closing` is expected, or 0 if that is unknown."""
+
+    @property
+    def closing(self) -> Sequence[int]:
+        """The tokens that must come next in place of the model's, if any."""
 
 
 @dataclass
@@ -109,7 +122,7 @@ class _RouterRefusedError(Exception):
 
 
 class _StoppedError(Exception):
-    """The sink wants no more tokens."""
+    """The rest of the submission's tokens are not wanted."""
 
 
 @dataclass
@@ -119,6 +132,8 @@ class _Call:
     progress: Progress
     sink: TokenSink
     shared: SharedPrompt
+    thinking: Thinking | None
+    closings: int = 0
     on_tokens: Callable[[int], None] | None = None
     """Receives the number of new tokens, if the current slice's deadline depends on them."""
     previous_span: tuple[Span, ...] = ()
@@ -143,10 +158,34 @@ class _Call:
         self._pass_on(*self.progress.add(run))
         return True
 
+    def apply_budget(self) -> None:
+        """Before a slice, close reasoning that is over its budget, and end the slice where that is next expected."""
+        progress = self.progress
+        if self.thinking is None or progress.finished:
+            return
+        # Even with a budget of 0, the first delivery must have started the sink and chosen the model variant.
+        if (progress.delivered or progress.submitted) and (closing := self.thinking.closing):
+            self.closings += 1
+            tokens, width = progress.insert(closing), progress.request.sampling.logprobs
+            certain = [TokenLogprobs(top_ids=[token][: width - 1], top_logprobs=[0][: width - 1]) for token in tokens]
+            progress.stopped = not self.sink.add(tokens, certain if width else ()) or self.closings >= _MAX_CLOSINGS
+        progress.limit_slice(self.thinking.tokens_left)
+
     def _pass_on(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> None:
         if self.on_tokens is not None:
             self.on_tokens(len(tokens))
+        if self.thinking is None:
+            self._add(tokens, logprobs)
+            return
+        for index in range(len(tokens)):
+            if self.thinking.closing:  # No slice ends here, for example because the model has begun another thought.
+                self.progress.take_back(len(tokens) - index)
+                raise _StoppedError
+            self._add(tokens[index : index + 1], logprobs[index : index + 1])
+
+    def _add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> None:
         if tokens and not self.sink.add(tokens, logprobs):
+            self.progress.stopped = True
             raise _StoppedError
 
 
@@ -165,7 +204,9 @@ class RouterClient:
     slice_tokens: int
     counters: RouterClientCounters = field(default_factory=RouterClientCounters)
 
-    async def generate(self, progress: Progress, sink: TokenSink, shared: SharedPrompt) -> None:
+    async def generate(
+        self, progress: Progress, sink: TokenSink, shared: SharedPrompt, thinking: Thinking | None = None
+    ) -> None:
         """Generate the tokens that `progress` still lacks, and pass them to `sink`.
 
         The request's deadline applies to each slice, so a long answer that keeps advancing does not time out. A sliced
@@ -181,12 +222,14 @@ class RouterClient:
             if shared.logprobs is not None:
                 progress.request.sampling.prompt_logprobs = 0
         shared.claimed = True
-        call = _Call(progress, sink, shared)
+        call = _Call(progress, sink, shared, thinking)
         try:
+            call.apply_budget()
             while not progress.finished:
                 async with sink.slice(progress.slice_remaining):
                     await self._run_slice(call)
                 progress.next_slice()
+                call.apply_budget()
         finally:
             shared.computed.set()
 
@@ -315,7 +358,6 @@ class RouterClient:
                     return _end_submission(progress, delivery)
         except _StoppedError as stop:
             stop.__traceback__ = None  # Its cycle with the route's future would keep the prompt alive.
-            progress.stopped = True
         except RouteClosedError as error:
             raise self._classify_close(error, received_tokens=len(progress.delivered) > delivered_before) from None
         except (DecodeError, DeliveryGapError) as error:

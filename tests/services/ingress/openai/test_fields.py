@@ -89,7 +89,7 @@ SHARED = {
     },
     "refused": {
         **alone(cache_salt="s", use_beam_search=True, allowed_token_ids=[7], bad_words=["a"], logprob_token_ids=[7]),
-        **alone(logits_processors=["p"], vllm_xargs={"a": 1}, thinking_token_budget=9, watermarking=True),
+        **alone(logits_processors=["p"], vllm_xargs={"a": 1}, watermarking=True),
         **alone(repetition_detection={"min_count": 2}, return_token_offsets=True, routed_experts_prompt_start=1),
         **alone(kv_transfer_params={"a": 1}, ec_transfer_params={"a": 1}),
         **alone(guided_whitespace_pattern=" *", structural_tag="{}"),
@@ -100,7 +100,7 @@ CHAT = {
     "honoured": {
         **alone(max_completion_tokens=2, logprobs=True, reasoning_effort="low", documents=[{"text": "d"}]),
         **alone(add_generation_prompt=False, chat_template_kwargs={"mood": "calm"}, add_special_tokens=True),
-        **alone(include_reasoning=False, return_prompt_text=True),
+        **alone(include_reasoning=False, return_prompt_text=True, thinking_token_budget=1),
         **within("", "top_logprobs", logprobs=True, top_logprobs=2),
         **within("", "return_tokens_as_token_ids", logprobs=True, return_tokens_as_token_ids=True),
         **within(
@@ -125,7 +125,7 @@ CHAT = {
         **alone(metadata={"a": "b"}, store=True, service_tier="flex", safety_identifier="s", prompt_cache_key="k"),
         **alone(prompt_cache_options={"ttl": "30m"}, prompt_cache_retention="24h", prediction={"content": "x"}),
         **alone(modalities=["text"], tools=[], functions=[], tool_choice="none", top_logprobs=0),
-        **alone(media_io_kwargs={}, mm_processor_kwargs={}),
+        **alone(media_io_kwargs={}, mm_processor_kwargs={}, thinking_token_budget=-1),
         **within("messages", "annotations parsed", messages=assistant(content="x", annotations=[], parsed={})),
         "messages.content.prompt_cache_breakpoint": {"messages": part("text", "x", prompt_cache_breakpoint={})},
         # The generic tool prompt pairs results with calls by their order.
@@ -146,7 +146,7 @@ COMPLETION = {
         **alone(prompt="other", best_of=2, echo=True, logprobs=0, add_special_tokens=False),
         **within("", "return_tokens_as_token_ids", logprobs=1, return_tokens_as_token_ids=True),
     },
-    "neutral": alone(suffix=""),
+    "neutral": alone(suffix="", thinking_token_budget=1),
     "refused": alone(suffix="x", prompt_embeds="AAAA"),
 }
 

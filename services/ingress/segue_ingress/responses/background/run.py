@@ -248,8 +248,8 @@ class _Generator:
 
     async def _generate(self) -> None:
         """Submit the request until its output ends, retrying the errors that a foreground client would retry."""
-        failures = router_losses = 0
-        while not (self._transcript.output.ended_by_text or self._progress.finished):
+        output, failures, router_losses = self._transcript.output, 0, 0
+        while not (output.ended_by_text or self._progress.finished):
             if self._progress.request.unresumable and self.tokens:
                 raise self._last_error or unavailable(
                     "The answer was interrupted, and this model's engine cannot resume its grammar, penalties or "
@@ -259,7 +259,7 @@ class _Generator:
                 raise TimeoutError  # The timeout in `run` could fire only after the request has reached a router.
             tokens_before = self.tokens
             try:
-                await self._api.router_client.generate(self._progress, self, SharedPrompt())
+                await self._api.router_client.generate(self._progress, self, SharedPrompt(), output.thinking)
             except ApiError as error:
                 if error.status not in _TEMPORARY_STATUSES or error.code == "cancelled":
                     raise

@@ -19,6 +19,7 @@ from segue_ingress.inference.choice_output import ChoiceOutput
 from segue_ingress.inference.events import Finished, Json, Started
 from segue_ingress.inference.generation import Generation
 from segue_ingress.inference.request import InferenceRequest
+from segue_ingress.inference.thinking import ThinkingBudget
 from segue_ingress.responses.output import OutputStyle, ResponseBuilder, as_queued
 from segue_ingress.text.chat_prompt import OpenTurn
 from segue_ingress.text.detokenizer import TokenBytes
@@ -39,6 +40,7 @@ class JobFormat:
 
     Attributes:
         plan: How the text is parsed.
+        budget: The limits of the reasoning, if there are any.
         style: How the parts become items.
         turn: The prompt as the next turn will find it, if its ids can be reused.
         spliced_tokens: As in `Prompt`.
@@ -48,6 +50,7 @@ class JobFormat:
     __pydantic_config__ = ConfigDict(ser_json_bytes="hex", val_json_bytes="hex")
 
     plan: OutputPlan
+    budget: ThinkingBudget | None = None
     style: OutputStyle
     turn: OpenTurn | None
     spliced_tokens: int
@@ -71,6 +74,7 @@ def make_job(generation: Generation, style: OutputStyle, deadline_ms: int) -> Ba
     request, (choice,) = generation.request, generation.choices
     job_format = JobFormat(
         plan=generation.plan,
+        budget=choice.output.thinking.budget if choice.output.thinking else None,
         style=style,
         turn=chat.open_turn(generation.model.tokenizer) if (chat := choice.prompt.whole_chat) else None,
         spliced_tokens=choice.prompt.spliced_tokens,
@@ -125,7 +129,7 @@ class Transcript:
             skip_special_tokens=self.format.skip_special_tokens,
         )
         stop_ids, id_seed = job.request.stop_token_ids, job.request.request_id
-        self.output = ChoiceOutput(self.request, self.format.plan, token_bytes, stop_ids, id_seed)
+        self.output = ChoiceOutput(self.request, self.format.plan, token_bytes, stop_ids, id_seed, self.format.budget)
         self.finished: Finished | None = None
         self._builder = ResponseBuilder(as_queued(response), self.format.style)
         self._started = False
