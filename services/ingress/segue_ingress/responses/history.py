@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from pydantic_core import to_json
+
 from segue_ingress.errors import ApiError, abbreviate, bad_request
 from segue_ingress.inference.events import Json
 from segue_ingress.limits import offload
@@ -27,16 +29,59 @@ class History:
         """Whether the last item is an unfinished assistant message, which is continued as in vLLM."""
         return any(item.get("role") == "assistant" and item["status"] != "completed" for item in self.items[-1:])
 
-    def truncated(self) -> History | None:
-        """Drop the older half of the turns but no system item. Return None if there is only one turn.
+    def cut_at(self, index: int) -> History:
+        """Drop the items before `index`, except system items and, inside a tool loop, the user's message before it."""
+        roles = [role_of(item) for item in self.items[: index + 1]]
+        start = max((i for i, role in enumerate(roles) if role == "user"), default=0)
+        while 0 < start < index and roles[start - 1] == "user":
+            start -= 1
+        stay = (i for i in range(index) if roles[i] == "system" or (roles[i] == "user" and i >= start))
+        return History([self.items[i] for i in stay] + self.items[index:], self.turn)
 
-        Every truncation changes the prefix and so costs a full prefill. Dropping many turns at once makes that rare.
-        """
-        starts = [index for index, item in enumerate(self.items) if role_of(item) == "user"]
-        if len(starts) < 2:
-            return None
-        cut = starts[len(starts) // 2]
-        return History([item for item in self.items[:cut] if role_of(item) == "system"] + self.items[cut:], None)
+
+class CutSearch:
+    """A binary search for the place at which `truncation: auto` cuts a history, beginning with no cut at all.
+
+    Each new cut costs a full prefill, so a client that resends a growing history must keep getting the same one. The
+    search therefore does not halve its interval, which depends on the history's length. It tries the cut at the
+    roundest offset from the start: the one that passes a multiple of the highest power of two. It ends as soon as it
+    keeps at least half of what could fit. A cut then lasts for a quarter to a half of the context.
+
+    Attributes:
+        index: The first item after the cut that is to be tried next.
+    """
+
+    def __init__(self, items: Sequence[Json]) -> None:
+        self.index = 0
+        self._cuts, self._offsets = [0], [0]  # The last offset is the history's end.
+        offset, previous = 0, None
+        for index, item in enumerate(items):
+            if (role := role_of(item)) == "system":
+                continue
+            if previous and (role == "user" or (previous, role) == ("tool", "assistant")):
+                self._cuts.append(index)
+                self._offsets.append(offset)
+            previous = role
+            if item["type"] != "reasoning":  # Templates, clients and the response store all drop old reasoning.
+                offset += len(to_json([item.get(key) for key in ("content", "output", "arguments", "input")]))
+        self._offsets.append(offset)
+        self._too_long, self._tried, self._fitting = -1, 0, len(self._cuts)
+
+    @property
+    def is_at_last_cut(self) -> bool:
+        """Whether nothing more can be dropped, so that the request fails if this cut does."""
+        return self.index == self._cuts[-1]
+
+    def advance(self, *, fits: bool) -> bool:
+        """Take the result for `index`, and return whether there is another cut to try."""
+        self._too_long, self._fitting = (self._too_long, self._tried) if fits else (self._tried, self._fitting)
+        offsets, untried = self._offsets, range(self._too_long + 1, self._fitting)
+        kept = offsets[-1] - offsets[self._fitting]
+        if not untried or 0 < offsets[-1] - offsets[untried.start] <= 2 * kept:
+            return False
+        self._tried = max(untried, key=lambda cut: offsets[cut - 1] ^ offsets[cut])
+        self.index = self._cuts[self._tried]
+        return True
 
 
 async def load_history(

@@ -18,7 +18,7 @@ from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.limits import offload
 from segue_ingress.responses.background import handlers as background
 from segue_ingress.responses.background.handlers import Reader, ResponsesContext
-from segue_ingress.responses.history import History, load_history
+from segue_ingress.responses.history import CutSearch, History, load_history
 from segue_ingress.responses.output import DONE, ResponseBuilder, new_response
 from segue_ingress.responses.records import Record, TenantRecords, new_response_id
 from segue_ingress.responses.request_fields import INCLUDE_LOGPROBS, ResponsesBody
@@ -82,17 +82,25 @@ async def _fit_context(
     """Translate the request and pass it to `tokenize`. If the client allows it, drop old turns until the rest fits."""
     small = exchange.memory.is_small
     tools = await offload(partial(body.tool_set, history), inline=small)
-    while True:
-        request = await offload(partial(body.to_request, history, tools), inline=small)
-        shorter = history.truncated() if body.truncation == "auto" else None
+    if body.truncation != "auto":
+        return await tokenize(await offload(partial(body.to_request, history, tools), inline=small)), history, tools
+    search, best, has_next = await offload(partial(CutSearch, history.items), inline=small), None, True
+    while has_next:
+        shorter, reserved = await offload(partial(history.cut_at, search.index), inline=small), exchange.memory.size
         try:
-            result = await tokenize(request)
-            if shorter is None or is_short_enough(result):
-                return result, history, tools
+            result = await tokenize(await offload(partial(body.to_request, shorter, tools), inline=small))
+            fits = search.is_at_last_cut or is_short_enough(result)
         except ApiError as error:
-            if shorter is None or error.code != "context_length_exceeded":
+            if search.is_at_last_cut or error.code != "context_length_exceeded":
                 raise
-        history = shorter
+            fits = False
+        if fits:
+            best = result, shorter, tools
+        else:
+            exchange.memory.shrink_to(reserved)
+        has_next = search.advance(fits=fits)
+    assert best is not None
+    return best
 
 
 def _leaves_room(generation: Generation) -> bool:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+from typing import Any
+
 import pytest
 from openai.types.responses import ResponseItemList
 
-from segue_ingress.responses import records
+from segue_ingress.responses import records, routes
 from tests.services.ingress.responses.support import WEATHER, Api, spelt_out, tool_call
+from tests.services.ingress.support.models import CONTEXT
 
 FIRST_TURN = ["user:hi", "assistant:hello there"]
 USER = {"role": "user", "content": "hi"}
@@ -76,6 +80,40 @@ async def test_truncation_drops_old_turns_and_later_turns_keep_the_new_prefix(ap
     assert [turn[:6] for turn in api.turns] == ["system", "user:c", "assist", "user:d", "assist"]
     assert (await api.create(previous_response_id=response["id"]))["segue"]["spliced_tokens"] > 3_000
     await api.error(400, input="a" * 5_000, truncation="auto")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", [False, True], ids=["resent", "stored"])
+@pytest.mark.parametrize("tool_loop", [False, True], ids=["turns", "tool loop"])
+async def test_truncation_keeps_its_cut_while_a_conversation_grows(api: Api, store: bool, tool_loop: bool) -> None:
+    items: list[Any] = [{"role": "developer", "content": "rules"}, {"role": "user", "content": "the task"}]
+    api.reply_with(tool_call("f") if tool_loop else "ok")
+    prompts, parent = [], None
+    for turn in range(60):
+        fields = {"store": store, "previous_response_id": parent, "tools": [{"type": "function", "name": "f"}]}
+        response = await api.create(input=items, truncation="auto", max_output_tokens=100, **fields)
+        prompts.append(list(api.routed.tokens))
+        assert "rules" in api.turns[0] and (not turn or f"{turn - 1:03}" in api.turns[-2])
+        assert not tool_loop or (api.turns[1] == "user:the task" and "(no result)" not in str(api.turns))
+        new = {"role": "user", "content": f"{turn:03}" * 40}
+        if tool_loop:
+            new = {
+                "type": "function_call_output",
+                "call_id": response["output"][0]["call_id"],
+                "output": new["content"],
+            }
+        items, parent = ([new], response["id"]) if store else ([*items, *response["output"], new], None)
+    cuts = [new for old, new in pairwise(prompts) if new[: len(old)] != old]
+    step, room = len(prompts[2]) - len(prompts[1]), CONTEXT - len(prompts[0])
+    assert 1 <= len(cuts) <= 1 + (60 * step - room) / (room / 4) < 13
+    assert min(map(len, cuts)) >= CONTEXT / 2
+
+
+async def test_truncating_a_long_history_takes_few_attempts(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    attempts, prepare = [], routes.prepare
+    monkeypatch.setattr(routes, "prepare", lambda *arguments: attempts.append(1) or prepare(*arguments))
+    await api.create(input=[{"role": "user", "content": "x" * 200}] * 500, truncation="auto")
+    assert len(api.routed.tokens) >= CONTEXT / 2 and 1 < len(attempts) <= 8
 
 
 @pytest.mark.parametrize(("budget", "turns"), [(100, 4), (900, 2), (32_000, 2)])
