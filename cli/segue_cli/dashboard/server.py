@@ -69,7 +69,7 @@ async def serve_dashboard(
         aclosing(httpx2.AsyncClient(timeout=_API_TIMEOUT, limits=limits, trust_env=is_remote)) as http,
     ):
         app = _guard(_Api(reader, http, api_url, api_key).application(), token)
-        server = HttpServer(app, f"127.0.0.1:{port}", _MAX_REQUESTS)
+        server = HttpServer(app, f"127.0.0.1:{port}", _MAX_REQUESTS, idle_timeout_s=75)
         serving = spawn(server.run(), "dashboard")
         try:
             await server.wait_started()

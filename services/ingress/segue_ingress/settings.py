@@ -89,6 +89,9 @@ class IngressSettings(ServiceSettings):
     stream_keep_alive_s: Annotated[float, LIMITS] = Field(
         15.0, gt=0, le=86_400, description="Seconds of silence after which a stream gets a keep-alive event"
     )
+    idle_connection_timeout_s: Annotated[int, LIMITS] = Field(
+        120, ge=1, le=86_400, description="Seconds that an idle HTTP connection stays open; keep it above your proxy's"
+    )
     background_deadline_s: Annotated[float, LIMITS] = Field(
         7_200.0, gt=0, le=604_800, description="Maximum seconds from accepting a background response to its end"
     )

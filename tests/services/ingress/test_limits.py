@@ -188,12 +188,11 @@ async def test_http_framing_is_bounded(folder: Path, rest: bytes) -> None:
         await harness.wait_idle()
 
 
-@pytest.mark.parametrize("crowded", [False, True])
+@pytest.mark.parametrize("crowded", [pytest.param(False, marks=pytest.mark.slow), True])
 async def test_silent_connections_are_dropped(folder: Path, monkeypatch: pytest.MonkeyPatch, crowded: bool) -> None:
     monkeypatch.setattr(http_server, "_SPARE_CONNECTIONS", 0)
-    if not crowded:
-        monkeypatch.setattr(http_server, "_KEEP_ALIVE_S", 0.01)
-    async with running(folder, max_requests=1) as harness, asyncio.timeout(TIMEOUT_S):
+    settings = {"max_requests": 1, "idle_connection_timeout_s": 86_400 if crowded else 1}
+    async with running(folder, **settings) as harness, asyncio.timeout(TIMEOUT_S):
         reader, writer = await asyncio.open_connection("127.0.0.1", harness.ingress.server.port)
         if crowded:
             assert (await harness.http.get("/healthz")).status_code == 200

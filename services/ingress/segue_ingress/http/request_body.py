@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from starlette.requests import Request
 
-from segue_ingress.errors import ApiError, ClientDisconnectedError
+from segue_ingress.errors import ApiError, ClientDisconnectedError, abbreviate
 from segue_ingress.limits import Reservation
 
 _UPLOAD_TIMEOUT_S = 60.0
@@ -18,9 +18,12 @@ async def read_body(request: Request, max_bytes: int, memory: Reservation) -> by
     """Read the whole body. Memory is reserved as bytes arrive, so a large Content-Length alone reserves nothing.
 
     Raises:
-        ApiError: 413 if the body is too large, 408 if it is too slow, 429 if there is no memory for it.
+        ApiError: 413 if the body is too large, 415 if it is compressed, 408 if it is too slow, 429 for lack of memory.
         ClientDisconnectedError: If the client disconnects first.
     """
+    if (encoding := request.headers.get("content-encoding", "")).lower() not in ("", "identity"):
+        reason = f"The Content-Encoding '{abbreviate(encoding)}' is not supported: send the body uncompressed."
+        raise ApiError(415, reason, code="unsupported_content_encoding")
     content_length = request.headers.get("content-length", "")
     if content_length.isdigit() and int(content_length) > max_bytes:
         raise _too_large(max_bytes)

@@ -21,7 +21,6 @@ _SEND_BUFFER_BYTES = 256 << 10
 _RECEIVE_BUFFER_BYTES = 64 << 10
 _UNSENT_BYTES = 32 << 10
 _SPARE_CONNECTIONS = 2_048  # Allowed on top of max_requests, for uploads, keep-alive connections and probes.
-_KEEP_ALIVE_S = 75
 _START_TIMEOUT_S = 10.0
 
 
@@ -45,7 +44,7 @@ class _Server(uvicorn.Server):
 class HttpServer:
     """Serve an ASGI application on one listening socket."""
 
-    def __init__(self, app: ASGIApp, listen: str, max_requests: int) -> None:
+    def __init__(self, app: ASGIApp, listen: str, max_requests: int, idle_timeout_s: int) -> None:
         """Bind to `listen` (HOST:PORT) now, so that a port conflict fails the start.
 
         Raises:
@@ -82,7 +81,7 @@ class HttpServer:
                 access_log=False,
                 server_header=False,
                 proxy_headers=False,
-                timeout_keep_alive=_KEEP_ALIVE_S,
+                timeout_keep_alive=idle_timeout_s,
                 backlog=_BACKLOG,
             )
         )

@@ -1,6 +1,8 @@
-"""Handlers for GET /v1/models and GET /v1/models/{name}."""
+"""Handlers for GET /v1/models and GET /v1/models/{name}. They return both OpenAI's and Anthropic's fields."""
 
 from __future__ import annotations
+
+import time
 
 from segue_ingress.http.endpoint import Exchange, JsonResponse
 from segue_ingress.inference.context import ApiContext
@@ -10,7 +12,10 @@ from segue_ingress.upstream.model_directory import ListedModel
 async def list_models(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """List the models that this ingress serves."""
     api.authenticate(exchange)
-    return JsonResponse({"object": "list", "data": [_model_object(model) for model in api.directory.list_models()]})
+    models = api.directory.list_models()
+    first_id, last_id = (models[0].name, models[-1].name) if models else (None, None)
+    page = {"has_more": False, "first_id": first_id, "last_id": last_id}
+    return JsonResponse({"object": "list", "data": [_model_object(model) for model in models], **page})
 
 
 async def get_model(api: ApiContext, exchange: Exchange) -> JsonResponse:
@@ -28,6 +33,12 @@ def _model_object(model: ListedModel) -> dict[str, object]:
         "owned_by": "segue",
         "root": model.name,
         "max_model_len": model.max_context,
+        "type": "model",
+        "display_name": model.name,
+        "created_at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(model.first_seen_s)),
+        "lifecycle": "active",
+        "max_input_tokens": model.max_context,
+        "max_tokens": model.max_context,
         "segue": {
             "max_context": model.max_context,
             "fingerprints": list(model.fingerprints),

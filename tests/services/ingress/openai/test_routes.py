@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -232,7 +233,11 @@ async def test_models_and_tokenize(folder: Path) -> None:
     async with running(folder, generates(HELLO)) as harness:
         models = (await harness.http.get("/v1/models")).json()
         assert [model["id"] for model in models["data"]] == ["m"]
-        assert (await harness.http.get("/v1/models/m")).json() == models["data"][0]
+        assert (await harness.http.get("/v1/models/m")).json() == (model := models["data"][0])
+        assert (models["has_more"], models["first_id"], models["last_id"]) == (False, "m", "m")
+        assert (model["type"], model["display_name"]) == ("model", "m")
+        assert model["max_input_tokens"] == model["max_model_len"]
+        assert datetime.fromisoformat(model["created_at"]).timestamp() == model["created"]
         tokens = (await harness.http.post("/tokenize", json={"model": "m", "prompt": "hall"})).json()
         assert (tokens["tokens"], tokens["count"]) == ([BOS, *encode("hall")], 1 + len(encode("hall")))
         chat = {"model": "m", "messages": [{"role": "developer", "content": [{"type": "text", "text": "x"}]},
