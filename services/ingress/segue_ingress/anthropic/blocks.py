@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated, Any, Literal, Protocol
+from typing import Annotated, Any, ClassVar, Literal, Protocol
 
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
-from segue_ingress.http.fields import Body, Items, Metadata, only_types, unsupported
-from segue_ingress.http.omissions import OrOmitted, omit_if
+from segue_ingress.http.fields import Body, Ignored, Items, Metadata
+from segue_ingress.http.omissions import AllowedCallers, OrOmitted, omit_hosted_tools, omit_if, omit_other_types
 from segue_ingress.inference.packed_reasoning import unpack_reasoning
 
 _BY_TYPE = Field(discriminator="type")
-_Citations = Annotated[Any, unsupported("answers have no citations", {}, {"enabled": False})]
+Name = Annotated[str, Field(min_length=1, max_length=256)]
 
 
 class _HasText(Protocol):
@@ -42,7 +42,7 @@ class TextBlock(Cacheable):
     citations: Metadata = None
 
 
-TextContent = str | Items[Annotated[TextBlock, only_types("text")]]
+TextContent = str | Items[Annotated[OrOmitted | TextBlock, omit_other_types("text")]]
 
 
 class TextSource(Body):
@@ -58,10 +58,10 @@ class ContentSource(Body):
 
 class DocumentBlock(Cacheable):
     type: Literal["document"]
-    source: Annotated[TextSource | ContentSource, _BY_TYPE, only_types("text", "content")]
+    source: Annotated[TextSource | ContentSource, _BY_TYPE]
     title: str = ""
     context: str = ""
-    citations: _Citations = None
+    citations: Ignored = None
 
     @property
     def text(self) -> str:
@@ -74,7 +74,7 @@ class SearchResultBlock(Cacheable):
     title: str
     source: str
     content: TextContent
-    citations: _Citations = None
+    citations: Ignored = None
 
     @property
     def text(self) -> str:
@@ -92,25 +92,21 @@ class ToolReferenceBlock(Cacheable):
         return f"The tool {self.tool_name} is available."
 
 
-def _is_media(block: dict[str, Any]) -> bool:
-    """Whether a block is an image, or a document that is not plain text."""
-    match block:
-        case {"type": "document", "source": {"type": "content", "content": list(parts)}}:
-            return any(isinstance(part, dict) and part.get("type") == "image" for part in parts)
-        case {"type": "document", "source": {"type": str(source)}}:
-            return source not in ("text", "content")
-    return block["type"] in ("image", "audio", "video")
+def _omit_other_blocks(*served: str) -> BeforeValidator:
+    """Omit a block of any other type, and a document that is not plain text."""
+
+    def is_unreadable(block: dict[str, Any]) -> bool:
+        match block:
+            case {"type": "document", "source": {"type": str(source)}}:
+                return source not in ("text", "content")
+        return block["type"] not in served
+
+    return omit_if(is_unreadable)
 
 
-def _is_hosted_tool_block(block: dict[str, Any]) -> bool:
-    """Whether a block records the use of a tool that Anthropic ran, such as `web_search_tool_result`."""
-    return bool(block["type"].endswith(("_tool_use", "_tool_result", "_tool_listing")))
-
-
-_RESULT_TYPES = ("text", "document", "search_result", "tool_reference")
 _ResultBlock = Annotated[
     OrOmitted | Annotated[TextBlock | DocumentBlock | SearchResultBlock | ToolReferenceBlock, _BY_TYPE],
-    omit_if(lambda block: block["type"] not in _RESULT_TYPES or _is_media(block)),
+    _omit_other_blocks("text", "document", "search_result", "tool_reference"),
 ]
 
 
@@ -119,7 +115,7 @@ class ToolResultBlock(Cacheable):
     tool_use_id: str
     content: str | Items[_ResultBlock] = ""
     is_error: bool = False
-    status: Annotated[Any, unsupported("a call has only one, final result", "completed", "failed")] = None
+    status: str = ""
     toolset_name: Metadata = None
 
     @property
@@ -132,14 +128,14 @@ class ToolUseBlock(Cacheable):
     type: Literal["tool_use"]
     id: str
     name: str
-    input: dict[str, Any]
+    input: Any = Field(default_factory=dict)
     caller: Metadata = None
     toolset_name: Metadata = None
 
 
 class ThinkingBlock(Cacheable):
     type: Literal["thinking"]
-    thinking: str
+    thinking: str = ""
     signature: str = ""
 
     @property
@@ -155,13 +151,55 @@ class RedactedThinkingBlock(Cacheable):
     data: Metadata = None
 
 
+class CompactionBlock(Cacheable):
+    """Anthropic's summary of the messages that the client has dropped."""
+
+    type: Literal["compaction"]
+    text: str = Field("", alias="content")
+    encrypted_content: Metadata = None
+    signature: Metadata = None
+
+
+class CustomTool(Cacheable):
+    """A tool that the client defines and runs."""
+
+    type: Literal["custom"] = "custom"
+    name: Name
+    description: str = ""
+    input_schema: dict[str, Any]
+    input_examples: Items[dict[str, Any]] = Field(default_factory=list)
+    strict: bool = False
+    eager_input_streaming: Metadata = None
+    allowed_callers: AllowedCallers = None
+
+
+AnyTool = Annotated[OrOmitted | CustomTool, omit_hosted_tools("custom")]
+
+
+class ChangedTool(Body):
+    """A tool by its name or by its definition. Other types refer to hosted tools."""
+
+    type: str
+    name: str = ""
+    definition: AnyTool | None = None
+
+
+class ToolChangeBlock(Cacheable):
+    """Changes the tools that the model sees (`PromptBody.offered_tools`), and adds nothing to its message."""
+
+    type: Literal["tool_addition", "tool_removal"]
+    tool: ChangedTool
+    text: ClassVar[str] = ""
+
+
+_SHARED_TYPES = ("text", "compaction", "tool_addition", "tool_removal")
+_SharedBlock = TextBlock | CompactionBlock | ToolChangeBlock
+SystemBlock = Annotated[OrOmitted | Annotated[_SharedBlock, _BY_TYPE], omit_other_types(*_SHARED_TYPES)]
 UserBlock = Annotated[
-    OrOmitted | Annotated[TextBlock | DocumentBlock | SearchResultBlock | ToolResultBlock, _BY_TYPE],
-    only_types("text", "document", "search_result", "tool_result"),
-    omit_if(_is_media),
+    OrOmitted | Annotated[_SharedBlock | DocumentBlock | SearchResultBlock | ToolResultBlock, _BY_TYPE],
+    _omit_other_blocks(*_SHARED_TYPES, "document", "search_result", "tool_result"),
 ]
 AssistantBlock = Annotated[
-    OrOmitted | Annotated[TextBlock | ToolUseBlock | ThinkingBlock | RedactedThinkingBlock, _BY_TYPE],
-    only_types("text", "tool_use", "thinking", "redacted_thinking"),
-    omit_if(_is_hosted_tool_block),
+    OrOmitted | Annotated[_SharedBlock | ToolUseBlock | ThinkingBlock | RedactedThinkingBlock, _BY_TYPE],
+    omit_other_types(*_SHARED_TYPES, "tool_use", "thinking", "redacted_thinking"),
 ]

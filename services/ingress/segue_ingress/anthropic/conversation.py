@@ -9,8 +9,10 @@ from typing import Any, TypeVar
 
 from segue_ingress.anthropic.blocks import (
     AssistantBlock,
+    CompactionBlock,
+    CustomTool,
+    SystemBlock,
     TextBlock,
-    TextContent,
     ThinkingBlock,
     ToolResultBlock,
     ToolUseBlock,
@@ -18,9 +20,9 @@ from segue_ingress.anthropic.blocks import (
     join_text,
     paragraphs,
 )
-from segue_ingress.anthropic.request_fields import CustomTool, PromptBody
+from segue_ingress.anthropic.request_fields import PromptBody
 from segue_ingress.errors import bad_request
-from segue_ingress.http.omissions import kept
+from segue_ingress.http.fields import Omitted
 from segue_ingress.inference.request import reasoning_variables
 from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
 
@@ -45,7 +47,7 @@ def to_conversation(body: PromptBody) -> Conversation:
         raise bad_request("Invalid 'messages': they end with a tool_use block; add its tool_result.", "messages")
     return Conversation(
         messages,
-        tools=[_tool(tool) for tool in kept(body.tools)],
+        tools=[_tool(tool) for tool in body.offered_tools()],
         template_kwargs=_template_kwargs(body),
         continue_final_message=messages[-1].role == "assistant",
     )
@@ -74,7 +76,7 @@ def _blocks(content: str | Sequence[T]) -> Sequence[T | TextBlock]:
     return [TextBlock(type="text", text=content)] if isinstance(content, str) else content
 
 
-def _system_turn(content: TextContent) -> Iterator[Message]:
+def _system_turn(content: str | Sequence[SystemBlock]) -> Iterator[Message]:
     texts = (block.text for block in _blocks(content))
     if prompt := paragraphs(text.partition("\n")[2] if text.startswith(_BILLING_HEADER) else text for text in texts):
         yield Message("system", prompt)
@@ -94,7 +96,7 @@ def _assistant_turn(blocks: Sequence[AssistantBlock]) -> Message:
     """Join the blocks without separators, which gives back the text that the model generated."""
     return Message(
         "assistant",
-        "".join(block.text for block in blocks if isinstance(block, TextBlock)),
+        "".join(map(_assistant_text, blocks)),
         tool_calls=tuple(
             ToolCall(block.id, block.name, json.dumps(block.input, ensure_ascii=False))
             for block in blocks
@@ -102,6 +104,14 @@ def _assistant_turn(blocks: Sequence[AssistantBlock]) -> Message:
         ),
         reasoning="".join(block.reasoning for block in blocks if isinstance(block, ThinkingBlock)) or None,
     )
+
+
+def _assistant_text(block: AssistantBlock) -> str:
+    """Media becomes a note. Other omitted blocks, such as the uses of hosted tools, leave no trace."""
+    match block:
+        case CompactionBlock() | Omitted(type="image" | "audio" | "video" | "document") if block.text:
+            return f"{block.text}\n\n"
+    return block.text if isinstance(block, TextBlock) else ""
 
 
 def _tool(tool: CustomTool) -> Tool:

@@ -2,6 +2,8 @@
 
 Hints that Segue does not follow, such as a tool's `defer_loading`, are left undeclared so that the response names them
 as ignored. Refusing them would lock out Claude Code. `mcp_servers` is undeclared too, because it lists hosted tools.
+
+Media is never refused, because Claude Code merges a refused message into the user's next one.
 """
 
 from __future__ import annotations
@@ -10,13 +12,22 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from segue_ingress.anthropic.blocks import AssistantBlock, Cacheable, TextContent, ToolResultBlock, UserBlock
-from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
-from segue_ingress.http.omissions import OrOmitted, check_forced_call, check_media, omit_hosted_tools
+from segue_ingress.anthropic.blocks import (
+    AnyTool,
+    AssistantBlock,
+    Cacheable,
+    CustomTool,
+    Name,
+    SystemBlock,
+    TextContent,
+    ToolChangeBlock,
+    UserBlock,
+)
+from segue_ingress.http.fields import Body, Items, Metadata, invalid, unsupported
+from segue_ingress.http.omissions import OrOmitted, check_forced_call, kept, omit_other_types
 from segue_ingress.inference.request import MAX_STOP_CHARACTERS, MAX_STOP_STRINGS
 from segue_ingress.tools.constraints import NamedTool, ToolChoice
 
-_Name = Annotated[str, Field(min_length=1, max_length=256)]
 _StopSequence = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARACTERS)]
 
 
@@ -27,42 +38,21 @@ class UserMessage(Cacheable):
 
 class AssistantMessage(Cacheable):
     role: Literal["assistant"]
-    content: str | Items[AssistantBlock]
+    content: str | Items[AssistantBlock] = ""
 
 
 class SystemMessage(Cacheable):
     role: Literal["system"]
-    content: TextContent = ""
+    content: str | Items[SystemBlock] = ""
     clear_at: Literal["next_user_message", "never"] = "never"
 
 
 _Message = Annotated[UserMessage | AssistantMessage | SystemMessage, Field(discriminator="role")]
 
 
-def _role_and_media(message: _Message) -> tuple[str, object]:
-    """Describe a message for `check_media`. The blocks omitted from an assistant's message are not media."""
-    if message.role != "user":
-        return message.role, None
-    has_result = isinstance(message.content, list) and ToolResultBlock in map(type, message.content)
-    return "tool" if has_result else "user", message.content
-
-
-class CustomTool(Cacheable):
-    """A tool that the client defines and runs."""
-
-    type: Literal["custom"] = "custom"
-    name: _Name
-    description: str = ""
-    input_schema: dict[str, Any]
-    input_examples: Items[dict[str, Any]] = Field(default_factory=list)
-    strict: bool = False
-    eager_input_streaming: Metadata = None
-    allowed_callers: Annotated[Any, unsupported("only the model can call tools", [], ["direct"])] = None
-
-
 class ToolChoiceConfig(Body):
     type: Literal["auto", "any", "tool", "none"]
-    name: _Name = ""
+    name: Name = ""
     disable_parallel_tool_use: bool = False
 
     @model_validator(mode="after")
@@ -101,16 +91,16 @@ class ClearThinking(Body):
 
 
 class ContextManagement(Body):
-    edits: Items[Annotated[ClearThinking, only_types("clear_thinking_20251015")]] = Field(default_factory=list)
+    edits: Items[Annotated[OrOmitted | ClearThinking, omit_other_types("clear_thinking_20251015")]] | None = None
 
 
 class PromptBody(Cacheable):
     """The body of POST /v1/messages/count_tokens."""
 
-    model: _Name
+    model: Name
     messages: Annotated[Items[_Message], Field(min_length=1)]
     system: TextContent = ""
-    tools: Items[Annotated[OrOmitted | CustomTool, omit_hosted_tools("custom")]] = Field(default_factory=list)
+    tools: Items[AnyTool] = Field(default_factory=list)
     tool_choice: ToolChoiceConfig = ToolChoiceConfig(type="auto")
     thinking: ThinkingConfig | None = None
     output_config: OutputConfig = OutputConfig()
@@ -123,12 +113,23 @@ class PromptBody(Cacheable):
 
     @model_validator(mode="after")
     def _check_omissions(self) -> Self:
-        check_media("messages", map(_role_and_media, self.messages))
         if self.tool_choice.type == "any":
-            check_forced_call(self.tools)
+            check_forced_call(self.offered_tools() or self.tools)
         elif self.tool_choice.type == "tool":
             check_forced_call([tool for tool in self.tools if tool.name == self.tool_choice.name])
         return self
+
+    def offered_tools(self) -> list[CustomTool]:
+        """Return the client's tools, after the additions and removals in the messages."""
+        tools, is_offered = {tool.name: tool for tool in kept(self.tools)}, {}
+        for block in (block for m in self.messages if isinstance(m.content, list) for block in m.content):
+            if not isinstance(block, ToolChangeBlock):
+                continue
+            if isinstance(tool := block.tool.definition, CustomTool):
+                tools[tool.name], is_offered[tool.name] = tool, True
+            elif block.tool.type == "tool_reference":
+                is_offered[block.tool.name] = block.type == "tool_addition"
+        return [tool for name, tool in tools.items() if is_offered.get(name, True)]
 
 
 class MessagesBody(PromptBody):

@@ -2,9 +2,10 @@
 
 - Null is the same as an omitted field.
 - A field that cannot change the output is declared as `Metadata` and accepted.
-- A known feature that Segue lacks is declared with `unsupported`. Its neutral values pass and any other gets a 400.
+- A known feature that Segue lacks is declared with `unsupported`. Empty and neutral values pass, and others get a 400.
+- If that 400 would end a conversation, the feature is declared as `Ignored` instead.
 - A field that is not declared is ignored, and `ignored_fields` names it for a response header.
-- Hosted tools and the media in tool results are left out and named in the same way (see `omissions`).
+- Hosted tools, media and unknown types in a history are left out and named in the same way (see `omissions`).
 
 Declare lists as `Items[T]`, and raise `invalid` or `refusal` in validators.
 """
@@ -20,9 +21,10 @@ from typing import Annotated, Any, TypeVar
 from urllib.parse import quote
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, WithJsonSchema, model_validator
-from pydantic_core import ErrorDetails, PydanticCustomError, from_json
+from pydantic_core import ErrorDetails, PydanticCustomError
 
 from segue_ingress.errors import ApiError, abbreviate, bad_request
+from segue_ingress.text.json_text import parse_json
 
 T = TypeVar("T")
 BodyT = TypeVar("BodyT", bound="Body")
@@ -92,11 +94,23 @@ def refusal(reason: str, field: str = "") -> PydanticCustomError:
     return PydanticCustomError("unsupported", "{reason}", {"field": field, "reason": reason})
 
 
+def _is_empty(value: object) -> bool:
+    """Whether a value asks for nothing, as `""`, `[]`, 0 and `{"enabled": false}` do."""
+    return all(map(_is_empty, value.values())) if isinstance(value, dict) else not value
+
+
+Ignored = Annotated[
+    Any,
+    BeforeValidator(lambda value: None if _is_empty(value) else Omitted("", None, 0)),
+    Field(description="Ignored, and named in a response header unless it is empty."),
+]
+
+
 def unsupported(reason: str, *neutral: object) -> BeforeValidator:
-    """Refuse every value but null and `neutral`: `suffix: Annotated[Any, unsupported("why", "")] = None`."""
+    """Refuse a value that is neither empty nor `neutral`: `best_of: Annotated[Any, unsupported("why", 1)] = None`."""
 
     def check(value: object) -> object:
-        if value not in neutral:
+        if not _is_empty(value) and value not in neutral:
             raise refusal(f"{reason}; leave it out")
         return value
 
@@ -105,7 +119,7 @@ def unsupported(reason: str, *neutral: object) -> BeforeValidator:
 
 
 def only_types(*supported: str) -> BeforeValidator:
-    """Refuse an object with another `type`, such as an image: `Annotated[Part, only_types("text")]`."""
+    """Refuse an object with another `type`, as in `Annotated[Format, only_types("text")]`."""
 
     def check(value: object) -> object:
         kind = value.get("type") if isinstance(value, dict) else None
@@ -123,8 +137,7 @@ def parse_body(schema: type[BodyT], raw: bytes) -> BodyT:
         ApiError: 400 for invalid JSON or a missing, invalid or unsupported field, which the error names.
     """
     try:
-        # Unlike json.loads, this rejects deep nesting, lone surrogates and UTF-16, which json_limits cannot measure.
-        content = from_json(raw.removeprefix(codecs.BOM_UTF8), cache_strings=False)
+        content = parse_json(raw.removeprefix(codecs.BOM_UTF8))
     except ValueError as error:
         raise bad_request(f"The body is not valid JSON: {error}.", code="invalid_json") from None
     if not isinstance(content, dict):
@@ -156,6 +169,8 @@ def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, int]]:
             continue
         if isinstance(value, Body):
             yield from _ignored(value, f"{prefix}{name}.")
+        elif isinstance(value, Omitted):
+            yield prefix + name, 0
         elif isinstance(value, list) and value and not isinstance(value[0], int):  # Token ids can be many.
             for item in value:
                 if isinstance(item, Body):

@@ -1,12 +1,14 @@
-"""Leave hosted tools and media out of a request whose refusal would end an agent's run (docs/api.md).
+"""Leave out of a request what the model cannot use, where a refusal would end a conversation (docs/api.md).
 
-Agents offer hosted tools by default, and they repeat a tool's result in every later request. The parser puts an
-`Omitted` in the place of such an object, and `fields.ignored_fields` names it for the response header.
+Agents offer hosted tools by default, and clients repeat their history in every later request. The parser puts an
+`Omitted` in the place of a hosted tool, of media and of any type in a history that it does not know.
+`fields.ignored_fields` names it for the response header.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import takewhile
 from typing import Annotated, Any, TypeVar
 
 from pydantic import BeforeValidator, GetPydanticSchema
@@ -14,7 +16,7 @@ from pydantic.json_schema import SkipJsonSchema
 from pydantic_core.core_schema import is_instance_schema
 
 from segue_ingress.errors import abbreviate, bad_request
-from segue_ingress.http.fields import Omitted, refusal
+from segue_ingress.http.fields import Omitted, invalid, refusal
 
 T = TypeVar("T")
 
@@ -55,31 +57,46 @@ def _length(value: object) -> int:
     return len(value) if isinstance(value, str) else 0
 
 
+def _check_callers(callers: object) -> object:
+    if callers and not (isinstance(callers, list) and "direct" in callers):
+        raise refusal("only the model can call tools; add 'direct'")
+    return callers
+
+
+AllowedCallers = Annotated[Any, BeforeValidator(_check_callers)]
+"""A tool's `allowed_callers`. All but `direct` are hosted tools, which are left out and so call nothing."""
+
+
 def kept(entries: Iterable[T | Omitted]) -> list[T]:
     """Return the entries that were not omitted."""
     return [entry for entry in entries if not isinstance(entry, Omitted)]
 
 
-def check_media(field: str, messages: Iterable[tuple[str, object]]) -> None:
-    """Refuse media that did not come from a tool, because its sender expects the model to see it.
+def check_new_message(field: str, messages: Iterable[tuple[str, object]]) -> None:
+    """Refuse the last user message if it has media, which its sender expects the model to see, or no content.
 
-    Many clients attach a tool's images to a user message after the result. Media therefore counts as a tool's from the
-    result until the assistant's next message.
+    This ends no conversation, because the user's next message makes this one history. A message that has been answered
+    is history too. One that follows a tool result is also accepted, because many clients put a tool's images there.
 
     Args:
         field: The name of the request's list of messages.
         messages: The role and the content of each entry of that list. The role of a tool result is `tool`.
 
     Raises:
-        PydanticCustomError: A `refusal` that names the part.
+        PydanticCustomError: It names the content or its part.
     """
-    after_result = False
-    for index, (role, content) in enumerate(messages):
-        after_result = role == "tool" or (after_result and role != "assistant")
-        for position, part in enumerate(content if isinstance(content, list) else ()):
-            if isinstance(part, Omitted) and not after_result:
-                reason = f"the type '{part.type}' is not supported, because only text is served; send text instead"
-                raise refusal(reason, f"{field}[{index}].content[{position}].type")
+    entries = [(index, role, content) for index, (role, content) in enumerate(messages)]
+    unanswered = list(takewhile(lambda entry: entry[1] != "assistant", reversed(entries)))
+    from_user = [(index, content) for index, role, content in unanswered if role == "user"]
+    if not from_user or any(role == "tool" for _, role, _ in unanswered):
+        return
+    index, content = from_user[0]
+    if content is None:
+        raise invalid("a user message needs content", f"{field}[{index}].content")
+    for position, part in enumerate(content if isinstance(content, list) else ()):
+        if isinstance(part, Omitted):
+            reason = f"the type '{part.type}' is not supported, because only text is served; send a message without it"
+            raise refusal(reason, f"{field}[{index}].content[{position}].type")
 
 
 def check_forced_call(candidates: Sequence[object]) -> None:

@@ -9,13 +9,24 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from segue_ingress.http.fields import Body, Items, Metadata, Omitted, invalid, only_types, unsupported
+from segue_ingress.http.fields import (
+    MEDIA_NOTE,
+    Body,
+    Ignored,
+    Items,
+    Metadata,
+    Omitted,
+    invalid,
+    only_types,
+    unsupported,
+)
 from segue_ingress.http.omissions import (
     OrOmitted,
     check_forced_call,
-    check_media,
+    check_new_message,
     kept,
     omit_hosted_tools,
+    omit_if,
     omit_other_types,
 )
 from segue_ingress.inference.request import InferenceRequest, reasoning_variables
@@ -23,7 +34,6 @@ from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
 from segue_ingress.text.messages import Conversation, Message, Role, Tool, ToolCall
 from segue_ingress.tools.constraints import NamedTool, ToolChoice
 
-_TEXT_ONLY = "only text is served"
 _ROLES: dict[str, Role] = {
     "system": "system",
     "developer": "system",
@@ -78,10 +88,25 @@ class FunctionCall(Body):
 
 
 class MessageToolCall(Body):
-    id: str
-    type: Literal["function"] = "function"
+    id: str = ""
+    type: Metadata = None
     function: FunctionCall
     index: Metadata = None
+
+
+def _custom_call_as_function(call: object) -> object:
+    """Show a custom tool's call, which another provider made, as the Responses API does."""
+    match call:
+        case {"type": "custom", "custom": {"name": name, "input": text}, **fields}:
+            return {**fields, "function": {"name": name, "arguments": {"input": text}}}
+    return call
+
+
+_Call = Annotated[
+    OrOmitted | MessageToolCall,
+    omit_if(lambda call: call["type"] != "function" and not call.get("function")),
+    BeforeValidator(_custom_call_as_function),
+]
 
 
 class ChatMessage(Body):
@@ -93,17 +118,15 @@ class ChatMessage(Body):
     refusal: str | None = None
     reasoning: str | None = None
     reasoning_content: str | None = None
-    tool_calls: Items[Annotated[MessageToolCall, only_types("function")]] | None = None
+    tool_calls: Items[_Call] | None = None
     tool_call_id: str | None = None
     function_call: FunctionCall | None = None
     annotations: Metadata = None
     parsed: Metadata = None
-    audio: Annotated[Any, unsupported(_TEXT_ONLY)] = None
+    audio: Ignored = None
 
     @model_validator(mode="after")
     def _check_role(self) -> Self:
-        if self.content in (None, []) and _ROLES[self.role] in ("system", "user"):
-            raise invalid(f"a {self.role} message needs content", "content")
         if (self.tool_calls or self.function_call) and self.role != "assistant":
             raise invalid("only an assistant message can call tools", "role")
         return self
@@ -114,12 +137,12 @@ class ChatMessage(Body):
             parts = [_kind_and_text(part) for part in content]
             thinking = "\n".join(text for kind, text in parts if kind == "thinking")
             content = "\n".join(text for kind, text in parts if kind != "thinking")
-        calls = [(call.id, call.function) for call in self.tool_calls or ()]
+        calls = [(call.id, call.function) for call in kept(self.tool_calls or ())]
         if self.function_call and not calls:
             calls = [(self.function_call.name, self.function_call)]  # The legacy API pairs results by name.
         return Message(
             role=_ROLES[self.role],
-            content=content or self.refusal or "",
+            content=content or self.refusal or (MEDIA_NOTE if self.audio else ""),
             tool_calls=tuple(call.to_call(call_id) for call_id, call in calls),
             tool_call_id=self.name if self.role == "function" else self.tool_call_id,
             reasoning=self.reasoning or self.reasoning_content or thinking or None,
@@ -127,9 +150,9 @@ class ChatMessage(Body):
         )
 
 
-def check_chat_media(messages: Sequence[ChatMessage]) -> None:
-    """Raise a `refusal` for media that did not come from a tool."""
-    check_media("messages", ((_ROLES[message.role], message.content) for message in messages))
+def check_new_chat_message(messages: Sequence[ChatMessage]) -> None:
+    """Apply `check_new_message` to a chat."""
+    check_new_message("messages", ((_ROLES[m.role], None if m.content == [] else m.content) for m in messages))
 
 
 class Function(Body):
@@ -224,8 +247,8 @@ class ChatBody(GenerationBody, TemplateFields):
     prompt_cache_options: Metadata = None
     prompt_cache_retention: Metadata = None
 
-    audio: Annotated[Any, unsupported(_TEXT_ONLY)] = None
-    modalities: Annotated[Any, unsupported(_TEXT_ONLY, [], ["text"])] = None
+    audio: Metadata = None  # It only tunes a modality that is refused.
+    modalities: Annotated[Any, unsupported("only text is served", ["text"])] = None
     moderation: Annotated[Any, unsupported("there is no moderation model")] = None
 
     # vLLM's extensions
@@ -242,7 +265,7 @@ class ChatBody(GenerationBody, TemplateFields):
 
     @model_validator(mode="after")
     def _check_omissions(self) -> Self:
-        check_chat_media(self.messages)
+        check_new_chat_message(self.messages)
         match self.tool_choice:
             case "required":
                 check_forced_call(self.tools or ())

@@ -40,7 +40,7 @@ class CompletionBody(GenerationBody):
     logprobs: TopLogprobs | None = None
     echo: bool = False
     best_of: int | None = Field(None, ge=1)
-    suffix: Annotated[Any, unsupported("the prompt itself must use the model's format for insertions", "")] = None
+    suffix: Annotated[Any, unsupported("the prompt itself must use the model's format for insertions")] = None
     prompt_embeds: Annotated[Any, unsupported("a prompt must be text or token ids")] = None
 
     @field_validator("logprobs", mode="before")

@@ -85,18 +85,18 @@ class GenerationBody(OutputFormatFields):
     return_mm_kwargs: Metadata = None
 
     cache_salt: Annotated[Any, unsupported("the cache is isolated by tenant, which the API key selects")] = None
-    use_beam_search: Annotated[Any, unsupported("beam search is not implemented", False)] = None
+    use_beam_search: Annotated[Any, unsupported("beam search is not implemented")] = None
     allowed_token_ids: Annotated[Any, unsupported("logit_bias and structured_outputs can restrict tokens")] = None
-    bad_words: Annotated[Any, unsupported("only single tokens can be banned, with logit_bias", [])] = None
-    logprob_token_ids: Annotated[Any, unsupported("only the most likely tokens can be reported", [])] = None
-    logits_processors: Annotated[Any, unsupported("workers run no custom code", [])] = None
+    bad_words: Annotated[Any, unsupported("only single tokens can be banned, with logit_bias")] = None
+    logprob_token_ids: Annotated[Any, unsupported("only the most likely tokens can be reported")] = None
+    logits_processors: Annotated[Any, unsupported("workers run no custom code")] = None
     vllm_xargs: Annotated[Any, unsupported("workers run no custom code", {})] = None
     repetition_detection: Annotated[Any, unsupported("repetition is not detected", {})] = None
-    watermarking: Annotated[Any, unsupported("watermarking is not implemented", False)] = None
-    return_token_offsets: Annotated[Any, unsupported("token offsets are not reported", False)] = None
-    routed_experts_prompt_start: Annotated[Any, unsupported("routed experts are not reported", 0)] = None
-    kv_transfer_params: Annotated[Any, unsupported("Segue moves the KV cache itself", {})] = None
-    ec_transfer_params: Annotated[Any, unsupported("only text is served", {})] = None
+    watermarking: Annotated[Any, unsupported("watermarking is not implemented")] = None
+    return_token_offsets: Annotated[Any, unsupported("token offsets are not reported")] = None
+    routed_experts_prompt_start: Annotated[Any, unsupported("routed experts are not reported")] = None
+    kv_transfer_params: Annotated[Any, unsupported("Segue moves the KV cache itself")] = None
+    ec_transfer_params: Annotated[Any, unsupported("only text is served")] = None
 
     @field_validator("logit_bias", mode="before")
     @classmethod

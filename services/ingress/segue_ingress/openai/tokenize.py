@@ -13,7 +13,7 @@ from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.prompts import MAX_TOKENIZED, check_token_ids, tokenize_input
 from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.limits import BYTES_PER_TOKEN, Reservation, offload
-from segue_ingress.openai.chat_fields import ChatMessage, TemplateFields, check_chat_media
+from segue_ingress.openai.chat_fields import ChatMessage, TemplateFields, check_new_chat_message
 from segue_ingress.openai.envelope import BYTES_PER_ECHOED_CHARACTER
 from segue_ingress.openai.request_fields import TokenId
 from segue_ingress.upstream.model_directory import ServedModel
@@ -34,7 +34,7 @@ class TokenizeBody(TemplateFields):
     def _check_single_input(self) -> Self:
         if (self.prompt is None) == (self.messages is None):
             raise invalid("give either prompt or messages", "prompt")
-        check_chat_media(self.messages or ())
+        check_new_chat_message(self.messages or ())
         return self
 
     def to_request(self) -> InferenceRequest:

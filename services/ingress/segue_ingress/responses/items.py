@@ -6,18 +6,17 @@ by `input_items` and read by `to_messages`.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import Annotated, Any, Literal
 
-from pydantic import BeforeValidator, Field
+from pydantic import AfterValidator, BeforeValidator, Field
 
-from segue_ingress.http.fields import Body, Items, Metadata, only_types
-from segue_ingress.http.omissions import OrOmitted, omit_if, omit_other_types
+from segue_ingress.http.fields import Body, Items, Metadata, Omitted
+from segue_ingress.http.omissions import OrOmitted, omit_other_types
 from segue_ingress.inference.events import Json
 from segue_ingress.inference.packed_reasoning import unpack_reasoning
-from segue_ingress.responses.tools import AnyTool, Name, custom_arguments, describe_tools, function_name
+from segue_ingress.responses.tools import AnyTool, custom_arguments, describe_tools, function_name
 from segue_ingress.text.messages import Message, Role, ToolCall
 
 MAX_IDENTIFIER_CHARACTERS = 2_048
@@ -42,13 +41,14 @@ class ItemRefusal(Body):
 
 _Part = Annotated[
     OrOmitted | Annotated[ItemText | ItemRefusal, Field(discriminator="type")],
-    omit_other_types("input_text", "output_text", "text", "refusal"),
+    omit_other_types("input_text", "output_text", "text", "reasoning_text", "summary_text", "refusal"),
 ]
+_Status = Annotated[str, AfterValidator(lambda name: name if name in ("in_progress", "incomplete") else "completed")]
 
 
 class _Item(Body):
     id: Identifier | None = None
-    status: Literal["in_progress", "completed", "incomplete"] = "completed"
+    status: _Status = "completed"
     created_by: Metadata = None
 
     def _fields(self, *names: str) -> dict[str, Any]:
@@ -58,19 +58,19 @@ class _Item(Body):
 class MessageItem(_Item):
     type: Literal["message"] = "message"
     role: Literal["user", "assistant", "system", "developer"]
-    content: str | Items[_Part]
+    content: str | Items[_Part] | None = None
     phase: Metadata = None
 
     def to_json(self) -> Json:
-        texts = [self.content] if isinstance(self.content, str) else [part.text for part in self.content]
+        texts = [self.content] if isinstance(self.content, str) else [part.text for part in self.content or ()]
         make_part = output_text if self.role == "assistant" else _input_text
         return self._fields("role") | {"content": [make_part(text) for text in texts]}
 
 
 class ReasoningItem(_Item):
     type: Literal["reasoning"]
-    content: Items[ItemText] = Field(default_factory=list)
-    summary: Items[ItemText] = Field(default_factory=list)
+    content: Items[_Part] = Field(default_factory=list)
+    summary: Items[_Part] = Field(default_factory=list)
     encrypted_content: str = ""
 
     def to_json(self) -> Json:
@@ -85,15 +85,15 @@ class ReasoningItem(_Item):
 
 class _CallItem(_Item):
     call_id: Identifier
-    name: Name
-    namespace: Name | None = None
+    name: Identifier
+    namespace: Identifier | None = None
     caller: Metadata = None
     is_async: Metadata = Field(None, alias="async")
 
 
 class FunctionCallItem(_CallItem):
     type: Literal["function_call"]
-    arguments: str
+    arguments: str = "{}"
     parsed_arguments: Metadata = None
 
     def to_json(self) -> Json:
@@ -111,7 +111,7 @@ class CustomCallItem(_CallItem):
 class CallOutputItem(_Item):
     type: Literal["function_call_output", "custom_tool_call_output"]
     call_id: Identifier | None = None
-    output: str | Items[_Part]
+    output: str | Items[_Part] = ""
     name: Metadata = None
     namespace: Metadata = None
     caller: Metadata = None
@@ -176,29 +176,22 @@ InputItem = Annotated[
     | AdditionalToolsItem
     | ItemReference,
     Field(discriminator="type"),
-    only_types(*ID_PREFIXES, "item_reference"),
+]
+AnyItem = Annotated[
+    OrOmitted | InputItem,
+    omit_other_types(*ID_PREFIXES, "item_reference"),
     BeforeValidator(_default_type),
     BeforeValidator(_agent_message_as_user),
 ]
 
-_HOSTED_TOOL_ITEM = re.compile(r"_call(_output)?$|^(mcp_|tool_search_|program)")
-
-
-def _is_hosted_tool_item(item: dict[str, Any]) -> bool:
-    """Whether an item records the use of a tool that is left out, as in a conversation that another provider began."""
-    return item["type"] not in ID_PREFIXES and _HOSTED_TOOL_ITEM.search(item["type"]) is not None
-
-
-AnyItem = Annotated[OrOmitted | InputItem, omit_if(_is_hosted_tool_item)]
-
 
 def role_and_content(item: AnyItem) -> tuple[str, object]:
-    """Describe an item for `check_media`."""
+    """Describe an item for `check_new_message`."""
     if isinstance(item, MessageItem):
         return item.role, item.content
-    if isinstance(item, AdditionalToolsItem):
-        return item.role, None
-    return "tool" if item.type.endswith("_output") else "assistant", None
+    if item.type.endswith("_output"):
+        return "tool", None
+    return "system" if isinstance(item, Omitted | AdditionalToolsItem) else "assistant", None
 
 
 def output_text(text: str, logprobs: Sequence[Json] = ()) -> Json:

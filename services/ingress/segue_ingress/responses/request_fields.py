@@ -13,8 +13,8 @@ from pydantic import AfterValidator, Field, model_validator
 from pydantic_core import to_json
 
 from segue_ingress.errors import bad_request
-from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, refusal, unsupported
-from segue_ingress.http.omissions import check_forced_call, check_media, kept
+from segue_ingress.http.fields import Body, Ignored, Items, Metadata, invalid, only_types, refusal, unsupported
+from segue_ingress.http.omissions import check_forced_call, check_new_message, kept
 from segue_ingress.inference.events import Json
 from segue_ingress.inference.request import InferenceRequest, reasoning_variables
 from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
@@ -152,9 +152,9 @@ class ResponsesBody(GenerationBody):
     image: Metadata = None
 
     conversation: Annotated[Any, unsupported("conversations are continued with previous_response_id")] = None
-    context_management: Annotated[Any, unsupported("only truncation can shorten a conversation", [])] = None
+    context_management: Ignored = None
     prompt: Annotated[Any, unsupported("there are no stored prompt templates")] = None
-    personality: Annotated[Any, unsupported("only instructions can set a style")] = None
+    personality: Annotated[Any, unsupported("only instructions can set a style", "none")] = None
     moderation: Annotated[Any, unsupported("there is no moderation model")] = None
     storage_routing: Annotated[Any, unsupported("responses are stored only in the operator's bucket")] = None
 
@@ -163,8 +163,8 @@ class ResponsesBody(GenerationBody):
     include_reasoning: bool = True
     media_io_kwargs: Metadata = None
     mm_processor_kwargs: Metadata = None
-    enable_response_messages: Annotated[Any, unsupported(_NO_HARMONY, False)] = None
-    previous_input_messages: Annotated[Any, unsupported(_NO_HARMONY, [])] = None
+    enable_response_messages: Annotated[Any, unsupported(_NO_HARMONY)] = None
+    previous_input_messages: Annotated[Any, unsupported(_NO_HARMONY)] = None
 
     @model_validator(mode="after")
     def _refuse_chat_only_fields(self) -> Self:
@@ -176,7 +176,9 @@ class ResponsesBody(GenerationBody):
     @model_validator(mode="after")
     def _check_omissions(self) -> Self:
         if isinstance(self.input, list):
-            check_media("input", map(role_and_content, self.input))
+            check_new_message("input", map(role_and_content, self.input))
+            if self.input and self.input[-1].type == "compaction_trigger":
+                raise refusal("the client must compact its own conversation", f"input[{len(self.input) - 1}].type")
         if isinstance(self.tool_choice, AllowedToolsChoice) and self.tool_choice.mode == "required":
             check_forced_call(self.tool_choice.tools)
         return self

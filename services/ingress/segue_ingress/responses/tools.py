@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 
 from pydantic import Field, model_validator
-from pydantic_core import from_json
 
 from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
-from segue_ingress.http.omissions import OrOmitted, kept, omit_hosted_tools, omit_other_types
+from segue_ingress.http.omissions import AllowedCallers, OrOmitted, kept, omit_hosted_tools, omit_other_types
 from segue_ingress.inference.events import Json
+from segue_ingress.text.json_text import parse_json
 from segue_ingress.text.messages import Tool
 from segue_ingress.tools.constraints import NamedTool, ToolChoice
 
@@ -48,8 +48,8 @@ class _CallableTool(Body):
 
     name: Name
     description: str | None = None
-    allowed_callers: Annotated[Any, unsupported("only the model can call tools", ["direct"], [])] = None
-    is_async: Annotated[Any, unsupported("tool calls end the response", False)] = Field(None, alias="async")
+    allowed_callers: AllowedCallers = None
+    is_async: Annotated[Any, unsupported("tool calls end the response")] = Field(None, alias="async")
 
 
 class ResponsesFunctionTool(_CallableTool):
@@ -178,12 +178,14 @@ def custom_arguments(text: str) -> str:
 
 
 def custom_input(arguments: str) -> str:
-    """Unwrap a custom tool's input. Arguments of another shape are returned as they are."""
+    """Unwrap a custom tool's input, also from a single key of another name. Other arguments are returned whole."""
     try:
-        parsed = from_json(arguments)
+        parsed = parse_json(arguments)
     except ValueError:
         return arguments
-    text = parsed.get("input") if isinstance(parsed, dict) else None
+    if not isinstance(parsed, dict):
+        return arguments
+    text = next(iter(parsed.values())) if len(parsed) == 1 else parsed.get("input")
     return text if isinstance(text, str) else arguments
 
 

@@ -8,10 +8,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from pydantic_core import from_json
-
 from segue_ingress.errors import bad_request
 from segue_ingress.text.control_tokens import ControlTokens
+from segue_ingress.text.json_text import parse_json
 from segue_ingress.text.messages import Message, Tool, ToolCall
 
 TemplateData = dict[str, Any]
@@ -133,6 +132,6 @@ def _canonical(value: Any) -> Any:
 def _parse_arguments(arguments: str) -> Any:
     """Parse JSON text. Invalid text is kept, since agents send a truncated call back together with its error."""
     try:
-        return from_json(arguments.strip() or "{}")  # Unlike `json`, this limits nesting and rejects lone surrogates.
+        return parse_json(arguments.strip() or "{}")
     except ValueError:
         return arguments

@@ -16,7 +16,6 @@ from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
 
 CALL = {"type": "tool_use", "id": "toolu_1", "name": "f", "input": {"city": "Köln"}, "caller": {"type": "direct"}}
 RESULT = {"type": "tool_result", "tool_use_id": "toolu_1"}
-IMAGE = {"type": "image", "source": {"type": "url", "url": "https://example.com/a.png"}}
 DOCUMENT = {"type": "document", "title": "Title", "source": {"type": "text", "media_type": "text/plain", "data": "x"}}
 
 
@@ -76,6 +75,21 @@ def test_thinking_and_effort_reach_the_template(kind: str) -> None:
     assert conversation.template_kwargs == {"enable_thinking": kind != "disabled", "reasoning_effort": "low"}
 
 
+def test_messages_add_and_remove_tools() -> None:
+    def tool(name: str) -> dict[str, Any]:
+        return {"name": name, "input_schema": {}}
+
+    def change(kind: str, name: str, reference: str = "tool_reference") -> dict[str, Any]:
+        return {"type": f"tool_{kind}", "tool": {"type": reference, "name": name}}
+
+    defined = {"type": "tool_addition", "tool": {"type": "tool_definition", "definition": tool("d")}}
+    first = [change("removal", "a"), change("removal", "b"), change("removal", "c", "mcp_tool_reference"), defined]
+    turns = [("system", first), ("user", [text("hi"), change("addition", "b")])]
+    conversation = translate(*turns, tools=[tool(name) for name in "abc"])
+    assert [tool.name for tool in conversation.tools] == ["b", "c", "d"]
+    assert conversation.messages == [Message("user", "hi")]
+
+
 def test_an_empty_prefill_is_dropped() -> None:
     assert translate(("user", "hi"), ("assistant", "")) == translate(("user", "hi"))
 
@@ -83,13 +97,9 @@ def test_an_empty_prefill_is_dropped() -> None:
 @pytest.mark.parametrize(
     ("role", "block", "phrase"),
     [
-        ("user", IMAGE, "'messages[0].content[0].type': the type 'image'"),
-        ("user", DOCUMENT | {"source": {"type": "base64"}}, "'messages[0].content[0].type': the type 'document'"),
-        ("user", DOCUMENT | {"citations": {"enabled": True}}, "'messages[0].content[0].citations'"),
         ("user", {"type": "text", "text": 1}, "'messages[0].content[0].text'"),
         ("user", {"type": []}, "'messages[0].content[0]'"),
         ("user", {"type": "tool_result"}, "'messages[0].content[0].tool_use_id'"),
-        ("assistant", {"type": "compaction"}, "compaction"),
         ("assistant", CALL, "add its tool_result"),
         ("assistant", text(""), "all empty"),
         ("tool", text("x"), "'user', 'assistant', 'system'"),

@@ -205,7 +205,7 @@ async def test_errors_have_anthropics_format(folder: Path) -> None:
             ({"tools": [TOOL], "tool_choice": {"type": "tool"}}, invalid, "tool_choice.name"),
             ({"tools": [TOOL], "tool_choice": {"type": "tool", "name": "other"}}, invalid, "other"),
             ({"output_config": {"format": {"type": "json_schema", "schema": {"type": 1}}}}, invalid, "output_config"),
-            ({"context_management": {"edits": [{"type": "compact_20260112"}]}}, invalid, "compact_20260112"),
+            ({"compaction": {"type": "summarize"}}, invalid, "compaction"),
             ({"container": "c"}, invalid, "container"),
         ]:
             response = await post(harness, stream=True, **fields)

@@ -86,12 +86,18 @@ async def test_hosted_tools_are_left_out_and_named(harness: Harness, api: str) -
         (CHAT, {"web_search_options": {}}, "web_search_options"),
         (MESSAGES, {"mcp_servers": [{"type": "url", "name": "a", "url": "https://example.com"}]}, "mcp_servers"),
         (RESPONSES, {"tools": [FUNCTION[RESPONSES] | {"defer_loading": True}]}, "tools[].defer_loading"),
+        (RESPONSES, {"context_management": [{"type": "compaction", "compact_threshold": 1}]}, "context_management"),
+        (MESSAGES, {"context_management": {"edits": [{"type": "compact"}]}}, "context_management.edits[].compact"),
+        (RESPONSES, {"context_management": [], "personality": "none"}, None),
+        (MESSAGES, {"tools": [FUNCTION[MESSAGES] | {"allowed_callers": ["code_execution", "direct"]}]}, None),
         (CHAT, {"verbosity": "low"}, "verbosity"),
         (RESPONSES, {"text": {"verbosity": "low"}}, "text.verbosity"),
         (RESPONSES, {"reasoning": {"context": "all_turns"}}, "reasoning.context"),
     ],
 )
-async def test_hints_and_options_of_hosted_tools_are_named(harness: Harness, api: str, fields: Json, name: str) -> None:
+async def test_hints_and_options_of_hosted_tools_are_named(
+    harness: Harness, api: str, fields: Json, name: str | None
+) -> None:
     assert (await served(harness, api, **fields))[1] == name
 
 
@@ -170,17 +176,78 @@ async def test_a_tools_media_becomes_a_note(harness: Harness, api: str, part: Js
 
     prompt, header = await served(harness, api, *history(part))
     assert (prompt, None) == await served(harness, api, *history(text(MEDIA_NOTE)))
-    assert header and header.endswith(f"[].{part['type']}")
+    assert header and header.endswith((f"[].{part['type']}", "[].source.content[].image"))
     counted = (await post(harness, COUNTERS[api], *history(part))).json()
     assert counted.get("input_tokens", counted.get("count")) == len(prompt)
 
 
-@pytest.mark.parametrize("api", APIS)
-async def test_a_users_own_image_is_refused(harness: Harness, api: str) -> None:
+@pytest.mark.parametrize("api", [CHAT, RESPONSES])
+async def test_an_image_in_the_users_new_message_is_refused(harness: Harness, api: str) -> None:
     history = [USER, CALL[api], result(api, text("a")), ANSWER, {"role": "user", "content": [text("b"), image(api)]}]
     for path in (api, COUNTERS[api]):
         response = await post(harness, path, *history)
         assert response.status_code == 400 and "[4].content[1].type" in response.text and "only text" in response.text
+
+
+async def test_the_messages_api_refuses_no_image(harness: Harness) -> None:
+    prompt, header = await served(harness, MESSAGES, USER | {"content": [image(MESSAGES)]}, system=[image(MESSAGES)])
+    assert byte_level().decode(prompt).count(MEDIA_NOTE) == 2
+    assert header == "messages[].content[].image, system[].image"
+
+
+@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("role", ["user", "system", "assistant"])
+async def test_media_in_a_history_becomes_a_note(harness: Harness, api: str, role: str) -> None:
+    for later in ([USER], [ANSWER, USER], [CALL[api], result(api, text("a"))]):
+        prompt, header = await served(harness, api, USER, {"role": role, "content": [image(api)]}, *later)
+        assert MEDIA_NOTE in byte_level().decode(prompt) and header and header.endswith(image(api)["type"])
+
+
+CITED = {"type": "document", "source": {"type": "text", "data": "shown"}, "citations": {"enabled": True}}
+RUNNING = {"type": "tool_result", "tool_use_id": "c", "content": "shown", "status": "running"}
+CUSTOM_CALL = {"id": "c", "type": "custom", "custom": {"name": "patch", "input": "shown"}}
+
+
+@pytest.mark.parametrize(
+    ("api", "entry", "shown", "named"),
+    [
+        *((api, {"role": "user", "content": [{"type": "new"}]}, MEDIA_NOTE, "content[].new") for api in APIS),
+        *((api, {"role": "assistant", "content": None}, "", "") for api in APIS),
+        *((api, {"role": role, "content": []}, "", "") for api in APIS for role in ("user", "system")),
+        (CHAT, {"role": "assistant", "audio": {"id": "a"}}, MEDIA_NOTE, "messages[].audio"),
+        (CHAT, {"role": "assistant", "tool_calls": [CUSTOM_CALL]}, '{"input": "shown"}', ""),
+        (CHAT, {"role": "assistant", "tool_calls": [{"type": "new"}]}, "", "tool_calls[].new"),
+        (CHAT, {"role": "assistant", "tool_calls": [{"type": "", "function": {"name": "shown"}}]}, "shown", ""),
+        (RESPONSES, {"type": "compaction", "encrypted_content": "a"}, "", "input[].compaction"),
+        (RESPONSES, {"type": "compaction_trigger"}, "", "input[].compaction_trigger"),
+        (RESPONSES, {"type": "reasoning", "summary": [{"type": "new"}]}, "", "summary[].new"),
+        (RESPONSES, {"type": "function_call", "call_id": "c", "name": ""}, "", ""),
+        (RESPONSES, {"type": "function_call_output", "output": "shown", "status": "failed"}, "shown", ""),
+        (MESSAGES, {"role": "user", "content": [CITED]}, "shown", "content[].citations"),
+        (MESSAGES, {"role": "user", "content": [RUNNING]}, "shown", ""),
+        (MESSAGES, {"role": "assistant", "content": [{"type": "compaction", "content": "shown"}]}, "shown", ""),
+        (MESSAGES, {"role": "assistant", "content": [{"type": "fallback"}]}, "", "content[].fallback"),
+    ],
+)
+async def test_no_entry_of_a_history_is_refused(
+    harness: Harness, api: str, entry: Json, shown: str, named: str
+) -> None:
+    prompt, header = await served(harness, api, USER, entry, USER)
+    assert shown in byte_level().decode(prompt)
+    assert header and header.endswith(named) if named else header is None
+
+
+@pytest.mark.parametrize("api", APIS)
+async def test_half_an_emoji_is_replaced(harness: Harness, api: str) -> None:
+    history = [USER, CALL[api], result(api, text("a\ud83d b\udfff"))]
+    body = {"model": "m", "input" if api == RESPONSES else "messages": history, "max_tokens": 9}
+    assert (await harness.http.post(api, content=json.dumps(body))).status_code == 200
+    assert "a\ufffd b\ufffd" in byte_level().decode(harness.router.calls[-1].submit.request.tokens)
+
+
+async def test_half_an_emoji_is_replaced_in_arguments(harness: Harness) -> None:
+    prompt, _ = await served(harness, RESPONSES, USER, CALL[RESPONSES] | {"arguments": r'{"a": "b\udfff"}'}, USER)
+    assert '{"a": "b\ufffd"}' in byte_level().decode(prompt)
 
 
 @pytest.mark.slow

@@ -70,7 +70,7 @@ async def test_invalid_value_is_named(harness: Harness, name: str, value: Any) -
         ([{"role": "user", "content": []}], "messages[0].content"),
         ([{"role": "robot", "content": "x"}], "messages[0].role"),
         ([{"role": "user", "content": "x", "name": 3}], "messages[0].name"),
-        ([*MESSAGES, {"role": "assistant", "content": "x", "tool_calls": [{}]}], "messages[1].tool_calls[0].id"),
+        ([*MESSAGES, {"role": "assistant", "content": "x", "tool_calls": [{}]}], "messages[1].tool_calls[0].function"),
         ([{"role": "user", "content": [{"type": "image_url", "image_url": {}}]}], "messages[0].content[0].type"),
     ],
 )
@@ -88,11 +88,25 @@ async def test_bad_prompts(harness: Harness, prompt: Any) -> None:
 
 @pytest.mark.parametrize(
     "raw",
-    [b"", b"{", b"[]", b'"x"', b"\xff\xfe\x00", b"[" * 100_000, b'{"model": NaN}', b'{"model":"m","prompt":"\\ud800"}'],
+    [
+        b"",
+        b"{",
+        b"[]",
+        b'"x"',
+        b"\xff\xfe\x00",
+        b"[" * 100_000,
+        b'{"model": NaN}',
+        b'{"model":"m","prompt":"\xed\xbf\xbf"}',
+    ],
 )
 async def test_malformed_json(harness: Harness, raw: bytes) -> None:
     for path in ("/v1/chat/completions", "/v1/completions", "/tokenize"):
         error_of(await harness.http.post(path, content=raw))
+
+
+async def test_a_compressed_body_is_refused_by_its_encoding(harness: Harness) -> None:
+    response = await harness.http.post("/tokenize", content=b"\x1f\x8b", headers={"content-encoding": "gzip"})
+    assert response.status_code == 415 and "'gzip'" in response.json()["error"]["message"]
 
 
 async def test_a_wrong_type_is_described_without_class_names(harness: Harness) -> None:

@@ -38,6 +38,7 @@ FUNCTION = {"name": "f", "description": "d", "parameters": SCHEMA}
 TOOLS = [{"type": "function", "function": FUNCTION | {"strict": True}}, {"type": "function", "function": {"name": "g"}}]
 CALL = {"name": "f", "arguments": '{"x": 1}'}
 CALLED = {"role": "assistant", "tool_calls": [{"id": "c1", "type": "function", "function": CALL}]}
+CUSTOM_CALL = {"id": "c1", "type": "custom", "custom": {"name": "f", "input": "x"}}
 ALLOWED = {"type": "allowed_tools", "allowed_tools": {"mode": "required", "tools": TOOLS[:1]}}
 FORMAT = {"type": "json_schema", "json_schema": {"name": "n", "description": "d", "schema": SCHEMA, "strict": True}}
 STREAM_OPTIONS = {"include_usage": True, "continuous_usage_stats": True, "include_obfuscation": False}
@@ -85,6 +86,7 @@ SHARED = {
         **alone(n=1, top_k=-1, repetition_penalty=1, logit_bias={}, stop=[], response_format={"type": "text"}),
         **alone(use_beam_search=False, bad_words=[], vllm_xargs={}, best_of=1, echo=False, stream_options={}),
         **within("stream_options", "include_obfuscation", stream=True, stream_options=STREAM_OPTIONS),
+        **alone(cache_salt="", allowed_token_ids=[], kv_transfer_params={"do_remote_decode": False, "host": None}),
         **within("response_format.json_schema", "name description", response_format=FORMAT),
     },
     "refused": {
@@ -112,7 +114,8 @@ CHAT = {
         **within("messages.content", "text", messages=part("text", "x")),
         **within("messages.content", "refusal", messages=part("refusal", "x")),
         **within("messages.function_call", "name arguments", messages=assistant(function_call=CALL)),
-        **within("messages.tool_calls", "id function.name function.arguments", messages=[USER, CALLED]),
+        **within("messages.tool_calls", "function.name function.arguments", messages=[USER, CALLED]),
+        **within("messages.tool_calls.custom", "name input", messages=assistant(tool_calls=[CUSTOM_CALL])),
         **within("tools.function", "name description parameters", tools=TOOLS[:1]),
         **within("tools.function", "strict", tools=TOOLS[:1], tool_choice="required"),
         **within("functions", "name description parameters", functions=[FUNCTION]),
@@ -125,18 +128,21 @@ CHAT = {
         **alone(metadata={"a": "b"}, store=True, service_tier="flex", safety_identifier="s", prompt_cache_key="k"),
         **alone(prompt_cache_options={"ttl": "30m"}, prompt_cache_retention="24h", prediction={"content": "x"}),
         **alone(modalities=["text"], tools=[], functions=[], tool_choice="none", top_logprobs=0),
-        **alone(media_io_kwargs={}, mm_processor_kwargs={}, thinking_token_budget=-1),
+        **alone(media_io_kwargs={}, mm_processor_kwargs={}, audio={"voice": "v"}, chat_template="", moderation={}),
+        **alone(thinking_token_budget=-1),
         **within("messages", "annotations parsed", messages=assistant(content="x", annotations=[], parsed={})),
         "messages.content.prompt_cache_breakpoint": {"messages": part("text", "x", prompt_cache_breakpoint={})},
         # The generic tool prompt pairs results with calls by their order.
+        "messages.tool_calls.id": {"messages": [USER, CALLED]},
         "messages.tool_call_id": {"messages": [USER, CALLED, {"role": "tool", "content": "1", "tool_call_id": "c1"}]},
     },
     "refused": {
-        **alone(audio={"voice": "v"}, modalities=["audio"], moderation={"model": "m"}),
+        **alone(modalities=["audio"], moderation={"model": "m"}),
         **alone(chat_template="x", best_of=2),
-        **{f"messages.content.{kind}": {"messages": part(kind, {})} for kind in ("image_url", "input_audio", "file")},
-        "messages.audio": {"messages": assistant(audio={"id": "a"})},
-        "messages.tool_calls.custom": {"messages": assistant(tool_calls=[{"id": "c", "type": "custom", "custom": {}}])},
+        **{
+            f"messages.content.{kind}": {"messages": [USER | {"content": [{"type": kind, kind: {}}]}]}
+            for kind in ("image_url", "input_audio", "file")
+        },
         "tools.custom": {"tools": [{"type": "custom", "custom": {"name": "c"}}]},
         "tool_choice.custom": {"tool_choice": {"type": "custom", "custom": {"name": "c"}}},
     },
@@ -286,7 +292,7 @@ async def test_every_field_has_a_sample_and_may_be_null(harness: Harness, api: s
     paths = set(field_paths(package.CompletionCreateParams))
     assert "stream_options.include_usage" in paths
     tested = [f"{path}." for verdict in SHARED for path in samples(api, verdict)]
-    tested += ["verbosity.", "web_search_options."]  # They are ignored and named in a header (http/test_omissions.py).
+    tested += ["verbosity.", "web_search_options.", "messages.audio."]  # A header names them (http/test_omissions.py).
     honoured = [f"{path}." for path in samples(api, "honoured")]
     whole_objects = tuple(path for path in tested if not any(other.startswith(path) for other in honoured))
     assert not [

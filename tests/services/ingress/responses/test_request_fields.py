@@ -68,7 +68,7 @@ async def test_odd_metadata_is_repeated_as_valid_json(api: Api, value: str) -> N
         ({"cache_salt": "s"}, "cache_salt"),
         ({"n": 2}, "n"),
         ({"tool_choice": {"type": "file_search"}}, "tool_choice.type"),
-        ({"input": [{"type": "compaction"}]}, "input[0].type"),
+        ({"input": [{"type": "compaction_trigger"}]}, "input[0].type"),
         ({"input": [{"role": "user", "content": [{"type": "input_image"}]}]}, "input[0].content[0].type"),
     ],
 )

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue_ingress.responses.tools import CustomInputStream
+from segue_ingress.responses.tools import CustomInputStream, custom_input
 
 
 @given(st.text() | st.text('"\\u0d8\n🙂'), st.booleans(), st.integers(1, 13))
@@ -16,6 +16,16 @@ def test_the_pieces_add_up_to_the_input(text: str, ensure_ascii: bool, size: int
     arguments, stream = json.dumps({"input": text, "more": "x" * 100}, ensure_ascii=ensure_ascii), CustomInputStream()
     pieces = [stream.feed(arguments[start : start + size]) for start in range(0, len(arguments), size)]
     assert "".join(pieces) == stream.text == text
+
+
+@pytest.mark.parametrize("arguments", ['{"patch": "a"}', '{"input": "a", "path": "b"}'])
+def test_the_input_may_be_a_single_key_of_another_name(arguments: str) -> None:
+    assert custom_input(arguments) == "a"
+
+
+@pytest.mark.parametrize("arguments", ['{"patch": "a", "path": "b"}', '{"patch": 1}', "{}", '["a"]', '{"patch": "a'])
+def test_other_arguments_are_the_input_as_they_are(arguments: str) -> None:
+    assert custom_input(arguments) == arguments
 
 
 @pytest.mark.parametrize(

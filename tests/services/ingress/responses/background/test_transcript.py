@@ -111,7 +111,7 @@ def test_every_call_format_and_constraint_survives_storage() -> None:
         ("1e999", 200),
         ("NaN", 200),
         ('"\\u0000"', 200),
-        ('"\\ud800"', 400),
+        ('"\\ud800"', 200),
         ("9" * 101, 400),
         *(("[" * depth + "]" * depth, 200) for depth in (100, 196)),
         *(("[" * depth + "]" * depth, 400) for depth in (197, 198, 300)),

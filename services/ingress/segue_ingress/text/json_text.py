@@ -1,0 +1,27 @@
+"""Parse JSON into valid Unicode. No lone surrogate may get further, because `control_tokens.MARK` is one."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from pydantic_core import from_json
+
+# A first half without a second one after it, or a second half without a first one before it.
+_LONE_SURROGATE = re.compile(rb"\\u(?i:d[89ab][0-9a-f]{2}(?!\\ud[c-f])|d[c-f][0-9a-f]{2}(?<!\\ud[89ab].{8}))")
+
+
+def parse_json(text: str | bytes) -> Any:
+    """Parse JSON, with U+FFFD for each escaped lone surrogate. JavaScript writes one when it cuts an emoji in two.
+
+    Raises:
+        ValueError: If the text is invalid. Unlike `json.loads`, this includes deep nesting and UTF-16.
+    """
+    try:
+        return from_json(text, cache_strings=False)
+    except ValueError:
+        repaired = bytearray(text.encode() if isinstance(text, str) else text)
+    # Without escaped backslashes, every backslash begins an escape. `re.sub` would keep an object for each match.
+    for match in _LONE_SURROGATE.finditer(repaired.replace(b"\\\\", b"__")):
+        repaired[match.start() : match.end()] = rb"\ufffd"
+    return from_json(repaired, cache_strings=False)

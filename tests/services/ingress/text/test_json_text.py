@@ -1,0 +1,19 @@
+"""Parsing JSON that has lone surrogates."""
+
+from __future__ import annotations
+
+import json
+import re
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from segue_ingress.text.json_text import parse_json
+
+PIECES = [r"\ud83d", r"\uDBFF", r"\ude42", r"\uDFFF", r"\ud7ff", r"\ue000", "\\\\", r"\"", "ud83d", "udfff", "é"]
+
+
+@given(st.lists(st.sampled_from(PIECES)))
+def test_exactly_the_lone_surrogates_are_replaced(pieces: list[str]) -> None:
+    text = f'"{"".join(pieces)}"'
+    assert parse_json(text) == parse_json(text.encode()) == re.sub("[\ud800-\udfff]", "\ufffd", json.loads(text))
