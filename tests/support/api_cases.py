@@ -1,8 +1,8 @@
 """Requests that real clients send or that broke other servers, as checks for a cluster with any engine.
 
-Each line of api_cases.jsonl and agent_cases.jsonl has a request, its expected `status`, and `why` it matters. `after`
-names a case that must run first. `check` is a Python expression over `r` (the JSON response, or a stream's list of
-events), `h` (the headers) and `page_size`. The cluster must serve `MODEL` with its full context of 8,192 tokens.
+Each line of the `*_cases.jsonl` files has a request, its expected `status`, and `why` it matters. `after` names a case
+that must run first. `check` is a Python expression over `r` (the JSON response, or a stream's list of events), `h` (the
+headers) and `page_size`. The cluster must serve `MODEL` with its full context of 8,192 tokens.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.support.deployment import Deployment
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-_FILES = [Path(__file__).with_name(name) for name in ("api_cases.jsonl", "agent_cases.jsonl")]
+_FILES = [Path(__file__).with_name(f"{kind}_cases.jsonl") for kind in ("api", "agent", "report")]
 _LINES = [line for path in _FILES for line in path.read_text(encoding="utf-8").splitlines()]
 CASES = {case["name"]: case for case in map(json.loads, _LINES)}
 
@@ -26,8 +26,9 @@ async def check_case(deployment: Deployment, name: str, page_size: int) -> None:
     response = await deployment.http.request(
         case.get("method", "POST"),
         deployment.cluster.base_url.removesuffix("/v1") + case["path"],
-        json=case["body"] and case["body"] | {"model": deployment.model},
-        headers=case.get("headers"),
+        # The client's own encoder would refuse a lone surrogate.
+        content=json.dumps(case["body"] | {"model": deployment.model}) if case.get("body") else None,
+        headers={"content-type": "application/json"} | case.get("headers", {}),
     )
     context = f"{case['why']}\n{response.text}"
     assert response.status_code == case["status"], context
