@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import re
+from itertools import islice
 from typing import Any
 
 from pydantic_core import from_json
 
 # A first half without a second one after it, or a second half without a first one before it.
 _LONE_SURROGATE = re.compile(rb"\\u(?i:d[89ab][0-9a-f]{2}(?!\\ud[c-f])|d[c-f][0-9a-f]{2}(?<!\\ud[89ab].{8}))")
+_MAX_REPLACEMENTS = 1 << 18  # Each costs a microsecond, and a hostile body has millions.
 
 
 def parse_json(text: str | bytes) -> Any:
     """Parse JSON, with U+FFFD for each escaped lone surrogate. JavaScript writes one when it cuts an emoji in two.
 
     Raises:
-        ValueError: If the text is invalid. Unlike `json.loads`, this includes deep nesting and UTF-16.
+        ValueError: If the text is invalid. Unlike `json.loads`, this includes deep nesting, UTF-16 and
+            more than `_MAX_REPLACEMENTS` lone surrogates.
     """
     try:
         return from_json(text, cache_strings=False)
     except ValueError:
         repaired = bytearray(text.encode() if isinstance(text, str) else text)
     # Without escaped backslashes, every backslash begins an escape. `re.sub` would keep an object for each match.
-    for match in _LONE_SURROGATE.finditer(repaired.replace(b"\\\\", b"__")):
+    for match in islice(_LONE_SURROGATE.finditer(repaired.replace(b"\\\\", b"__")), _MAX_REPLACEMENTS):
         repaired[match.start() : match.end()] = rb"\ufffd"
     return from_json(repaired, cache_strings=False)

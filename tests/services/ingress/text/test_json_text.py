@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import re
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from segue_ingress.text import json_text
 from segue_ingress.text.json_text import parse_json
 
 PIECES = [r"\ud83d", r"\uDBFF", r"\ude42", r"\uDFFF", r"\ud7ff", r"\ue000", "\\\\", r"\"", "ud83d", "udfff", "é"]
@@ -17,3 +19,9 @@ PIECES = [r"\ud83d", r"\uDBFF", r"\ude42", r"\uDFFF", r"\ud7ff", r"\ue000", "\\\
 def test_exactly_the_lone_surrogates_are_replaced(pieces: list[str]) -> None:
     text = f'"{"".join(pieces)}"'
     assert parse_json(text) == parse_json(text.encode()) == re.sub("[\ud800-\udfff]", "\ufffd", json.loads(text))
+
+
+def test_a_flood_of_lone_surrogates_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_text, "_MAX_REPLACEMENTS", 1)
+    with pytest.raises(ValueError, match="surrogate"):
+        parse_json(r'"\udfff\udfff"')
