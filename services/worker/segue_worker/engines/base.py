@@ -24,6 +24,7 @@ An engine honours every field of `Sampling` (see common.proto) or ends the job a
 
 - A request that is `resumed` counts its earlier output for penalties, `min_tokens` and the grammar. An engine that
   cannot do so lists the feature in `EngineInfo.unresumable`, and the ingress then marks such requests `unresumable`.
+  The exception is the grammar of strict tools that the model may choose to call, which every engine must resume.
 - A grammar is compiled and evaluated without stalling the event loop or other jobs. The request's stop tokens are
   allowed wherever it may end, even before `min_tokens` if nothing else is.
 - A request that `scores_prompt` reuses no KV cache, but leaves its own for others.

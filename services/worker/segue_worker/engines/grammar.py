@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import TypeVar
 
@@ -91,6 +92,21 @@ class Grammar:
             or a stop token, or after which the grammar fails. The future fails only if `mask` does.
         """
         return self._submit(lambda: self._masks_along(drafts))
+
+    def consume_allowed(self, tokens: Sequence[int]) -> Future[int]:
+        """Start consuming tokens that were drawn without a mask, up to the first forbidden one, and count them.
+
+        This allows any tokenization of dictated text. It computes no mask, so call `advance` before reading `mask`.
+        """
+        return self._submit(lambda: sum(1 for _ in takewhile(self._consume_if_allowed, tokens)))
+
+    def _consume_if_allowed(self, token: int) -> bool:
+        self.mask.result()  # Waits for the compilation, and raises its error.
+        if token in self._stop_ids and self._matcher.is_accepting():
+            return True
+        if token >= self._tokenizer.vocab_size or token in self._tokenizer.eos_tokens:
+            return False
+        return self._matcher.try_consume_tokens([token]) == 1
 
     def _submit(self, work: Callable[[], _T]) -> Future[_T]:
         def timed() -> _T:

@@ -2,7 +2,8 @@
 
 Every sampling parameter is sent, and the server's EOS is ignored, because the ingress has already applied the model's
 defaults. A resumed job's earlier output can only be sent as part of the prompt. That is faithful for the repetition
-penalty and `min_tokens`, but not for a grammar or for presence and frequency penalties.
+penalty and `min_tokens`, but not for presence and frequency penalties. The server would begin a grammar anew, so a
+resumed job is sent without it.
 """
 
 from __future__ import annotations
@@ -13,8 +14,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
+
 from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue_worker.engines.base import MIN_LOGPROB
+from segue_worker.engines.grammar import Mask
 from segue_worker.engines.remote.lark import to_lark
 from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
 from segue_worker.engines.vllm_sampling import choice_seed, clamped_bias, distribution_parameters
@@ -22,6 +26,7 @@ from segue_worker.engines.vllm_sampling import choice_seed, clamped_bias, distri
 Json = dict[str, Any]
 
 _MAX_BIAS = 100.0  # vLLM's API clamps to this, and JSON has no infinity.
+_MAX_ALLOWED_IDS = 1_024  # A longer `allowed_token_ids` raises an error inside vLLM's V2 model runner.
 _FINISH_REASONS = {None: FinishReason.UNSPECIFIED, "stop": FinishReason.STOP, "length": FinishReason.LENGTH}
 
 
@@ -75,12 +80,26 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
         body["seed"] = choice_seed(request)
     if sampling.logit_bias:
         body["logit_bias"] = clamped_bias(sampling, _MAX_BIAS)
-    if sampling.grammar:
+    if sampling.grammar and not request.resumed:
         body["structured_outputs"] = {"grammar": to_lark(sampling.grammar, stop_token_ids)}
     if width := max(sampling.logprobs, sampling.prompt_logprobs if request.scores_prompt else 0):
         # A stream has the prompt's logprobs only as an echo, which is as wide as the output's.
         body |= {"logprobs": width - 1, "echo": request.scores_prompt, "return_tokens_as_token_ids": True}
     return body
+
+
+def restricted(body: Json, mask: Mask) -> Json:
+    """Return the body of a request for the next token alone, which the server must draw from `mask`."""
+    allowed = np.flatnonzero(mask)
+    if body["min_tokens"] and (others := np.setdiff1d(allowed, body["stop_token_ids"])).size:
+        allowed = others
+    body = body | {"max_tokens": 1, "min_tokens": 0}
+    body.pop("structured_outputs", None)
+    if allowed.size <= _MAX_ALLOWED_IDS:  # This also works on a server that does not enforce grammars.
+        return body | {"allowed_token_ids": allowed.tolist()}
+    gaps = np.diff(allowed) > 1
+    ranges = map("{}-{}".format, allowed[np.r_[True, gaps]].tolist(), allowed[np.r_[gaps, True]].tolist())
+    return body | {"structured_outputs": {"grammar": to_lark(f"start: <[{','.join(ranges)}]>", body["stop_token_ids"])}}
 
 
 def read_event(event: Mapping[str, Any], request: GenerationRequest, *, first: bool) -> Step:
@@ -118,9 +137,9 @@ def _validate(request: GenerationRequest, vocab: int) -> None:
     sampling = request.sampling
     validate_sampling(sampling, vocab)
     validate_prompt_logprobs(request)
-    if request.resumed and (sampling.grammar or sampling.presence_penalty or sampling.frequency_penalty):
+    if request.resumed and (sampling.presence_penalty or sampling.frequency_penalty):
         # The ingress sliced the answer before it learned that the model has such a worker.
-        raise ServerError("the remote engine cannot resume an answer with a grammar or penalties")
+        raise ServerError("the remote engine cannot resume an answer with penalties")
 
 
 def _logprobs(table: Mapping[str, Any], row: int, width: int) -> TokenLogprobs:

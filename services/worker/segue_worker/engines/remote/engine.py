@@ -3,6 +3,10 @@
 The engine cannot see the server's KV cache, so it accepts every reservation, and the worker's `lanes` and
 `max_requests` are the only limits. The server queues or preempts whatever does not fit.
 
+The server cannot start a grammar in the middle, so the engine checks every token itself before it emits it. At a
+forbidden token it closes the stream, has the server draw that one token from the grammar's mask, and starts another
+stream. An `unresumable` job fails instead.
+
 A server that fails its health checks stops the worker, whose streams then continue on other workers. The restarted
 worker waits for the server and probes it again, because it may come back with another model or version.
 """
@@ -59,7 +63,7 @@ from segue_worker.engines.costs import WARMUP_NEW_TOKENS, StepCosts
 from segue_worker.engines.grammar import Grammar, validate_grammar
 from segue_worker.engines.paged.scheduler import steps_until_free_lane
 from segue_worker.engines.remote.client import Client
-from segue_worker.engines.remote.completions import Json, ServerError, Step, read_event, request_body
+from segue_worker.engines.remote.completions import Json, ServerError, Step, read_event, request_body, restricted
 from segue_worker.engines.remote.prefixes import MAX_CHUNKS, RecentPrefixes
 from segue_worker.engines.remote.probes import GRAMMAR_FLAG, Capabilities
 
@@ -72,6 +76,7 @@ _WARMUP_RUNS = 2
 _GRAMMAR_THREADS = 2
 _MAX_REQUESTS = 4_096  # The limit of the setting `max_requests`.
 _NO_TENANT_SALT = "0" * 64
+_GRAMMAR_IGNORED = f"the vLLM server does not enforce the grammar; start it with {GRAMMAR_FLAG}"
 
 
 @dataclass(slots=True, eq=False)
@@ -95,11 +100,17 @@ class _Job:
     expected_cached: int = 0
     prefill_ms: float = 0.0
     output: list[int] = field(default_factory=list)
+    grammar: Grammar | None = None
     task: asyncio.Task[JobEnded] | None = None
     cancelled: bool = False
     submitted_at: float = 0.0
     sampled: tuple[float, int] = (0.0, 0)
     solo_prefill_ms: float | None = None  # The time to the first token, if no other prompt was ahead.
+
+    def remainder(self) -> GenerationRequest:
+        """Return the request that resumes the job after its output."""
+        request, output = self.request, self.output
+        return replace(request, tokens=request.tokens + output, max_new_tokens=request.max_new_tokens - len(output))
 
 
 class RemoteEngine:
@@ -332,11 +343,27 @@ class RemoteEngine:
 
     async def _stream(self, job: _Job) -> JobEnded:
         request, body = job.request, self._body(job.request)
-        body["cache_salt"] += job.salt_suffix
+        if request.sampling.grammar:
+            assert self._grammar_tokenizer is not None
+            job.grammar = Grammar(request, self._grammar_tokenizer, self._info.model.vocab_size, self._grammar_threads)
         job.submitted_at, is_alone = time.monotonic(), not self._prefilling
         self._prefilling.add(job)
         self._emit(JobStarted(job.assignment, job.expected_cached))
-        last, cached_tokens = Step(), None
+        # Only the first request's cache hits count, because the later ones find what it computed.
+        reason, cached_tokens = await self._receive(job, request, body, is_alone)
+        while not reason:
+            reason = await self._redraw(job)
+            if reason is FinishReason.LENGTH and (rest := job.remainder()).max_new_tokens:
+                reason, _ = await self._receive(job, rest, self._body(rest))
+        self._record_prefill(job, job.expected_cached if cached_tokens is None else cached_tokens)
+        return JobEnded(job.assignment, reason, cached_tokens=cached_tokens)
+
+    async def _receive(
+        self, job: _Job, request: GenerationRequest, body: Json, is_alone: bool = False
+    ) -> tuple[FinishReason, int | None]:
+        """Emit the tokens of one request. Return its finish reason and cache hits, or neither at a forbidden token."""
+        body["cache_salt"] += job.salt_suffix
+        last, cached_tokens, start = Step(), None, len(job.output)
         async with aclosing(self._client.complete(body)) as events:
             async for event in events:
                 if job.cancelled:  # The HTTP client can swallow a cancellation that arrives as it connects.
@@ -344,45 +371,50 @@ class RemoteEngine:
                 step = read_event(event, request, first=not job.output)
                 if step.cached_tokens is not None:
                     cached_tokens = step.cached_tokens
-                if step.tokens:
-                    if last.finish_reason or len(job.output) + len(step.tokens) > request.max_new_tokens:
+                if count := len(step.tokens):
+                    if last.finish_reason or len(job.output) + count > start + body["max_tokens"]:
                         raise ServerError("the vLLM server generated more tokens than were requested")
-                    self._record_tokens(job, step.tokens, is_alone)
+                    if job.grammar is not None:
+                        count = await asyncio.wrap_future(job.grammar.consume_allowed(step.tokens))
+                    if count:
+                        self._record_tokens(job, step.tokens[:count], is_alone)
+                    if count < len(step.tokens):
+                        self._emit_tokens(
+                            job, replace(step, tokens=step.tokens[:count], logprobs=step.logprobs[:count])
+                        )
+                        return FinishReason.UNSPECIFIED, None
                 if step.finish_reason:
                     last = step  # Held back, because a router completes the request once it has the last token.
-                elif step.tokens:
+                else:
                     self._emit_tokens(job, step)
-        if not (last.finish_reason and job.output):
+        if not last.finish_reason or len(job.output) == start:
             raise ServerError("the vLLM server's stream ended without an answer")
-        if request.sampling.grammar:
-            await self._check_grammar(job, last.finish_reason)
-        if last.tokens:
-            self._emit_tokens(job, last)
-        self._record_prefill(job, job.expected_cached if cached_tokens is None else cached_tokens)
-        return JobEnded(job.assignment, last.finish_reason, cached_tokens=cached_tokens)
+        self._emit_tokens(job, last)
+        return last.finish_reason, cached_tokens
+
+    async def _redraw(self, job: _Job) -> FinishReason:
+        """Replace a forbidden token with one from the grammar's mask. The reason is `LENGTH` unless it is a stop."""
+        assert job.grammar is not None
+        job.grammar.advance()
+        mask = await asyncio.wrap_future(job.grammar.mask)
+        if not job.request.unresumable:
+            rest = job.remainder()
+            body = await asyncio.wrap_future(self._grammar_threads.submit(restricted, self._body(rest), mask))
+            reason, _ = await self._receive(job, rest, body)
+            if reason:
+                return reason
+        # A reasoning parser can suspend a grammar for prompts that no probe foresees.
+        raise InvalidJobError(_GRAMMAR_IGNORED)
 
     def _body(self, request: GenerationRequest) -> Json:
         if request.sampling.grammar:
-            if not self._capabilities.follows_grammars:
-                raise InvalidJobError(f"the vLLM server does not enforce grammars; start it with {GRAMMAR_FLAG}")
             validate_grammar(request, self._grammar_tokenizer)
         # Unless its draws follow the position, a resumed answer would repeat the random numbers of its beginning.
         seeded = self._capabilities.draws_by_position or not request.resumed
-        return request_body(request, self._info.model.vocab_size, seeded=seeded) | {"model": self._model}
-
-    async def _check_grammar(self, job: _Job, reason: FinishReason) -> None:
-        """Replay the answer, because a reasoning parser can suspend a grammar for prompts that no probe foresees."""
-        assert self._grammar_tokenizer is not None
-        stopped = reason is FinishReason.STOP
-        replayed = replace(job.request, tokens=job.request.tokens + (job.output[:-1] if stopped else job.output))
-        grammar = Grammar(replayed, self._grammar_tokenizer, self._info.model.vocab_size, self._grammar_threads)
-        try:
-            allowed = await asyncio.wrap_future(grammar.mask)
-            if not stopped or allowed[job.output[-1] :][:1].any():
-                return
-        except InvalidJobError:
-            pass
-        raise InvalidJobError(f"the vLLM server's answer does not follow the grammar; start it with {GRAMMAR_FLAG}")
+        body = request_body(request, self._info.model.vocab_size, seeded=seeded) | {"model": self._model}
+        if not self._capabilities.follows_grammars and body.pop("structured_outputs", None) and request.unresumable:
+            raise InvalidJobError(_GRAMMAR_IGNORED)
+        return body
 
     def _record_tokens(self, job: _Job, tokens: Sequence[int], was_alone: bool) -> None:
         now, is_first = time.monotonic(), not job.output
@@ -412,7 +444,8 @@ class RemoteEngine:
             )
 
     def _emit_tokens(self, job: _Job, step: Step) -> None:
-        self._emit(TokensGenerated(job.assignment, step.tokens, step.logprobs, step.prompt_logprobs))
+        if step.tokens:
+            self._emit(TokensGenerated(job.assignment, step.tokens, step.logprobs, step.prompt_logprobs))
 
     def _emit(self, event: EngineEvent) -> None:
         """Collect the events of one turn of the event loop, which are mostly those of one step of the server."""

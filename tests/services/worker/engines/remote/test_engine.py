@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
+from typing import Any
 
 import pytest
 
 from segue.continuation.tenancy import owner
 from segue.controller.protocol import FinishReason, Sampling
 from segue.supervision import handle_crashes
-from segue_worker.engines.base import JobEnded
+from segue_worker.engines.base import JobEnded, TokensGenerated
 from segue_worker.engines.remote.factory import load_remote_engine
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.driver import Driver, Run, prompt
@@ -19,6 +20,7 @@ from tests.services.worker.engines.remote.scripted_server import Call, ScriptedS
 from tests.services.worker.harness import SALT, until
 
 GRAMMAR = {"sampling": Sampling(grammar="start: <[10]> <[11]>"), "stop_token_ids": (1,)}
+CALLS = "start: (TEXT | <[4]> <[10]> <[11-12]> <[5]>)*\nTEXT: /(?s:.*)/"
 
 
 @asynccontextmanager
@@ -122,22 +124,96 @@ async def test_an_idle_worker_stops_when_its_server_is_down(driver: Driver, serv
     assert f"{server.url} is down" in str(crashes[0])
 
 
-@pytest.mark.parametrize(("answer", "valid"), [((10, 11, 1), True), ((10, 1), False), ((12, 11, 1), False)])
-async def test_an_answer_that_breaks_its_grammar_is_not_completed(
-    driver: Driver, server: ScriptedServer, answer: tuple[int, ...], valid: bool
+@pytest.mark.parametrize(("answer", "allowed"), [((10, 11, 1), 3), ((10, 1), 1), ((12, 11, 1), 0), ((10, 11, 600), 2)])
+async def test_an_unresumable_answer_fails_before_a_token_that_breaks_its_grammar(
+    driver: Driver, server: ScriptedServer, answer: tuple[int, ...], allowed: int
 ) -> None:
-    run, call = await start(driver, server, **GRAMMAR)
-    call.tokens(*answer[:-1])
-    call.finish(answer[-1], reason="stop")
+    run, call = await start(driver, server, unresumable=True, **GRAMMAR)
+    call.finish(*answer, reason="stop")
     ended = await ending(driver, run)
-    assert (run.tokens, "enable_in_reasoning" in ended.error) == (answer if valid else answer[:-1], not valid)
+    assert "structured_outputs" in call.body and server.calls.empty()
+    assert (run.tokens, "enable_in_reasoning" in ended.error) == (answer[:allowed], allowed < len(answer))
 
 
-async def test_a_server_that_ignores_grammars_gets_none(server: ScriptedServer) -> None:
+async def test_a_server_that_ignores_grammars_runs_only_resumable_answers(server: ScriptedServer) -> None:
     server.follows_grammars = False
     async with driving(server) as driver:
-        ended = await ending(driver, driver.submit(driver.reserve(prompt(10), **GRAMMAR)))
-    assert ended.invalid and "--structured-outputs-config" in ended.error and server.calls.empty()
+        ended = await ending(driver, driver.submit(driver.reserve(prompt(10), unresumable=True, **GRAMMAR)))
+        assert ended.invalid and "--structured-outputs-config" in ended.error and server.calls.empty()
+        _, call = await start(driver, server, **GRAMMAR)
+        assert "structured_outputs" not in call.body
+
+
+async def resume_in_call(driver: Driver, server: ScriptedServer, limit: int = 10, **sampling: Any) -> tuple[Run, Call]:
+    """Resume an answer that has written some text and the start token of a call."""
+    fields = {"sampling": Sampling(grammar=CALLS, **sampling), "stop_token_ids": (1,), "output_start": 1}
+    return driver.submit(driver.reserve((9, 50, 4), limit, **fields)), await server.calls.get()
+
+
+def scored(*logprobs: float) -> dict[str, object]:
+    return {"token_logprobs": logprobs, "top_logprobs": [{}] * len(logprobs)}
+
+
+async def test_a_resumed_answer_that_follows_its_grammar_is_one_request(driver: Driver, server: ScriptedServer) -> None:
+    run, call = await resume_in_call(driver, server)
+    call.tokens(10, 12)
+    call.finish(5, 51, 1, reason="stop", cached_tokens=2)
+    assert await ending(driver, run) == JobEnded(run.assignment, FinishReason.STOP, cached_tokens=2)
+    assert run.tokens == (10, 12, 5, 51, 1) and "structured_outputs" not in call.body and server.calls.empty()
+
+
+@pytest.mark.parametrize("forbidden", [13, 1, 4, 9_999])
+async def test_a_forbidden_token_is_drawn_again(driver: Driver, server: ScriptedServer, forbidden: int) -> None:
+    run, first = await resume_in_call(driver, server, logprobs=1, min_tokens=6)
+    first.tokens(10, forbidden, 5, logprobs=scored(-1, -9, -9))
+    await first.closed.wait()
+
+    redraw = await server.calls.get()
+    assert redraw.body.items() >= {"prompt": [9, 50, 4, 10], "max_tokens": 1, "allowed_token_ids": [11, 12]}.items()
+    redraw.finish(12, logprobs=scored(-2), cached_tokens=3)
+
+    rest = await server.calls.get()
+    assert rest.body == first.body | {"prompt": [9, 50, 4, 10, 12], "max_tokens": 8, "min_tokens": 2}
+    rest.finish(5, 51, 1, reason="stop", logprobs=scored(-3, -4, -5), cached_tokens=4)
+    assert await ending(driver, run) == JobEnded(run.assignment, FinishReason.STOP)
+    logprobs = [entry.logprob for event in run.events_of(TokensGenerated) for entry in event.logprobs]
+    assert (run.tokens, logprobs) == ((10, 12, 5, 51, 1), [-1, -2, -3, -4, -5])
+    assert (run.computed_tokens, redraw.body["cache_salt"]) == (3, first.body["cache_salt"])
+
+
+@pytest.mark.parametrize(
+    ("limit", "answer", "redrawn", "reason"),
+    [(1, (13,), 10, FinishReason.LENGTH), (10, (10, 11, 5, 5), 1, FinishReason.STOP)],
+)
+async def test_a_redrawn_token_can_end_the_answer(
+    driver: Driver, server: ScriptedServer, limit: int, answer: tuple[int, ...], redrawn: int, reason: FinishReason
+) -> None:
+    run, call = await resume_in_call(driver, server, limit)
+    call.finish(*answer)
+    (await server.calls.get()).finish(redrawn, reason=reason.name.lower())
+    assert await ending(driver, run) == JobEnded(run.assignment, reason)
+    assert run.tokens == (*answer[:-1], redrawn) and server.calls.empty()
+
+
+async def test_a_server_that_ignores_the_mask_fails_the_answer(driver: Driver, server: ScriptedServer) -> None:
+    run, call = await resume_in_call(driver, server)
+    call.tokens(13)
+    (await server.calls.get()).finish(13)
+    ended = await ending(driver, run)
+    assert ended.invalid and "enable_in_reasoning" in ended.error and not run.events_of(TokensGenerated)
+
+
+@pytest.mark.parametrize("turns", range(8))
+async def test_a_job_can_be_cancelled_at_a_forbidden_token(driver: Driver, server: ScriptedServer, turns: int) -> None:
+    run, call = await resume_in_call(driver, server)
+    call.tokens(10, 13)
+    while not run.tokens:  # noqa: ASYNC110
+        await asyncio.sleep(0)
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    driver.engine.cancel(run.assignment)
+    assert (await ending(driver, run)).cancelled and run.tokens == (10,)
+    await call.closed.wait()
 
 
 @pytest.mark.parametrize("by_position", [True, False])
