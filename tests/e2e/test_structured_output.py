@@ -91,10 +91,11 @@ async def test_answer_is_unchanged_by_killing_its_worker(deployment: Deployment,
 @pytest.mark.slow
 async def test_hostile_schemas_are_refused_while_another_stream_continues(deployment: Deployment) -> None:
     url, inside_json = deployment.cluster.base_url + "/chat/completions", asyncio.Event()
+    external = {"$ref": "http://127.0.0.1:9/schema.json"}
     attacks = [
         as_answer(reference_chain()),
         as_answer(exponential()),
-        as_call({"$ref": "http://127.0.0.1:9/schema.json"}),
+        {"response_format": {"type": "json_schema", "json_schema": {"schema": external, "strict": True}}},
         {"structured_outputs": {"regex": "a?" * 30_000}},
     ]
     answers: list[Answer] = []

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import copy
+import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote
@@ -20,8 +21,13 @@ _COMBINATORS = {"$ref", "allOf", "anyOf", "oneOf", "const", "enum"}
 _OBJECT_KEYWORDS = {"properties", "patternProperties", "required", "minProperties"}
 _TYPES = ("string", "number", "boolean", "null", "array", "object")
 _NESTING_KEYWORDS = {"$ref", "allOf", "anyOf", "oneOf", "$defs", "definitions", "x-guidance", "$id", "id", "$anchor"}
+_ANNOTATIONS = ("$schema", "default", "deprecated", "description", "title", "examples")
 _MAX_BOUND = 10**18  # llguidance fails on ranges that reach the limits of int64.
 _LOOKAROUND = re.compile(r"(?<!\\)\(\?<?[=!]")
+# An escape, a character class, or a brace that begins no quantifier.
+_PATTERN_PART = re.compile(r"\\[pPxu]\{\w*|\\.|\[\^?\]?(?:\\.|\[:\w+:\]|[^\]\\])*\]|\{(?![\d,])")
+_RUST_SPELLINGS = {"{": r"\{", "[^]": r"[\s\S]", r"\Z": "$", r"\<": "<", r"\>": ">"}
+_BRACKET_IN_CLASS = re.compile(r"(\\.|\[:\w+:\])|\[")
 
 # Chat templates write JSON with these separators. With free whitespace, a small model may never write anything else.
 _OPTIONS = {"item_separator": ", ", "key_separator": ": ", "whitespace_flexible": False, "coerce_one_of": True}
@@ -104,10 +110,12 @@ def prepare_schema(source: JsonSchema) -> Json:
     for node in nodes:
         if not str(node.get("$ref", "#")).startswith("#"):
             raise ValueError(f"the $ref {node['$ref']!r} points outside the schema; move its target into $defs")
-        _simplify(node, source.strict)
+        _simplify(node, schema)
         _narrow_bounds(node)
         if may_close and _lists_all_properties(node):
             node.setdefault("additionalProperties", False)
+        if not source.strict and _miscounts_properties(node, may_close):
+            del node["minProperties"]
     return schema | {"x-guidance": _OPTIONS | {"lenient": not source.strict}}
 
 
@@ -120,6 +128,44 @@ def prepare_parameters(source: JsonSchema) -> Json:
     if "object" not in (types if isinstance(types, list) else [types]):
         raise ValueError(f"a tool's parameters must have the type 'object', not {types!r}")
     return schema | {"type": "object"}
+
+
+def relax(schema: Json, compiles: Callable[[Json], bool], compiles_alone: Callable[[str], bool]) -> Json:
+    """Return a copy of a schema without the keywords that cannot be compiled.
+
+    Args:
+        schema: The client's schema, which may be invalid in any way.
+        compiles: Tries a version of the whole schema.
+        compiles_alone: Tries the JSON text of a schema with one keyword. This is faster, and finds all but conflicts.
+    """
+    schema = copy.deepcopy(schema)
+    nodes = list(_subschemas(schema))
+
+    def is_usable(keyword: str, value: object) -> bool:
+        if keyword == "$ref":
+            return isinstance(value, str) and value.startswith("#") and resolve(value, schema) is not None
+        return _rank(keyword, value) == 0 or compiles_alone(json.dumps({keyword: value}))
+
+    for node in nodes:
+        for keyword, value in list(node.items()):
+            if keyword in _ANNOTATIONS or not is_usable(keyword, value):
+                del node[keyword]
+            elif keyword in _MAPS_OF_SCHEMAS and isinstance(value, dict):
+                value.update({name: True for name, member in value.items() if not isinstance(member, dict | bool)})
+    ranks = {(id(node), keyword): _rank(keyword, value) for node in nodes for keyword, value in node.items()}
+    dropped = set(ranks)
+
+    def restore(group: list[tuple[int, str]]) -> None:
+        """Put keywords back, in halves if they do not all compile. Of two that conflict, the earlier one stays."""
+        dropped.difference_update(group)
+        if not compiles(_copy_without(schema, dropped)):
+            dropped.update(group)
+            if len(group) > 1:
+                restore(group[: len(group) // 2])
+                restore(group[len(group) // 2 :])
+
+    restore(sorted(ranks, key=ranks.__getitem__))
+    return dict(_copy_without(schema, dropped))
 
 
 def variants(schema: object, root: Json) -> Iterator[Variant]:
@@ -157,6 +203,21 @@ def extract(variant: Variant, root: Json) -> Json:
             node["$ref"] = f"#/$defs/{numbers[node['$ref']]}"
     definitions = {"$defs": {str(number): parts[number] for number in numbers.values()}} if numbers else {}
     return schema | definitions | {"x-guidance": root["x-guidance"]}
+
+
+def _rank(keyword: str, value: object) -> int:
+    """Order keywords by importance: those that hold or name schemas, references, types, and all others."""
+    holds_schemas = isinstance(value, dict) or (keyword in _SCHEMAS_OR_LISTS and isinstance(value, list))
+    return 0 if holds_schemas or keyword == "$anchor" else {"$ref": 1, "type": 2}.get(keyword, 3)
+
+
+def _copy_without(value: Any, dropped: set[tuple[int, str]]) -> Any:
+    """Copy a JSON value, except for the keys that `dropped` lists with the `id` of their object."""
+    if not isinstance(value, dict):
+        return [_copy_without(item, dropped) for item in value] if isinstance(value, list) else value
+    kept = {key: _copy_without(item, dropped) for key, item in value.items() if (id(value), key) not in dropped}
+    # The names that the patterns would have allowed must stay possible.
+    return kept | {"additionalProperties": True} if (id(value), "patternProperties") in dropped else kept
 
 
 def _conjunctions(schema: object, root: Json, path: tuple[str, ...]) -> list[list[Json]]:
@@ -247,9 +308,9 @@ def _narrow_bounds(node: Json) -> None:
             node[keyword] = sign * _MAX_BOUND
 
 
-def _simplify(node: Json, strict: bool) -> None:
+def _simplify(node: Json, root: Json) -> None:
     """Remove annotations, and rewrite the common keywords that llguidance would refuse."""
-    for annotation in ("$schema", "deprecated", "description", "title", "examples"):
+    for annotation in _ANNOTATIONS:
         node.pop(annotation, None)
     if str(node.get("format")) not in STRING_FORMATS:
         node.pop("format", None)
@@ -258,8 +319,22 @@ def _simplify(node: Json, strict: bool) -> None:
     if node.get("not") == {}:  # zod's `undefined`
         del node["not"]
         node["allOf"] = [False]
-    if _LOOKAROUND.search(str(node.get("pattern"))) and (not strict or "format" in node):  # zod's emails
+    if "format" in node and _LOOKAROUND.search(str(node.get("pattern"))):  # zod's emails
         del node["pattern"]
+    if isinstance(node.get("pattern"), str):
+        node["pattern"] = _PATTERN_PART.sub(_respell, node["pattern"])
+    if "type" in node and str(node.get("$ref")).partition("/")[0] == "#":
+        target = resolve(node["$ref"], root)
+        if isinstance(target, dict) and target is not node and target.get("type") == node["type"]:
+            del node["type"]  # llguidance cannot intersect a recursive reference with anything.
+
+
+def _respell(match: re.Match[str]) -> str:
+    """Translate a part of a JavaScript or Python pattern for Rust. Only Java's and Rust's own classes have `&&`."""
+    part = _RUST_SPELLINGS.get(match[0], match[0])
+    if not part.startswith("[") or "&&" in part:
+        return part
+    return "[" + _BRACKET_IN_CLASS.sub(lambda inner: inner[1] or r"\[", part[1:])
 
 
 def _is_intersection(node: Json) -> bool:
@@ -272,4 +347,19 @@ def _lists_all_properties(node: Json) -> bool:
     properties, required = node.get("properties"), node.get("required", [])
     if not properties or not isinstance(properties, dict) or not isinstance(required, list):
         return False
-    return "minProperties" not in node and all(str(name) in properties for name in required)
+    least = node.get("minProperties", 0)
+    return isinstance(least, int) and least <= len(properties) and all(str(name) in properties for name in required)
+
+
+def _miscounts_properties(node: Json, may_close: bool) -> bool:
+    """Return whether a lenient llguidance would demand invented properties for `minProperties`.
+
+    It counts optional properties only where a closed object lacks exactly one.
+    """
+    if not isinstance(least := node.get("minProperties"), int):
+        return False
+    if not _lists_all_properties(node):  # Another part of an intersection may list them.
+        return not may_close and not node.keys() & {"additionalProperties", "patternProperties"}
+    is_closed = node.get("additionalProperties") is False and "patternProperties" not in node
+    lacking = least - len(node.get("required", []))
+    return lacking > 0 and not (is_closed and lacking == 1 and node.get("maxProperties", least) == least)

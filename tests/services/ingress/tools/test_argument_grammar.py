@@ -191,7 +191,6 @@ VALUES: dict[str, tuple[object, list[object], list[object]]] = {
     "anything": ({}, ["[INFO] a", 1.5, None, True, [1, {"a": "b"}]], []),
     "unanchored pattern": (STRING | {"pattern": "b[$^]"}, ["a\nb$c"], ["abc"]),
     "alternative patterns": (STRING | {"pattern": "^a+$|^b$"}, ["aa", "b"], ["ab"]),
-    "lookaround": (STRING | {"pattern": "^(?!a)"}, ["a"], []),
     "long text": (STRING | {"minLength": 300, "maxLength": 100_000}, ["é" * 300], ["é" * 299]),
     "decimal": ({"anyOf": [{"type": "number"}, STRING | {"pattern": r"^\d+ m$"}]}, [12, 1.5, "12 m"], ["m"]),
     "intersection": ({"allOf": [{"enum": ["a", "bb", "cc"]}, {"enum": ["a", "bb"], "minLength": 2}]}, ["bb"], ["a"]),

@@ -17,16 +17,16 @@ from tests.support.hostile_schemas import exponential, reference_chain
 
 HARMLESS = OutputPlan(constraint=Regex("harmless"))
 REFUSED = {
-    "unknown type": (JsonSchema({"type": "text"}), "Invalid type"),
-    "malformed": (JsonSchema({"properties": [1], "format": {}}), "properties must be"),
-    "unsatisfiable": (JsonSchema({"type": "integer", "minimum": 2, "maximum": 1}), "Unsatisfiable"),
+    "unknown type": (JsonSchema({"type": "text"}, strict=True), "Invalid type"),
+    "malformed": (JsonSchema({"properties": [1], "format": {}}, strict=True), "properties must be"),
+    "unsatisfiable": (JsonSchema({"type": "integer", "minimum": 2, "maximum": 1}, strict=True), "Unsatisfiable"),
     "unenforceable": (JsonSchema({"type": "array", "uniqueItems": True}, strict=True), "uniqueItems"),
-    "remote reference": (JsonSchema({"$ref": "http://127.0.0.1:9/a.json"}), "points outside"),
-    "file reference": (JsonSchema({"items": {"$ref": "file:///schema.json"}}), "points outside"),
-    "dangling reference": (JsonSchema({"$ref": "#/$defs/missing"}), "missing"),
+    "remote reference": (JsonSchema({"$ref": "http://127.0.0.1:9/a.json"}, strict=True), "points outside"),
+    "file reference": (JsonSchema({"items": {"$ref": "file:///schema.json"}}, strict=True), "points outside"),
+    "dangling reference": (JsonSchema({"$ref": "#/$defs/missing"}, strict=True), "missing"),
     "circular": (JsonSchema({"$ref": "#"}), "no output"),
     "endless": (JsonSchema({"type": "array", "items": {"$ref": "#"}, "minItems": 1}), "dictates"),
-    "deep": (JsonSchema(reduce(lambda inner, _: {"items": inner}, range(190), {})), "recursion limit"),
+    "deep": (JsonSchema(reduce(lambda inner, _: {"items": inner}, range(190), {}), strict=True), "recursion limit"),
     "huge": (JsonSchema({"const": "a" * 4_000_000}), "the limit is"),
     "stack overflow": (JsonSchema(reference_chain()), "nests too deeply"),
     "exponential": (JsonSchema(exponential()), "MiB to compile"),
@@ -56,12 +56,12 @@ async def test_refusals(compiler: GrammarCompiler, constraint: Constraint, reaso
 
 
 REFUSED_TOOLS = {
-    "unknown type": (JsonSchema({"properties": {"a": {"type": "text"}}}), "Invalid type"),
-    "malformed": (JsonSchema({"properties": [1]}), "properties must be"),
+    "unknown type": (JsonSchema({"properties": {"a": {"type": "text"}}}, strict=True), "Invalid type"),
+    "malformed": (JsonSchema({"properties": [1]}, strict=True), "properties must be"),
     "unenforceable": (JsonSchema({"properties": {"a": {"not": {"const": "a"}}}}, strict=True), "not"),
     "only enforced in JSON": (JsonSchema({"minProperties": 1}, strict=True), "minProperties"),
-    "impossible": (JsonSchema({"properties": {"a": False}, "required": ["a"]}), "Unsatisfiable"),
-    "circular": (JsonSchema({"$ref": "#"}), "circular"),
+    "impossible": (JsonSchema({"properties": {"a": False}, "required": ["a"]}, strict=True), "Unsatisfiable"),
+    "circular": (JsonSchema({"$ref": "#"}, strict=True), "circular"),
     "exponential": (JsonSchema({"properties": {"a": {"allOf": [{"anyOf": [{}, {}]}] * 60}}}), "MiB to compile"),
 }
 
@@ -75,6 +75,7 @@ async def test_refusals_of_tools(
     with pytest.raises(ApiError, match=reason) as refusal:
         await compiler.compile(OutputPlan(tools={"f": schema}, forced=True, call_format=call_format), "a")
     assert (refusal.value.status, refusal.value.code) == (400, "invalid_schema")
+    assert "the tool 'f'" in refusal.value.message
 
 
 @pytest.mark.parametrize("call_format", [HERMES, QWEN3_CODER, GEMMA4], ids=["JSON", "tagged", "raw strings"])
