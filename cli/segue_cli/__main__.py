@@ -186,6 +186,10 @@ def up(
         list[str] | None,
         typer.Option(metavar="NAME=FILE", help="A chat template instead of the model's own; may be repeated."),
     ] = None,
+    default_chat_template_kwargs: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=JSON", help="Default variables of a model's chat template; may be repeated."),
+    ] = None,
     chat_template_date: Annotated[
         datetime | None,
         typer.Option(formats=["%Y-%m-%d"], help="The date that chat templates see.", show_default="today"),
@@ -227,6 +231,7 @@ def up(
         model_options={
             "--alias": alias or (),
             "--chat-template": chat_template or (),
+            "--default-chat-template-kwargs": default_chat_template_kwargs or (),
             "--tokenizer": tokenizer or (),
             "--tool-call-parser": tool_call_parser or (),
         },

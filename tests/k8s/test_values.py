@@ -69,6 +69,12 @@ def test_settings_and_arguments_arrive_unchanged() -> None:
     assert (router.log_level, router.pool.serve_partial, router.pool.max_connections) == ("debug", False, 2_000_000)
 
 
+@pytest.mark.parametrize("given", ["{enable_thinking: false}", """'{"enable_thinking":false}'"""])
+def test_template_variables_may_be_a_map_or_text(given: str) -> None:
+    pod = rendered("models: {smollm: {settings: {default_chat_template_kwargs: " + given + "}}}").pod("worker")
+    assert pod.settings().default_chat_template_kwargs == '{"enable_thinking":false}'
+
+
 def test_each_model_has_its_own_image_and_disruption_budget() -> None:
     models = "{cpu: {source: tiny, engine: native, gpus: 0}, cuda: {source: tiny, engine: native}}"
     rendering = rendered(f"{{models: {models}, images: {{registry: example.org/a, tag: b}}}}", "gpu")

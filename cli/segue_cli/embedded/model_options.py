@@ -15,6 +15,7 @@ from segue_worker.settings import WorkerSettings
 _OPTIONS = {
     "--alias": ("aliases", "ALIAS"),
     "--chat-template": ("chat_template", "FILE"),
+    "--default-chat-template-kwargs": ("default_chat_template_kwargs", "JSON"),
     "--tokenizer": ("tokenizer", "FILE"),
     "--tool-call-parser": ("tool_call_parser", "FORMAT"),
 }

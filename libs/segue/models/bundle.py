@@ -97,6 +97,7 @@ def read_bundle(
     tool_call_parser: str | None = None,
     tokenizer: Path | None = None,
     aliases: Iterable[str] = (),
+    default_chat_template_kwargs: Mapping[str, object] | None = None,
 ) -> Bundle:
     """Pack the files of a Hugging Face model folder, and the worker's settings of the same names.
 
@@ -117,7 +118,12 @@ def read_bundle(
         paths[CHAT_TEMPLATE] = chat_template
     files = {name: _read(path, _MAX_FILE_BYTES[name]) for name, path in paths.items()}
     aliases = tuple(sorted(set(aliases)))
-    settings = {"chat_template_date": chat_template_date, "tool_call_parser": tool_call_parser, "aliases": aliases}
+    settings = {
+        "chat_template_date": chat_template_date,
+        "tool_call_parser": tool_call_parser,
+        "aliases": aliases,
+        "default_chat_template_kwargs": dict(sorted((default_chat_template_kwargs or {}).items())),
+    }
     if overrides := {name: value for name, value in settings.items() if value}:
         files[OVERRIDES] = json.dumps(overrides, default=date.isoformat).encode()
     bundle = replace(pack(files), aliases=aliases)

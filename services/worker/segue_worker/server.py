@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import json
 import socket
 import tempfile
 from functools import partial
@@ -157,6 +158,7 @@ def _read_bundle(settings: WorkerSettings, folder: Path | None) -> Bundle:
             settings.tool_call_parser,
             settings.tokenizer,
             settings.aliases,
+            json.loads(settings.default_chat_template_kwargs or "{}"),
         )
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 from datetime import date
 from pathlib import Path
-from typing import Annotated, ClassVar, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 from urllib.parse import urlsplit
 
 from pydantic import ByteSize, Field, FilePath, SecretStr, field_validator, model_validator
 
 from segue.models.bundle import MAX_ALIASES, ToolCallParser
+from segue.models.template_variables import check_defaults
 from segue.s3.settings import Encryption, check_s3_settings
 from segue.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings
 
@@ -62,6 +64,9 @@ class WorkerSettings(ServiceSettings):
     )
     chat_template_date: Annotated[date | None, MODEL] = Field(
         None, description="Date that the chat template sees, as YYYY-MM-DD; if unset, dated prompts change at midnight"
+    )
+    default_chat_template_kwargs: Annotated[str, MODEL] = Field(
+        "", max_length=1 << 16, description="JSON object of chat template variables, which a request can override"
     )
     tool_call_parser: Annotated[ToolCallParser | None, MODEL] = Field(
         None, description="Format of the model's tool calls; unset: detected from the chat template"
@@ -251,6 +256,14 @@ class WorkerSettings(ServiceSettings):
             if not _ALIAS.fullmatch(alias):
                 raise ValueError(f"{alias!r}: expected 1 to 255 ASCII characters without spaces, and * only at the end")
         return aliases
+
+    @field_validator("default_chat_template_kwargs", mode="before", json_schema_input_type=str | dict[str, Any])
+    @classmethod
+    def _check_template_kwargs(cls, value: object) -> str:
+        """A config file may give a table instead of JSON text."""
+        if text := value if isinstance(value, str) else json.dumps(value, default=str):
+            check_defaults(text)
+        return text
 
     @field_validator("vllm_args")
     @classmethod

@@ -22,6 +22,11 @@ def test_each_model_gets_its_own_settings() -> None:
     [
         ("--alias", "b=x", "expected NAME=ALIAS, where NAME is a"),
         ("--alias", "a=*-mini", "only at the end"),
+        ("--default-chat-template-kwargs", "a=[1]", "expected a JSON object"),
+        ("--default-chat-template-kwargs", 'a={"x": NaN}', "expected a JSON object"),
+        ("--default-chat-template-kwargs", 'a={"tools": []}', "tools is set by the server; remove it"),
+        ("--default-chat-template-kwargs", 'a={"thinking": "false"}', "give true or false"),
+        ("--default-chat-template-kwargs", 'a={"reasoning_effort": "hgih"}', "give one of none, minimal"),
         ("--tokenizer", "a=missing.json", "does not point to a file"),
         ("--tool-call-parser", "a=qwen", "'qwen3_coder'"),
     ],

@@ -56,15 +56,19 @@ async def count_tokens(api: ApiContext, exchange: Exchange) -> JsonResponse:
     body = await exchange.admit(PromptBody)
     model = await api.find_model(body.model)
     conversation = await exchange.offload(partial(to_conversation, body))
-    request = InferenceRequest(model=body.model, input=conversation)
+    request = InferenceRequest(model=body.model, input=conversation, constraint=_output_schema(body))
     (prompt,) = await exchange.run_while_connected(
         tokenize_input(api, exchange.memory, tenant, model, request, must_fit=False)
     )
     return JsonResponse({"input_tokens": len(prompt.ids)})
 
 
-def _to_request(body: MessagesBody) -> InferenceRequest:
+def _output_schema(body: PromptBody) -> JsonSchema | None:
     output_format = body.output_config.format or body.output_format
+    return JsonSchema(output_format.json_schema, strict=True) if output_format else None
+
+
+def _to_request(body: MessagesBody) -> InferenceRequest:
     return InferenceRequest(
         model=body.model,
         input=to_conversation(body),
@@ -75,7 +79,7 @@ def _to_request(body: MessagesBody) -> InferenceRequest:
         thinking_token_budget=body.thinking.budget_tokens if body.thinking else None,
         budget_param="thinking.budget_tokens",
         stop=body.stop_sequences,
-        constraint=JsonSchema(output_format.json_schema, strict=True) if output_format else None,
+        constraint=_output_schema(body),
         constraint_param="output_config.format" if body.output_config.format else "output_format",
         tool_choice=body.tool_choice.choice,
         parallel_tool_calls=not body.tool_choice.disable_parallel_tool_use,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from segue.token_ids import TokenIds
 from segue_ingress.errors import bad_request
@@ -15,6 +15,7 @@ from segue_ingress.tenants import Tenant
 from segue_ingress.text.chat_prompt import ChatPrompt, NoChatTemplateError, build_chat_prompt
 from segue_ingress.text.chat_template import TemplateRenderError
 from segue_ingress.text.messages import Conversation
+from segue_ingress.tools.constraints import ANY_OBJECT, JsonSchema
 from segue_ingress.upstream.model_directory import ServedModel
 
 MAX_TOKENIZED = 1 << 20
@@ -65,8 +66,10 @@ async def tokenize_input(
     limit = model.max_context if must_fit and request.truncate_prompt_tokens is None else MAX_TOKENIZED
     if isinstance(request.input, Conversation):
         scope, meter = model.cache_scope(tenant.id), PromptMeter(limit, param, memory)
+        schema = request.constraint if isinstance(request.constraint, JsonSchema) else None
+        conversation = replace(request.input, output_schema=None if schema == ANY_OBJECT else schema)
         try:
-            chat = await build_chat_prompt(tokenizer, api.token_cache, scope, request.input, meter)
+            chat = await build_chat_prompt(tokenizer, api.token_cache, scope, conversation, meter)
         except (NoChatTemplateError, TemplateRenderError) as error:
             raise bad_request(f"Invalid '{param}': {error}.", param, "invalid_value") from None
         ids = TokenIds(tokenizer.bos_ids) + chat.ids if request.add_special_tokens else chat.ids

@@ -8,11 +8,10 @@ from pydantic import BeforeValidator, Field, model_validator
 from pydantic_core import from_json
 
 from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
-from segue_ingress.tools.constraints import Choice, Constraint, Grammar, JsonSchema, Regex
+from segue_ingress.tools.constraints import ANY_OBJECT, Choice, Constraint, Grammar, JsonSchema, Regex
 
 # JSON inside a string escapes the limits on the body's values, so it has a limit of its own.
 _MAX_SCHEMA_TEXT_CHARACTERS = 64 << 10
-_ANY_OBJECT = JsonSchema({"type": "object"})
 _FIXED_WHITESPACE = unsupported("the whitespace in JSON is not configurable", "")
 _NO_STRUCTURAL_TAGS = unsupported("structural tags are not implemented")
 
@@ -30,8 +29,8 @@ _Options = Annotated[Items[str], Field(min_length=1)]
 
 
 class NamedSchema(Body):
-    name: Metadata = None
-    description: Metadata = None
+    name: str | None = None
+    description: str | None = None
     schema_: dict[str, Any] = Field({"type": "object"}, alias="schema")
     strict: bool = False
 
@@ -42,10 +41,10 @@ class ResponseFormat(Body):
 
     def constraints(self) -> list[Constraint]:
         if self.type != "json_schema":
-            return [_ANY_OBJECT] if self.type == "json_object" else []
-        if self.json_schema is None:
+            return [ANY_OBJECT] if self.type == "json_object" else []
+        if (named := self.json_schema) is None:
             raise invalid("the type json_schema needs this field", "response_format.json_schema")
-        return [JsonSchema(self.json_schema.schema_, self.json_schema.strict)]
+        return [JsonSchema(named.schema_, named.strict, named.name, named.description)]
 
 
 class StructuredOutputs(Body):
@@ -61,7 +60,7 @@ class StructuredOutputs(Body):
 
     def constraints(self) -> list[Constraint]:
         given = list(_constraints(self.json_, self.regex, self.choice, self.grammar).values())
-        return [*given, _ANY_OBJECT] if self.json_object else given
+        return [*given, ANY_OBJECT] if self.json_object else given
 
 
 class OutputFormatFields(Body):

@@ -15,13 +15,14 @@ from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.limits import BYTES_PER_TOKEN, Reservation, offload
 from segue_ingress.openai.chat_fields import ChatMessage, TemplateFields, check_new_chat_message
 from segue_ingress.openai.envelope import BYTES_PER_ECHOED_CHARACTER
+from segue_ingress.openai.output_formats import OutputFormatFields
 from segue_ingress.openai.request_fields import TokenId
 from segue_ingress.upstream.model_directory import ServedModel
 
 _INLINE_TOKENS = 2_048
 
 
-class TokenizeBody(TemplateFields):
+class TokenizeBody(TemplateFields, OutputFormatFields):
     """The body of POST /tokenize."""
 
     model: str | None = None
@@ -43,6 +44,7 @@ class TokenizeBody(TemplateFields):
             input=self.conversation(self.messages) if self.messages else [self.prompt or ""],
             input_param="messages" if self.messages else "prompt",
             add_special_tokens=self.add_special_tokens,
+            constraint=self.constraint()[1],
         )
 
 

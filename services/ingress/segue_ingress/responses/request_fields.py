@@ -39,7 +39,7 @@ from segue_ingress.responses.tools import (
     translate_choice,
 )
 from segue_ingress.text.messages import Conversation
-from segue_ingress.tools.constraints import Constraint, JsonSchema
+from segue_ingress.tools.constraints import ANY_OBJECT, Constraint, JsonSchema
 from segue_ingress.upstream.model_directory import ServedModel
 
 INCLUDE_LOGPROBS = "message.output_text.logprobs"
@@ -217,10 +217,12 @@ class ResponsesBody(GenerationBody):
             return other_param, other
         if other is not None:
             raise invalid(f"'{other_param}' has another output format; give only one", "text.format")
-        schema = {"type": "object"} if text_format.type == "json_object" else text_format.schema_
-        if schema is None:
+        if text_format.type == "json_object":
+            return "text.format", ANY_OBJECT
+        if text_format.schema_ is None:
             raise invalid("the type json_schema needs this field", "text.format.schema")
-        return "text.format", JsonSchema(schema, text_format.strict)
+        name = text_format.name if "name" in text_format.model_fields_set else None
+        return "text.format", JsonSchema(text_format.schema_, text_format.strict, name, text_format.description)
 
     def tool_set(self, history: History) -> ToolSet:
         """Return the request's tools and those that items of the conversation add.

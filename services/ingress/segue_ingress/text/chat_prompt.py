@@ -139,7 +139,8 @@ def close_turn(
 
 def _has_json(conversation: Conversation) -> bool:
     switches_only = all(isinstance(value, bool) for value in conversation.template_kwargs.values())
-    return bool(conversation.tools) or not switches_only or any(m.tool_calls for m in conversation.messages)
+    has_schemas = bool(conversation.tools or conversation.output_schema)
+    return has_schemas or not switches_only or any(m.tool_calls for m in conversation.messages)
 
 
 def _is_small(conversation: Conversation) -> bool:

@@ -9,11 +9,13 @@ from __future__ import annotations
 from functools import partial
 from typing import Literal
 
+from segue.models.template_variables import SHOW_SCHEMA
 from segue_ingress.text import template_fallbacks as fallbacks
 from segue_ingress.text.control_tokens import ControlTokens
 from segue_ingress.text.jinja import JinjaTemplate, TemplateRenderError
 from segue_ingress.text.messages import Conversation
 from segue_ingress.text.model_files import ModelFiles
+from segue_ingress.text.output_schema import show_schema
 from segue_ingress.text.template_input import TemplateData, TemplateInput
 from segue_ingress.text.template_probes import Probe
 from segue_ingress.tools.formats import CALL_FORMATS
@@ -46,6 +48,7 @@ class ChatTemplate:
     def __init__(self, files: ModelFiles, control_tokens: ControlTokens) -> None:
         assert files.chat_template is not None
         self._control_tokens = control_tokens
+        self._default_variables = files.template_kwargs
         load = partial(JinjaTemplate, special_tokens=files.special_tokens, today=files.template_date)
         self._default = load(files.chat_template)
         self._tool_use = self._default if files.tool_template is None else load(files.tool_template)
@@ -82,9 +85,11 @@ class ChatTemplate:
             object_arguments=can.object_arguments,
             any_arguments=can.any_arguments,
         )
-        messages = [convert.message(message) for message in conversation.messages]
+        given = fallbacks.with_defaults(conversation.template_kwargs, self._default_variables)
+        shown = conversation.messages if given.get(SHOW_SCHEMA) is False else show_schema(conversation)
+        messages = [convert.message(message) for message in shown]
         tools = [convert.tool(tool) for tool in conversation.tools]
-        variables = {name: convert.value(value) for name, value in conversation.template_kwargs.items()}
+        variables = {name: convert.value(value) for name, value in given.items()}
         if conversation.continue_final_message:
             if not messages or "tool_calls" in messages[-1]:
                 raise TemplateRenderError("only a final message without tool calls can be continued")

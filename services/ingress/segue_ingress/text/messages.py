@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from segue.token_ids import TokenIds
+from segue_ingress.tools.constraints import JsonSchema
 
 Role = Literal["system", "user", "assistant", "tool"]
 
@@ -73,3 +74,5 @@ class Conversation:
     """Whether to leave the last message open for the model to continue. This overrides `add_generation_prompt`."""
     previous_turn: TurnTokens | None = None
     """The stored ids of an earlier turn, whose messages must also be in `messages`."""
+    output_schema: JsonSchema | None = None
+    """The format of the answer, which `output_schema.show_schema` adds to the messages."""

@@ -17,9 +17,9 @@ from typing import Any, get_args
 from tokenizers import Tokenizer
 
 from segue.models.bundle import CHAT_TEMPLATE, MAX_TEMPLATE_BYTES, OVERRIDES, TOKENIZER, TOOL_TEMPLATE, ToolCallParser
+from segue.models.template_variables import SPECIAL_TOKENS
 
 GEMMA_TEMPLATE = Path(__file__).parent / "templates" / "gemma3.jinja"
-_SPECIAL_TOKEN_NAMES = ("bos_token", "eos_token", "unk_token", "pad_token", "sep_token", "cls_token", "mask_token")
 _MAX_EOS_IDS = 256
 _SAMPLING_RANGES: dict[str, tuple[type[float], float, float]] = {
     "temperature": (float, 0, 100),
@@ -53,6 +53,8 @@ class ModelFiles:
     tokenizer_digest: bytes = b""
     template_date: date | None = None
     """The date that templates see, or None for the current one."""
+    template_kwargs: Mapping[str, Any] = field(default_factory=dict)
+    """The operator's defaults for the variables of templates."""
     tool_call_parser: str | None = None
     """The operator's choice among the keys of `CALL_FORMATS` and `generic`, or None to detect the format."""
 
@@ -74,7 +76,7 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
     generation_config = _parse_json(files, "generation_config.json")
     text_config = config.get("text_config") if isinstance(config.get("text_config"), dict) else {}
     special_tokens = {
-        name: token for name in _SPECIAL_TOKEN_NAMES if (token := _token_text(tokenizer_config.get(name))) is not None
+        name: token for name in SPECIAL_TOKENS if (token := _token_text(tokenizer_config.get(name))) is not None
     }
     eos = [tokenizer.token_to_id(special_tokens["eos_token"])] if "eos_token" in special_tokens else []
     for source in (generation_config, config, text_config or {}):
@@ -97,6 +99,7 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
         sampling_defaults=_sampling_defaults(generation_config),
         tokenizer_digest=hashlib.sha256(files[TOKENIZER]).digest(),
         template_date=date.fromisoformat(day) if (day := overrides.get("chat_template_date")) else None,
+        template_kwargs=dict(overrides.get("default_chat_template_kwargs", {})),
         tool_call_parser=overrides.get("tool_call_parser"),
     )
 
@@ -114,7 +117,8 @@ def _parse_json(files: Mapping[str, bytes], name: str) -> dict[str, Any]:
 def _parse_overrides(files: Mapping[str, bytes]) -> dict[str, Any]:
     """Return the workers' settings. One from a later release could change the prompt, so it must not be ignored."""
     overrides = _parse_json(files, OVERRIDES)
-    if unknown := overrides.keys() - {"chat_template_date", "tool_call_parser", "aliases"}:
+    known = {"chat_template_date", "default_chat_template_kwargs", "tool_call_parser", "aliases"}
+    if unknown := overrides.keys() - known:
         raise BundleError(f"the workers set {min(unknown)!r}, which this ingress does not know: upgrade it")
     if (parser := overrides.get("tool_call_parser")) not in (None, *get_args(ToolCallParser)):
         raise BundleError(f"the workers set tool_call_parser to {parser!r}, unknown to this ingress: upgrade it")

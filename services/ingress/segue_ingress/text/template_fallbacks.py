@@ -11,8 +11,9 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby, takewhile
 from typing import Any
 
+from segue.models.template_variables import EFFORTS, THINKING_SWITCHES
 from segue_ingress.text.template_input import REASONING_KEYS, TemplateData, reasoning_as_part
-from segue_ingress.text.template_probes import EFFORTS, THINKING_SWITCHES, Abilities
+from segue_ingress.text.template_probes import Abilities
 from segue_ingress.tools.formats import CallFormat, JsonArguments
 
 Messages = list[TemplateData]
@@ -63,6 +64,21 @@ def fit_messages(messages: Messages, can: Abilities, spelling: CallFormat) -> Me
     for is_needless, rewrite in rewrites:
         messages = messages if is_needless else rewrite(messages)
     return messages
+
+
+def with_defaults(variables: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Add the operator's variables, except for those that contradict the request on whether the model thinks."""
+    stated = (_thinks(name, variables.get(name)) for name in (*THINKING_SWITCHES, "reasoning_effort"))
+    thinks = next((value for value in stated if value is not None), None)
+    kept = {name: value for name, value in defaults.items() if thinks is None or _thinks(name, value) in (None, thinks)}
+    return {**kept, **variables}
+
+
+def _thinks(name: str, value: object) -> bool | None:
+    """Return whether a variable turns reasoning on or off, or None if it does neither."""
+    if name == "reasoning_effort" and value is not None:
+        return value != "none"
+    return value if name in THINKING_SWITCHES and isinstance(value, bool) else None
 
 
 def fit_variables(variables: Mapping[str, Any], can: Abilities) -> dict[str, Any]:

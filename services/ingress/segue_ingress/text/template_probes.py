@@ -8,14 +8,10 @@ from dataclasses import dataclass, replace
 from itertools import product
 from typing import Any
 
+from segue.models.template_variables import EFFORTS, THINKING_SWITCHES
 from segue_ingress.text.jinja import JinjaTemplate, TemplateRenderError
 from segue_ingress.text.template_input import REASONING_KEYS, TemplateData, reasoning_as_part
 from segue_ingress.tools.formats import CALL_FORMATS, HERMES, CallFormat
-
-EFFORTS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
-"""The values of `reasoning_effort` in the APIs, in ascending order."""
-THINKING_SWITCHES = ("enable_thinking", "thinking")
-"""The template variables that turn reasoning on and off."""
 
 _HARMONY_EFFORTS = ("low", "medium", "high")  # Its template prints any value, but the models know only these.
 _SCHEMA = {"type": "object", "properties": {"x": {"type": "string", "description": "x"}}}

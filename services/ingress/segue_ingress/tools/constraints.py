@@ -9,10 +9,15 @@ from typing import Any, Literal
 
 @dataclass(frozen=True)
 class JsonSchema:
-    """JSON that matches a schema. If `strict`, a keyword that cannot be enforced is an error instead of ignored."""
+    """JSON that matches a schema. If `strict`, a keyword that cannot be enforced is an error instead of ignored.
+
+    The `name` and `description` of an output format are only for the prompt.
+    """
 
     schema: Mapping[str, Any]
     strict: bool = False
+    name: str | None = None
+    description: str | None = None
 
 
 @dataclass(frozen=True)
@@ -42,6 +47,9 @@ class NamedTool:
 
     name: str
 
+
+ANY_OBJECT = JsonSchema({"type": "object"})
+"""The format `json_object`, which the prompt does not show."""
 
 Constraint = JsonSchema | Regex | Choice | Grammar
 ToolChoice = Literal["auto", "none", "required"] | NamedTool

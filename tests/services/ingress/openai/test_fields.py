@@ -87,7 +87,6 @@ SHARED = {
         **alone(use_beam_search=False, bad_words=[], vllm_xargs={}, best_of=1, echo=False, stream_options={}),
         **within("stream_options", "include_obfuscation", stream=True, stream_options=STREAM_OPTIONS),
         **alone(cache_salt="", allowed_token_ids=[], kv_transfer_params={"do_remote_decode": False, "host": None}),
-        **within("response_format.json_schema", "name description", response_format=FORMAT),
     },
     "refused": {
         **alone(cache_salt="s", use_beam_search=True, allowed_token_ids=[7], bad_words=["a"], logprob_token_ids=[7]),
@@ -103,6 +102,7 @@ CHAT = {
         **alone(max_completion_tokens=2, logprobs=True, reasoning_effort="low", documents=[{"text": "d"}]),
         **alone(add_generation_prompt=False, chat_template_kwargs={"mood": "calm"}, add_special_tokens=True),
         **alone(include_reasoning=False, return_prompt_text=True, thinking_token_budget=1),
+        **within("response_format.json_schema", "name description", response_format=FORMAT),
         **within("", "top_logprobs", logprobs=True, top_logprobs=2),
         **within("", "return_tokens_as_token_ids", logprobs=True, return_tokens_as_token_ids=True),
         **within(
@@ -152,7 +152,7 @@ COMPLETION = {
         **alone(prompt="other", best_of=2, echo=True, logprobs=0, add_special_tokens=False),
         **within("", "return_tokens_as_token_ids", logprobs=1, return_tokens_as_token_ids=True),
     },
-    "neutral": alone(suffix="", thinking_token_budget=1),
+    "neutral": alone(suffix="", thinking_token_budget=1) | within("response_format.json_schema", "name description", response_format=FORMAT),
     "refused": alone(suffix="x", prompt_embeds="AAAA"),
 }
 

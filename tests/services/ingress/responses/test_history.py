@@ -151,7 +151,10 @@ async def test_a_conversation_that_outgrows_the_store_is_still_answered(api: Api
 @pytest.mark.parametrize(
     "fields",
     [
-        {"text": {"format": {"type": "json_schema", "schema": {}, "description": PADDING}}},
+        {
+            "text": {"format": {"type": "json_schema", "schema": {}, "description": PADDING}},
+            "chat_template_kwargs": {"show_output_schema": False},
+        },
         {"tools": [WEATHER | {"output_schema": PADDING}]},
         {"input": [{"type": "additional_tools", "tools": [WEATHER | {"output_schema": PADDING}]}, USER]},
         {"input": [*({"type": "reasoning", "id": f"{number:02000}"} for number in range(500)), USER]},

@@ -47,15 +47,16 @@ def unusual_ids(model: LocalTokenizer, text: str) -> list[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("special_markers", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("special_markers", "with_schema"), [(True, False), (False, False), (True, True)])
 @pytest.mark.parametrize("name", FAMILIES)
 async def test_each_step_repeats_the_previous_prompt_and_answer(
-    name: str, special_markers: bool, tmp_path: Path
+    name: str, special_markers: bool, with_schema: bool, tmp_path: Path
 ) -> None:
     family, reasons = FAMILIES[name], name not in WITHOUT_REASONING
     model = family.model(special_markers=special_markers)
     parallel = 1 if name in ("llama3", "gpt_oss") else 2  # These models write one call in a turn.
-    steps = iter([("", 1), ("Now the file.", 1), ("", parallel), ("", 1)])
+    # With an output format, no text may precede a call, and a repeated call is dropped.
+    steps = iter([("", 1)] * 4 if with_schema else [("", 1), ("Now the file.", 1), ("", parallel), ("", 1)])
     processed: list[list[int]] = []
 
     async def script(call: Any) -> None:
@@ -66,9 +67,10 @@ async def test_each_step_repeats_the_previous_prompt_and_answer(
         await generates([*ids, *model.control_tokens.encode("overrun")], batch=64)(call)
 
     messages: list[dict[str, Any]] = [{"role": "user", "content": "Go."}]
+    options = {"reasoning_effort": "high" if reasons else None, "guided_json": {"const": 1} if with_schema else None}
     async with running(family.write_folder(tmp_path, special_markers=special_markers), script) as harness:
         for _ in range(4):
-            response = await harness.chat(messages=messages, tools=TOOLS, reasoning_effort="high" if reasons else None)
+            response = await harness.chat(messages=messages, tools=TOOLS, **options)
             assert response.status_code == 200, response.text
             reply = response.json()["choices"][0]["message"]
             assert bool(reply.get("reasoning")) == reasons
@@ -77,6 +79,7 @@ async def test_each_step_repeats_the_previous_prompt_and_answer(
                 assert json.loads(call["function"]["arguments"]) == ARGUMENTS
                 call["function"]["arguments"] = json.dumps(ARGUMENTS, sort_keys=True, indent=1)
                 messages.append({"role": "tool", "tool_call_id": call["id"], "content": "Done."})
+    assert ('{"const": 1}' in decode(model.token_bytes, processed[-1])) == with_schema
     for step, (earlier, later) in enumerate(pairwise(processed)):
         assert decode(model.token_bytes, later[: len(earlier)]) == decode(model.token_bytes, earlier), step
         assert later[: len(earlier)] == earlier, step
