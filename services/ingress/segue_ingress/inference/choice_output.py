@@ -37,7 +37,7 @@ class ChoiceOutput:
         ids: The generated ids, up to and including the one that triggered a stop.
         logprobs: One entry for each of them, if requested.
         reasoning_tokens: The number of tokens up to the end of the reasoning.
-        ended_by_text: Whether a stop string or a surplus call has ended the output, which workers cannot know.
+        ended_by_text: Whether a stop string or a surplus or doubtful call has ended it, which workers cannot know.
         thinking: The use of the thinking `budget`, if there is one.
     """
 
@@ -58,7 +58,7 @@ class ChoiceOutput:
         self._request = request
         self._token_bytes = token_bytes
         self._stop_ids = frozenset(stop_ids)
-        self._marker_ids = frozenset(plan.marker_ids.values())
+        self._markers = {token: marker for marker, token in plan.marker_ids.items()}
         self._detokenizer = Detokenizer(token_bytes)
         self._parser = OutputParser(plan, id_seed)
         self._stop_strings = StopMatcher(request.stop, include_stop=request.include_stop_str_in_output)
@@ -79,9 +79,9 @@ class ChoiceOutput:
                 item = logprobs[position]
                 self.logprobs.append(_logprob(self._token_bytes, token, item.logprob, item.top_ids, item.top_logprobs))
             self._ended_by_token = token in self._stop_ids
-            is_plain = not self._ended_by_token and token not in self._token_bytes.special_ids
-            is_spelt = is_plain or self._is_spelt(token)
-            deltas = parser.feed(self._detokenizer.feed(token, spell_special=True) if is_spelt else "")
+            if self.thinking and self.thinking.closing:
+                parser.expect_reasoning_end()
+            deltas = [] if self._ended_by_token else self._parse(token)
             if self.thinking:
                 self.thinking.count(token, in_reasoning=parser.in_reasoning)
             if request.stop:
@@ -96,7 +96,15 @@ class ChoiceOutput:
         """Return the deltas of the text that is still buffered when generation ends."""
         if self._stop_strings.matched is not None:
             return []
-        rest = self._parser.feed(self._detokenizer.finish()) + self._parser.finish(cut_short=not self._ended_by_token)
+        request, parser = self._request, self._parser
+        stop = self.ids[-1] if self._ended_by_token else None
+        is_special = stop in self._token_bytes.special_ids
+        # An ordinary token at which the client stops does not show that the model had finished.
+        cut_short = stop is None or (stop in request.stop_token_ids and not is_special)
+        rest = parser.feed(self._detokenizer.finish()) + parser.finish(cut_short=cut_short)
+        is_shown = request.include_stop_str_in_output and not (is_special and request.skip_special_tokens)
+        if stop is not None and is_shown and not parser.call_incomplete:
+            rest += _as_deltas(self._token_bytes.spelling(stop).decode(errors="replace"))
         deltas = self._apply_stop_strings(rest) + _as_deltas(self._stop_strings.finish())
         self._record(deltas)
         return deltas
@@ -144,13 +152,13 @@ class ChoiceOutput:
             return self.ids[-1]
         return self._stop_strings.matched
 
-    def _is_spelt(self, token: int) -> bool:
-        """Return whether a stop token or special token has text. Arguments keep their special tokens, as data."""
-        request, in_arguments = self._request, self._parser.in_arguments
-        if self._ended_by_token and (in_arguments or not request.include_stop_str_in_output):
-            return False
-        is_skipped = request.skip_special_tokens and token in self._token_bytes.special_ids
-        return not is_skipped or token in self._marker_ids or in_arguments
+    def _parse(self, token: int) -> list[Delta]:
+        parser, detokenizer, token_bytes = self._parser, self._detokenizer, self._token_bytes
+        if marker := self._markers.get(token):
+            return parser.feed(detokenizer.finish()) + parser.feed_control_token(marker)
+        if token in token_bytes.special_ids and self._request.skip_special_tokens:
+            return parser.feed_control_token(token_bytes.spelling(token).decode())
+        return parser.feed(detokenizer.feed(token, spell_special=True))
 
     def _apply_stop_strings(self, deltas: list[Delta]) -> list[Delta]:
         """Return the deltas up to a stop string, which only content can contain."""

@@ -65,7 +65,7 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
     for prompt in prompts:
         if prompt.chat:
             _count_cache_lookup(api.metrics.counters, prompt.chat)
-        shared = build_router_request(request, prompt.ids, grammar, model, tenant, api.settings)
+        shared = build_router_request(request, prompt.ids, plan, grammar, model, tenant, api.settings)
         exchange.memory.add(request.n * choice_bytes(shared))
         budget = await _plan_thinking(exchange, request, model, plan, shared)
         prefill = SharedPrompt()

@@ -14,6 +14,7 @@ from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.settings import IngressSettings
 from segue_ingress.tenants import Tenant
 from segue_ingress.text.messages import Conversation
+from segue_ingress.tools.plan import OutputPlan
 from segue_ingress.upstream.model_directory import ServedModel
 
 # In the API, top_p = 0 keeps only the most likely token. In the proto, 0 disables the filter.
@@ -24,6 +25,7 @@ _MAX_INT32 = 2**31 - 1
 def build_router_request(
     request: InferenceRequest,
     prompt_ids: TokenIds,
+    plan: OutputPlan,
     grammar: str,
     model: ServedModel,
     tenant: Tenant,
@@ -51,14 +53,14 @@ def build_router_request(
         stop_token_ids=_stop_token_ids(request, grammar, model),
         deadline_ms=int(settings.request_deadline_s * 1_000),
         priority=max(-_MAX_INT32, min(-request.priority, _MAX_INT32)),  # Routers serve higher values first.
-        unresumable=_is_unresumable(request, sampling, model),
+        unresumable=_is_unresumable(request, plan, sampling, model),
         arrived_ms=time.time_ns() // 1_000_000,
     )
 
 
-def _is_unresumable(request: InferenceRequest, sampling: Sampling, model: ServedModel) -> bool:
+def _is_unresumable(request: InferenceRequest, plan: OutputPlan, sampling: Sampling, model: ServedModel) -> bool:
     used = {
-        SamplingFeature.GRAMMAR: bool(sampling.grammar),
+        SamplingFeature.GRAMMAR: plan.fully_constrained,  # Every engine can resume the grammar of strict tools.
         SamplingFeature.PENALTIES: bool(sampling.presence_penalty or sampling.frequency_penalty),
         SamplingFeature.SEED: request.seed is not None and sampling.temperature > 0,
     }

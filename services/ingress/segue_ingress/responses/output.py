@@ -18,14 +18,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 
-from pydantic_core import from_json
-
 from segue_ingress.errors import ApiError
 from segue_ingress.inference.events import Event, Finished, Json, KeepAlive, Logprob, Started
 from segue_ingress.inference.packed_reasoning import pack_reasoning
 from segue_ingress.responses.items import output_text
 from segue_ingress.responses.records import output_item_id
 from segue_ingress.responses.tools import CallTarget, CustomInputStream, custom_input
+from segue_ingress.tools.arguments import is_json
 from segue_ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
 
 DONE = "[DONE]"
@@ -261,7 +260,7 @@ class ResponseBuilder:
             if not withheld:
                 yield self._item_event("function_call_arguments.done", name=done["name"], arguments=text)
         elif item.type == "custom_tool_call":
-            withheld = status == "incomplete" and not _is_json(text)
+            withheld = status == "incomplete" and not is_json(text)
             streamed = item.custom_input.text
             done["input"] = streamed if withheld else custom_input(text)
             if done["input"] != streamed and done["input"].startswith(streamed):
@@ -298,14 +297,6 @@ class ResponseBuilder:
 
     def _event(self, kind: str, /, **fields: object) -> Json:
         return {"type": f"response.{kind}", "sequence_number": next(self._sequence), **fields}
-
-
-def _is_json(text: str) -> bool:
-    try:
-        from_json(text)
-    except ValueError:
-        return False
-    return True
 
 
 def _summary_part(item: _OpenItem) -> Json:

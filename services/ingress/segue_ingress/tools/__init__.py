@@ -11,5 +11,8 @@ Before generation:
 During generation:
 
 - `parser` splits the text, which it reads through a `scanner`, into the `deltas` that the client gets.
-- `calls` finds the calls in it, and `arguments` converts their arguments to JSON with the types from `value_types`.
+  Control tokens stand in that text as `symbols`, so that plain tokens cannot imitate them.
+- `content` decides which calls count, given the code fences and spans that `quotation` follows.
+- `calls` reads those calls, and `arguments` converts their arguments to JSON with the types from `value_types`.
+  `nesting` finds the end of a value that contains markup.
 """

@@ -16,6 +16,7 @@ from llguidance import regex_to_lark
 from segue_ingress.tools.constraints import JsonSchema
 from segue_ingress.tools.formats import JsonArguments, TaggedArguments
 from segue_ingress.tools.lark import LarkBuilder, quote
+from segue_ingress.tools.nesting import string_regex
 from segue_ingress.tools.schemas import STRING_FORMATS, Json, Variant, extract, prepare_parameters, variants
 from segue_ingress.tools.value_types import parameter_types
 
@@ -24,6 +25,7 @@ _PLAIN_KEY += f"( ?{_PLAIN_KEY})*"
 _TAG_KEY = re.compile(r"""(?!\s)[^<>"\n]{1,256}(?<![\s'])""")
 _UNANCHORED_PARTS = re.compile(r"\\.|\[(?:\\.|[^\]])*\]")
 _UNENFORCED_KEYWORDS = {"patternProperties", "minProperties", "maxProperties"}
+_MIN_FILE_CHARACTERS = 1_024
 _SCALARS = {
     "number": r"/-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?/",
     "boolean": "/true|false|True|False/",
@@ -78,7 +80,7 @@ class ArgumentGrammar:
                 return None
             parsed_types = parameter_types(name or "", parameters)
             options = list(variants(schema, self._root))
-            texts = [self._string(option, tags.tail) for option in options if option.type == "string"]
+            texts = [self._tagged_string(option, tags) for option in options if option.type == "string"]
             if not tags.string_head and any(not option.schemas for option in options):
                 options = []  # Any value is valid, so the type that the parser gives to the text does not matter.
             elif not tags.string_head:
@@ -98,6 +100,15 @@ class ArgumentGrammar:
         members = self._members(variant, variant.names, parameter, separator="")
         # A template that joins parameters with newlines leaves an empty line if there are none.
         return members if variant.required else self._either([members, quote("\n")])
+
+    def _tagged_string(self, variant: Variant, tags: TaggedArguments) -> str:
+        """Return the terminal for a string that the tail of `tags` follows."""
+        if self._lark.has_token(tags.closer):
+            return self._string(variant, self._lark.text_without(tags.tail))
+        is_short = variant.keyword("pattern") or any(
+            most < _MIN_FILE_CHARACTERS for most in variant.keyword("maxLength")
+        )
+        return self._string(variant, self._lark.terminal(f"/{string_regex(tags, holds_tags=not is_short)}/"))
 
     def _head(self, head: str, key: str) -> str:
         before, after = head.split("%s")
@@ -136,7 +147,7 @@ class ArgumentGrammar:
 
         match variant.type:
             case "string":
-                return quoted(self._string(variant, raw_quote))
+                return quoted(self._string(variant, self._lark.text_without(raw_quote)))
             case "object":
                 # The chat template sorts keys in this way, both in calls and in the definitions of tools.
                 members = self._members(variant, sorted(variant.names, key=str.lower), member, separator='","')
@@ -208,9 +219,9 @@ class ArgumentGrammar:
             expression = self._lark.rule(f"{expression} | {last}")
         return _Run(expression, left.required or right.required)
 
-    def _string(self, variant: Variant, end: str) -> str:
-        """Return the terminal for a raw string that `end` follows."""
-        parts = [self._lark.text_without(end)]
+    def _string(self, variant: Variant, text: str) -> str:
+        """Return the terminal for the raw strings that also match the terminal `text`."""
+        parts = [text]
         if variant.values is not None:
             parts.append(f"({' | '.join(map(quote, variant.values))})")
         parts += map(_search, variant.keyword("pattern"))

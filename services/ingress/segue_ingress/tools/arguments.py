@@ -1,240 +1,388 @@
 """Convert a call's arguments to JSON text while they are generated.
 
-Valid JSON of the right types passes through unchanged. Each function returns whether the arguments were complete. If
-they were not, the JSON is left open, so that no client takes the start of a file for the whole.
+Valid JSON of the right types passes through unchanged. The closing brace is left to the caller, which writes it only if
+the arguments were complete and nothing after them casts doubt on that. No client then takes a part of a file for the
+whole.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
+from contextlib import suppress
 
 from pydantic_core import from_json
 
-from segue_ingress.tools.formats import CallFormat, TaggedArguments
-from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink, pattern
+from segue_ingress.tools.formats import CallFormat, JsonArguments, TaggedArguments
+from segue_ingress.tools.nesting import DoubtfulCallError, Nesting
+from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink
+from segue_ingress.tools.symbols import MARKERS, SKIPPED
 from segue_ingress.tools.value_types import ANY_TYPE, Schema, declarations, parameter_types, type_of
 
 _WHITESPACE = re.compile(r"\s+")
-_PLAIN_CHARACTERS = re.compile(r"""[^"'\\\x00-\x1f]+""")
+_PLAIN_CHARACTERS = re.compile(rf"""[^"'\\\x00-\x1f{MARKERS}{SKIPPED}]+""")
 _HEX_DIGITS = re.compile(r"[0-9a-fA-F]{0,8}")
-_BARE_KEY = re.compile(r".[^:{}<\n]{0,1024}")
-_BARE_VALUE = re.compile(r".[^,{}\[\]<`\n]{0,1024}")
-_TAG_KEY = re.compile(r'[^<>"\n]{0,256}')
+_BARE_KEY = re.compile(rf".[^:={{}}<\n{MARKERS}]{{0,1024}}")
+_BARE_VALUE = re.compile(rf".[^,{{}}\[\]<`\n{MARKERS}]{{0,1024}}")
+_BARE_VALUE_IN_PARENTHESES = re.compile(rf".[^,){{}}\[\]<`\n{MARKERS}]{{0,1024}}")
+_TAG_KEY = re.compile(rf'[^<>"\n{MARKERS}]{{0,256}}')
 _NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 _SCALAR_START = re.compile(r"\s{0,64}([\w.+-]{1,1024}\s{0,64})?")
 # Templates that print a value with Jinja's `string` filter teach the model Python's spelling.
 _CONSTANTS = {"true": "true", "True": "true", "false": "false", "False": "false", "null": "null", "None": "null"}
 _CLOSERS = {"{": "}", "[": "]"}
 _STRING = frozenset({"string"})
+_WRAPPERS = ("arguments", "parameters", "input")
 
 
-def copy_json(
-    scanner: Scanner,
-    sink: Sink,
-    stops: Sequence[Pattern],
-    parameters: Schema,
-    *,
-    raw_quote: str = "",
-    python: bool = False,
-) -> Reading[bool]:
-    """Copy the object or array that comes next, supplying missing quotes and escapes, and dropping trailing commas.
+class Arguments:
+    """The JSON object of one call's arguments while it is being written.
+
+    Attributes:
+        sink: Receives the JSON.
+        schema: The tool's schema, by which values are converted. It is empty if a grammar leaves nothing to correct.
+        keys: The keys so far.
+    """
+
+    def __init__(self, sink: Sink, schema: Schema) -> None:
+        self.sink = sink
+        self.schema = schema
+        self.keys: dict[str, None] = {}
+
+    def add_key(self, key: str) -> None:
+        """Record a key, and raise `DoubtfulCallError` if it is repeated, since clients would keep the last value."""
+        if key in self.keys:
+            raise DoubtfulCallError
+        self.keys[key] = None
+
+    def is_wrapper(self, key: str) -> bool:
+        """Return whether the model has probably put all arguments into an object with this key."""
+        is_declared = not self.schema.get("properties") or declarations(key, self.schema)
+        return key in _WRAPPERS and not (self.keys or is_declared)
+
+    def retract(self) -> None:
+        """Set every key to null, for the clients that repair open JSON. The last value must be complete."""
+        self.sink("".join(f", {_quote(key)}: null" for key in self.keys))
+
+
+class JsonReader:
+    """Reads JSON, supplying missing quotes and escapes, and dropping trailing commas.
 
     Args:
-        scanner: The text, positioned at an opening bracket.
-        sink: Receives the JSON.
-        stops: Markup that ends the value outside a string. Brackets that are still open there are closed.
-        parameters: The object's schema. A member is converted if its quotes are all that gives it the wrong type.
-        raw_quote: As in `JsonArguments`.
+        scanner: The text.
+        call_format: The format, which may have raw strings.
+        stops: Markup that ends the JSON outside a string. Brackets that are still open there are closed.
         python: Whether strings may use Python's escapes.
     """
-    closers: list[str] = []
-    at_key, types = False, ANY_TYPE
-    while character := (yield from scanner.peek()):
-        is_raw = bool(raw_quote) and (yield from scanner.at((raw_quote,)))
-        if not is_raw and (yield from scanner.at(*stops)):
-            sink("".join(reversed(closers)))
-            return True
-        if (yield from scanner.at((",", "}"), (",", "]"))):
-            scanner.advance(1)
-        elif character in "{[]},:":
-            sink(scanner.advance(1))
-            if character in _CLOSERS:
-                closers.append(_CLOSERS[character])
-            elif character in "]}" and closers.pop() and not closers:
-                return True
-            at_key = character in "{," and closers[-1] == "}"
-        else:
-            copy = partial(_copy_scalar, scanner, raw_quote if is_raw else "", at_key=at_key, python=python)
-            is_string = is_raw or character in "\"'"
-            if len(closers) > 1 or (is_string and not at_key and "string" in types):
-                yield from copy(sink)
-            else:
-                pieces: list[str] = []
-                yield from copy(pieces.append)
-                text = "".join(pieces)
-                sink(text if at_key else _converted(text, types))
-                types = parameter_types(text.strip()[1:-1], parameters) if at_key else ANY_TYPE
-        yield from scanner.copy(_WHITESPACE, sink)
-    return False
 
+    def __init__(
+        self, scanner: Scanner, call_format: CallFormat, stops: Sequence[Pattern], *, python: bool = False
+    ) -> None:
+        notation = call_format.arguments
+        self._scanner, self._stops, self._python = scanner, stops, python
+        raw_quote = notation.raw_quote if isinstance(notation, JsonArguments) else ""
+        self._raw_quote: Pattern = (scanner.symbols.encode(raw_quote),) if raw_quote else ()
+        self._block = scanner.pattern(call_format.start_marker), scanner.pattern(call_format.end_marker)
 
-def _copy_scalar(scanner: Scanner, raw_quote: str, sink: Sink, *, at_key: bool, python: bool) -> Reading[None]:
-    """Copy a key, string, number or constant. `raw_quote` is set if it begins with one."""
-    if raw_quote:
-        yield from scanner.accept((raw_quote,))
+    def copy_arguments(self, arguments: Arguments, *, exact: bool) -> Reading[bool]:
+        """Copy the members of the object that comes next, in braces or parentheses, and return whether it was complete.
+
+        Raises:
+            DoubtfulCallError: If a key is repeated, or the end of a raw string is uncertain.
+        """
+        scanner = self._scanner
+        for key in filter(arguments.is_wrapper, () if exact else _WRAPPERS):
+            if end := (yield from scanner.match(("{", '"', key, '"', ":", "{"))):
+                scanner.advance(end - 1)
+        return (yield from self._copy(arguments.sink, scanner.advance(1), arguments, exact=exact))
+
+    def copy_value(self, sink: Sink) -> Reading[bool]:
+        """Copy the object or array that comes next, and return whether it was complete."""
+        sink(opener := self._scanner.advance(1))
+        if complete := (yield from self._copy(sink, opener, None, exact=False)):
+            sink(_CLOSERS[opener])
+        return complete
+
+    def copy_string(self, sink: Sink) -> Reading[bool]:
+        """Copy the string whose opening quote comes next. A backslash that begins no escape stands for itself."""
+        scanner = self._scanner
+        quote = scanner.advance(1)
         sink('"')
-        yield from scanner.copy_until([(raw_quote,)], lambda text: sink(_escape(text)))
-        if (yield from scanner.accept((raw_quote,))):
-            sink('"')
-    elif scanner.unread[0] in "\"'":
-        yield from copy_string(scanner, sink, python=python)
-    else:
-        text = yield from scanner.take(_BARE_KEY if at_key else _BARE_VALUE)
-        word = text.rstrip()
-        literal = None if at_key else _scalar(word)
-        sink((literal or _quote(word)) + text[len(word) :] if scanner.unread else text)
+        while True:
+            yield from scanner.copy(_PLAIN_CHARACTERS, sink)
+            character = scanner.advance(1)
+            if not character:
+                return False
+            if character == quote:
+                sink('"')
+                return True
+            sink(
+                (yield from self._read_escape(quote))
+                if character == "\\"
+                else _escape(scanner.symbols.spell(character))
+            )
 
+    def _copy(self, sink: Sink, opener: str, arguments: Arguments | None, *, exact: bool) -> Reading[bool]:
+        """Copy what stands between `opener` and its closing bracket."""
+        scanner, last = self._scanner, _CLOSERS.get(opener, ")")
+        closers, at_key, types = [last], opener != "[", ANY_TYPE
+        comma = ""  # It is held back until the next key has been checked.
+        while True:
+            space: list[str] = []
+            yield from scanner.copy(_WHITESPACE, space.append if comma else sink)
+            character, comma = (yield from scanner.peek()), comma + "".join(space)
+            if not character:
+                sink(comma)
+                return False
+            is_raw, is_outer = (yield from scanner.at(self._raw_quote)), len(closers) == 1
+            if not is_raw and (yield from scanner.at(*self._stops)):
+                sink("".join(reversed(closers[1:])))
+                return True
+            if is_outer and character in ("]", "}", last):
+                scanner.advance(1)
+                return True
+            if (yield from scanner.at((",", "}"), (",", "]"), (",", last))):
+                scanner.advance(1)
+            elif character == "," and is_outer and arguments:
+                comma, at_key = comma + scanner.advance(1), True
+            elif character in "{[]},:=":
+                sink(comma + scanner.advance(1).replace("=", ":"))
+                if character in _CLOSERS:
+                    closers.append(_CLOSERS[character])
+                elif character in "]}":
+                    closers.pop()
+                comma, at_key = "", character in "{," and closers[-1] == "}"
+            else:
+                bare = _BARE_KEY if at_key else _BARE_VALUE_IN_PARENTHESES if closers[-1] == ")" else _BARE_VALUE
+                is_string = is_raw or character in "\"'"
+                if not (arguments and is_outer) or (is_string and not at_key and "string" in types):
+                    yield from self._copy_scalar(sink, bare, is_raw=is_raw, exact=exact)
+                    continue
+                pieces: list[str] = []
+                yield from self._copy_scalar(pieces.append, bare, is_raw=is_raw, exact=exact)
+                text = "".join(pieces)
+                if at_key:
+                    arguments.add_key(key := _decoded(text))
+                sink(comma + text if at_key else _converted(text, types))
+                comma, types = "", parameter_types(key, arguments.schema) if at_key else ANY_TYPE
 
-def _converted(text: str, types: frozenset[str]) -> str:
-    """Return a scalar's JSON with quotes added or removed, if only that gives it one of `types`."""
-    try:
-        value = from_json(text)
-    except ValueError:
-        return text
-    if type_of(value) in types or value is None:
-        return text
-    if isinstance(value, str):
-        return _literal(value.strip(), types) or text
-    return _quote(text.strip()) if "string" in types else text
+    def _copy_scalar(self, sink: Sink, bare: re.Pattern[str], *, is_raw: bool, exact: bool) -> Reading[None]:
+        """Copy a key, string, number or constant. `bare` matches it if it has no quotes."""
+        scanner = self._scanner
+        if is_raw:
+            yield from self._copy_raw_string(sink, exact=exact)
+        elif scanner.unread[0] in "\"'":
+            yield from self.copy_string(sink)
+        else:
+            text = scanner.symbols.spell((yield from scanner.take(bare)))
+            word = text.rstrip()
+            literal = None if bare is _BARE_KEY else _scalar(word)
+            sink((literal or _quote(word)) + text[len(word) :] if scanner.unread else text)
 
+    def _copy_raw_string(self, sink: Sink, *, exact: bool) -> Reading[None]:
+        """Copy a string up to its raw quote, unless that quote belongs to an example of a call within the string."""
+        scanner, (start, end) = self._scanner, self._block
+        nesting, guessed = Nesting(scanner, start, end, [end]), False
 
-def copy_string(scanner: Scanner, sink: Sink, *, python: bool = False) -> Reading[bool]:
-    """Copy the string whose opening quote comes next. A backslash that begins no escape stands for itself."""
-    quote = scanner.advance(1)
-    sink('"')
-    while True:
-        yield from scanner.copy(_PLAIN_CHARACTERS, sink)
-        character = scanner.advance(1)
-        if not character:
-            return False
-        if character == quote:
-            sink('"')
-            return True
-        sink((yield from _read_escape(scanner, quote, python)) if character == "\\" else _escape(character))
+        def write(text: str) -> None:
+            sink(_escape(scanner.symbols.spell(text)))
 
+        yield from scanner.accept(self._raw_quote)
+        sink('"')
+        while (yield from scanner.copy_until([self._raw_quote, start, end], write)):
+            if (yield from scanner.at(self._raw_quote)):
+                is_nested = not exact and nesting.depth > 0 and (yield from nesting.find_spare_closer())
+                if is_nested is False:
+                    yield from scanner.accept(self._raw_quote)
+                    sink('"')
+                    if guessed and nesting.depth:
+                        raise DoubtfulCallError
+                    return
+                guessed |= is_nested is None
+            yield from nesting.step(write)
 
-def _read_escape(scanner: Scanner, quote: str, python: bool) -> Reading[str]:
-    """Return the JSON for the escape whose backslash was just consumed."""
-    kind = yield from scanner.peek()
-    if kind and kind in '"\\/bfnrt':
-        return "\\" + scanner.advance(1)
-    if kind == quote:
-        return scanner.advance(1)
-    length = {"u": 4, "x": 2 * python, "U": 8 * python}.get(kind)
-    digits = (yield from scanner.look(_HEX_DIGITS, 1))[:length] if length else ""
-    if len(digits) != length or not digits or int(digits, 16) > 0x10FFFF:
-        return "\\\\" if kind else ""
-    scanner.advance(1 + len(digits))
-    return f"\\u{digits}" if kind == "u" else json.dumps(chr(int(digits, 16)))[1:-1]
+    def _read_escape(self, quote: str) -> Reading[str]:
+        """Return the JSON for the escape whose backslash was just consumed."""
+        scanner = self._scanner
+        kind = yield from scanner.peek()
+        if kind and kind in '"\\/bfnrt':
+            return "\\" + scanner.advance(1)
+        if kind == quote:
+            return scanner.advance(1)
+        length = {"u": 4, "x": 2 * self._python, "U": 8 * self._python}.get(kind)
+        digits = (yield from scanner.look(_HEX_DIGITS, 1))[:length] if length else ""
+        if len(digits) != length or not digits or int(digits, 16) > 0x10FFFF:
+            return "\\\\" if kind else ""
+        scanner.advance(1 + len(digits))
+        return f"\\u{digits}" if kind == "u" else json.dumps(chr(int(digits, 16)))[1:-1]
 
 
 class TaggedReader:
     """Reads arguments that are written as one tag for each parameter.
 
     Nothing in a value is escaped. A value therefore ends only where its closing tag is followed by more markup of the
-    call, and a file's text may contain that tag anywhere else.
+    call and closes nothing within the value, or where the model has evidently left that tag out.
 
     Args:
         scanner: The text.
         call_format: A format with `TaggedArguments`.
-        exact: Whether a grammar guarantees the form. Otherwise the model may have left a closing tag out.
 
     Attributes:
         start: The markup that begins a parameter.
+        imitable: Whether plain text can imitate the tags, but not the marker that ends the block.
     """
 
-    def __init__(self, scanner: Scanner, call_format: CallFormat, *, exact: bool) -> None:
-        tags = call_format.arguments
+    def __init__(self, scanner: Scanner, call_format: CallFormat) -> None:
+        tags, pattern, has_token = call_format.arguments, scanner.pattern, scanner.symbols.has_token
         assert isinstance(tags, TaggedArguments)
         before_key, after_key = tags.head.split("%s")
+        start, end, tail = call_format.start_marker, call_format.end_marker, call_format.tail
+        next_head = call_format.head.partition("%s")[0]
         self.start = pattern(before_key)
+        self.imitable = has_token(end) and not has_token(tags.closer)
         self._scanner = scanner
         self._after_key = pattern(after_key)
         self._after_string_key = pattern(tags.string_head.partition("%s")[2])
         self._padded = after_key.endswith("\n")
-        self._tail = pattern(tags.tail)
-        call_ends = [end for end in (call_format.tail, call_format.end_marker) if end]
-        ends = [pattern(tags.tail, following) for following in (before_key, *call_ends)]
-        if not exact:
-            next_head = pattern(call_format.tail, call_format.separator or "", call_format.head.partition("%s")[0])
-            ends += [pattern(*call_ends, call_format.start_marker), next_head]
-        self._value_ends = [*map(_on_new_line, ends), *ends] if self._padded else ends
-        next_start = _on_new_line(self.start) if tags.tail.endswith("\n") else self.start
-        self._early_start = () if exact else next_start
+        self._closer, self._opener = pattern(tags.closer), pattern(scanner.symbols.encode(tags.opener).rstrip(">"))
+        self._is_token = has_token(tags.closer)
+        # These cannot stand in a value unless it has opened a parameter. Text may hold one closing tag of XML.
+        self._strays = [self._closer, self._opener] if self._is_token else [self._closer * 2]
+        self._block = pattern(start), pattern(end)
+        # Where the block's end is a token, only that token, another call or the answer's end confirms a call's end.
+        call_ends = [tail + following for following in (end, start, next_head)] if self.imitable else [tail]
+        self._to_key = pattern(tags.tail, before_key)
+        self._final_closers = [self._to_key, *(pattern(tags.tail, text) for text in (*call_ends, end) if text)]
+        unclosed = [pattern(tail, end, start), pattern(tail, call_format.separator or "", next_head)]
+        self._closed_ends, self._unclosed_ends = self._with_padding(self._final_closers), self._with_padding(unclosed)
+        self._early_start = _on_new_line(self.start) if tags.tail.endswith("\n") and not self._is_token else self.start
+        self._exact_end = (scanner.symbols.encode(tags.tail) + ("" if self._is_token else "<"),)
+        self._json = JsonReader(scanner, call_format, self._closed_ends + self._unclosed_ends, python=True)
 
-    def copy(self, sink: Sink, parameters: Schema) -> Reading[bool]:
-        """Copy the parameters that come next as one object, with the types that the tool's schema gives them."""
+    def nesting(self) -> Nesting:
+        """Return a new count of this format's tags."""
+        opener = self._opener if self._opener[0] in self.start[0] else self.start  # GLM's key has a tag of its own.
+        return Nesting(self._scanner, opener, self._closer, self._final_closers, self._block)
+
+    def at_bare_key(self) -> Reading[bool]:
+        """Return whether a key comes next whose opening tag the model left out."""
+        key = yield from self._scanner.look(_TAG_KEY)
+        is_closed = bool(key.strip()) and (yield from self._scanner.match(self._after_key, len(key))) is not None
+        return is_closed and self._is_token
+
+    def copy_arguments(self, arguments: Arguments, *, exact: bool) -> Reading[bool]:
+        """Copy the parameters that come next as members of an object, and return whether they were complete.
+
+        Args:
+            arguments: Receives them, with the types that its schema gives them.
+            exact: Whether a grammar guarantees their form.
+
+        Raises:
+            DoubtfulCallError: If a key is repeated, or the end of a value is uncertain.
+        """
         scanner = self._scanner
-        seen = set[str]()
-
-        def is_due(key: str) -> bool:
-            return key not in seen and bool(declarations(key, parameters))
-
-        sink("{")
-        while (yield from scanner.accept(self.start)):
-            key = (yield from scanner.take(_TAG_KEY)).strip().removesuffix("'")
-            types = yield from self._read_head_end(parameter_types(key, parameters))
-            sink(f"{', ' if seen else ''}{_quote(key)}: ")
-            seen.add(key)
-            if not (yield from self._copy_value(sink, types, is_due)):
+        while (yield from scanner.accept(self.start)) or (yield from self.at_bare_key()):
+            key = scanner.symbols.spell((yield from scanner.take(_TAG_KEY))).strip().removesuffix("'")
+            types = yield from self._read_head_end(parameter_types(key, arguments.schema))
+            if not (yield from self._copy_member(arguments, key, types, exact=exact)):
                 return False
-            # Where a limit ends the text, what looks like the call's end may be a part of the value.
-            if not (yield from scanner.accept(self._tail)) and scanner.cut_short:
-                scanner.advance(len(scanner.unread))
-                return False
-        if (yield from scanner.accept_cut()):
-            return False
-        sink("}")
-        return True
+            yield from scanner.accept(self._closer)
+        return not (yield from scanner.accept_cut())
+
+    def _with_padding(self, ends: list[Pattern]) -> list[Pattern]:
+        return [*map(_on_new_line, ends), *ends] if self._padded else ends
 
     def _read_head_end(self, types: frozenset[str]) -> Reading[frozenset[str]]:
         """Consume the rest of a parameter's head, and narrow `types` by it. The schema wins a contradiction."""
-        scanner = self._scanner
+        scanner, first = self._scanner, self._after_key[:1]
+        while self._is_token and (yield from scanner.at(first * 2)) and first != ('"',):
+            yield from scanner.accept(first)
         if (yield from scanner.accept(self._after_string_key)):
             types = types & _STRING or types
         elif not (yield from scanner.accept(self._after_key)):
-            if not (yield from scanner.accept(pattern('">'))):  # The model left out a part of the head.
-                yield from scanner.accept(self._after_key[:1])
+            yield from scanner.accept(('"', ">"), first, self._after_key[1:])  # The model left out a part of the head.
         elif self._after_string_key:
             types = types - _STRING or types
         if self._padded and (yield from scanner.peek()) == "\n":
             scanner.advance(1)
         return types
 
-    def _copy_value(self, sink: Sink, types: frozenset[str], is_due: Callable[[str], bool]) -> Reading[bool]:
-        scanner = self._scanner
-        if "string" not in types and (yield from scanner.skip_whitespace()) in _CLOSERS:
-            complete = yield from copy_json(scanner, sink, self._value_ends, {}, python=True)
+    def _copy_member(self, arguments: Arguments, key: str, types: frozenset[str], *, exact: bool) -> Reading[bool]:
+        scanner, sink = self._scanner, arguments.sink
+        is_wrapper = not exact and arguments.is_wrapper(key) and (yield from scanner.at(("{",)))
+        first = "" if "string" in types else (yield from scanner.skip_whitespace())
+        if "string" not in types and (yield from scanner.at(*self._final_closers)):
+            return True  # Models write an empty tag for an optional number that they do not want to give.
+        if is_wrapper:
+            complete = yield from self._json.copy_arguments(arguments, exact=False)
+        else:
+            arguments.add_key(key)
+            sink(f"{', ' if len(arguments.keys) > 1 else ''}{_quote(key)}: ")
+            complete = first in _CLOSERS and (yield from self._json.copy_value(sink))
+        copy_text = self._copy_exact_text if exact else self._copy_text
+        if is_wrapper or first in _CLOSERS:
             # Text after the value is passed on, since invalid JSON tells the model more than a silent loss.
-            yield from self._copy_text(lambda text: sink("".join(text.split())), is_due)
-            return complete
-        value = _RawValue(sink, types)
-        yield from self._copy_text(value.add, is_due)
-        value.end(complete=bool(scanner.unread))
-        return bool(scanner.unread)
+            is_certain = yield from copy_text(
+                lambda text: sink("".join(scanner.symbols.spell(text).split())), arguments
+            )
+        else:
+            value = _RawValue(sink, types)
+            is_certain = yield from copy_text(lambda text: value.add(scanner.symbols.spell(text)), arguments)
+            value.end(complete=(complete := bool(scanner.unread)))
+        if complete and not is_certain:
+            raise DoubtfulCallError
+        return complete
 
-    def _copy_text(self, sink: Sink, is_due: Callable[[str], bool]) -> Reading[None]:
-        """Copy up to the value's end, or up to the head of a parameter that the tool declares and the call lacks."""
-        scanner = self._scanner
-        while True:
-            yield from scanner.copy_until([*self._value_ends, self._early_start], sink)
-            key_start = (yield from scanner.match(self._early_start)) if self._early_start else None
-            if key_start is None or is_due((yield from scanner.look(_TAG_KEY, key_start))):
-                return
+    def _copy_text(self, sink: Sink, arguments: Arguments) -> Reading[bool]:
+        """Copy up to the value's end, and return whether that end is certain."""
+        scanner, nesting = self._scanner, self.nesting()
+        stops = [*self._closed_ends, *self._unclosed_ends, self._early_start, *nesting.tags, *self._strays]
+        guessed = is_stray = False
+        while (yield from scanner.copy_until(stops, sink)):
+            is_nested: bool | None = True
+            if (yield from scanner.at(*self._closed_ends)):
+                padding = int(scanner.unread[0] == "\n")
+                key = yield from self._key_after(self._to_key, padding)
+                if not nesting.depth:
+                    is_nested = False
+                elif key is None or _is_due(key, arguments) or not arguments.schema.get("properties"):
+                    is_nested = yield from nesting.find_spare_closer()
+                else:
+                    is_nested = None
+            elif (yield from scanner.at(*self._unclosed_ends)) or (
+                _is_due((yield from self._key_after(self._early_start)), arguments)
+            ):
+                is_nested = yield from nesting.find_spare_closer()
+            elif not nesting.depth and (yield from scanner.at(*self._strays)) and not (yield from nesting.at_opener()):
+                is_stray = True
+            if is_nested is False:
+                break
+            guessed |= is_nested is None
+            yield from nesting.step(sink)
+        # A tag that is still open may be that of a later parameter or call, which the value has swallowed.
+        return not (is_stray or (nesting.depth and (guessed or self._is_token or nesting.blocks)))
+
+    def _key_after(self, words: Pattern, start: int = 0) -> Reading[str | None]:
+        end = yield from self._scanner.match(words, start)
+        return None if end is None else (yield from self._scanner.look(_TAG_KEY, end))
+
+    def _copy_exact_text(self, sink: Sink, _arguments: Arguments) -> Reading[bool]:
+        """Copy up to the place where the grammar has ended the value (see `string_regex`)."""
+        scanner, is_open = self._scanner, False
+        nesting = Nesting(scanner, self._opener, self._closer, ())
+        block_end = self._block[1] if self.imitable else ()
+        while (yield from scanner.copy_until([self._exact_end, block_end, *nesting.tags], sink)):
+            if not is_open and (yield from scanner.at(self._exact_end)):
+                break
+            if (yield from scanner.at(block_end)):
+                return False
+            if (yield from scanner.at(self._closer)):
+                is_open = False
+            elif not self._is_token and (yield from nesting.at_opener(or_mention=False)):
+                is_open = True
             sink(scanner.advance(1))
+        return True
 
 
 class _RawValue:
@@ -269,6 +417,39 @@ class _RawValue:
     def _begin_string(self) -> None:
         self._is_string = True
         self._sink('"' + _escape("".join(self._held)))
+
+
+def is_json(text: str) -> bool:
+    try:
+        from_json(text)
+    except ValueError:
+        return False
+    return True
+
+
+def _is_due(key: str | None, arguments: Arguments) -> bool:
+    """Return whether the tool declares a parameter that the call still lacks."""
+    return key is not None and key not in arguments.keys and bool(declarations(key, arguments.schema))
+
+
+def _decoded(key: str) -> str:
+    """Return the text of a key in JSON, so that an escape cannot hide its repetition."""
+    with suppress(ValueError):
+        return str(from_json(key))
+    return key
+
+
+def _converted(text: str, types: frozenset[str]) -> str:
+    """Return a scalar's JSON with quotes added or removed, if only that gives it one of `types`."""
+    try:
+        value = from_json(text)
+    except ValueError:
+        return text
+    if type_of(value) in types or value is None:
+        return text
+    if isinstance(value, str):
+        return _literal(value.strip(), types) or text
+    return _quote(text.strip()) if "string" in types else text
 
 
 def _literal(text: str, types: frozenset[str]) -> str | None:

@@ -11,17 +11,14 @@ import pickle
 import sys
 from asyncio.subprocess import DEVNULL, PIPE, Process
 from contextlib import suppress
-from dataclasses import replace
 
 from segue_ingress.errors import bad_request, overloaded, unavailable
 from segue_ingress.sharing import FairSemaphore
 from segue_ingress.tools import compiler_process
 from segue_ingress.tools.compiler_process import MAX_CPU_S, MAX_GRAMMAR_BYTES, MAX_MEMORY_BYTES, OUTPUT_FORMAT
-from segue_ingress.tools.constraints import JsonSchema
 from segue_ingress.tools.plan import OutputPlan
 
 _TIMEOUT_S = 30.0
-_ANY_ARGUMENTS = JsonSchema({"additionalProperties": True})
 _TOO_COMPLEX = f"-it nests too deeply, or needs over {MAX_CPU_S:g} s or {MAX_MEMORY_BYTES >> 20} MiB to compile"
 
 
@@ -43,13 +40,14 @@ class GrammarCompiler:
         """
         if not plan.needs_grammar:
             return ""
+        lenient = plan.with_only_strict_schemas()
+        plan = plan if plan.fully_constrained else lenient
         try:
             async with asyncio.timeout(_TIMEOUT_S), self._turns.turn(tenant_id):
                 reply, _, subject = (await self._ask(plan)).partition("\t")
-                tools = {name: tool if tool.strict else _ANY_ARGUMENTS for name, tool in plan.tools.items()}
-                if not (reply.startswith("+") or subject or plan.forced) and tools != plan.tools:
+                if not (reply.startswith("+") or subject or plan.forced) and lenient != plan:
                     # A limit was exceeded, perhaps by a schema that the client never asked to have enforced.
-                    reply, _, subject = (await self._ask(replace(plan, tools=tools))).partition("\t")
+                    reply, _, subject = (await self._ask(lenient)).partition("\t")
         except TimeoutError:
             raise overloaded(f"The schema waited {_TIMEOUT_S:g} s to be compiled: retry later.", 1.0) from None
         if reply.startswith("+"):

@@ -20,10 +20,12 @@ from segue_ingress.tools.formats import (
     find_markers,
 )
 from segue_ingress.tools.plan import OutputPlan
+from segue_ingress.tools.quotation import Quotation
 
 # Templates write names without escaping them.
 _TOOL_NAME = re.compile(r"(?! )[\w .:/@$-]{1,256}(?<! )")
 _PROMPT_END_CHARACTERS = 64
+_RESULT_MARKERS = ("<tool_response>", "</tool_response>")  # Qwen's are not special, so nothing else would drop them.
 
 _ReasoningState = Literal["unbegun", "open", "closed"]
 
@@ -51,12 +53,14 @@ def plan_output(
     forced = tool_choice not in ("auto", "none")
     reasoning = _reasoning_format(call_format, tokenizer.template_source)
     state = reasoning and _reasoning_state(reasoning, call_format, prompt)
+    markers = [*call_format.markers, *_RESULT_MARKERS] if conversation.tools or call_format.channels else []
+    markers += find_markers(reasoning.start, reasoning.end) if reasoning else []
+    ids = {marker: tokenizer.tag_ids[marker] for marker in markers if marker in tokenizer.tag_ids}
+    special_ids = tokenizer.token_bytes.special_ids
+    begun = conversation.messages[-1].content if conversation.continue_final_message else ""
     # A grammar keeps closed reasoning closed. Without one, only the format can.
     if state == "closed" and (forced or constraint is not None or not call_format.reasoning_recurs):
         reasoning = None
-    markers = call_format.markers if conversation.tools or call_format.channels else []
-    markers += find_markers(reasoning.start, reasoning.end) if reasoning else []
-    ids = {marker: tokenizer.tag_ids.get(marker) for marker in markers}
     return OutputPlan(
         constraint=constraint,
         tools=tools,
@@ -66,7 +70,10 @@ def plan_output(
         call_format=call_format,
         reasoning=reasoning,
         reasoning_open=state == "open",
-        marker_ids={marker: token for marker, token in ids.items() if token is not None},
+        open_quotation=Quotation(begun).opening(),
+        marker_ids=ids,
+        # llguidance also takes added tokens in angle brackets for special ones.
+        textual_markers=tuple(marker for marker in ids if marker[0] != "<" and ids[marker] not in special_ids),
     )
 
 

@@ -13,6 +13,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+BARE_CALL = '{"name"'
+"""The text by which a grammar recognises a call without a start marker."""
+
 _TOKEN = re.compile(r"｜DSML｜|<[^<>\s]+>|\[/?[A-Z_]+\]")
 
 
@@ -58,6 +61,16 @@ class TaggedArguments:
     head: str
     tail: str
     string_head: str = ""
+
+    @property
+    def closer(self) -> str:
+        """The closing tag of a value."""
+        return self.tail.strip()
+
+    @property
+    def opener(self) -> str:
+        """The tag that `closer` closes."""
+        return self.closer.replace("/", "", 1)
 
     def spell(self, arguments: dict[str, Any]) -> str:
         return "".join(

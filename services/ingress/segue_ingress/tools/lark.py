@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from segue_ingress.tools.formats import find_markers
 from segue_ingress.tools.schemas import Json
@@ -24,10 +24,12 @@ class LarkBuilder:
 
     Args:
         marker_ids: The ids of the markers that must be written as single tokens.
+        textual_markers: Those of them that `TEXT` matches all the same.
     """
 
-    def __init__(self, marker_ids: Mapping[str, int]) -> None:
+    def __init__(self, marker_ids: Mapping[str, int], textual_markers: Collection[str] = ()) -> None:
         self._marker_ids = marker_ids
+        self._opaque_ids = {marker: token for marker, token in marker_ids.items() if marker not in textual_markers}
         self._markers = "|".join([*map(re.escape, marker_ids), "(?!)"])
         self._lines = ["TEXT: /(?s:.*)/"]
         self._names: dict[tuple[str, str], str] = {}
@@ -78,9 +80,18 @@ class LarkBuilder:
         return f"{lexeme} {self.rule(rest)}" if rest else lexeme
 
     def text_without(self, end: str) -> str:
-        """Return a terminal for text that spells none of the markers in `end`, which a parser would take for them."""
-        markers = " | ".join(map(quote, find_markers(end) or [end]))
-        return self.terminal(f"TEXT & ~(TEXT ({markers}) TEXT)")
+        """Return a terminal for text without the markers in `end`. It may spell those that only a token stands for."""
+        markers = [quote(marker) for marker in find_markers(end) or [end] if marker not in self._opaque_ids]
+        return self.terminal(f"TEXT & ~(TEXT ({' | '.join(markers)}) TEXT)") if markers else "TEXT"
+
+    def has_token(self, text: str) -> bool:
+        """Return whether a fixed text contains a marker that is written as a single token."""
+        return re.search(self._markers, text) is not None
+
+    def text_with_tokens(self, end: str) -> str:
+        """Return the expression for texts that are each followed by a marker token other than those in `end`."""
+        tokens = [str(token) for marker, token in self._opaque_ids.items() if marker not in end]
+        return f"({self.text_without(end)}? <[{','.join(tokens)}]>)*" if tokens else ""
 
     def _name(self, prefix: str, expression: str) -> str:
         if (prefix, expression) not in self._names:

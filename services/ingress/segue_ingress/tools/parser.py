@@ -3,7 +3,7 @@
     answer = [reasoning] content | {reasoning | content} | {header message}
 
 The second form is Gemma's. The third is Harmony's, in which each header says whether reasoning, text or a call follows.
-`calls` reads the content. This module decides which of the calls the client gets, and when.
+`content` reads the content. This module decides which of the calls the client gets, and when.
 """
 
 from __future__ import annotations
@@ -12,18 +12,21 @@ import hashlib
 import re
 from dataclasses import replace
 
-from segue_ingress.tools.calls import CallReader
+from segue_ingress.tools.arguments import is_json
+from segue_ingress.tools.content import ContentReader
 from segue_ingress.tools.deltas import Delta, ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
 from segue_ingress.tools.formats import ReasoningFormat
+from segue_ingress.tools.nesting import DoubtfulCallError
 from segue_ingress.tools.plan import OutputPlan
-from segue_ingress.tools.scanner import Reading, Scanner, pattern
+from segue_ingress.tools.quotation import Quotation
+from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink, discard
+from segue_ingress.tools.symbols import SKIPPED, Symbols
 
-_NEWLINES = re.compile(r"\n+")
-_HEADER_STARTS = [pattern("<|channel|>"), pattern("<|start|>"), pattern("to=")]
-_HEADER_END = pattern("<|message|>")
+_NEWLINES = re.compile(rf"[\n{SKIPPED}]+")
+_HEADER_STARTS = ("<|channel|>", "<|start|>", "to=")
 _MAX_HEADER_CHARACTERS = 512
 # `<|end|>` alone is not enough, since a message about this format may spell it.
-_MESSAGE_ENDS = [pattern("<|end|><|start|>"), pattern("<|end|><|channel|>"), pattern("<|start|>assistant")]
+_MESSAGE_ENDS = ("<|end|><|start|>", "<|end|><|channel|>", "<|start|>assistant")
 _RECIPIENT = re.compile(r"to=(?!assistant\b)([^<\n]{1,300}?)(?: json| code)?\s{0,8}(?:<|$)")
 _HEADER_FIELD = re.compile(r"<\|\w+\|>(assistant|analysis|commentary|final)?")
 _ANALYSIS = re.compile(r"<\|channel\|>\s*analysis")
@@ -41,119 +44,144 @@ class OutputParser:
         id_seed: A text that is unique to the choice, from which the ids of its calls are derived.
 
     Attributes:
-        stopped: Whether a surplus call has ended the answer. Generation should then be cancelled.
-        in_reasoning: Whether the text so far ends inside reasoning. The end marker clears it without any lookahead.
+        stopped: Whether a surplus or doubtful call has ended the answer. Generation should then be cancelled.
     """
 
     def __init__(self, plan: OutputPlan, id_seed: str = "") -> None:
         self.stopped = False
-        self.in_reasoning = plan.reasoning_open
         self._plan = plan
-        self._scanner = Scanner()
-        self._answer = _Answer(plan, id_seed)
-        self._reader = CallReader(plan, self._scanner, self._answer)
-        self._drafts: _DraftCalls | None = None
+        self._symbols = Symbols(plan.marker_ids)
+        self._scanner = Scanner(self._symbols)
+        self._answer = _Answer(plan, self._symbols, id_seed)
+        self._content = ContentReader(plan, self._scanner, self._answer.text, self._answer)
+        self._thought = Quotation() if plan.reasoning_open else None  # the quotations of the open reasoning
         self._steps = self._read_messages() if plan.call_format.channels else self._read_answer()
 
     def feed(self, text: str) -> list[Delta]:
-        """Consume more text and return the deltas that are now certain."""
-        self._scanner.unread += text
+        """Consume the text of plain tokens, and return the deltas that are now certain."""
+        self._scanner.feed(text)
         try:
             next(self._steps, None)
-        except _SurplusCallError:
+        except (_SurplusCallError, DoubtfulCallError):
             self.stopped = True
         return self._answer.pop_deltas()
 
+    def feed_control_token(self, spelling: str) -> list[Delta]:
+        """Consume one of the plan's markers, or a special token that only arguments keep."""
+        return self.feed(self._symbols.of_token(spelling))
+
     def finish(self, *, cut_short: bool = False) -> list[Delta]:
         """End the text and return the deltas that were held back. `cut_short` says that the model did not end it."""
-        self._scanner.ended, self._scanner.cut_short = True, cut_short
+        self._scanner.close(cut_short=cut_short)
         return self.feed("")
 
+    def expect_reasoning_end(self) -> None:
+        """Take the next end marker for the end of the open reasoning, even inside a code fence."""
+        if self._thought:
+            self._thought.ignored = True
+
     @property
-    def in_arguments(self) -> bool:
-        """Whether the next text belongs to a call's arguments."""
-        return (self._drafts.reader if self._drafts else self._reader).in_arguments
+    def in_reasoning(self) -> bool:
+        """Whether the text so far ends inside reasoning, and not after an end marker that may be a quotation."""
+        return self._thought is not None and not self._scanner.is_looking_ahead
 
     @property
     def after_block(self) -> bool:
         """Whether the text so far ends with the complete markup of a call, apart from whitespace."""
-        return self._reader.after_block
+        return self._content.calls.after_block
 
     @property
     def call_incomplete(self) -> bool:
-        """Whether the text ended inside the last call's arguments."""
+        """Whether the last call's JSON was left open, because the text ended inside it or its split is doubtful."""
         return self._answer.call_incomplete
 
     def _read_answer(self) -> Reading[None]:
         scanner, plan, markers = self._scanner, self._plan, self._plan.reasoning
         if markers is None:
-            yield from self._reader.read_content()
+            yield from self._content.read()
             return
-        start, end = pattern(markers.start), pattern(markers.end)
-        stops = (start, end) if plan.call_format.reasoning_recurs else ()
+        start, end = scanner.pattern(markers.start), scanner.pattern(markers.end)
+        # Gemma sometimes leaves out the word after its marker.
+        starts = (start, start[:1]) if self._symbols.has_token(markers.start) else (start,)
+        stops = (*starts, end) if plan.call_format.reasoning_recurs else ()
         # Some models repeat the marker with which the prompt ends.
-        if (yield from scanner.accept(start)) or plan.reasoning_open:
+        if (not plan.open_quotation and (yield from scanner.accept(*starts))) or plan.reasoning_open:
             yield from self._read_reasoning(markers)
-        yield from self._reader.read_content(*stops)
+        yield from self._content.read(*stops)
         while (yield from scanner.peek()):
             if not (yield from scanner.accept(end)):
-                yield from scanner.accept(start)
+                yield from scanner.accept(*starts)
                 yield from self._read_reasoning(markers)
-            yield from self._reader.read_content(*stops)
+            yield from self._content.read(*stops)
 
     def _read_reasoning(self, markers: ReasoningFormat) -> Reading[None]:
-        scanner, end = self._scanner, pattern(markers.end)
-        self.in_reasoning = True
-        if self._plan.tools and not self._plan.needs_grammar:
-            self._drafts = _DraftCalls(self._plan, self._answer)
-        yield from scanner.copy(_NEWLINES, _discard)
-        yield from scanner.copy_until([end], self._drafts.feed if self._drafts else self._answer.reasoning, trim=True)
-        closed = yield from scanner.accept(end)
-        self.in_reasoning = False
-        if self._drafts:
-            self._drafts.finish(recover=not closed and not scanner.cut_short)
-            self._drafts = None
-        yield from scanner.copy(_NEWLINES, _discard)
+        """Read reasoning and its end. If the model ends its turn instead, the calls that it has just written count."""
+        scanner, plan, end = self._scanner, self._plan, self._scanner.pattern(markers.end)
+        self._thought = self._thought or Quotation()
+        yield from scanner.copy(_NEWLINES, discard)
+        if plan.tools and not plan.needs_grammar:
+            inner = Scanner(self._symbols)
+            steps = ContentReader(plan, inner, self._answer.reasoning, self._answer, is_reasoning=True).read()
+
+            def feed(text: str) -> None:
+                inner.feed(text)
+                next(steps, None)
+
+            yield from self._copy_thought([end], feed, trim=True)
+            inner.close(cut_short=bool(scanner.unread) or scanner.cut_short)
+            feed("")
+        else:
+            yield from self._copy_thought([end], self._answer.reasoning, trim=True)
+        yield from scanner.accept(end)
+        yield from scanner.copy(_NEWLINES, discard)
+
+    def _copy_thought(self, ends: list[Pattern], sink: Sink, *, trim: bool = False) -> Reading[None]:
+        """Copy up to the end of the reasoning. A grammar that dictates the answer takes no end for a quotation."""
+        self._thought = self._thought or Quotation()
+        self._thought.ignored |= self._plan.fully_constrained
+        yield from self._thought.copy_until(self._scanner, ends, sink, trim=trim)
+        self._thought = None
 
     def _read_messages(self) -> Reading[None]:
-        scanner, answer = self._scanner, self._answer
-        if not self._plan.call_format.content_opening:  # The prompt has begun the final message.
-            yield from scanner.copy_rest(answer.text)
+        scanner, answer, plan = self._scanner, self._answer, self._plan
+        ends = [scanner.pattern(end) for end in _MESSAGE_ENDS]
+        ends += [scanner.pattern("<|channel|>")] * self._symbols.has_token("<|channel|>")
+        text = ContentReader(replace(plan, tools={}, exclusive=False), scanner, answer.text, answer)
+        if not plan.call_format.content_opening:  # The prompt has begun the final message.
+            yield from text.read()
         while (yield from scanner.peek()):
             header = yield from self._read_header()
             if header is None:
                 return
             if recipient := _RECIPIENT.search(header):
-                name = recipient[1].strip().removeprefix(self._plan.call_format.name_prefix)
-                yield from self._reader.read_message_call(name, _MESSAGE_ENDS)
+                name = recipient[1].strip().removeprefix(plan.call_format.name_prefix)
+                yield from self._content.calls.read_message_call(name, ends)
             elif _ANALYSIS.search(header):
-                self.in_reasoning = True
-                yield from scanner.copy_until(_MESSAGE_ENDS, answer.reasoning)
-                self.in_reasoning = False
-            elif self._plan.needs_grammar:
-                yield from scanner.copy_rest(answer.text)
+                yield from self._copy_thought(ends, answer.reasoning)
             else:
-                yield from scanner.copy_until(_MESSAGE_ENDS, answer.text)
-            yield from scanner.accept(pattern("<|end|>"))
+                yield from text.read(*ends)
+            yield from scanner.accept(scanner.pattern("<|end|>"))
 
     def _read_header(self) -> Reading[str | None]:
         """Return a message's header, which is empty if the model left it out, or None if the text ends inside it."""
         scanner = self._scanner
-        scanner.pop_consumed()
+        start = scanner.mark()
         yield from scanner.skip_whitespace()
-        if not (yield from scanner.at(*_HEADER_STARTS)):
-            scanner.unread = scanner.pop_consumed() + scanner.unread
+        if not (yield from scanner.at(*map(scanner.pattern, _HEADER_STARTS))):
+            scanner.rewind(start)
             return ""
-        header = ""
+        header, end = "", scanner.pattern("<|message|>")
         while (character := (yield from scanner.peek())) and len(header) < _MAX_HEADER_CHARACTERS:
-            if (yield from scanner.accept(_HEADER_END)):
+            if (yield from scanner.accept(end)):
                 return header
             if character == "{" and _RECIPIENT.search(header):  # The model left the header's end out.
                 return header
-            header += scanner.advance(1)
+            header += self._symbols.spell_markers(scanner.advance(1))
         if not character and (recipient := _RECIPIENT.search(header)) and recipient[0].endswith("<"):
             return header
-        if not scanner.cut_short:  # The model wrote its answer without ending the header. The rest of it is text.
+        if (
+            character or not scanner.cut_short
+        ):  # The model wrote its answer without ending the header. The rest of it is text.
             text = _HEADER_FIELD.sub("", header).lstrip()
             self._answer.text(text if character else text.rstrip())
         return "" if character else None
@@ -163,11 +191,12 @@ class _Answer:
     """Turns the parts of an answer into deltas, leaving out the calls that the client must not get.
 
     Attributes:
-        call_incomplete: Whether the text ended inside the last call's arguments.
+        call_incomplete: Whether the last call's JSON was left open.
     """
 
-    def __init__(self, plan: OutputPlan, id_seed: str) -> None:
+    def __init__(self, plan: OutputPlan, symbols: Symbols, id_seed: str) -> None:
         self.call_incomplete = False
+        self._symbols = symbols
         self._id_seed = id_seed
         self._plan = plan
         self._deltas: list[Delta] = []
@@ -182,20 +211,21 @@ class _Answer:
         return deltas
 
     def reasoning(self, text: str) -> None:
-        self._add(ReasoningDelta(text))
+        self._add(ReasoningDelta(self._symbols.spell_markers(text)))
 
     def text(self, text: str) -> None:
-        self._add(TextDelta(text))
+        self._add(TextDelta(self._symbols.spell_markers(text)))
 
     def start_call(self, name: str) -> None:
         plan = self._plan
         if name not in plan.tools and (plan.exclusive or not plan.tools):
             return
-        if self._calls and not plan.parallel:
+        # After invalid JSON, what looks like another call may be the rest of a string with an unescaped quote.
+        if self._calls and not (plan.parallel and is_json(self._calls[-1][1])):
             raise _SurplusCallError
         self._name, self._arguments, self._length = name, [], 0
         # A small model that wants to add prose, which a grammar forbids, repeats its calls instead.
-        self._twins = [arguments for other, arguments in self._calls if other == name and plan.needs_grammar]
+        self._twins = [arguments for other, arguments in self._calls if other == name and plan.fully_constrained]
         if not self._twins:
             self._release()
 
@@ -221,9 +251,6 @@ class _Answer:
         self._calls.append((self._name, "".join(self._arguments)))
         self._name, self.call_incomplete = None, not complete
 
-    def markup(self, text: str) -> None:
-        pass
-
     def _release(self) -> None:
         assert self._name is not None
         digest = hashlib.blake2b(f"{self._id_seed}/{len(self._calls)}".encode(), digest_size=12).hexdigest()
@@ -236,57 +263,3 @@ class _Answer:
             self._deltas[-1] = replace(delta, text=last.text + delta.text)
         elif delta.text:
             self._deltas.append(delta)
-
-
-class _DraftCalls:
-    """Passes reasoning on, and keeps the calls in it until it is known whether the model forgot to close it.
-
-    The markup of calls is held back only until more prose follows it, so that a draft does not silence the stream.
-    """
-
-    def __init__(self, plan: OutputPlan, answer: _Answer) -> None:
-        self._answer = answer
-        self._scanner = Scanner()
-        self.reader = CallReader(plan, self._scanner, self)
-        self._steps = self.reader.read_content()
-        self._calls: list[tuple[str, list[str]]] = []  # the latest run of calls without prose between them
-        self._complete = False
-        self._markup: list[str] = []
-
-    def feed(self, text: str) -> None:
-        self._scanner.unread += text
-        next(self._steps, None)
-
-    def finish(self, *, recover: bool) -> None:
-        """End the reasoning. With `recover`, its latest calls become the answer's calls if they are complete."""
-        self._scanner.ended = True
-        self.feed("")
-        if not (recover and self._complete):
-            self.text("")
-            return
-        for name, arguments in self._calls:
-            self._answer.start_call(name)
-            self._answer.arguments("".join(arguments))
-            self._answer.end_call(complete=True)
-
-    def text(self, text: str) -> None:
-        self._answer.reasoning("".join(self._markup) + text)
-        self._markup.clear()
-
-    def start_call(self, name: str) -> None:
-        if not self._markup:
-            self._calls.clear()
-        self._calls.append((name, []))
-
-    def arguments(self, text: str) -> None:
-        self._calls[-1][1].append(text)
-
-    def end_call(self, *, complete: bool) -> None:
-        self._complete = complete
-
-    def markup(self, text: str) -> None:
-        self._markup.append(text)
-
-
-def _discard(_text: str) -> None:
-    pass

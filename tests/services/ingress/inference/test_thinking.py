@@ -103,6 +103,17 @@ def family(*names: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("model", names, indirect=True)
 
 
+@family("qwen3_5", "gpt_oss")
+@pytest.mark.parametrize("strict", [False, True])
+async def test_a_budget_ends_a_thought_inside_a_code_fence(model: Model, strict: bool, request: Any) -> None:
+    start, end, opening = SPELLINGS[request.node.callspec.params["model"]]
+    thought, answer = "```\n" + "x" * 16, "Run:\n```\nls\n```"
+    spent = len(model.encode(thought)) + bool(start)
+    model.writes(start + thought + ENDLESS, start + thought + end + opening + answer)
+    tools = [{"function": TOOL["function"] | {"strict": strict}}]
+    assert await model.parts(spent, tools=tools) == (thought, answer)
+
+
 def cut_after(tokens: int, answer: str = "ok") -> tuple[str, str]:
     """Return the texts of a model that answers only if its thought is closed after this many tokens."""
     return f"<think>{ENDLESS}", f"<think>{'x' * tokens}</think>{answer}"

@@ -152,7 +152,8 @@ COMPLETION = {
         **alone(prompt="other", best_of=2, echo=True, logprobs=0, add_special_tokens=False),
         **within("", "return_tokens_as_token_ids", logprobs=1, return_tokens_as_token_ids=True),
     },
-    "neutral": alone(suffix="", thinking_token_budget=1) | within("response_format.json_schema", "name description", response_format=FORMAT),
+    "neutral": alone(suffix="", thinking_token_budget=1)
+    | within("response_format.json_schema", "name description", response_format=FORMAT),
     "refused": alone(suffix="x", prompt_embeds="AAAA"),
 }
 

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from itertools import pairwise
 from typing import Any, NamedTuple
 
 from segue_ingress.tools.deltas import Delta, ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+from segue_ingress.tools.formats import find_markers
 from segue_ingress.tools.parser import OutputParser
 from segue_ingress.tools.plan import OutputPlan
 
 Calls = list[tuple[str, str]]
+PLAIN_TAG = re.compile(r"</?(?:function|parameter|invoke)\b")
+"""No tokenizer has these XML tags as tokens."""
 
 
 class Parsed(NamedTuple):
@@ -23,11 +28,57 @@ class Parsed(NamedTuple):
     def decoded_calls(self) -> list[tuple[str, Mapping[str, Any]]]:
         return [(name, json.loads(arguments)) for name, arguments in self.calls]
 
+    @property
+    def runnable_calls(self) -> list[tuple[str, Mapping[str, Any]]]:
+        return [(name, json.loads(arguments)) for name, arguments in self.calls if is_json(arguments)]
+
+
+class Token(str):
+    """A piece that the model writes as one control token."""
+
+    __slots__ = ()
+
+
+def with_tokens(plan: OutputPlan) -> OutputPlan:
+    """Give a plan the marker tokens that real tokenizers have for its formats."""
+    reasoning = find_markers(*vars(plan.reasoning).values()) if plan.reasoning else []
+    markers = [marker for marker in (*plan.call_format.markers, *reasoning) if not PLAIN_TAG.match(marker)]
+    return replace(plan, marker_ids={marker: index for index, marker in enumerate(markers)})
+
+
+def tokenize(plan: OutputPlan, text: str) -> list[str]:
+    """Cut a text into plain pieces and the plan's marker tokens. Whatever stands between « and » is plain."""
+    markers = "|".join([*map(re.escape, plan.marker_ids), "(?!)"])
+    parts = re.split(f"«([^»]*)»|({markers})", text)
+    return [Token(part) if index % 3 == 2 else part for index, part in enumerate(parts) if part]
+
+
+def feed(parser: OutputParser, pieces: Iterable[str]) -> list[Delta]:
+    methods = {True: parser.feed_control_token, False: parser.feed}
+    return [delta for piece in pieces for delta in methods[isinstance(piece, Token)](piece)]
+
 
 def parse(plan: OutputPlan, pieces: Iterable[str], *, cut_short: bool = False) -> Parsed:
     """Parse a whole answer. A string is fed one character at a time."""
     parser = OutputParser(plan)
-    return total([delta for piece in pieces for delta in parser.feed(piece)] + parser.finish(cut_short=cut_short))
+    return total(feed(parser, pieces) + parser.finish(cut_short=cut_short))
+
+
+def parse_tokens(plan: OutputPlan, text: str, *, cut_short: bool = False) -> Parsed:
+    """Parse the pieces of `tokenize`, and assert that splitting the plain ones into characters changes nothing."""
+    pieces = tokenize(plan, text)
+    characters = [part for piece in pieces for part in ([piece] if isinstance(piece, Token) else piece)]
+    parsed = parse(plan, pieces, cut_short=cut_short)
+    assert parse(plan, characters, cut_short=cut_short) == parsed
+    return parsed
+
+
+def is_json(text: str) -> bool:
+    try:
+        json.loads(text)
+    except ValueError:
+        return False
+    return True
 
 
 def total(deltas: Iterable[Delta]) -> Parsed:

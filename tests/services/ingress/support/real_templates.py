@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.metadata import distribution
 from pathlib import Path
@@ -20,11 +21,11 @@ from segue_ingress.text.tokenizer import LocalTokenizer
 from segue_ingress.tools.formats import CALL_FORMATS, find_markers
 from tests.services.ingress.support import tool_templates
 from tests.services.ingress.support.models import byte_level, write_folder
+from tests.services.ingress.support.parsing import PLAIN_TAG
 
 TRL_TEMPLATES = Path(str(distribution("trl").locate_file("trl/chat_templates")))
 _ROLE_TOKEN = re.compile(r'<\|[\w"]+\|?>|<\w+\|>|<｜[\w▁]+｜>|\[/?[A-Z][A-Z_]{3,}\]|\[gMASK\]|<sop>|\]~!?b[\[\]]')
 _TAG_TOKEN = re.compile(r"</?(?:think|tool_response)>")
-_PLAIN_TEXT = re.compile(r"</?(?:function|parameter|invoke)\b")  # No tokenizer has these XML tags as tokens.
 
 
 @dataclass(frozen=True)
@@ -63,12 +64,18 @@ class Family:
         spelling = CALL_FORMATS[self.call_format]
         reasoning = find_markers(*vars(spelling.reasoning).values()) if spelling.reasoning else []
         markers = [*spelling.markers, *reasoning, *_TAG_TOKEN.findall(self.source)]
-        markers = [marker for marker in markers if not _PLAIN_TEXT.match(marker)]
+        markers = [marker for marker in markers if not PLAIN_TAG.match(marker)]
         roles = [self.eos, *spelling.turn_ends, *_ROLE_TOKEN.findall(self.source)]
         special = dict.fromkeys(roles, True) | dict.fromkeys(markers, special_markers)
         tokenizer = base or byte_level()
         tokenizer.add_tokens([AddedToken(text, special=flag, normalized=False) for text, flag in special.items()])
         return tokenizer
+
+    def encode(self, output: str, plain: Sequence[str] = ()) -> list[int]:
+        """Return the ids of an output and of `eos`. The parts in `plain` are spelt without control tokens."""
+        parts = re.split(f"({'|'.join(map(re.escape, plain)) or '(?!)'})", output + self.eos)
+        tokenizers = self.tokenizer(), byte_level()
+        return [i for n, part in enumerate(parts) for i in tokenizers[n % 2].encode(part, add_special_tokens=False).ids]
 
     def model(self, *, special_markers: bool = True, base: Tokenizer | None = None, **fields: Any) -> LocalTokenizer:
         """Load the model in this process. `fields` are further fields of `ModelFiles`."""

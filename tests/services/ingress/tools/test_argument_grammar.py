@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import random
+import re
 import subprocess
 from dataclasses import replace
 from functools import cache
+from itertools import groupby
 from typing import Any
 
 import jsonschema_rs
@@ -15,13 +17,12 @@ from llguidance import LLMatcher, LLTokenizer
 from tokenizers import AddedToken
 
 from segue_ingress.tools.constraints import JsonSchema
-from segue_ingress.tools.deltas import TextDelta, ToolCallArguments, ToolCallStart
-from segue_ingress.tools.formats import CALL_FORMATS, CallFormat, JsonArguments, find_markers
+from segue_ingress.tools.formats import CALL_FORMATS, CallFormat, find_markers
 from segue_ingress.tools.grammar import build_grammar
-from segue_ingress.tools.parser import OutputParser
 from segue_ingress.tools.plan import OutputPlan
 from segue_ingress.tools.schemas import STRING_FORMATS
 from tests.services.ingress.support.models import EOS, byte_level
+from tests.services.ingress.support.parsing import PLAIN_TAG, parse_tokens
 from tests.services.ingress.support.real_templates import FAMILIES
 from tests.services.ingress.support.tool_schemas import BOUNDED_TOOLS, DIGIT, record
 from tests.services.ingress.tools.test_grammar import OWNER, ZOD, ZOD_VALUE, Owner
@@ -41,14 +42,16 @@ class Model:
         reasoning = find_markers(*vars(spelling.reasoning).values()) if spelling.reasoning else []
         self.spelling, self.markers = spelling, [*spelling.markers, *reasoning]
         self.tokenizer = byte_level()
-        tokens = [marker for marker in self.markers if kind != "text" and "%s" not in marker]
+        tokens = [marker for marker in self.markers if kind != "text" and not PLAIN_TAG.match(marker)]
         self.tokenizer.add_tokens([AddedToken(marker, special=kind == "special") for marker in tokens])
         self.marker_ids = {marker: self.tokenizer.token_to_id(marker) for marker in tokens}
         self.vocabulary = LLTokenizer(self.tokenizer.to_str(), eos_token=EOS)
 
     def plan(self, tools: dict[str, Json], *, strict: bool = False) -> OutputPlan:
         schemas = {name: JsonSchema(schema, strict) for name, schema in tools.items()}
-        return OutputPlan(tools=schemas, forced=True, call_format=self.spelling, marker_ids=self.marker_ids)
+        plan = OutputPlan(tools=schemas, forced=True, call_format=self.spelling, marker_ids=self.marker_ids)
+        textual = [marker for marker, token in self.marker_ids.items() if not self.vocabulary.is_special_token(token)]
+        return replace(plan, textual_markers=tuple(textual))
 
     def matcher(self, plan: OutputPlan) -> LLMatcher:
         matcher = LLMatcher(self.vocabulary, build_grammar(plan), log_level=0)
@@ -56,17 +59,25 @@ class Model:
         return matcher
 
     def encode(self, text: str) -> list[int]:
-        return self.tokenizer.encode(text, add_special_tokens=False).ids
+        """Return the ids of a text, in which whatever stands between « and » is spelt out."""
+        tokenizers, parts = (self.tokenizer, _BYTES), re.split("[«»]", text)
+        return [i for n, part in enumerate(parts) for i in tokenizers[n % 2].encode(part, add_special_tokens=False).ids]
+
+    def decode(self, ids: list[int]) -> str:
+        """The inverse of `encode`."""
+        runs = groupby(ids, set(self.marker_ids.values()).__contains__)
+        texts = [(is_marker, self.vocabulary.decode_str(list(run))) for is_marker, run in runs]
+        return "".join(text if is_marker else f"«{re.sub('[«»]', '?', text)}»" for is_marker, text in texts)
 
     def accepts(self, plan: OutputPlan, text: str) -> bool:
         matcher = self.matcher(plan)
         return matcher.consume_tokens(self.encode(text)) and matcher.is_accepting()
 
-    def walk(self, matcher: LLMatcher, rng: random.Random) -> list[int]:
+    def walk(self, matcher: LLMatcher, rng: random.Random, *more: str) -> list[int]:
         """Return a random answer that tries markup and literals wherever they are allowed, as tokens and spelt out."""
         spelling = self.spelling
         texts = [*self.markers, *filter(None, vars(spelling.arguments).values()), spelling.tail + spelling.closing]
-        texts += ["12", "6", "1.5", "null", "None", "True", "[]", "{}", '"', "}", "]", "\n", " "]
+        texts += ["12", "6", "1.5", "null", "None", "True", "[]", "{}", '"', "}", "]", "\n", " ", *more]
         texts += vars(spelling.reasoning).values() if spelling.reasoning else []
         temptations = [ids for text in texts if text for ids in (self.encode(text), _spelt_out(text))]
         output: list[int] = []
@@ -96,15 +107,9 @@ def model_for(call_format: str, kind: str = "special") -> Model:
 
 
 def parse(plan: OutputPlan, text: str) -> list[Call]:
-    parser = OutputParser(plan)
-    calls: list[list[str]] = []
-    for delta in [*parser.feed(text), *parser.finish()]:
-        assert not isinstance(delta, TextDelta), text
-        if isinstance(delta, ToolCallStart):
-            calls.append([delta.name, ""])
-        elif isinstance(delta, ToolCallArguments):
-            calls[-1][1] += delta.text
-    return [(name, json.loads(arguments)) for name, arguments in calls]
+    parsed = parse_tokens(plan, text)
+    assert not parsed.content, text
+    return list(parsed.decoded_calls)
 
 
 def written_by(family: str, *calls: Call) -> str:
@@ -179,7 +184,7 @@ def test_random_answers_parse_and_fit_their_schema(call_format: str, kind: str, 
         plan = replace(model.plan({name: schema}), reasoning=model.spelling.reasoning)
         matcher, validator = model.matcher(plan), jsonschema_rs.validator_for(schema)
         for _ in range(100 if soak else 1):
-            text = model.vocabulary.decode_str(model.walk(matcher.deep_copy(), rng))
+            text = model.decode(model.walk(matcher.deep_copy(), rng))
             calls = parse(plan, text)
             assert calls and all(called == name and validator.is_valid(value) for called, value in calls), (text, calls)
 
@@ -243,15 +248,65 @@ def test_additional_parameters_have_their_type(family: str) -> None:
     assert fits(family, {"additionalProperties": STRING}, {"PORT": "8000"})
 
 
+FILES = [
+    '<api>\n  <function name="area">\n    <parameter>radius</parameter>\n  </function>\n</api>',
+    '<service>\n<parameter name="port">80</parameter>\n<parameter name="w">\n/srv\n</parameter>\n</service>',
+    '<a><parameter name="x"/>\n<parameters><parameter><name>b</name></parameter>\n</parameters></a>',
+    'Write `<parameter=NAME>` first, and "</parameter>" last.\n</parameter>\nThat is all.',
+    "<parameter>\n<name>a</name>\n</parameter>",
+]
+
+
+@pytest.mark.parametrize(("forced", "string"), [(True, STRING | {"maxLength": 100_000}), (False, STRING)])
+@pytest.mark.parametrize("family", [*RAW_FAMILIES, "minimax_m2", "glm45"])
+def test_a_string_holds_xml_and_examples_of_calls(family: str, forced: bool, string: Json) -> None:
+    model = model_for(FAMILIES[family].call_format)
+    plan = replace(model.plan({"f": record(v=string, w=DIGIT)}, strict=True), forced=forced)
+    example = written_by(family, ("f", {"v": "a", "w": 2}))
+    for file in [*FILES, f"First:\n{example}\nNever do this:\n{example}\nEnd."]:
+        text = written_by(family, ("f", {"v": f"«{file}»", "w": 1}))
+        assert model.accepts(plan, text), file
+        assert parse(plan, text) == [("f", {"v": file, "w": 1})]
+        assert not model.accepts(plan, written_by(family, ("f", {"v": f"«{file}»", "w": 10})))
+
+
 @pytest.mark.parametrize("kind", MARKER_KINDS)
-@pytest.mark.parametrize("family", RAW_FAMILIES)
-def test_a_string_cannot_contain_its_closing_tag(family: str, kind: str) -> None:
-    model = model_for(FAMILIES[family].call_format, kind)
-    notation, plan = model.spelling.arguments, model.plan({"f": record(v=STRING)})
-    tag = notation.raw_quote if isinstance(notation, JsonArguments) else notation.tail.strip()
-    before, after = map(model.encode, written_by(family, ("f", {"v": "a#b"})).split("#"))
-    for inside, allowed in [(_spelt_out("</x>"), True), (_spelt_out(tag), False), (model.encode(tag), False)]:
-        assert model.matcher(plan).consume_tokens([*before, *inside, *after]) == allowed
+@pytest.mark.parametrize("call_format", CALL_FORMATS)
+def test_a_strict_tool_follows_its_schema_amid_free_text(call_format: str, kind: str) -> None:
+    model = model_for(call_format, kind)
+    spelling, reasoning = model.spelling, model.spelling.reasoning
+    tools = {"f": JsonSchema(record(v={"enum": ["red"]}), strict=True), "g": JsonSchema(record(v=DIGIT))}
+    plan = replace(model.plan({}), tools=tools, forced=False, reasoning=reasoning)
+    thought = f"{reasoning.start}Hm < 1.{reasoning.end}" if reasoning else ""
+    prose = "<|channel|>commentary<|message|>Look.<|end|><|start|>assistant" if spelling.channels else "Look.\n"
+    for before in ("", thought + prose + spelling.start_marker * spelling.bare):
+        for call, allowed in [(("f", {"v": "red"}), True), (("g", {"w": "x"}), True), (("f", {"v": "green"}), False)]:
+            text = before + spelling.spell([call])
+            assert model.accepts(plan.with_only_strict_schemas(), text) == allowed, text
+            assert not allowed or parse_tokens(plan, text).decoded_calls == [call]
+    for answer in ("No call is needed.", '{"a": 1}'):
+        assert model.accepts(plan, thought + spelling.content_opening + answer)
+
+
+@pytest.mark.parametrize("call_format", ["hermes", "qwen3_coder", "glm47", "mistral_args", "gemma4", "deepseek_v4"])
+def test_the_grammar_of_a_strict_tool_lets_a_quotation_end(call_format: str) -> None:
+    model = model_for(call_format)
+    plan, spelling = replace(model.plan({"f": record(v=DIGIT)}, strict=True), forced=False), model.spelling
+    for text in (f"See:\n```\n{spelling.spell([('f', {'v': 1})])}\n```\nNo.", f"Use `{spelling.start_marker}` first."):
+        assert model.accepts(plan, text)
+        assert parse_tokens(plan, text) == ("", text, [])
+
+
+@pytest.mark.parametrize("kind", MARKER_KINDS)
+@pytest.mark.parametrize("call_format", CALL_FORMATS)
+def test_no_random_answer_in_free_text_breaks_a_strict_schema(call_format: str, kind: str, soak: bool) -> None:
+    model, rng = model_for(call_format, kind), random.Random(call_format + kind)
+    schema = record(s=STRING | {"maxLength": 40}, v={"enum": ["red"]})
+    plan = replace(model.plan({"f": schema}, strict=True), forced=False, reasoning=model.spelling.reasoning)
+    matcher, validator = model.matcher(plan), jsonschema_rs.validator_for(schema)
+    for _ in range(300 if soak else 3):
+        text = model.decode(model.walk(matcher.deep_copy(), rng, model.spelling.spell([("f", {"v": "green"})])))
+        assert all(tool != "f" or validator.is_valid(value) for tool, value in parse_tokens(plan, text).runnable_calls)
 
 
 @pytest.mark.parametrize("family", RAW_FAMILIES)
@@ -288,7 +343,7 @@ def test_a_name_that_tags_cannot_spell_is_left_out_or_refused() -> None:
         fits("qwen3_coder", schema, {})
     gemma = model_for("gemma4")
     plan = gemma.plan({"f": schema})
-    text = gemma.vocabulary.decode_str(gemma.walk(gemma.matcher(plan), random.Random(0)))
+    text = gemma.decode(gemma.walk(gemma.matcher(plan), random.Random(0)))
     assert parse(plan, text)[0][1].keys() == {"a>b", "a:b"}
 
 
@@ -311,4 +366,7 @@ def test_the_llguidance_of_vllm_follows_the_same_grammars() -> None:
             model.matcher(replace(model.plan(BOUNDED_TOOLS), reasoning=plan.reasoning)), random.Random(0)
         )
         cases.append((model.tokenizer.to_str(), build_grammar(plan), [*answer, EOS]))
+        strict = replace(model.plan(BOUNDED_TOOLS, strict=True), forced=False, reasoning=plan.reasoning)
+        answer = model.encode(model.spelling.spell([("write", {"text": "a<b>"})]))
+        cases.append((model.tokenizer.to_str(), build_grammar(strict), [*answer, EOS]))
     subprocess.run([VLLM_PYTHON, "-c", _REPLAY], input=json.dumps(cases), text=True, check=True, timeout=120)

@@ -69,7 +69,9 @@ async def accepts(request: pytest.FixtureRequest) -> AsyncIterator[Accepts]:
     vocabulary = LLTokenizer(tokenizer.to_str(), eos_token=EOS)
 
     async def check(plan: OutputPlan, text: str) -> bool:
-        matcher = LLMatcher(vocabulary, await compiler.compile(replace(plan, marker_ids=marker_ids), "t"), log_level=0)
+        textual = tuple(marker for marker, token in marker_ids.items() if not vocabulary.is_special_token(token))
+        plan = replace(plan, marker_ids=marker_ids, textual_markers=textual)
+        matcher = LLMatcher(vocabulary, await compiler.compile(plan, "t"), log_level=0)
         assert not matcher.get_error()
         tokens = [*tokenizer.encode(text, add_special_tokens=False).ids, EOS]
         return all(matcher.compute_logit_bias()[token] and matcher.consume_token(token) for token in tokens)

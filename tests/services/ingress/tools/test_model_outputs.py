@@ -1,12 +1,13 @@
 """Through the HTTP API, each family's raw output becomes the right reasoning, content and calls.
 
-The cases in `outputs.jsonl` are written after the public bug reports that they name as their source.
+The cases in `outputs.jsonl` are written after the public bug reports that they name as their source. A case's
+`plain_text` lists the parts of its output that the model spells with plain tokens.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from tests.services.ingress.anthropic.test_routes import create as create_message
 from tests.services.ingress.support.fakes import generates
 from tests.services.ingress.support.harness import Harness, parse_events, running, streamed_text
 from tests.services.ingress.support.real_templates import FAMILIES
@@ -23,17 +25,18 @@ TOOLS = [{"type": "function", "function": {"name": "f", "parameters": {"properti
 
 
 @asynccontextmanager
-async def answering(folder: Path, family_name: str, output: str, **changes: str) -> AsyncIterator[Harness]:
+async def answering(
+    folder: Path, family_name: str, output: str, plain: Sequence[str] = (), **changes: str
+) -> AsyncIterator[Harness]:
     family = replace(FAMILIES[family_name], **changes)
-    ids = family.tokenizer().encode(output + family.eos, add_special_tokens=False).ids
-    async with running(family.write_folder(folder), generates(ids)) as harness:
+    async with running(family.write_folder(folder), generates(family.encode(output, plain))) as harness:
         yield harness
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])
 async def test_reported_output_is_parsed(tmp_path: Path, case: dict[str, Any]) -> None:
     fields, expected = case["request"] | ({"tools": case["tools"]} if case["tools"] else {}), case["expected"]
-    async with answering(tmp_path, case["family"], case["output"]) as harness:
+    async with answering(tmp_path, case["family"], case["output"], case.get("plain_text", ())) as harness:
         (choice,) = (await harness.chat(**fields)).json()["choices"]
         events = parse_events((await harness.chat(**fields, stream=True)).text)[:-1]
     message = choice["message"]
@@ -61,6 +64,50 @@ async def test_a_call_that_the_model_abandons_is_reported_as_cut_short(tmp_path:
         (choice,) = (await harness.chat(tools=TOOLS)).json()["choices"]
     assert choice["finish_reason"] == "length"
     assert choice["message"]["tool_calls"][0]["function"] == {"name": "f", "arguments": '{"s": "half a'}
+
+
+CALL = "<tool_call>\n<function=f>\n<parameter=s>\n%s\n</parameter>\n</function>\n</tool_call>"
+
+
+async def test_no_api_returns_a_doubtful_call_that_a_client_could_run(tmp_path: Path) -> None:
+    async with answering(tmp_path, "qwen3_coder", CALL % "a\n</parameter>\n<parameter=s>\nb" + CALL % "c") as harness:
+        (choice,) = (await harness.chat(tools=TOOLS)).json()["choices"]
+        body = {"model": "m", "input": "hi", "store": False, "tools": [TOOLS[0]["function"] | {"type": "function"}]}
+        response = (await harness.http.post("/v1/responses", json=body)).json()
+        message = await create_message(harness, False, tools=[{"name": "f", "input_schema": {}}])
+    (call,), (item,), (block,) = choice["message"]["tool_calls"], response["output"], message["content"]
+    assert call["function"]["arguments"] == item["arguments"] == '{"s": "a", "s": null'
+    assert (choice["finish_reason"], item["status"], response["status"]) == ("length", "incomplete", "incomplete")
+    assert (block["input"], message["stop_reason"]) == ({}, "max_tokens")
+
+
+async def test_the_next_prompt_keeps_plain_tokens_apart_from_control_tokens(tmp_path: Path) -> None:
+    quote, family = CALL % "x", FAMILIES["qwen3_coder"]
+    output = f"It says {quote}.\n\n" + CALL % quote
+    start = family.tokenizer().token_to_id("<tool_call>")
+    async with answering(tmp_path, "qwen3_coder", output, [quote]) as harness:
+        message = (await harness.chat(tools=TOOLS)).json()["choices"][0]["message"]
+        result = {"role": "tool", "tool_call_id": message["tool_calls"][0]["id"], "content": "1"}
+        for reply in (message, message | {"content": f"{message['content']}!"}):  # The second is tokenized anew.
+            await harness.chat(tools=TOOLS, messages=[{"role": "user", "content": "hi"}, reply, result])
+        first, spliced, tokenized = (call.prompt for call in harness.router.calls)
+    history = first + family.encode(output, [quote])
+    assert spliced[: len(history)] == history != tokenized[: len(history)]
+    assert spliced.count(start) == tokenized.count(start) == first.count(start) + 1
+
+
+async def test_a_stop_token_of_the_client_does_not_end_the_models_turn(tmp_path: Path) -> None:
+    (backtick,) = FAMILIES["qwen3_coder"].encode("`")[:-1]
+    async with answering(tmp_path, "qwen3_coder", f"~~~\n{CALL % 'x'}\n`") as harness:
+        (choice,) = (await harness.chat(tools=TOOLS, stop_token_ids=[backtick])).json()["choices"]
+    assert (choice["stop_reason"], choice["message"].get("tool_calls")) == (backtick, None)
+
+
+async def test_a_continued_answer_stays_in_its_code_fence(tmp_path: Path) -> None:
+    messages = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "It says:\n```\nand"}]
+    async with answering(tmp_path, "qwen3_coder", f"\n{CALL % 'x'}\n```") as harness:
+        response = await harness.chat(tools=TOOLS, messages=messages, continue_final_message=True)
+    assert response.json()["choices"][0]["message"]["content"] == f"\n{CALL % 'x'}\n```"
 
 
 @pytest.mark.parametrize("fields", [{}, {"tools": TOOLS}])

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
@@ -21,11 +22,11 @@ from renderers.minimax_m2 import MiniMaxM2Renderer
 
 from segue_ingress.text.jinja import JinjaTemplate
 from segue_ingress.tools.constraints import JsonSchema
-from segue_ingress.tools.formats import CALL_FORMATS
+from segue_ingress.tools.formats import CALL_FORMATS, CallFormat, TaggedArguments
 from segue_ingress.tools.parser import OutputParser
 from segue_ingress.tools.plan import OutputPlan
 from segue_ingress.tools.value_types import type_of
-from tests.services.ingress.support.parsing import parse, split, total
+from tests.services.ingress.support.parsing import is_json, parse, parse_tokens, split, total, with_tokens
 from tests.services.ingress.support.real_templates import FAMILIES, Family
 
 Json = dict[str, Any]
@@ -88,7 +89,7 @@ def conversation_writer(name: str) -> Callable[[list[Json]], str]:
 
 def write(name: str, calls: list[Call]) -> str:
     """Return what a model of the family generates for `calls`, without its stop token."""
-    family, encode = WRITERS[name], json.dumps if name in ARGUMENTS_AS_TEXT else dict
+    family, encode = WRITERS[name], partial(json.dumps, ensure_ascii=False) if name in ARGUMENTS_AS_TEXT else dict
     spelling = CALL_FORMATS[family.call_format]
     tool_calls = [
         {"id": f"functions.{tool}:{i}", "type": "function", "function": {"name": tool, "arguments": encode(arguments)}}
@@ -119,6 +120,53 @@ def test_random_calls_come_back(name: str, arguments_by_tool: dict[str, Json], c
     assert json.dumps(parsed.decoded_calls, sort_keys=True) == json.dumps(calls, sort_keys=True)  # 1 is not True.
 
 
+def own_markup(spelling: CallFormat) -> list[str]:
+    """Return the parts of a format, and runs of them that would end a value and begin a parameter or a call."""
+    example = spelling.spell([("shell", {"path": "a", "text": "X", "mode": "b"})])
+    opening, _, closing = example.partition("X")
+    rest = spelling.spell([("shell", {"text": "X"}), ("shell", {"path": "Y"})]).partition("X")[2]
+    tags = [tag.replace("%s", key) for tag in vars(spelling.arguments).values() for key in ("path", "mode", "other")]
+    parts = [spelling.opening, spelling.head % "shell", spelling.tail, spelling.closing, *spelling.markers, *tags]
+    reasoning = vars(spelling.reasoning).values() if spelling.reasoning else ()
+    runs = [example, opening, closing, rest, rest.partition("Y")[0], closing.partition("b")[0]]
+    return [*filter(None, parts), *reasoning, *runs]
+
+
+def plain_values(name: str, calls: list[Call]) -> str:
+    """Write calls whose string values `tokenize` keeps in plain tokens."""
+    return write(name, [(tool, {key: f"«{text}»" for key, text in values.items()}) for tool, values in calls])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", WRITERS)
+@settings(max_examples=150)
+@given(st.data())
+def test_markup_in_a_value_never_changes_what_runs(name: str, data: st.DataObject) -> None:
+    spelling = CALL_FORMATS[WRITERS[name].call_format]
+    fragments = st.sampled_from(own_markup(spelling)) | st.sampled_from(["x", "\n", "`", "\n```\n", '"', "}"])
+    text = "".join(data.draw(st.lists(fragments, max_size=5)))
+    first = {"path": "notes.md", "text": text} | data.draw(st.sampled_from([{}, {"mode": "w"}]))
+    calls: list[Call] = [("write", first), ("stat", {"path": "b"})][
+        : 1 if name in ONE_CALL else data.draw(st.integers(1, 2))
+    ]
+    declared: list[Call] = [(tool, dict.fromkeys(("path", "text", "mode"), "")) for tool in ("write", "stat", "shell")]
+    plan = with_tokens(replace(plan_for(name, declared), reasoning=spelling.reasoning))
+    parsed = parse_tokens(plan, plain_values(name, calls))
+    runnable, tags = parsed.runnable_calls, spelling.arguments
+    if not isinstance(tags, TaggedArguments) or any(marker in tags.closer for marker in plan.marker_ids):
+        assert (parsed.content, runnable) == ("", calls)
+        return
+    assert parsed.calls[: len(runnable)] == [call for call in parsed.calls if is_json(call[1])]
+    assert all(arguments["path"] == "notes.md" for _, arguments in runnable[:1])
+    # MiniMax separates parallel calls with plain text, so this text makes the same tokens as two real calls.
+    separator = tags.closer + spelling.tail + spelling.head.partition("%s")[0]
+    if name != "minimax_m2" or "".join(separator.split()) not in "".join(text.split()):
+        assert runnable[1:] == calls[1 : max(len(runnable), 1)] and [tool for tool, _ in runnable[:1]] in (
+            [],
+            ["write"],
+        )
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WRITERS)
 def test_arguments_stream_and_a_cut_call_stays_a_call(name: str) -> None:
@@ -135,14 +183,6 @@ def test_arguments_stream_and_a_cut_call_stays_a_call(name: str) -> None:
         assert cut.calls or length <= text.index("write") + len("write:0")
         for (tool, written), expected in zip(cut.calls, calls, strict=False):
             assert not is_json(written) or (tool, json.loads(written)) == expected
-
-
-def is_json(text: str) -> bool:
-    try:
-        json.loads(text)
-    except ValueError:
-        return False
-    return True
 
 
 @pytest.mark.parametrize("name", RENDERERS)

@@ -53,6 +53,8 @@ async def test_only_an_answer_that_the_engine_cannot_resume_is_one_slice(folder:
         await list_as_unresumable(harness, "grammar", "penalties")
         assert await is_sliced(temperature=1, seed=1, min_tokens=9, repetition_penalty=1.5)
         assert not await is_sliced(response_format={"type": "json_object"})
+        assert await is_sliced(tools=[{"function": {"name": "f", "strict": True}}])
+        assert all(call.submit.request.sampling.grammar for call in harness.router.calls)
         assert not await is_sliced(presence_penalty=0.5) and not await is_sliced(frequency_penalty=-0.5)
         await list_as_unresumable(harness, "seed")
         assert await is_sliced(temperature=1) and await is_sliced(temperature=0, seed=1)

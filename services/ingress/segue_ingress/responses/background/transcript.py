@@ -58,6 +58,7 @@ class JobFormat:
     max_tokens: int | None
     min_tokens: int
     stop: tuple[str, ...]
+    stop_token_ids: tuple[int, ...] = ()
     include_stop_str_in_output: bool
     skip_special_tokens: bool
 
@@ -82,6 +83,7 @@ def make_job(generation: Generation, style: OutputStyle, deadline_ms: int) -> Ba
         max_tokens=request.max_tokens,
         min_tokens=request.min_tokens,
         stop=tuple(request.stop),
+        stop_token_ids=tuple(request.stop_token_ids),
         include_stop_str_in_output=request.include_stop_str_in_output,
         skip_special_tokens=request.skip_special_tokens,
     )
@@ -125,6 +127,7 @@ class Transcript:
             max_tokens=self.format.max_tokens,
             min_tokens=self.format.min_tokens,
             stop=self.format.stop,
+            stop_token_ids=self.format.stop_token_ids,
             include_stop_str_in_output=self.format.include_stop_str_in_output,
             skip_special_tokens=self.format.skip_special_tokens,
         )

@@ -15,11 +15,12 @@ from segue.contracts.v1.common_pb2 import GenerationRequest
 from segue_ingress.responses.background.transcript import _FORMAT, Transcript
 from segue_ingress.responses.output import new_response
 from segue_ingress.tools.constraints import Choice, Grammar, JsonSchema, Regex
-from segue_ingress.tools.formats import CALL_FORMATS
+from segue_ingress.tools.formats import CALL_FORMATS, HERMES
 from tests.services.ingress.responses.background.support import BackgroundApi
 from tests.services.ingress.responses.support import WEATHER, spelt_out, tool_call
 from tests.services.ingress.support.fakes import generates
 from tests.services.ingress.support.models import END, load_model
+from tests.services.ingress.support.real_templates import FAMILIES
 
 # Stored jobs have this form, so it must stay readable. Add another for a new format, and do not change this one.
 STORED_FORMAT = Path(__file__).with_name("job_format.json").read_bytes()
@@ -79,7 +80,8 @@ def events_of_stored_job(model: Path, text: str, batch: int) -> list[Any]:
     transcript = Transcript(
         response, BackgroundJob(request=request, format=STORED_FORMAT), load_model(model).token_bytes
     )
-    tokens, events = [*spelt_out(text), END], transcript.begin()
+    think = transcript.format.plan.marker_ids["<think>"]
+    tokens, events = [think, *spelt_out(text.removeprefix("<think>")), END], transcript.begin()
     for start in range(0, len(tokens), batch):
         events += transcript.feed(tokens[start : start + batch])
     return events + transcript.end(Output(ending=Ending(ended_ms=1_000, details=b"{}")))
@@ -93,6 +95,19 @@ def test_a_stored_job_stays_readable_and_its_events_do_not_depend_on_batches(mod
     assert (reasoning["summary"][0]["text"], message["content"][0]["text"]) == ("hé", "Wait.")
     assert (weather["id"], weather["call_id"]) == ("fc_" + "0" * 47 + "2", "call_e80c71a2545d7b892841318e")
     assert (patch["input"], namespaced["namespace"]) == ('a\n"b"', "geo")
+
+
+def test_a_replay_tells_control_tokens_from_their_spelling() -> None:
+    family, quote = FAMILIES["qwen3"], tool_call("weather", city="Quoted")
+    model, stored = family.model(), _FORMAT.validate_json(STORED_FORMAT)
+    plan = replace(stored.plan, marker_ids={marker: model.tag_ids[marker] for marker in HERMES.markers})
+    request = GenerationRequest(output_start=3, stop_token_ids=model.chat_stop_ids)
+    job = BackgroundJob(request=request, format=_FORMAT.dump_json(replace(stored, plan=plan)))
+    transcript = Transcript(new_response("resp_" + "0" * 32, {"background": True}), job, model.token_bytes)
+    transcript.feed(family.encode(f"{quote}.{tool_call('weather', city='Oslo')}", [quote]))
+    transcript.end(Output(ending=Ending(details=b"{}")))
+    message, call = transcript.response["output"]
+    assert (message["content"][0]["text"], call["arguments"]) == (f"{quote}.", '{"city": "Oslo"}')
 
 
 def test_every_call_format_and_constraint_survives_storage() -> None:

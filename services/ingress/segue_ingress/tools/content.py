@@ -1,0 +1,162 @@
+"""Split content into text and calls, so that a call which the model only quotes or drafts is text.
+
+    outside a quotation               a call counts, and a stray control token is dropped
+    in a closed code fence or span    all markup is text
+    in an unclosed fence, in reasoning  calls count only if the model ends its turn right after them
+
+Calls in the last two places are read on trial, without being reported. If they count, they are read again.
+"""
+
+from __future__ import annotations
+
+import re
+
+from segue_ingress.tools.arguments import is_json
+from segue_ingress.tools.calls import CallListener, CallReader
+from segue_ingress.tools.nesting import DoubtfulCallError
+from segue_ingress.tools.plan import OutputPlan
+from segue_ingress.tools.quotation import Quotation
+from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink
+
+_TAG = re.compile(r"(?s:.)[^<>\n]{0,258}>?")
+
+
+class _Trial:
+    """A `CallListener` that only notes whether there were calls, and whether the last one is whole and valid."""
+
+    def __init__(self) -> None:
+        self.complete = False
+        self._arguments: list[str] = []
+
+    def start_call(self, name: str) -> None:
+        self._arguments.clear()
+
+    def arguments(self, text: str) -> None:
+        self._arguments.append(text)
+
+    def end_call(self, *, complete: bool) -> None:
+        self.complete = complete and is_json("".join(self._arguments))
+
+
+class ContentReader:
+    """Reads content, or reasoning that may contain calls.
+
+    Args:
+        plan: The expected shape of the answer.
+        scanner: The text.
+        sink: Receives the text outside calls, with the symbols that must be spelt out.
+        listener: Receives the calls that count.
+        is_reasoning: Whether the text is reasoning. Its stray control tokens are kept.
+
+    Attributes:
+        calls: Reads the calls that count.
+    """
+
+    def __init__(
+        self, plan: OutputPlan, scanner: Scanner, sink: Sink, listener: CallListener, *, is_reasoning: bool = False
+    ) -> None:
+        self.calls = CallReader(plan, scanner, listener)
+        self._plan, self._scanner, self._sink, self._is_reasoning = plan, scanner, sink, is_reasoning
+        self._may_call = bool(plan.tools) or plan.exclusive
+        self._quotation = Quotation(plan.open_quotation)
+        self._strays = [(start,) for start in scanner.symbols.markup_starts]
+        # After the start marker in plain tokens, the heads that it introduces in plain tokens are quoted too.
+        start = plan.call_format.start_marker
+        is_imitable = self.calls.head_start and not self.calls.head_is_token and scanner.symbols.has_token(start)
+        self._spelt_start: Pattern = (start,) if is_imitable else ()
+        self._headed = True
+        self._tried_until = 0
+
+    def read(self, *stops: Pattern) -> Reading[None]:
+        """Read to the end of the text or, unless a grammar has shaped it, to one of `stops` outside calls.
+
+        Raises:
+            DoubtfulCallError: As `CallReader.read_blocks`.
+        """
+        scanner, plan = self._scanner, self._plan
+        if self._may_call and not self._is_reasoning and (plan.fully_constrained or not plan.open_quotation):
+            yield from self._read_calls(bare=plan.call_format.bare)
+        # Under a grammar, calls cannot follow content, so a marker inside a JSON string stays content.
+        if plan.fully_constrained or not (self._may_call or stops or self._strays):
+            yield from scanner.copy_rest(self._sink)
+            return
+        while True:
+            openers = [self.calls.start, self.calls.head_start if self._headed else ()] if self._may_call else []
+            markup = [*openers, *stops, *self._strays, self._spelt_start]
+            if not (yield from scanner.copy_until(markup, self._text, trim=True)):
+                return
+            pieces: list[str] = []
+            yield from scanner.copy_until(markup, pieces.append)
+            self._quotation.feed(space := "".join(pieces))
+            scanner.mark()
+            if (yield from scanner.at(*openers)):
+                yield from self._read_opener(space)
+                continue
+            self._sink(space)
+            if (yield from scanner.at(self._spelt_start)):
+                self._headed = False
+                self._text(scanner.advance(1))
+            elif self._is_reasoning or (yield from self._quotation.is_closed_ahead(scanner)):
+                self._text((yield from self._take_markup()))
+            elif (yield from scanner.at(*stops)):
+                self._quotation = Quotation()
+                return
+            else:
+                yield from self._take_markup()
+
+    def _text(self, text: str) -> None:
+        self._quotation.feed(text)
+        self._sink(text)
+
+    def _take_markup(self) -> Reading[str]:
+        """Consume a control token or the tag that holds it, or else one character."""
+        scanner = self._scanner
+        found = scanner.symbols.markup.match((yield from scanner.look(_TAG)) if scanner.unread[0] == "<" else "")
+        return scanner.advance(found.end() if found else 1)
+
+    def _read_opener(self, space: str) -> Reading[None]:
+        """Read from the opener of a call on. The whitespace before it is text unless a call follows that counts."""
+        if not (self._is_reasoning or self._quotation.opening()) or (yield from self._try_calls(space)):
+            self._quotation = Quotation()
+            yield from self._read_calls(space, at_opener=True)
+
+    def _read_calls(self, space: str = "", *, bare: bool = False, at_opener: bool = False) -> Reading[None]:
+        """Read the calls that come next, and pass on the text of markup that begins no call."""
+        scanner, start = self._scanner, self._scanner.position
+        text_end = yield from self.calls.read_blocks(bare=bare, headed=self._headed)
+        if scanner.position == start:
+            self._sink(space)
+            text_end = max(text_end, start + at_opener)
+        pieces: list[str] = []
+        yield from scanner.copy_until((), pieces.append, limit=text_end)
+        text = "".join(pieces)
+        self._text(text if self._plan.fully_constrained else scanner.symbols.markup.sub("", text))
+
+    def _try_calls(self, space: str) -> Reading[bool]:
+        """Return whether the calls that come next count. Otherwise pass them, or at least their opener, on as text."""
+        scanner, quotation, trial, start = self._scanner, self._quotation, _Trial(), self._scanner.position
+        if start >= self._tried_until:  # Trying each opener within an unfinished call would take quadratic time.
+            try:
+                yield from CallReader(self._plan, scanner, trial, trial=True).read_blocks(headed=self._headed)
+            except DoubtfulCallError:
+                trial.complete = False
+            self._tried_until = scanner.position
+        end, is_last = scanner.position, not (yield from scanner.peek())
+        if not (trial.complete or (is_last and scanner.cut_short)):
+            scanner.rewind(start)
+            end = start
+        if is_last and trial.complete:
+            counts = not scanner.cut_short
+        else:
+            # A backtick that is never closed quotes nothing.
+            is_quoted = self._is_reasoning or quotation.in_fence or (yield from quotation.is_closed_ahead(scanner))
+            counts = not is_quoted
+        scanner.rewind(start)
+        if not counts:
+            self._sink(space)
+            if end > start:  # The backticks within whole calls close no quotation.
+                yield from scanner.copy_until((), self._sink, limit=end)
+                quotation.feed(" " if quotation.opening().strip("`") == "" else "\n")
+            else:
+                self._text((yield from self._take_markup()))
+        return counts
