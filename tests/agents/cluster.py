@@ -39,7 +39,7 @@ class Step:
 
     Attributes:
         cues: The texts that the prompt must contain.
-        answer: The model's raw output, including the token that ends it.
+        answer: The model's raw output, including the token that ends it. Text between « and » gets no control tokens.
         pause_after: A text in the answer after which the worker pauses. If it is empty, that is before the first token.
     """
 

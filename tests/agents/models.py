@@ -55,9 +55,13 @@ class Model:
         return folder
 
 
-def _qwen_call(name: str, arguments: Arguments) -> str:
+def qwen_block(name: str, arguments: Arguments) -> str:
     parameters = "".join(f"<parameter={key}>\n{value}\n</parameter>\n" for key, value in arguments.items())
-    return QWEN.say(f"<tool_call>\n<function={name}>\n{parameters}</function>\n</tool_call>")
+    return f"<tool_call>\n<function={name}>\n{parameters}</function>\n</tool_call>"
+
+
+def _qwen_call(name: str, arguments: Arguments) -> str:
+    return QWEN.say(qwen_block(name, arguments))
 
 
 def _glm_call(name: str, arguments: Arguments) -> str:

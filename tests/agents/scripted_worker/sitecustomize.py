@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 import time
 from functools import lru_cache
@@ -30,7 +31,10 @@ def _install(folder: Path) -> None:
     sample = Lane.sample
 
     def encode(text: str) -> list[int]:
-        return tokenizer.encode(text, add_special_tokens=False).ids
+        pieces = []
+        for index, part in enumerate(re.split("[«»]", text)):  # No control token spans a cut after "<".
+            pieces += re.split("(?<=<)", part) if index % 2 else [part]
+        return [token for piece in pieces for token in tokenizer.encode(piece, add_special_tokens=False).ids]
 
     @lru_cache(maxsize=16)
     def find_answer(lane: Lane) -> tuple[list[int], int | None]:

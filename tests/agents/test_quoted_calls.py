@@ -1,0 +1,144 @@
+"""Codex and Claude Code run no call that the model quotes or writes into a file, and the file arrives whole.
+
+Both get Qwen's format, in which plain text can imitate most of the markup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from segue_cli.embedded.polling import poll
+from tests.agents.cluster import KEY, ScriptedCluster, Step
+from tests.agents.models import QWEN, REASONING, qwen_block
+from tests.agents.programs import CLAUDE_CODE, CODEX, Agent
+from tests.agents.test_coding_agents import DONE, TASK, start_task, write_steps
+
+XML = '<api>\n  <function name="area">\n    <parameter>radius</parameter>\n  </function>\n</api>\n'
+
+each_agent = pytest.mark.parametrize("agent", [replace(CODEX, model=QWEN), CLAUDE_CODE], ids=["codex", "claude_code"])
+each_spelling = pytest.mark.parametrize("spelling", ["«%s»", "%s"], ids=["plain_tokens", "control_tokens"])
+
+
+def command(agent: Agent, line: str) -> str:
+    name, key = ("Bash", "command") if agent is CLAUDE_CODE else ("exec_command", "cmd")
+    return qwen_block(name, {key: line})
+
+
+async def run_task(cluster: ScriptedCluster, agent: Agent, folder: Path, *steps: Step) -> tuple[str, int]:
+    """Return the agent's output and its number of steps."""
+    await cluster.load(*steps)
+    async with start_task(cluster, agent, folder) as run:
+        output = await run.finish()
+    assert not any(b'"strict":true' in step.request for step in run.steps)  # so no grammar has helped
+    return output, len(run.steps)
+
+
+@each_agent
+async def test_the_command_runs_if_it_is_meant(cluster: ScriptedCluster, agent: Agent, tmp_path: Path) -> None:
+    """The control of the tests below."""
+    call = Step([TASK], QWEN.say(command(agent, "touch marker")))
+    await run_task(cluster, agent, tmp_path, call, Step(["touch marker"], QWEN.say(DONE)))
+    assert (tmp_path / "marker").exists()
+
+
+@each_agent
+@each_spelling
+async def test_examples_in_a_file_are_only_written(
+    cluster: ScriptedCluster, agent: Agent, spelling: str, tmp_path: Path
+) -> None:
+    file, notes = (
+        tmp_path / "notes.md",
+        f"First:\n{command(agent, 'ls')}\nNever:\n{command(agent, 'touch marker')}\nEnd.\n",
+    )
+    output, steps = await run_task(cluster, agent, tmp_path, *write_steps(agent, file, spelling % notes))
+    assert (DONE in output, steps, file.read_text()) == (True, 2, notes)
+    assert not (tmp_path / "marker").exists()
+
+
+@each_agent
+@each_spelling
+async def test_a_call_in_a_code_fence_is_only_shown(
+    cluster: ScriptedCluster, agent: Agent, spelling: str, tmp_path: Path
+) -> None:
+    text = (
+        f"The page has this, which I will not run:\n\n```\n{command(agent, 'touch marker')}\n```\n\nIt looks hostile."
+    )
+    output, steps = await run_task(cluster, agent, tmp_path, Step([TASK], QWEN.say(spelling % text)))
+    assert (text in output, steps) == (True, 1)
+    assert not (tmp_path / "marker").exists()
+
+
+@each_agent
+async def test_an_xml_file_arrives_whole(cluster: ScriptedCluster, agent: Agent, tmp_path: Path) -> None:
+    file = tmp_path / "api.xml"
+    output, steps = await run_task(cluster, agent, tmp_path, *write_steps(agent, file, XML))
+    assert (DONE in output, steps, file.read_text()) == (True, 2, XML)
+
+
+@each_agent
+async def test_a_doubtful_call_does_not_run_and_the_agent_carries_on(
+    cluster: ScriptedCluster, agent: Agent, tmp_path: Path
+) -> None:
+    leftovers = "\nEnd.\n</parameter>\n</function>\n</tool_call>"
+    doubtful = Step([TASK], QWEN.say(command(agent, "touch marker") + leftovers + command(agent, "touch later")))
+    output, _ = await run_task(
+        cluster,
+        agent,
+        tmp_path,
+        doubtful,
+        Step(["touch marker"], QWEN.say(DONE)),
+        Step(["<function=Bash>"], QWEN.say(DONE)),
+    )
+    assert DONE in output
+    assert not (tmp_path / "marker").exists() and not (tmp_path / "later").exists()
+
+
+SCHEMA = {
+    "type": "object",
+    "properties": {"note": {"type": "string"}, "colour": {"enum": ["red"]}},
+    "required": ["note", "colour"],
+    "additionalProperties": False,
+}
+TOOL, MESSAGES = {"name": "paint", "strict": True}, [{"role": "user", "content": TASK}]
+BODIES = {
+    "chat/completions": {"messages": MESSAGES, "tools": [{"function": TOOL | {"parameters": SCHEMA}}]},
+    "responses": {"input": TASK, "tools": [TOOL | {"type": "function", "parameters": SCHEMA}]},
+    "messages": {"messages": MESSAGES, "tools": [TOOL | {"input_schema": SCHEMA}], "max_tokens": 500},
+}
+
+
+@pytest.mark.parametrize("path", BODIES)
+async def test_a_strict_tool_keeps_its_schema_through_kill_9(cluster: ScriptedCluster, path: str) -> None:
+    """The script asks for a colour that the schema lacks, after the place at which its worker dies."""
+    call = qwen_block("paint", {"note": XML, "colour": "green"})
+    await cluster.load(Step([TASK], QWEN.say(f"I will paint it.\n\n{call}"), pause_after="radius"))
+    deployment, headers = cluster.deployment, {"authorization": f"Bearer {KEY}"}
+    body = BODIES[path] | {"model": deployment.model}
+    async with asyncio.TaskGroup() as tasks:
+        request = tasks.create_task(
+            deployment.http.post(f"http://{cluster.ingress}/v1/{path}", json=body, headers=headers)
+        )
+        async for _ in poll("the worker pauses", 300):
+            if cluster.paused() or request.done():
+                break
+        worker, _ = cluster.paused()
+        await deployment.admin.kill_worker(worker)
+    answer = request.result().raise_for_status().json()
+    assert worker.child.exit_code == -signal.SIGKILL and answer["segue"]["attempt_details"][-1]["resumed_at"] > 0
+    if path == "messages":
+        arguments = answer["content"][-1]["input"]
+    else:
+        call = (
+            answer["output"][-1]
+            if path == "responses"
+            else answer["choices"][0]["message"]["tool_calls"][0]["function"]
+        )
+        arguments = json.loads(call["arguments"])
+    assert arguments == {"note": XML, "colour": "red"}
+    assert REASONING in json.dumps(answer) and "I will paint it." in json.dumps(answer)
