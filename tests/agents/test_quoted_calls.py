@@ -87,15 +87,9 @@ async def test_a_doubtful_call_does_not_run_and_the_agent_carries_on(
 ) -> None:
     leftovers = "\nEnd.\n</parameter>\n</function>\n</tool_call>"
     doubtful = Step([TASK], QWEN.say(command(agent, "touch marker") + leftovers + command(agent, "touch later")))
-    output, _ = await run_task(
-        cluster,
-        agent,
-        tmp_path,
-        doubtful,
-        Step(["touch marker"], QWEN.say(DONE)),
-        Step(["<function=Bash>"], QWEN.say(DONE)),
-    )
-    assert DONE in output
+    head = command(agent, "").splitlines()[1]  # Only a prompt with the call in its history has this.
+    output, steps = await run_task(cluster, agent, tmp_path, doubtful, Step([head], QWEN.say(DONE)))
+    assert (DONE in output, steps) == (True, 2)
     assert not (tmp_path / "marker").exists() and not (tmp_path / "later").exists()
 
 

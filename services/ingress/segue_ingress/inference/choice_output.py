@@ -114,6 +114,7 @@ class ChoiceOutput:
         return Finished(
             message=self.message,
             finish_reason=self.finish_reason,
+            doubtful=self._parser.stopped and self._parser.call_incomplete,
             stop_reason=self.stop_reason,
             token_ids=self.ids,
             logprobs=self.logprobs,

@@ -62,6 +62,7 @@ class Finished:
     Attributes:
         message: The assistant's content, reasoning and tool calls.
         finish_reason: Why generation ended. A tool call that was cut short gives "length".
+        doubtful: Whether that call was cut short because its split is doubtful, and not by a limit.
         stop_reason: The client's stop string or stop token id that ended it, if any.
         token_ids: The generated tokens, up to and including the one that triggered a stop.
         logprobs: One entry per generated token, if requested.
@@ -75,6 +76,7 @@ class Finished:
 
     message: Message
     finish_reason: FinishReason
+    doubtful: bool = False
     stop_reason: str | int | None
     token_ids: Sequence[int]
     logprobs: Sequence[Logprob]

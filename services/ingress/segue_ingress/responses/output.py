@@ -148,6 +148,11 @@ class ResponseBuilder:
         if has_output and self._item is None:  # An empty answer is still a turn of the conversation.
             yield from self._ensure_open("message", role="assistant")
         yield from self._close(status)
+        if finished.doubtful and "input" in self._output[-1]:
+            self._output[-1]["input"] = ""  # Free text has no syntax that could be left open.
+        elif finished.doubtful and cut_short:
+            # Codex ends its run at an incomplete response, but answers invalid arguments with an error.
+            cut_short, status = False, "completed"
         self.response = self.response | {
             "status": "cancelled" if cancelled else status,
             "completed_at": now_s if status == "completed" else None,

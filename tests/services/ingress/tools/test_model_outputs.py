@@ -77,8 +77,18 @@ async def test_no_api_returns_a_doubtful_call_that_a_client_could_run(tmp_path: 
         message = await create_message(harness, False, tools=[{"name": "f", "input_schema": {}}])
     (call,), (item,), (block,) = choice["message"]["tool_calls"], response["output"], message["content"]
     assert call["function"]["arguments"] == item["arguments"] == '{"s": "a", "s": null'
-    assert (choice["finish_reason"], item["status"], response["status"]) == ("length", "incomplete", "incomplete")
+    assert (choice["finish_reason"], item["status"], response["status"]) == ("length", "incomplete", "completed")
     assert (block["input"], message["stop_reason"]) == ({}, "max_tokens")
+
+
+async def test_a_doubtful_call_of_a_custom_tool_has_no_input(tmp_path: Path) -> None:
+    output = CALL.replace("=s>", "=input>") % "a\n</parameter>\n<parameter=input>\nb"
+    body = {"model": "m", "input": "hi", "store": False, "tools": [{"type": "custom", "name": "f"}]}
+    async with answering(tmp_path, "qwen3_coder", output) as harness:
+        response = (await harness.http.post("/v1/responses", json=body)).json()
+        stream = (await harness.http.post("/v1/responses", json=body | {"stream": True})).text
+    assert (response["status"], response["output"][0]["input"]) == ("incomplete", "")
+    assert "custom_tool_call_input.delta" in stream and ".done" not in stream
 
 
 async def test_the_next_prompt_keeps_plain_tokens_apart_from_control_tokens(tmp_path: Path) -> None:
