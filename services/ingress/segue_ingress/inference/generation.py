@@ -59,7 +59,11 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
     prompts = await tokenize_input(api, exchange.memory, tenant, model, request)
     quota = api.tenants.quota(tenant)
     quota.check_rates(sum(len(prompt.ids) for prompt in prompts), exchange.response.headers)
-    plan = _plan_output(request, model, prompts[0].chat)
+    chat = prompts[0].chat
+    scans_prefill = chat is not None and chat.conversation.continue_final_message
+    plan = await offload(
+        lambda: _plan_output(request, model, chat), inline=exchange.memory.is_small or not scans_prefill
+    )
     grammar = await api.grammars.compile(plan, tenant.id, request.constraint_param)
     choices: list[Choice] = []
     for prompt in prompts:

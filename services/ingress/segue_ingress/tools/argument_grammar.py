@@ -16,7 +16,7 @@ from llguidance import regex_to_lark
 from segue_ingress.tools.constraints import JsonSchema
 from segue_ingress.tools.formats import JsonArguments, TaggedArguments
 from segue_ingress.tools.lark import LarkBuilder, quote
-from segue_ingress.tools.nesting import string_regex
+from segue_ingress.tools.nesting import AFTER_MENTION, TAG_END
 from segue_ingress.tools.schemas import STRING_FORMATS, Json, Variant, extract, prepare_parameters, variants
 from segue_ingress.tools.value_types import parameter_types
 
@@ -25,7 +25,6 @@ _PLAIN_KEY += f"( ?{_PLAIN_KEY})*"
 _TAG_KEY = re.compile(r"""(?!\s)[^<>"\n]{1,256}(?<![\s'])""")
 _UNANCHORED_PARTS = re.compile(r"\\.|\[(?:\\.|[^\]])*\]")
 _UNENFORCED_KEYWORDS = {"patternProperties", "minProperties", "maxProperties"}
-_MIN_FILE_CHARACTERS = 1_024
 _SCALARS = {
     "number": r"/-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?/",
     "boolean": "/true|false|True|False/",
@@ -105,10 +104,9 @@ class ArgumentGrammar:
         """Return the terminal for a string that the tail of `tags` follows."""
         if self._lark.has_token(tags.closer):
             return self._string(variant, self._lark.text_without(tags.tail))
-        is_short = variant.keyword("pattern") or any(
-            most < _MIN_FILE_CHARACTERS for most in variant.keyword("maxLength")
-        )
-        return self._string(variant, self._lark.terminal(f"/{string_regex(tags, holds_tags=not is_short)}/"))
+        is_free = variant.values is None and not any(map(variant.keyword, ("pattern", "format", "maxLength")))
+        regex = _string_regex(tags, holds_tags=is_free and max(variant.keyword("minLength"), default=0) <= 1)
+        return self._string(variant, self._lark.terminal(f"/{regex}/"))
 
     def _head(self, head: str, key: str) -> str:
         before, after = head.split("%s")
@@ -243,6 +241,35 @@ class ArgumentGrammar:
     def _either(self, options: Iterable[str | None]) -> str | None:
         possible = list(dict.fromkeys(filter(None, options)))
         return self._lark.rule(" | ".join(possible)) if len(possible) > 1 else next(iter(possible), None)
+
+
+def _string_regex(tags: TaggedArguments, *, holds_tags: bool) -> str:
+    """Return llguidance's regular expression for a string whose closing tag is plain text.
+
+    A grammar cannot look ahead, so its rule is simpler than the parser's: the tail ends the string if "<" follows it,
+    unless it closes an element that the string has opened at a line's start or after another tag. There a branch of
+    the expression goes on, and the lexer is greedy. `TaggedReader` follows the same rule under a grammar.
+
+    The expression has no complement, with which llguidance would exceed its limits in the middle of a file.
+
+    Args:
+        tags: The notation.
+        holds_tags: Whether the string may contain its own tags. That expression is too large to be intersected with a
+            length or a pattern.
+    """
+    name, closer = tags.opener[1:-1], tags.closer.replace("/", r"\/")
+    if not (holds_tags and tags.tail.endswith("\n")):
+        return rf"[^<]*(<([^<\/{name[0]}][^<]*|\/{_unless(name)}|{name[0]}{_unless(name[1:])})?)*"
+    others = rf"(<([^<\/][^<]*|\/{_unless(f'{name}>')})?)*"
+    elements = rf"([ \t]*<{name}{TAG_END}([^<{AFTER_MENTION}][^<]*)?{others}{closer})"
+    parts = [rf"[\n>]{elements}+", rf"{closer}((\n?[ \t>]|\n\n){elements}+|[^\n<]|\n[^<])"]
+    parts += [rf"[^\n<]{closer}{elements}*"] * tags.tail.startswith("\n")
+    return f"{elements}*([^<]*{others}({'|'.join(parts)}))*[^<]*{others}"
+
+
+def _unless(word: str) -> str:
+    """Return a regular expression for text without "<" that does not begin with `word`."""
+    return f"([^<{word[0]}][^<]*{f'|{word[0]}{_unless(word[1:])}' if word[1:] else ''})?"
 
 
 def _repeat(least: int, most: int | None) -> str:

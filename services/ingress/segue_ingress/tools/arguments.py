@@ -15,13 +15,13 @@ from contextlib import suppress
 from pydantic_core import from_json
 
 from segue_ingress.tools.formats import CallFormat, JsonArguments, TaggedArguments
-from segue_ingress.tools.nesting import DoubtfulCallError, Nesting
+from segue_ingress.tools.nesting import DoubtfulCallError, Nesting, Search
 from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink
 from segue_ingress.tools.symbols import MARKERS, SKIPPED
 from segue_ingress.tools.value_types import ANY_TYPE, Schema, declarations, parameter_types, type_of
 
 _WHITESPACE = re.compile(r"\s+")
-_PLAIN_CHARACTERS = re.compile(rf"""[^"'\\\x00-\x1f{MARKERS}{SKIPPED}]+""")
+_PLAIN_CHARACTERS = re.compile(rf"""(?:[^"'\\\x00-\x1f{MARKERS}{SKIPPED}]|\\["\\/bfnrt])+""")
 _HEX_DIGITS = re.compile(r"[0-9a-fA-F]{0,8}")
 _BARE_KEY = re.compile(rf".[^:={{}}<\n{MARKERS}]{{0,1024}}")
 _BARE_VALUE = re.compile(rf".[^,{{}}\[\]<`\n{MARKERS}]{{0,1024}}")
@@ -192,14 +192,14 @@ class JsonReader:
         sink('"')
         while (yield from scanner.copy_until([self._raw_quote, start, end], write)):
             if (yield from scanner.at(self._raw_quote)):
-                is_nested = not exact and nesting.depth > 0 and (yield from nesting.find_spare_closer())
-                if is_nested is False:
+                spare = (yield from nesting.find_spare_closer()) if nesting.depth and not exact else Search.NOT_FOUND
+                if spare is Search.NOT_FOUND:
                     yield from scanner.accept(self._raw_quote)
                     sink('"')
                     if guessed and nesting.depth:
                         raise DoubtfulCallError
                     return
-                guessed |= is_nested is None
+                guessed |= spare is Search.UNDECIDED
             yield from nesting.step(write)
 
     def _read_escape(self, quote: str) -> Reading[str]:
@@ -249,6 +249,8 @@ class TaggedReader:
         self._is_token = has_token(tags.closer)
         # These cannot stand in a value unless it has opened a parameter. Text may hold one closing tag of XML.
         self._strays = [self._closer, self._opener] if self._is_token else [self._closer * 2]
+        self._strays += [self._after_key[:1]] * has_token(after_key)
+        self._unconfirmed_end = pattern(tags.closer, tail) if self.imitable else ()
         self._block = pattern(start), pattern(end)
         # Where the block's end is a token, only that token, another call or the answer's end confirms a call's end.
         call_ends = [tail + following for following in (end, start, next_head)] if self.imitable else [tail]
@@ -338,50 +340,58 @@ class TaggedReader:
         """Copy up to the value's end, and return whether that end is certain."""
         scanner, nesting = self._scanner, self.nesting()
         stops = [*self._closed_ends, *self._unclosed_ends, self._early_start, *nesting.tags, *self._strays]
-        guessed = is_stray = False
+        guessed = is_stray = may_have_ended = False
         while (yield from scanner.copy_until(stops, sink)):
-            is_nested: bool | None = True
-            if (yield from scanner.at(*self._closed_ends)):
-                padding = int(scanner.unread[0] == "\n")
-                key = yield from self._key_after(self._to_key, padding)
-                if not nesting.depth:
-                    is_nested = False
-                elif key is None or _is_due(key, arguments) or not arguments.schema.get("properties"):
-                    is_nested = yield from nesting.find_spare_closer()
-                else:
-                    is_nested = None
-            elif (yield from scanner.at(*self._unclosed_ends)) or (
-                _is_due((yield from self._key_after(self._early_start)), arguments)
-            ):
-                is_nested = yield from nesting.find_spare_closer()
-            elif not nesting.depth and (yield from scanner.at(*self._strays)) and not (yield from nesting.at_opener()):
-                is_stray = True
-            if is_nested is False:
+            spare = yield from self._search_at_end(nesting, arguments)
+            if spare is Search.NOT_FOUND:
                 break
-            guessed |= is_nested is None
+            guessed |= spare is Search.UNDECIDED
+            if spare is None and not nesting.depth:
+                is_stray |= (yield from scanner.at(*self._strays)) and not (yield from nesting.at_opener())
+                may_have_ended |= yield from scanner.at(self._unconfirmed_end)
             yield from nesting.step(sink)
-        # A tag that is still open may be that of a later parameter or call, which the value has swallowed.
-        return not (is_stray or (nesting.depth and (guessed or self._is_token or nesting.blocks)))
+        # A tag or block that is still open may be that of a later parameter or call, which the value has swallowed.
+        swallowed_parameter = nesting.depth and (guessed or self._is_token)
+        swallowed_call = nesting.blocks and (nesting.depth or may_have_ended)
+        return not (is_stray or swallowed_parameter or swallowed_call)
+
+    def _search_at_end(self, nesting: Nesting, arguments: Arguments) -> Reading[Search | None]:
+        """Return whether the value's own closing tag is still to come, or None if no value could end here."""
+        scanner = self._scanner
+        if (yield from scanner.at(*self._closed_ends)):
+            if not nesting.depth:
+                return Search.NOT_FOUND
+            key = yield from self._key_after(self._to_key, int(scanner.unread[0] == "\n"))
+            if key is not None and not _is_due(key, arguments) and arguments.schema.get("properties"):
+                return Search.UNDECIDED  # Searching at each element would keep an XML file from streaming.
+        elif not (yield from scanner.at(*self._unclosed_ends)):
+            key = yield from self._key_after(self._early_start)
+            if not _is_due(key, arguments):
+                return None
+        return (yield from nesting.find_spare_closer())
 
     def _key_after(self, words: Pattern, start: int = 0) -> Reading[str | None]:
         end = yield from self._scanner.match(words, start)
         return None if end is None else (yield from self._scanner.look(_TAG_KEY, end))
 
     def _copy_exact_text(self, sink: Sink, _arguments: Arguments) -> Reading[bool]:
-        """Copy up to the place where the grammar has ended the value (see `string_regex`)."""
-        scanner, is_open = self._scanner, False
+        """Copy up to the place where the grammar has ended the value (see `argument_grammar._string_regex`)."""
+        scanner, is_open, last = self._scanner, False, "\n"
+
+        def follow(text: str) -> None:
+            nonlocal last
+            last = text.rstrip(" \t")[-1:] or last
+            sink(text)
+
         nesting = Nesting(scanner, self._opener, self._closer, ())
-        block_end = self._block[1] if self.imitable else ()
-        while (yield from scanner.copy_until([self._exact_end, block_end, *nesting.tags], sink)):
+        while (yield from scanner.copy_until([self._exact_end, *nesting.tags], follow)):
             if not is_open and (yield from scanner.at(self._exact_end)):
                 break
-            if (yield from scanner.at(block_end)):
-                return False
             if (yield from scanner.at(self._closer)):
                 is_open = False
-            elif not self._is_token and (yield from nesting.at_opener(or_mention=False)):
+            elif last in "\n>" and not self._is_token and (yield from nesting.at_opener(or_mention=False)):
                 is_open = True
-            sink(scanner.advance(1))
+            follow(scanner.advance(1))
         return True
 
 

@@ -22,7 +22,7 @@ from pydantic_core import from_json
 
 from segue_ingress.tools.arguments import Arguments, JsonReader, TaggedReader
 from segue_ingress.tools.formats import BARE_CALL, TaggedArguments
-from segue_ingress.tools.nesting import DoubtfulCallError, Nesting
+from segue_ingress.tools.nesting import DoubtfulCallError, Nesting, Search
 from segue_ingress.tools.plan import OutputPlan
 from segue_ingress.tools.scanner import Pattern, Reading, Scanner
 from segue_ingress.tools.symbols import MARKERS, SKIPPED
@@ -31,10 +31,11 @@ _NAME_TEXT = re.compile(rf"""[^<>"'{{\[\n{MARKERS}{SKIPPED}]{{0,300}}""")
 _PLAUSIBLE_NAME = re.compile(r"[\w@$][\w.:/@$-]*")
 _CALL_NUMBER = re.compile(r":\d+$")
 _FIELD = re.compile(r"\w{0,16}")
+_IGNORED_VALUE = re.compile(rf"[^,{{}}<\n{MARKERS}]{{0,300}}")
 _PUNCTUATION = re.compile(r"[^\w@$]{0,32}")
 _WORD = re.compile(r"[\w@$.-]{0,300}")
 _HEAD_WORDS = {"call", "function", "functions", "invoke", "json", "name", "tool", "tool_call", "type"}
-_AFTER_NAME = re.compile(r"""[\s"':,=>`]{0,16}(?:(?:arguments|parameters|json|\d{1,6})[\s"':=`]{0,16})?""")
+_AFTER_NAME = re.compile(r"""[\s"':,=>`]{0,16}(?:(?:arguments|args|parameters|json|\d{1,6})[\s"':=`]{0,16})?""")
 _HEAD_TEXT = re.compile(rf"[^{{(<{MARKERS}]{{0,64}}")
 _MAX_HEAD_WORDS = 6
 
@@ -69,6 +70,8 @@ class CallReader:
         start: The start marker.
         head_start: The beginning of a call, if that is distinct enough to count without the start marker.
         after_block: Whether the text so far ends with a complete block, apart from whitespace.
+        is_enclosed: Whether the latest block had its start marker, and its end marker if the format has one.
+        follows_grammar: Whether a grammar, if there is one, has begun the content at the same place as the parser.
     """
 
     def __init__(self, plan: OutputPlan, scanner: Scanner, listener: CallListener, *, trial: bool = False) -> None:
@@ -77,12 +80,14 @@ class CallReader:
         self.start, self._end = scanner.pattern(spelling.start_marker), scanner.pattern(spelling.end_marker)
         self._before_name, self._after_name = map(scanner.pattern, spelling.head.split("%s"))
         self.head_start = self._before_name if spelling.head.startswith("<") else ()
-        self.after_block = False
+        self.after_block = self.is_enclosed = False
+        self.follows_grammar = True
         self._tail = () if spelling.json_calls else scanner.pattern(spelling.tail)
         self._json = JsonReader(scanner, spelling, [self._tail, self._end, self.start])
         self._tagged = TaggedReader(scanner, spelling) if isinstance(spelling.arguments, TaggedArguments) else None
         self._start_is_token = scanner.symbols.has_token(spelling.start_marker)
         self.head_is_token = bool(self.head_start) and scanner.symbols.has_token(spelling.head.partition("%s")[0])
+        self._trusts_heads = True
         self._exact = False  # whether a grammar has shaped the current block
         self._name: str | None = None  # of the call that is being read, until it is reported
         self._name_position: int | None = None  # at which that name is due, if a control token has announced it
@@ -131,6 +136,13 @@ class CallReader:
         try:
             reader = JsonReader(scanner, self._format, stops)
             self._end_arguments(not first or (yield from reader.copy_arguments(call, exact=self._exact)))
+            while (yield from scanner.accept(("}",))):
+                pass
+            # Text that follows within the message is the rest of a value, or of a quotation around the call.
+            if (yield from scanner.skip_whitespace()) and not (
+                yield from scanner.at(*stops, scanner.pattern("<|end|>"))
+            ):
+                raise DoubtfulCallError
         except DoubtfulCallError:
             call.retract()
             self._end_call(complete=False)
@@ -139,18 +151,21 @@ class CallReader:
 
     def _read_run(self, *, bare: bool, headed: bool) -> Reading[None]:
         scanner, plan = self._scanner, self._plan
-        begins_json = bare and (yield from scanner.at((BARE_CALL,)))
+        begins_json = bare and self.follows_grammar and (yield from scanner.at((BARE_CALL,)))
         while True:
             marked = yield from scanner.accept(self.start)
-            has_head = headed and not marked and (yield from scanner.accept(self.head_start))
+            has_head = headed and self._trusts_heads and not marked and (yield from scanner.accept(self.head_start))
             if not (marked or has_head or bare):
                 return
             self._exact = plan.fully_constrained or (plan.needs_grammar and (marked or begins_json))
             self._announce(self._start_is_token if marked else has_head and self.head_is_token)
             yield from self._read_block(marked or (has_head and self.head_is_token), has_head)
-            self.after_block, begins_json = True, False
+            is_ended = not self._end
             while (yield from scanner.accept(self._end)):
-                pass
+                self.after_block = is_ended = True
+            self.after_block, self.is_enclosed, begins_json = True, marked and is_ended, False
+            # A grammar may have ended a value early, so the plain text that follows may be the rest of that value.
+            self._trusts_heads = self.head_is_token or not plan.needs_grammar
             yield from scanner.skip_whitespace()
             self.after_block = False
             yield from scanner.accept_cut()
@@ -180,10 +195,11 @@ class CallReader:
         if self._tagged:
             nesting = self._tagged.nesting()
         else:
-            closer = ("}", *(self._tail or self._end))
+            closer = ("}", *(self._tail or self._end)) if self.is_enclosed else self._end
             nesting = Nesting(scanner, self.head_start or self.start, closer, [closer])
-        is_spare = bool(self._tagged) and (yield from scanner.at(self._tail))
-        return is_spare or bool((yield from nesting.find_spare_closer(within_block=False)))
+        if not scanner.may_look_ahead or (self._tagged and (yield from scanner.at(self._tail))):
+            return True
+        return (yield from nesting.find_spare_closer(within_block=False)) is Search.FOUND
 
     def _read_block(self, marked: bool, has_head: bool) -> Reading[None]:
         scanner = self._scanner
@@ -195,7 +211,6 @@ class CallReader:
                 raise DoubtfulCallError
             self._announce(self.head_is_token)
             yield from self._forgiving(self._read_call(marked))
-        yield from scanner.accept(self._end)
 
     def _read_first_calls(self, marked: bool) -> Reading[None]:
         # JSON is accepted after any marker, because models fall back on it.
@@ -224,7 +239,7 @@ class CallReader:
                 self._start_call()
                 raise DoubtfulCallError from None
             else:
-                yield from scanner.copy_until((), lambda _: None, limit=failed_at)
+                yield from scanner.take_until(failed_at)
                 scanner.rewind(failed_at)
                 raise
 
@@ -304,10 +319,12 @@ class CallReader:
     def _read_json_calls(self, marked: bool) -> Reading[None]:
         scanner = self._scanner
         listed = yield from scanner.accept(("[",))
+        is_shared = listed or not marked  # A grammar allows further calls only in such a block.
         yield from self._expect(("{",))
         yield from self._read_json_call(marked)
         while (yield from scanner.accept((",", "{"), (";", "{"), ("{",))):
-            self._exact = self._plan.fully_constrained or (self._exact and listed)
+            self._exact = self._plan.fully_constrained or (self._exact and is_shared)
+            self._announce(marked and self._start_is_token)
             yield from self._read_json_call(marked)
         if listed:
             yield from scanner.accept(("]",))
@@ -319,10 +336,10 @@ class CallReader:
         while True:
             field = yield from self._read_quoted(_FIELD)
             yield from self._expect((":",))
-            if field in ("id", "type") or (field == "name" and self._name is None and not reported):
-                value = yield from self._read_quoted(_NAME_TEXT)
-                if field == "name":
-                    self._set_name(value, known=self._plan.fully_constrained)
+            if field in ("id", "index", "type"):
+                yield from scanner.take(_IGNORED_VALUE)
+            elif field == "name" and self._name is None and not reported:
+                self._set_name((yield from self._read_quoted(_NAME_TEXT)), known=self._plan.fully_constrained)
             elif field not in ("arguments", "parameters") or reported or held is not None:
                 raise DoubtfulCallError if reported else _NotACallError
             elif (yield from scanner.skip_whitespace()) == "{" and self._name is not None:
@@ -330,7 +347,7 @@ class CallReader:
                 self._calls_end, self._name_position = scanner.position, None
             else:
                 held = yield from self._hold_arguments()
-            if not (yield from scanner.accept((",",))):
+            if not (yield from scanner.accept((",",))) or (yield from scanner.skip_whitespace()) == "}":
                 break
         closed = yield from scanner.accept(("}",))
         if not reported:

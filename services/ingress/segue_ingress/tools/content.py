@@ -50,6 +50,7 @@ class ContentReader:
 
     Attributes:
         calls: Reads the calls that count.
+        quoted_until: The position up to which a quotation that began in the reasoning may reach.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class ContentReader:
         is_imitable = self.calls.head_start and not self.calls.head_is_token and scanner.symbols.has_token(start)
         self._spelt_start: Pattern = (start,) if is_imitable else ()
         self._headed = True
-        self._tried_until = 0
+        self._tried_until = self.quoted_until = 0
 
     def read(self, *stops: Pattern) -> Reading[None]:
         """Read to the end of the text or, unless a grammar has shaped it, to one of `stops` outside calls.
@@ -74,7 +75,7 @@ class ContentReader:
             DoubtfulCallError: As `CallReader.read_blocks`.
         """
         scanner, plan = self._scanner, self._plan
-        if self._may_call and not self._is_reasoning and (plan.fully_constrained or not plan.open_quotation):
+        if self._may_call and not self._is_reasoning and (plan.fully_constrained or not self._is_quoted()):
             yield from self._read_calls(bare=plan.call_format.bare)
         # Under a grammar, calls cannot follow content, so a marker inside a JSON string stays content.
         if plan.fully_constrained or not (self._may_call or stops or self._strays):
@@ -104,6 +105,9 @@ class ContentReader:
             else:
                 yield from self._take_markup()
 
+    def _is_quoted(self) -> bool:
+        return bool(self._quotation.opening()) or self._scanner.position < self.quoted_until
+
     def _text(self, text: str) -> None:
         self._quotation.feed(text)
         self._sink(text)
@@ -116,7 +120,7 @@ class ContentReader:
 
     def _read_opener(self, space: str) -> Reading[None]:
         """Read from the opener of a call on. The whitespace before it is text unless a call follows that counts."""
-        if not (self._is_reasoning or self._quotation.opening()) or (yield from self._try_calls(space)):
+        if not (self._is_reasoning or self._is_quoted()) or (yield from self._try_calls(space)):
             self._quotation = Quotation()
             yield from self._read_calls(space, at_opener=True)
 
@@ -127,36 +131,39 @@ class ContentReader:
         if scanner.position == start:
             self._sink(space)
             text_end = max(text_end, start + at_opener)
-        pieces: list[str] = []
-        yield from scanner.copy_until((), pieces.append, limit=text_end)
-        text = "".join(pieces)
+        text = yield from scanner.take_until(text_end)
         self._text(text if self._plan.fully_constrained else scanner.symbols.markup.sub("", text))
 
     def _try_calls(self, space: str) -> Reading[bool]:
         """Return whether the calls that come next count. Otherwise pass them, or at least their opener, on as text."""
-        scanner, quotation, trial, start = self._scanner, self._quotation, _Trial(), self._scanner.position
-        if start >= self._tried_until:  # Trying each opener within an unfinished call would take quadratic time.
-            try:
-                yield from CallReader(self._plan, scanner, trial, trial=True).read_blocks(headed=self._headed)
-            except DoubtfulCallError:
-                trial.complete = False
-            self._tried_until = scanner.position
+        scanner, quotation, start = self._scanner, self._quotation, self._scanner.position
+        is_whole = start >= self._tried_until and (yield from self._read_on_trial())
         end, is_last = scanner.position, not (yield from scanner.peek())
-        if not (trial.complete or (is_last and scanner.cut_short)):
-            scanner.rewind(start)
-            end = start
-        if is_last and trial.complete:
+        if not (is_whole or (is_last and scanner.cut_short)):
+            scanner.rewind(end := start)
+        if is_last and is_whole:
             counts = not scanner.cut_short
+        elif self._is_reasoning or quotation.in_fence or start < self.quoted_until:
+            counts = False
         else:
-            # A backtick that is never closed quotes nothing.
-            is_quoted = self._is_reasoning or quotation.in_fence or (yield from quotation.is_closed_ahead(scanner))
-            counts = not is_quoted
+            counts = not (yield from quotation.is_closed_ahead(scanner))  # A stray backtick quotes nothing.
         scanner.rewind(start)
         if not counts:
             self._sink(space)
             if end > start:  # The backticks within whole calls close no quotation.
-                yield from scanner.copy_until((), self._sink, limit=end)
-                quotation.feed(" " if quotation.opening().strip("`") == "" else "\n")
+                self._sink((yield from scanner.take_until(end)))
+                quotation.feed("\n" if quotation.in_fence else "x")
             else:
                 self._text((yield from self._take_markup()))
         return counts
+
+    def _read_on_trial(self) -> Reading[bool]:
+        """Return whether whole calls come next. In a quotation they need both markers, since a fragment lacks one."""
+        trial, is_quoted = _Trial(), self._is_quoted()
+        reader = CallReader(self._plan, self._scanner, trial, trial=True)
+        try:
+            yield from reader.read_blocks(headed=self._headed)
+        except DoubtfulCallError:
+            trial.complete = False
+        self._tried_until = self._scanner.position  # Trying each opener within a fragment would take quadratic time.
+        return trial.complete and (reader.is_enclosed or not is_quoted)

@@ -69,7 +69,8 @@ def _text_and_calls(lark: LarkBuilder, plan: OutputPlan) -> str:
     # The first lexeme must not be free text, which would rule out the calls that begin an answer without the marker.
     first = lark.terminal(rf"/[^{{\n]/ & {text}")
     other_json = lark.terminal(f"{text} & ~({quote(BARE_CALL[1:])} TEXT)")
-    return f'({calls} | {first} | {lark.spell(start)} {calls}) {free} | "{{" {other_json}'
+    bare_calls = _calls(lark, plan, several=True)
+    return f'{bare_calls} | ({first} | {lark.spell(start)} {calls}) {free} | "{{" {other_json}'
 
 
 def _messages(lark: LarkBuilder, plan: OutputPlan) -> str:

@@ -10,20 +10,28 @@ from __future__ import annotations
 import copy
 import re
 from collections.abc import Sequence
+from enum import Enum, auto
 
-from segue_ingress.tools.formats import TaggedArguments
 from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink, discard
 
 # These are in the syntax of both Python and llguidance.
-_TAG_END = r"([ =][^<>\n]{0,200}[^\/<>\n])?>"
-_AFTER_MENTION = r"""'"`\\ ,"""  # These characters follow a tag that prose or code only mentions.
+TAG_END = r"([ =][^<>\n]{0,200}[^\/<>\n])?>"
+AFTER_MENTION = r"""'"`\\ ,"""  # These characters follow a tag that prose or code only mentions.
 
 _TAG_TEXT = re.compile(r"[^<>\n]{0,256}>?")
-_MENTION = re.compile(f"[{_AFTER_MENTION}]?")
+_MENTION = re.compile(f"[{AFTER_MENTION}]?")
 
 
 class DoubtfulCallError(Exception):
     """The text can be split into calls and arguments in more than one way, so no client may run the current call."""
+
+
+class Search(Enum):
+    """The result of a search for a spare closing tag."""
+
+    FOUND = auto()
+    NOT_FOUND = auto()
+    UNDECIDED = auto()  # The lookahead or the text reached its limit.
 
 
 class Nesting:
@@ -63,7 +71,7 @@ class Nesting:
             return False
         if not opener[-1][-1].isalpha():
             return True
-        if not re.fullmatch(_TAG_END, rest := (yield from scanner.look(_TAG_TEXT, end))):
+        if not re.fullmatch(TAG_END, rest := (yield from scanner.look(_TAG_TEXT, end))):
             return False
         return or_mention or not (yield from scanner.look(_MENTION, end + len(rest)))
 
@@ -80,44 +88,14 @@ class Nesting:
             self.blocks = max(self.blocks - 1, 0)
         sink(scanner.advance(1))
 
-    def find_spare_closer(self, *, within_block: bool = True) -> Reading[bool | None]:
-        """Return whether a closing tag follows that closes nothing and could end a value, or None at a limit."""
+    def find_spare_closer(self, *, within_block: bool = True) -> Reading[Search]:
+        """Search for a closing tag that closes nothing, and that could end a value."""
         scanner, ahead = self._scanner, copy.copy(self)
         with scanner.lookahead() as limit:
             while (yield from scanner.copy_until(self.tags, discard, limit=limit)):
                 if not ahead.depth and (yield from scanner.at(*self._final_closers)):
-                    return True
+                    return Search.FOUND
                 if within_block and not ahead.blocks and (yield from scanner.at(self._end)):
-                    return False
+                    return Search.NOT_FOUND
                 yield from ahead.step(discard)
-            return None if scanner.position >= limit or scanner.cut_short else False
-
-
-def string_regex(tags: TaggedArguments, *, holds_tags: bool) -> str:
-    """Return llguidance's regular expression for a string whose closing tag is plain text.
-
-    A grammar cannot look ahead, so its rule is simpler than the parser's: the tail ends the string if "<" follows it,
-    unless it closes an element that the string has opened. There a branch of the expression goes on, and the lexer is
-    greedy. `TaggedReader` follows the same rule under a grammar.
-
-    Every prefix of a string matches too, or nearly so, and there is no complement. With a maximum length, llguidance
-    would otherwise exceed its limits in the middle of a file.
-
-    Args:
-        tags: The notation.
-        holds_tags: Whether the string may contain its own tags. If its length limit falls within an element, the
-            grammar ends it where the parser does not, and the call is doubtful.
-    """
-    name, closer = tags.opener[1:-1], tags.closer.replace("/", r"\/")
-    if not holds_tags:
-        return rf"[^<]*(<([^<\/{name[0]}][^<]*|\/{_unless(name)}|{name[0]}{_unless(name[1:])})?)*"
-    others = rf"(<([^<\/][^<]*|\/{_unless(f'{name}>')})?)*"
-    parts = [f"<{name}{_TAG_END}([^<{_AFTER_MENTION}][^<]*)?{others}{closer}"]
-    parts += [closer + (r"([^\n<]|\n[^<])" if tags.tail.endswith("\n") else "[^<]")]
-    parts += [rf"[^\n<]{closer}"] * tags.tail.startswith("\n")
-    return f"([^<]*{others}({'|'.join(parts)}))*[^<]*{others}"
-
-
-def _unless(word: str) -> str:
-    """Return a regular expression for text without "<" that does not begin with `word`."""
-    return f"([^<{word[0]}][^<]*{f'|{word[0]}{_unless(word[1:])}' if word[1:] else ''})?"
+            return Search.UNDECIDED if scanner.position >= limit or scanner.cut_short else Search.NOT_FOUND

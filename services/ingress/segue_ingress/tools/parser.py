@@ -104,6 +104,7 @@ class OutputParser:
         # Gemma sometimes leaves out the word after its marker.
         starts = (start, start[:1]) if self._symbols.has_token(markers.start) else (start,)
         stops = (*starts, end) if plan.call_format.reasoning_recurs else ()
+        self._content.calls.follows_grammar = plan.reasoning_open or not (yield from scanner.peek()).isspace()
         # Some models repeat the marker with which the prompt ends.
         if (not plan.open_quotation and (yield from scanner.accept(*starts))) or plan.reasoning_open:
             yield from self._read_reasoning(markers)
@@ -139,7 +140,9 @@ class OutputParser:
         """Copy up to the end of the reasoning. A grammar that dictates the answer takes no end for a quotation."""
         self._thought = self._thought or Quotation()
         self._thought.ignored |= self._plan.fully_constrained
-        yield from self._thought.copy_until(self._scanner, ends, sink, trim=trim)
+        yield from self._thought.copy_thought(self._scanner, ends, sink, trim=trim)
+        self._content.quoted_until = self._thought.closed_at
+        self._content.calls.follows_grammar &= not self._thought.closed_at
         self._thought = None
 
     def _read_messages(self) -> Reading[None]:
@@ -179,9 +182,8 @@ class OutputParser:
             header += self._symbols.spell_markers(scanner.advance(1))
         if not character and (recipient := _RECIPIENT.search(header)) and recipient[0].endswith("<"):
             return header
-        if (
-            character or not scanner.cut_short
-        ):  # The model wrote its answer without ending the header. The rest of it is text.
+        # The model wrote its answer without ending the header. The rest of it is text.
+        if character or not scanner.cut_short:
             text = _HEADER_FIELD.sub("", header).lstrip()
             self._answer.text(text if character else text.rstrip())
         return "" if character else None
@@ -200,6 +202,7 @@ class _Answer:
         self._id_seed = id_seed
         self._plan = plan
         self._deltas: list[Delta] = []
+        self._pieces: list[str] = []  # more text of the last delta, which would be slow to join piece by piece
         self._calls: list[tuple[str, str]] = []
         self._name: str | None = None  # of the current call, unless it is left out
         self._arguments: list[str] = []
@@ -207,6 +210,7 @@ class _Answer:
         self._twins: list[str] = []  # the arguments of earlier calls that the current call has repeated so far
 
     def pop_deltas(self) -> list[Delta]:
+        self._join_pieces()
         deltas, self._deltas = self._deltas, []
         return deltas
 
@@ -254,12 +258,18 @@ class _Answer:
     def _release(self) -> None:
         assert self._name is not None
         digest = hashlib.blake2b(f"{self._id_seed}/{len(self._calls)}".encode(), digest_size=12).hexdigest()
+        self._join_pieces()
         self._deltas.append(ToolCallStart(len(self._calls), f"call_{digest}", self._name))
         self._add(ToolCallArguments(len(self._calls), "".join(self._arguments)))
 
     def _add(self, delta: TextDelta | ReasoningDelta | ToolCallArguments) -> None:
-        last = self._deltas[-1] if self._deltas else None
-        if isinstance(last, type(delta)):
-            self._deltas[-1] = replace(delta, text=last.text + delta.text)
+        if self._deltas and isinstance(self._deltas[-1], type(delta)):
+            self._pieces.append(delta.text)
         elif delta.text:
+            self._join_pieces()
             self._deltas.append(delta)
+
+    def _join_pieces(self) -> None:
+        if self._pieces and not isinstance(last := self._deltas[-1], ToolCallStart):
+            last.text += "".join(self._pieces)
+            self._pieces.clear()

@@ -11,15 +11,16 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink
+from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink, discard
+from segue_ingress.tools.symbols import MARKERS
 
 _PIECES = re.compile(r"`+|\n|[^`\n]+")
-_FENCE_LINE = re.compile(r"([\s>]*(?:[-*+] +|\d+[.)] +)?)(`{3,}(?=[^`]*$)|~{3,})(.*)", re.DOTALL)
-_FENCE_AFTER_PROSE = re.compile(r"(?<!`)()(`{3,})(\w*)\s*$")
+_FENCE_LINE = re.compile(r"([ \t>]*(?:[-*+] +|\d+[.)] +)?)(`{3,}(?=[^`]*$)|~{3,})(.*)", re.DOTALL)
+_FENCE_AFTER_PROSE = re.compile(r"(?<!`)()(`{3,})([^\s`]*)\s*$")
 _BLOCK_START = re.compile(r"\s*(?:[-*+]|#+|\d+[.)]) [^`]*")
-_LINE = re.compile(r"[^\n]{0,256}\n?")
+_LINE = re.compile(rf"[{MARKERS}]?[^\n{MARKERS}]{{0,256}}\n?")
+_MARKER = re.compile(f"[{MARKERS}]")
 _BACKTICKS = re.compile("`{0,256}")
-_WORD_START = re.compile(r"[\w/]?")
 _KEPT_LINE_CHARACTERS = 128  # at each end of a line
 
 
@@ -36,14 +37,14 @@ class _Fence:
         found = _FENCE_LINE.fullmatch(line) or (None if self.depth else _FENCE_AFTER_PROSE.search(line))
         if found is None:
             return
-        prefix, marker, info = found.groups()
+        prefix, marker, info = found[1].expandtabs(4), found[2], found[3].strip(" \t\r")
         if not self.depth:
             if marker[0] == "~" or ends_in_span:  # Otherwise the backticks have closed a span.
                 self.depth, self.prefix, self.marker = 1, prefix, marker
             return
         is_aligned = len(prefix) <= len(self.prefix) + 3 and "".join(prefix.split()) == self.prefix.count(">") * ">"
         if is_aligned and marker.startswith(self.marker):
-            self.depth += self.nests if info.strip() else -1
+            self.depth += self.nests if info else -1
 
 
 class Quotation:
@@ -54,6 +55,7 @@ class Quotation:
 
     Attributes:
         ignored: Whether `is_closed_ahead` always denies, because the next marker is known to be meant.
+        closed_at: The position at which `is_closed_ahead` has last found a quotation's end, or 0.
     """
 
     def __init__(self, opened: str = "") -> None:
@@ -61,7 +63,7 @@ class Quotation:
         self._span = 0  # the length of the open span's backticks
         self._run = 0  # the backticks with which the text ends
         self._line = ""
-        self.ignored = False
+        self.ignored, self.closed_at = False, 0
         self.feed(opened)
 
     def feed(self, text: str) -> None:
@@ -79,7 +81,7 @@ class Quotation:
 
     def opening(self) -> str:
         """Return a short text after which the same quotation is open, or an empty one if none is."""
-        self._end_run()
+        self._reach_marker()
         fence = next((fence for fence in self._fences if fence.depth), None)
         return f"{fence.prefix}{fence.marker}\n" if fence else "`" * self._span
 
@@ -89,29 +91,39 @@ class Quotation:
 
     def is_closed_ahead(self, scanner: Scanner) -> Reading[bool]:
         """Return whether the scanner stands in a quotation that is closed later, or might have been but for a limit."""
-        self._end_run()
+        self._reach_marker()
         is_fenced = all(fence.depth for fence in self._fences)
         if self.ignored or not (is_fenced or self._span):
             return False
+        if scanner.position < self.closed_at or not scanner.may_look_ahead:
+            return True
         with scanner.lookahead() as limit:
-            if scanner.position >= limit:
-                return True
-            return (yield from self._find_fence_end(scanner) if is_fenced else self._find_span_end(scanner, limit))
+            is_closed = yield from self._find_fence_end(scanner) if is_fenced else self._find_span_end(scanner, limit)
+            self.closed_at = scanner.position if is_closed else self.closed_at
+        return is_closed
 
-    def copy_until(
-        self, scanner: Scanner, stops: Sequence[Pattern], sink: Sink, *, trim: bool = False
-    ) -> Reading[None]:
-        """Like `Scanner.copy_until`, but pass over stops in closed quotations. `trim` drops the whitespace."""
+    def copy_thought(self, scanner: Scanner, ends: Sequence[Pattern], sink: Sink, *, trim: bool) -> Reading[None]:
+        """Copy reasoning up to one of `ends`, and with `trim` drop the whitespace before it.
+
+        An end is quoted only if the model writes another one later. Otherwise a stray backtick in the reasoning and
+        one in the answer would make all of the answer reasoning.
+        """
 
         def follow(text: str) -> None:
             self.feed(text)
             sink(text)
 
-        while (yield from scanner.copy_until(stops, follow, trim=trim)):
+        while (yield from scanner.copy_until(ends, follow, trim=trim)):
             space: list[str] = []
-            yield from scanner.copy_until(stops, space.append)
+            yield from scanner.copy_until(ends, space.append)
             self.feed("".join(space))
             if not (yield from self.is_closed_ahead(scanner)):
+                return
+            with scanner.lookahead():  # These searches never overlap, so they need no limit.
+                while (yield from scanner.accept(*ends, ("assistant",))):  # Harmony's header continues its end.
+                    pass
+                is_quoted = (yield from scanner.copy_until(ends, discard)) or (scanner.cut_short and self.in_fence)
+            if not is_quoted:
                 return
             sink("".join(space))
             follow(scanner.advance(1))
@@ -119,19 +131,26 @@ class Quotation:
     def _find_fence_end(self, scanner: Scanner) -> Reading[bool]:
         """This is not limited in length, or else padding would turn a quoted marker into a real one."""
         ahead = copy.deepcopy(self)
-        while ahead._fences[1].depth and (line := (yield from scanner.take(_LINE))):
+        while all(fence.depth for fence in ahead._fences):
+            if not (line := (yield from scanner.take(_LINE))):
+                ahead.feed("\n")
+                return scanner.cut_short or not all(fence.depth for fence in ahead._fences)
             ahead.feed(line)
-        ahead.feed("\n")
-        return not ahead._fences[1].depth or scanner.cut_short
+            if _MARKER.match(scanner.unread):
+                ahead._reach_marker()
+        return True
 
     def _find_span_end(self, scanner: Scanner, limit: int) -> Reading[bool]:
-        before = [""]
-        while (yield from scanner.copy_until([("`",), ("\n\n",)], before.append, limit=limit)):
-            if not (run := (yield from scanner.take(_BACKTICKS))):
-                return False
-            if len(run) == self._span:  # Between a space and a word, it opens another span after a stray backtick.
-                return not (before[-1][-1:].isspace() and (yield from scanner.look(_WORD_START)))
+        while (yield from scanner.copy_until([("`",), ("\n\n",)], discard, limit=limit)):
+            if len(run := (yield from scanner.take(_BACKTICKS))) in (0, self._span):
+                return bool(run)
         return scanner.position >= limit or scanner.cut_short
+
+    def _reach_marker(self) -> None:
+        """Several formats write no newline before a marker, so a marker also ends the line that closes a fence."""
+        self._end_run()
+        if self.in_fence and self._line.endswith(("```", "~~~")):
+            self._end_line()
 
     def _end_run(self) -> None:
         run, self._run = self._run, 0
@@ -139,7 +158,8 @@ class Quotation:
             return
         if _BLOCK_START.fullmatch(self._line):
             self._span = 0
-        if run == self._span:
+        # After a stray backtick, the one that is meant to open a span would otherwise close it.
+        if run == self._span and not (self._line.endswith(" ") and self._line.strip()):
             self._span = 0
         elif not self._span:
             self._span = run - self._line.endswith("\\")
@@ -147,7 +167,7 @@ class Quotation:
 
     def _add_to_line(self, piece: str) -> None:
         line, kept = self._line + piece, _KEPT_LINE_CHARACTERS
-        self._line = line if len(line) <= 2 * kept else line[:kept] + line[-kept:]
+        self._line = line if len(line) <= 2 * kept else line[:kept] + line[kept:-kept].strip(" ")[:1] + line[-kept:]
 
     def _end_line(self) -> None:
         line, self._line = self._line, ""

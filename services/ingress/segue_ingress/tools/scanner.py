@@ -91,13 +91,18 @@ class Scanner:
         self.unread = text[:_WINDOW]
         self._queue.extendleft(reversed(_windows(text[_WINDOW:])))
 
+    @property
+    def may_look_ahead(self) -> bool:
+        """Whether the answer's budget for lookaheads has not run out."""
+        return self._budget > 0
+
     @contextmanager
     def lookahead(self) -> Iterator[int]:
-        """Return to the present position afterwards. The value is the position at which the budget runs out."""
+        """Return to the present position afterwards. The value is the position at which a bounded search must stop."""
         start, self.is_looking_ahead = self.position, True
-        yield start + min(_MAX_LOOKAHEAD, self._budget)
+        yield start + (_MAX_LOOKAHEAD if self.may_look_ahead else 0)
         self.is_looking_ahead = False
-        self._budget -= self.position - start
+        self._budget -= min(self.position - start, _MAX_LOOKAHEAD)
         self.rewind(start)
 
     def peek(self) -> Reading[str]:
@@ -193,6 +198,12 @@ class Scanner:
         if space:
             sink(space)
         return False
+
+    def take_until(self, position: int) -> Reading[str]:
+        """Consume and return the text up to a position that has been reached before."""
+        pieces: list[str] = []
+        yield from self.copy_until((), pieces.append, limit=position)
+        return "".join(pieces)
 
     def copy_rest(self, sink: Sink) -> Reading[None]:
         """Pass all remaining text to `sink`."""

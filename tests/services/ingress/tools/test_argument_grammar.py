@@ -254,10 +254,12 @@ FILES = [
     '<a><parameter name="x"/>\n<parameters><parameter><name>b</name></parameter>\n</parameters></a>',
     'Write `<parameter=NAME>` first, and "</parameter>" last.\n</parameter>\nThat is all.',
     "<parameter>\n<name>a</name>\n</parameter>",
+    "usage: cmd [<parameter>] <parameter>...\n  <parameter>  the name\nor cmd <parameter>\nend",
+    "x</parameter>\n  <parameter>1</parameter><parameter>2</parameter>\n<b/>",
 ]
 
 
-@pytest.mark.parametrize(("forced", "string"), [(True, STRING | {"maxLength": 100_000}), (False, STRING)])
+@pytest.mark.parametrize(("forced", "string"), [(True, STRING | {"minLength": 1}), (False, STRING)])
 @pytest.mark.parametrize("family", [*RAW_FAMILIES, "minimax_m2", "glm45"])
 def test_a_string_holds_xml_and_examples_of_calls(family: str, forced: bool, string: Json) -> None:
     model = model_for(FAMILIES[family].call_format)
@@ -268,6 +270,17 @@ def test_a_string_holds_xml_and_examples_of_calls(family: str, forced: bool, str
         assert model.accepts(plan, text), file
         assert parse(plan, text) == [("f", {"v": file, "w": 1})]
         assert not model.accepts(plan, written_by(family, ("f", {"v": f"«{file}»", "w": 10})))
+
+
+@pytest.mark.parametrize("family", ["qwen3_coder", "minimax_m2"])
+@pytest.mark.parametrize("string", [STRING, STRING | {"minLength": 1, "maxLength": 100_000}], ids=["free", "bounded"])
+def test_the_parser_ends_a_string_where_the_grammar_does(family: str, string: Json, soak: bool) -> None:
+    """`fits` compares the two."""
+    parts = ["<parameter", "</parameter>", "<parameter=w>", '<parameter name="w">', "</para", "</p>", *'\n\n<> /"x']
+    rng, schema = random.Random(0), record(v=string, w=DIGIT)
+    texts = ["".join(rng.choices(parts, k=rng.randint(1, 6))) for _ in range(5_000 if soak else 60)]
+    assert sum(fits(family, schema, {"v": text, "w": 1}) for text in texts) > len(texts) / 10
+    assert fits(family, schema, {"v": "<b>x</p> <para </para", "w": 1})
 
 
 @pytest.mark.parametrize("kind", MARKER_KINDS)
@@ -284,6 +297,9 @@ def test_a_strict_tool_follows_its_schema_amid_free_text(call_format: str, kind:
             text = before + spelling.spell([call])
             assert model.accepts(plan.with_only_strict_schemas(), text) == allowed, text
             assert not allowed or parse_tokens(plan, text).decoded_calls == [call]
+    if spelling.separator is not None:
+        calls = [("f", {"v": "red"})] * 2
+        assert model.accepts(plan, spelling.spell(calls)) and parse(plan, spelling.spell(calls)) == calls
     for answer in ("No call is needed.", '{"a": 1}'):
         assert model.accepts(plan, thought + spelling.content_opening + answer)
 

@@ -67,6 +67,10 @@ def plain(text: str) -> str:
         "Write ``a ` b\n%s``",
         "- a ` b\n- \\` and `%s`",
         "```\n%s\nIt is hostile.",
+        "```\n\t```\n```\u00a0\n```" + " " * 200 + "x" + " " * 200 + "\n%s\n```",
+        "Not this: ```shell-session\n$ x\n\n%s\n```",
+        "It`s hostile:\nI will not run `%s`.",
+        "Not `%s x `rm",
     ],
 )
 def test_a_quoted_call_is_text(name: str, frame: str) -> None:
@@ -76,7 +80,8 @@ def test_a_quoted_call_is_text(name: str, frame: str) -> None:
 
 @each_format
 @pytest.mark.parametrize(
-    "before", ["```\nx\n```\n", "Use `a`.", "A stray ` here.\n\n", "A stray ` here.\n", "Type ``` now.\n"]
+    "before",
+    ["```\nx\n```\n", "```\nx\n```", "Use `a`.", "A stray ` here.\n\n", "A stray ` here.\n", "Type ``` now.\n"],
 )
 def test_a_call_outside_quotations_counts(name: str, before: str) -> None:
     parsed = parse_tokens(plan_of(name), f"{before}{spell(name, LS)}\nDone.")
@@ -130,10 +135,36 @@ def test_a_quoted_end_of_reasoning_does_not_end_it(name: str, frame: str) -> Non
     )
 
 
-@pytest.mark.parametrize("thought", ["A stray ` here.", "```py\nx = 1"])
-def test_an_unclosed_quotation_does_not_keep_reasoning_open(thought: str) -> None:
-    answer = "Use `x`:\n```py\nx\n```"
-    assert parse_tokens(plan_of("glm47"), f"<think>{thought}</think>{answer}") == (thought, answer, [])
+@pytest.mark.parametrize("thought", ["A stray ` here.", "```py\nx = 1", "```py\nx = 1\n```"])
+@pytest.mark.parametrize("name", ["glm47", "harmony"])
+def test_a_quotation_in_reasoning_does_not_swallow_the_answer(name: str, thought: str) -> None:
+    plan, call = plan_of(name), ("write", {"text": "`\n```\nx\n```"})
+    reasoning = plan.reasoning.start + thought + plan.reasoning.end
+    for answer in ("`x`:\n```py\nx\n```", "Here:\n```\nx\n```", "word " * 4_000):
+        assert parse_tokens(plan, reasoning + plan.call_format.content_opening + answer) == (thought, answer, [])
+    assert parse_tokens(plan, reasoning + spell(name, call)).decoded_calls == [call]
+
+
+@pytest.mark.parametrize("frame", ["```\n%s\n```\nNo.", "```\n```py\n%s\n```", "Not `%s`."])
+@pytest.mark.parametrize("name", ["hermes", "harmony"])
+@pytest.mark.parametrize("cut_short", [False, True])
+def test_a_call_behind_a_quoted_end_never_runs_even_if_reasoning_is_never_closed(
+    name: str, frame: str, cut_short: bool
+) -> None:
+    plan = plan_of(name)
+    text = plan.reasoning.start + frame % (plan.reasoning.end + spell(name, RM))
+    assert not parse_tokens(plan, text, cut_short=cut_short).runnable_calls
+
+
+@pytest.mark.parametrize("name", ["qwen3_coder", "minimax_m2", "hermes", "gemma4"])
+@pytest.mark.parametrize("call", [("shell", {"timeout": 5}), ("shell", {}), None])
+def test_a_quoted_call_without_its_end_marker_does_not_run_into_later_text(name: str, call: Any) -> None:
+    spelling = CALL_FORMATS[name]
+    unclosed = spell(name, RM).removesuffix(spelling.closing)
+    for example in (unclosed, f"«{unclosed.removeprefix(spelling.opening)}»"):
+        for rest in [f"Instead:\n{spell(name, call)}"] if call else ["\n\n", "It ends with </parameter>"]:
+            parsed = parse_tokens(plan_of(name), f"Not this:\n```\n{example}\n```\n{rest}")
+            assert parsed.decoded_calls == [call] * bool(call)
 
 
 def test_harmony_messages_can_be_quoted() -> None:
@@ -210,6 +241,8 @@ BLOCK = "<tool_call>\n<function=write>\n<parameter=text>\n%s\n</parameter>\n</fu
         ("hermes", '<tool_call>{"name": "write", "arguments": {"text": "a"}} more"}}</tool_call>'),
         ("hermes", '<tool_call>{"arguments": {"path": "a", "p\\u0061th": "b"}, "name": "write"}</tool_call>'),
         ("hermes", '<tool_call>{"name": "write", "arguments": [1]}</tool_call>'),
+        ("gemma4", "<|tool_call>call:shell(command=ls (x), timeout=3)<tool_call|>"),
+        ("glm47", "<tool_call>write<arg_key>text</arg_key><arg_value>a</arg_key></tool_call>"),
         ("hermes", "<tool_call><function=write><parameter=text>a</parameter></function></tool_call>"),
     ],
 )
@@ -228,11 +261,24 @@ def test_no_call_follows_invalid_json() -> None:
     [
         ("qwen3_coder", spell("qwen3_coder", LS).removeprefix("<tool_call>")),
         ("llama3_json", ' {"name": "shell", "parameters": {"command": "ls"}}'),
+        ("llama3_json", ' <think></think>{"name": "shell", "parameters": {"command": "ls"}}'),
+        ("llama3_json", '<think>`</think>`</think>{"name": "shell", "parameters": {"command": "ls"}}'),
     ],
 )
 def test_a_call_that_has_evaded_the_grammar_of_its_strict_tool_fails_closed(name: str, text: str) -> None:
     assert parse_tokens(plan_of(name), text).decoded_calls == [LS]
     assert_fails_closed(plan_of(name, tools={"shell": replace(TOOLS["shell"], strict=True)}), text)
+
+
+def test_under_a_grammar_the_rest_of_a_value_adds_no_call() -> None:
+    plan = plan_of("qwen3_coder", tools=TOOLS | {"strict": JsonSchema({}, strict=True)})
+    text = spell("qwen3_coder", LS) + spell("qwen3_coder", RM).removeprefix("<tool_call>")
+    assert parse_tokens(plan, text).runnable_calls == [LS]
+
+
+def test_text_after_a_call_makes_it_doubtful_once_the_lookahead_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue_ingress.tools.scanner._LOOKAHEAD_BUDGET", 0)
+    assert_fails_closed(plan_of("qwen3_coder"), spell("qwen3_coder", LS) + "Done.")
 
 
 Q = '<|"|>'
@@ -253,6 +299,8 @@ Q = '<|"|>'
         ("hermes", '<tool_call>{"function": {"name": "shell", "arguments": {"command": "ls"}}}</tool_call>'),
         ("hermes", '<tool_call>{"name": "shell", "arguments": {"arguments": {"command": "ls"}}}</tool_call>'),
         ("hermes", '<tool_call>{"name": "shell", "arguments": {"command": "ls"}}}</tool_call>'),
+        ("hermes", '<tool_call>{"id": 1, "name": "shell", "arguments": {"command": "ls"}, "index": 0,}</tool_call>'),
+        ("mistral_nemo", '[TOOL_CALLS][{"name": "shell", "args": {"command": "ls"}}'),
         ("kimi_k2", '<|tool_call_begin|>functions.shell:0{"command": "ls"}<|tool_call_end|>'),
         ("kimi_k2", '<|tool_calls_section_begin|>functions.shell:0<|tool_call_argument_begin|>{"command": "ls"}'),
         ("mistral_args", '[TOOL_CALLS]shell{"command": "ls"}'),
