@@ -11,6 +11,7 @@ from pydantic_core import from_json
 # A first half without a second one after it, or a second half without a first one before it.
 _LONE_SURROGATE = re.compile(rb"\\u(?i:d[89ab][0-9a-f]{2}(?!\\ud[c-f])|d[c-f][0-9a-f]{2}(?<!\\ud[89ab].{8}))")
 _MAX_REPLACEMENTS = 1 << 18  # Each costs a microsecond, and a hostile body has millions.
+_WINDOW_BYTES = 1 << 16  # A search holds the GIL until it ends. Windows overlap by the 12 bytes of a pair.
 
 
 def parse_json(text: str | bytes) -> Any:
@@ -25,6 +26,9 @@ def parse_json(text: str | bytes) -> Any:
     except ValueError:
         repaired = bytearray(text.encode() if isinstance(text, str) else text)
     # Without escaped backslashes, every backslash begins an escape. `re.sub` would keep an object for each match.
-    for match in islice(_LONE_SURROGATE.finditer(repaired.replace(b"\\\\", b"__")), _MAX_REPLACEMENTS):
+    masked, size = repaired.replace(b"\\\\", b"__"), _WINDOW_BYTES
+    ends = range(size, len(masked) + size, size)
+    found = (m for end in ends for m in _LONE_SURROGATE.finditer(masked, end - size, end + 12) if m.start() < end)
+    for match in islice(found, _MAX_REPLACEMENTS):
         repaired[match.start() : match.end()] = rb"\ufffd"
     return from_json(repaired, cache_strings=False)
