@@ -11,7 +11,7 @@ from typing import Any
 from urllib.parse import quote
 
 from segue_ingress.tools.constraints import JsonSchema
-from segue_ingress.tools.value_types import resolve, type_of
+from segue_ingress.tools.value_types import alternatives, resolve, type_of
 
 Json = dict[str, Any]
 
@@ -110,6 +110,9 @@ def prepare_schema(source: JsonSchema) -> Json:
     for node in nodes:
         if not str(node.get("$ref", "#")).startswith("#"):
             raise ValueError(f"the $ref {node['$ref']!r} points outside the schema; move its target into $defs")
+        targets = alternatives({"$ref": node.get("$ref")}, schema)
+        if not source.strict and node is not schema and any(target is node for target in targets):
+            del node["$ref"]  # It is defined by itself, so no value could ever match it.
         _simplify(node, schema)
         _narrow_bounds(node)
         if may_close and _lists_all_properties(node):

@@ -27,7 +27,7 @@ def type_of(value: object) -> str:
 
 def declarations(name: str, parameters: Schema) -> list[object]:
     """Return the schemas that declare a parameter, including those behind references and combinators."""
-    listings = (node.get("properties") for node in _alternatives(parameters, parameters))
+    listings = (node.get("properties") for node in alternatives(parameters, parameters))
     return [listing[name] for listing in listings if isinstance(listing, Mapping) and name in listing]
 
 
@@ -35,7 +35,7 @@ def parameter_types(name: str, parameters: Schema) -> frozenset[str]:
     """Return the types that a parameter's schema names, or all types if it names none."""
     schemas = declarations(name, parameters) or [parameters.get("additionalProperties")]
     types: set[str] = set()
-    for node in _alternatives({"anyOf": schemas}, parameters):
+    for node in alternatives({"anyOf": schemas}, parameters):
         names = node.get("type")
         if names is not None:
             words = (word for word in _bounded_list(names) if isinstance(word, str) and len(word) <= len("integer"))
@@ -47,7 +47,7 @@ def parameter_types(name: str, parameters: Schema) -> frozenset[str]:
     return ANY_TYPE & types or ANY_TYPE
 
 
-def _alternatives(schema: object, root: Schema) -> Iterator[Schema]:
+def alternatives(schema: object, root: Schema) -> Iterator[Schema]:
     """Yield a schema and those that it refers to or combines, breadth first."""
     nodes = [schema]
     for node in islice(nodes, _MAX_SUBSCHEMAS):

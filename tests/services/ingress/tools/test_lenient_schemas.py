@@ -101,6 +101,17 @@ async def test_valid_spellings_are_enforced_even_with_strict(
     assert not accepts(grammar, spelling.spell([("f", {"v": invalid, "w": 1})]))
 
 
+@pytest.mark.parametrize("target", ["#/properties/v", "#/$defs/a"])
+async def test_a_circular_reference_is_dropped(compiler: GrammarCompiler, target: str) -> None:
+    schema = holding({"$ref": target}) | {"$defs": {"a": {"allOf": [{"$ref": "#/properties/v"}]}}}
+    content = await compiler.compile(OutputPlan(constraint=JsonSchema(schema)), "a")
+    assert accepts(content, '{"v": 5, "w": 1}') and not accepts(content, '{"v": 5, "w": 2}')
+    call = await compiler.compile(OutputPlan(tools={"f": JsonSchema(schema)}, forced=True, call_format=HERMES), "a")
+    assert accepts(call, HERMES.spell([("f", {"v": 5, "w": 1})]))
+    with pytest.raises(ApiError, match="cannot be enforced"):
+        await compiler.compile(OutputPlan(constraint=JsonSchema(schema, strict=True)), "a")
+
+
 async def test_a_recursive_reference_outlasts_its_sibling(compiler: GrammarCompiler) -> None:
     schema = holding({"$ref": "#", "type": ["object", "null"]}) | {"required": ["w"]}
     grammar = await compiler.compile(OutputPlan(constraint=JsonSchema(schema)), "a")
