@@ -8,7 +8,14 @@ from typing import Annotated, Any, ClassVar, Literal, Protocol
 from pydantic import BeforeValidator, Field
 
 from segue_ingress.http.fields import Body, Ignored, Items, Metadata
-from segue_ingress.http.omissions import AllowedCallers, OrOmitted, omit_hosted_tools, omit_if, omit_other_types
+from segue_ingress.http.omissions import (
+    AllowedCallers,
+    OrOmitted,
+    object_as_text,
+    omit_hosted_tools,
+    omit_if,
+    omit_other_types,
+)
 from segue_ingress.inference.packed_reasoning import unpack_reasoning
 
 _BY_TYPE = Field(discriminator="type")
@@ -38,7 +45,7 @@ class Cacheable(Body):
 
 class TextBlock(Cacheable):
     type: Literal["text"]
-    text: str
+    text: str = ""
     citations: Metadata = None
 
 
@@ -113,7 +120,7 @@ _ResultBlock = Annotated[
 class ToolResultBlock(Cacheable):
     type: Literal["tool_result"]
     tool_use_id: str
-    content: str | Items[_ResultBlock] = ""
+    content: Annotated[str | Items[_ResultBlock], BeforeValidator(object_as_text)] = ""
     is_error: bool = False
     status: str = ""
     toolset_name: Metadata = None

@@ -1,6 +1,6 @@
 """Parse JSON request bodies under the rule that all APIs share (docs/api.md, "The rule for fields").
 
-- Null is the same as an omitted field.
+- Null is the same as an omitted field. So is an empty value that an optional field does not allow.
 - A field that cannot change the output is declared as `Metadata` and accepted.
 - A known feature that Segue lacks is declared with `unsupported`. Empty and neutral values pass, and others get a 400.
 - If that 400 would end a conversation, the feature is declared as `Ignored` instead.
@@ -20,7 +20,17 @@ from itertools import islice
 from typing import Annotated, Any, TypeVar
 from urllib.parse import quote
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, WithJsonSchema, model_validator
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    TypeAdapter,
+    ValidationError,
+    WithJsonSchema,
+    model_validator,
+)
+from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticCustomError
 
 from segue_ingress.errors import ApiError, abbreviate, bad_request
@@ -32,7 +42,7 @@ BodyT = TypeVar("BodyT", bound="Body")
 IGNORED_FIELDS_HEADER = "x-segue-ignored-fields"
 _MAX_IGNORED_FIELDS = 20  # Proxies limit a response's headers to a few KiB.
 _MAX_IGNORED_FIELD_CHARACTERS = 80
-_NORMALIZED_TYPES = frozenset({type(None), float})
+_BLANKS: tuple[object, ...] = (None, "", [], {}, [""])
 MEDIA_NOTE = "[An image or file was left out here, because this model reads only text.]"
 
 Items = Annotated[list[T], Field(fail_fast=True)]
@@ -48,20 +58,32 @@ class Body(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _normalize(cls, data: object) -> object:
-        """Drop nulls, and let 40.0 pass as an integer, as JSON Schema does. Sliders and `context / 2` produce such."""
-        if not isinstance(data, dict) or _NORMALIZED_TYPES.isdisjoint(map(type, data.values())):
+        """Drop blanks, and let 40.0 pass as an integer, as JSON Schema does. Sliders and `context / 2` produce such."""
+        if not isinstance(data, dict):
             return data
-        known = cls._field_names()
+        known = cls._fields_by_key()
         return {
             key: int(value) if isinstance(value, float) and value.is_integer() else value
             for key, value in data.items()
-            if value is not None or key not in known
+            if not (value in _BLANKS and key in known and _means_omitted(known[key], _BLANKS.index(value)))
         }
 
     @classmethod
     @cache
-    def _field_names(cls) -> frozenset[str]:
-        return frozenset(field.alias or name for name, field in cls.model_fields.items())
+    def _fields_by_key(cls) -> dict[str, FieldInfo]:
+        return {field.alias or name: field for name, field in cls.model_fields.items()}
+
+
+@cache
+def _means_omitted(field: FieldInfo, blank: int) -> bool:
+    """Whether `_BLANKS[blank]` is null, or is invalid for an optional field. Empty contents and schemas are valid."""
+    if _BLANKS[blank] is None:
+        return True
+    try:
+        TypeAdapter(field.rebuild_annotation()).validate_python(_BLANKS[blank])
+    except ValidationError:
+        return not field.is_required()
+    return False
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ Agents offer hosted tools by default, and clients repeat their history in every 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable, Sequence
 from itertools import takewhile
 from typing import Annotated, Any, TypeVar
@@ -49,6 +50,11 @@ def omit_hosted_tools(*served: str) -> BeforeValidator:
         return tool["type"] not in served and not is_defined
 
     return omit_if(is_hosted)
+
+
+def object_as_text(value: object) -> object:
+    """Write an object as JSON. Clients forget to do so for a call's arguments and a tool's result."""
+    return json.dumps(value, ensure_ascii=False) if isinstance(value, dict) else value
 
 
 def _length(value: object) -> int:

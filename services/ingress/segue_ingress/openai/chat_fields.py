@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
 from segue_ingress.http.fields import (
     MEDIA_NOTE,
@@ -25,6 +24,7 @@ from segue_ingress.http.omissions import (
     check_forced_call,
     check_new_message,
     kept,
+    object_as_text,
     omit_hosted_tools,
     omit_if,
     omit_other_types,
@@ -46,24 +46,19 @@ _ROLES: dict[str, Role] = {
 
 class ContentPart(Body):
     type: Literal["text", "refusal", "thinking"]
-    text: str | None = None
-    thinking: str | None = None
-    refusal: str | None = None
+    text: str = ""
+    thinking: str | Items[_Part] = ""  # Mistral nests text parts.
+    refusal: str = ""
     prompt_cache_breakpoint: Metadata = None
     cache_control: Metadata = None
 
-    @model_validator(mode="after")
-    def _check_content(self) -> Self:
-        if getattr(self, self.type) is None:
-            raise invalid("a part of this type needs this field", self.type)
-        return self
-
 
 def _standard_part(part: object) -> object:
-    """Accept the Responses API's names for a text part, as vLLM does."""
-    if isinstance(part, dict) and part.get("type") in ("input_text", "output_text"):
-        return part | {"type": "text"}
-    return part
+    """Accept the Responses API's names for a text part, and a part that its key alone describes, as vLLM does."""
+    if not isinstance(part, dict):
+        return part
+    kind = part.get("type") or ("text" if "text" in part else next(iter(part), None))
+    return part | {"type": "text" if kind in ("input_text", "output_text") else kind}
 
 
 _Part = Annotated[
@@ -71,20 +66,20 @@ _Part = Annotated[
 ]
 
 
+ContentPart.model_rebuild()
+
+
 def _kind_and_text(part: str | ContentPart | Omitted) -> tuple[str, str]:
     if isinstance(part, ContentPart):
-        return part.type, getattr(part, part.type)
+        text = getattr(part, part.type)
+        return part.type, text if isinstance(text, str) else "".join(inner.text for inner in text)
     return "text", part if isinstance(part, str) else part.text
 
 
 class FunctionCall(Body):
     name: str
-    arguments: str | dict[str, Any] = "{}"
+    arguments: Annotated[str, BeforeValidator(object_as_text)] = "{}"
     parsed_arguments: Metadata = None
-
-    def to_call(self, call_id: str) -> ToolCall:
-        text = self.arguments if isinstance(self.arguments, str) else json.dumps(self.arguments, ensure_ascii=False)
-        return ToolCall(call_id, self.name, text)
 
 
 class MessageToolCall(Body):
@@ -125,6 +120,11 @@ class ChatMessage(Body):
     parsed: Metadata = None
     audio: Ignored = None
 
+    @field_validator("content", mode="before")
+    @classmethod
+    def _write_result(cls, value: object, info: ValidationInfo) -> object:
+        return object_as_text(value) if info.data.get("role") in ("tool", "function") else value
+
     @model_validator(mode="after")
     def _check_role(self) -> Self:
         if (self.tool_calls or self.function_call) and self.role != "assistant":
@@ -143,7 +143,7 @@ class ChatMessage(Body):
         return Message(
             role=_ROLES[self.role],
             content=content or self.refusal or (MEDIA_NOTE if self.audio else ""),
-            tool_calls=tuple(call.to_call(call_id) for call_id, call in calls),
+            tool_calls=tuple(ToolCall(call_id, call.name, call.arguments) for call_id, call in calls),
             tool_call_id=self.name if self.role == "function" else self.tool_call_id,
             reasoning=self.reasoning or self.reasoning_content or thinking or None,
             name=self.name,

@@ -12,7 +12,7 @@ from segue_ingress.tools.constraints import ANY_OBJECT, Choice, Constraint, Gram
 
 # JSON inside a string escapes the limits on the body's values, so it has a limit of its own.
 _MAX_SCHEMA_TEXT_CHARACTERS = 64 << 10
-_FIXED_WHITESPACE = unsupported("the whitespace in JSON is not configurable", "")
+_FIXED_WHITESPACE = unsupported("the whitespace in JSON is not configurable")
 _NO_STRUCTURAL_TAGS = unsupported("structural tags are not implemented")
 
 
@@ -25,6 +25,7 @@ def _parse_schema_text(value: object) -> object:
 
 
 _Schema = Annotated[dict[str, Any], BeforeValidator(_parse_schema_text)]
+_Source = Annotated[str, Field(min_length=1)]
 _Options = Annotated[Items[str], Field(min_length=1)]
 
 
@@ -49,9 +50,9 @@ class ResponseFormat(Body):
 
 class StructuredOutputs(Body):
     json_: _Schema | None = Field(None, alias="json")
-    regex: str | None = None
+    regex: _Source | None = None
     choice: _Options | None = None
-    grammar: str | None = None
+    grammar: _Source | None = None
     json_object: bool = False
     disable_any_whitespace: Metadata = None
     disable_additional_properties: Metadata = None  # tools/schemas.py does this by default.
@@ -69,9 +70,9 @@ class OutputFormatFields(Body):
     response_format: Annotated[ResponseFormat, only_types("text", "json_object", "json_schema")] | None = None
     structured_outputs: StructuredOutputs | None = None
     guided_json: _Schema | None = None
-    guided_regex: str | None = None
+    guided_regex: _Source | None = None
     guided_choice: _Options | None = None
-    guided_grammar: str | None = None
+    guided_grammar: _Source | None = None
     guided_decoding_backend: Metadata = None
     guided_whitespace_pattern: Annotated[Any, _FIXED_WHITESPACE] = None
     structural_tag: Annotated[Any, _NO_STRUCTURAL_TAGS] = None

@@ -90,8 +90,8 @@ class GenerationBody(OutputFormatFields):
     bad_words: Annotated[Any, unsupported("only single tokens can be banned, with logit_bias")] = None
     logprob_token_ids: Annotated[Any, unsupported("only the most likely tokens can be reported")] = None
     logits_processors: Annotated[Any, unsupported("workers run no custom code")] = None
-    vllm_xargs: Annotated[Any, unsupported("workers run no custom code", {})] = None
-    repetition_detection: Annotated[Any, unsupported("repetition is not detected", {})] = None
+    vllm_xargs: Annotated[Any, unsupported("workers run no custom code")] = None
+    repetition_detection: Annotated[Any, unsupported("repetition is not detected")] = None
     watermarking: Annotated[Any, unsupported("watermarking is not implemented")] = None
     return_token_offsets: Annotated[Any, unsupported("token offsets are not reported")] = None
     routed_experts_prompt_start: Annotated[Any, unsupported("routed experts are not reported")] = None

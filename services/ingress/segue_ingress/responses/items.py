@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from segue_ingress.http.fields import Body, Items, Metadata, Omitted
-from segue_ingress.http.omissions import OrOmitted, omit_other_types
+from segue_ingress.http.omissions import OrOmitted, object_as_text, omit_other_types
 from segue_ingress.inference.events import Json
 from segue_ingress.inference.packed_reasoning import unpack_reasoning
 from segue_ingress.responses.tools import AnyTool, custom_arguments, describe_tools, function_name
@@ -27,7 +27,7 @@ Identifier = Annotated[str, Field(max_length=MAX_IDENTIFIER_CHARACTERS)]
 
 class ItemText(Body):
     type: Literal["input_text", "output_text", "text", "reasoning_text", "summary_text"]
-    text: str
+    text: str = ""
     annotations: Metadata = None
     logprobs: Metadata = None
     parsed: Metadata = None
@@ -36,7 +36,7 @@ class ItemText(Body):
 
 class ItemRefusal(Body):
     type: Literal["refusal"]
-    text: str = Field(alias="refusal")
+    text: str = Field("", alias="refusal")
 
 
 _Part = Annotated[
@@ -93,7 +93,7 @@ class _CallItem(_Item):
 
 class FunctionCallItem(_CallItem):
     type: Literal["function_call"]
-    arguments: str = "{}"
+    arguments: Annotated[str, BeforeValidator(object_as_text)] = "{}"
     parsed_arguments: Metadata = None
 
     def to_json(self) -> Json:
@@ -111,7 +111,7 @@ class CustomCallItem(_CallItem):
 class CallOutputItem(_Item):
     type: Literal["function_call_output", "custom_tool_call_output"]
     call_id: Identifier | None = None
-    output: str | Items[_Part] = ""
+    output: Annotated[str | Items[_Part], BeforeValidator(object_as_text)] = ""
     name: Metadata = None
     namespace: Metadata = None
     caller: Metadata = None
@@ -209,6 +209,12 @@ def role_of(item: Json) -> Role:
         return "tool"
     role: Role | Literal["developer"] = item.get("role", "assistant")
     return "system" if role == "developer" else role
+
+
+def text_of(item: Json) -> str:
+    """Return the text that an item adds to a prompt."""
+    content = item.get("content") or item.get("output") or item.get("arguments") or item.get("input") or ""
+    return item.get("name", "") + item.get("call_id", "") + _text(content)
 
 
 def to_messages(instructions: str | None, items: Iterable[Json]) -> list[Message]:

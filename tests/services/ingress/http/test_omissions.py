@@ -10,6 +10,7 @@ import httpx2
 import pytest
 
 from segue_ingress.http.fields import IGNORED_FIELDS_HEADER, MEDIA_NOTE
+from segue_ingress.openai.chat_fields import ChatMessage
 from tests.services.ingress.support.fakes import RouterCall, generates
 from tests.services.ingress.support.harness import Harness, running
 from tests.services.ingress.support.models import CONTEXT, END, byte_level, write_folder
@@ -214,6 +215,15 @@ CUSTOM_CALL = {"id": "c", "type": "custom", "custom": {"name": "patch", "input":
         *((api, {"role": "user", "content": [{"type": "new"}]}, MEDIA_NOTE, "content[].new") for api in APIS),
         *((api, {"role": "assistant", "content": None}, "", "") for api in APIS),
         *((api, {"role": role, "content": []}, "", "") for api in APIS for role in ("user", "system")),
+        *((api, {"role": "user", "content": [text("") | {"text": None}, text("shown")]}, "shown", "") for api in APIS),
+        (CHAT, {"role": "assistant", "content": [{"type": "thinking", "thinking": [text("x")]}]}, "", ""),
+        (CHAT, {"role": "user", "content": [{"image_url": "http://x"}]}, MEDIA_NOTE, "content[].image_url"),
+        (CHAT, {"role": "user", "content": [{"text": "shown"}]}, "shown", ""),
+        (CHAT, {"role": "assistant", "content": "shown", "function_call": {}}, "shown", ""),
+        (CHAT, result(CHAT) | {"content": {"é": 1}}, '{"é": 1}', ""),
+        (RESPONSES, CALL[RESPONSES] | {"arguments": {"é": 1}}, '{"é": 1}', ""),
+        (RESPONSES, result(RESPONSES) | {"output": {"é": 1}}, '{"é": 1}', ""),
+        (MESSAGES, {"role": "user", "content": [RUNNING | {"content": {"é": 1}}]}, '{"é": 1}', ""),
         (CHAT, {"role": "assistant", "audio": {"id": "a"}}, MEDIA_NOTE, "messages[].audio"),
         (CHAT, {"role": "assistant", "tool_calls": [CUSTOM_CALL]}, '{"input": "shown"}', ""),
         (CHAT, {"role": "assistant", "tool_calls": [{"type": "new"}]}, "", "tool_calls[].new"),
@@ -235,6 +245,33 @@ async def test_no_entry_of_a_history_is_refused(
     prompt, header = await served(harness, api, USER, entry, USER)
     assert shown in byte_level().decode(prompt)
     assert header and header.endswith(named) if named else header is None
+
+
+def test_nested_thinking_is_kept_as_reasoning() -> None:
+    content = [{"type": "thinking", "thinking": [text("a"), text("b")]}, text("c")]
+    message = ChatMessage.model_validate({"role": "assistant", "content": content}).to_message()
+    assert (message.reasoning, message.content) == ("ab", "c")
+
+
+@pytest.mark.parametrize(
+    ("api", "fields"),
+    [
+        (CHAT, {"stop": "", "response_format": {}, "tool_choice": "", "reasoning_effort": ""}),
+        (CHAT, {"stop": [""], "guided_regex": "", "guided_choice": [], "guided_grammar": "", "guided_json": ""}),
+        (CHAT, {"structured_outputs": {"regex": ""}, "tool_choice": {}}),
+        (MESSAGES, {"thinking": {}, "tool_choice": {}, "output_config": {"format": {}}, "stop_sequences": [""]}),
+        (RESPONSES, {"truncation": "", "reasoning": {"effort": ""}, "tool_choice": ""}),
+    ],
+)
+async def test_an_empty_value_that_is_not_allowed_counts_as_omitted(harness: Harness, api: str, fields: Json) -> None:
+    assert await served(harness, api) == await served(harness, api, **fields)
+    assert not harness.router.calls[-1].submit.request.sampling.grammar
+
+
+async def test_an_empty_schema_or_input_keeps_its_meaning(harness: Harness) -> None:
+    await served(harness, CHAT, guided_json={})
+    assert harness.router.calls[-1].submit.request.sampling.grammar
+    assert await served(harness, RESPONSES, input="") == await served(harness, RESPONSES, USER | {"content": ""})
 
 
 @pytest.mark.parametrize("api", APIS)

@@ -11,6 +11,7 @@ import grpc
 import pytest
 
 from segue.contracts.v1.router_pb2 import CancelledDelivery
+from segue_ingress.inference.request import MAX_STOP_CHARACTERS
 from tests.services.ingress.support.fakes import RouterCall, generates
 from tests.services.ingress.support.harness import Harness, parse_events, running
 from tests.services.ingress.support.models import CONTEXT, byte_level
@@ -42,11 +43,11 @@ BAD_VALUES: list[tuple[str, Any]] = [
     ("max_tokens", -1), ("max_tokens", 0), ("max_tokens", 1.5), ("max_tokens", "3"), ("max_tokens", True),
     ("temperature", -0.1), ("temperature", 2.1), ("temperature", "1"), ("top_p", 1.1), ("top_p", -1),
     ("frequency_penalty", 3), ("presence_penalty", -3), ("seed", 1.5), ("seed", 2**64), ("seed", "x"),
-    ("stop", ""), ("stop", ["a", ""]), ("stop", ["a"] * 33), ("stop", 3), ("n", 129), ("n", 0), ("stream", "yes"),
+    ("stop", ["a", ""]), ("stop", ["a"] * 33), ("stop", 3), ("n", 129), ("n", 0), ("stream", "yes"),
     ("stream_options", {"include_usage": True}), ("model", 3), ("top_k", -2), ("min_p", 2),
     ("repetition_penalty", 0), ("repetition_penalty", 1e300), ("min_tokens", 2**40), ("stop_token_ids", [600]),
     ("logit_bias", {"600": 1}), ("logit_bias", {"x": 1}), ("logit_bias", dict.fromkeys(range(1_025), 1)),
-    ("logprobs", 21), ("prompt_logprobs", -1), ("guided_json", "{"), ("guided_choice", []),
+    ("logprobs", 21), ("prompt_logprobs", -1), ("guided_json", "{"), ("guided_choice", [1]),
     ("response_format", {"type": "json_schema"}), ("structured_outputs", {"regex": "a", "json_object": True}),
 ]  # fmt: skip
 
@@ -115,8 +116,9 @@ async def test_a_wrong_type_is_described_without_class_names(harness: Harness) -
 
 
 async def test_a_bad_value_of_the_right_type_is_not_blamed_on_its_type(harness: Harness) -> None:
-    error = error_of(await harness.http.post("/v1/chat/completions", json=CHAT | {"stop": ""}))
-    assert error["message"] == "Invalid 'stop': String should have at least 1 character."
+    body = CHAT | {"stop": "x" * (MAX_STOP_CHARACTERS + 1)}
+    error = error_of(await harness.http.post("/v1/chat/completions", json=body))
+    assert error["message"] == f"Invalid 'stop': String should have at most {MAX_STOP_CHARACTERS} characters."
 
 
 async def test_missing_fields(harness: Harness) -> None:
