@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-
-from pydantic_core import to_json
+from itertools import accumulate, groupby, pairwise
 
 from segue_ingress.errors import ApiError, abbreviate, bad_request
 from segue_ingress.inference.events import Json
 from segue_ingress.limits import offload
-from segue_ingress.responses.items import InputItem, ItemReference, role_of
+from segue_ingress.responses.items import InputItem, ItemReference, role_of, text_of
 from segue_ingress.responses.records import TenantRecords, new_item_id, response_id_of
 from segue_ingress.text.messages import TurnTokens
 
 _MAX_REFERENCED_RESPONSES = 32
+_CUTS_PER_CONTEXT = 3
+_MARKUP_TOKENS = 12  # About what a chat template adds to an item.
 
 
 @dataclass(frozen=True)
@@ -30,58 +31,35 @@ class History:
         return any(item.get("role") == "assistant" and item["status"] != "completed" for item in self.items[-1:])
 
     def cut_at(self, index: int) -> History:
-        """Drop the items before `index`, except system items and, inside a tool loop, the user's message before it."""
-        roles = [role_of(item) for item in self.items[: index + 1]]
-        start = max((i for i, role in enumerate(roles) if role == "user"), default=0)
-        while 0 < start < index and roles[start - 1] == "user":
-            start -= 1
-        stay = (i for i in range(index) if roles[i] == "system" or (roles[i] == "user" and i >= start))
+        """Drop the items before `index`, except leading system items, tools and the user's turn before a tool loop."""
+        roles = [role_of(item) for item in self.items]
+        lead = next((i for i, role in enumerate(roles) if role != "system"), index)
+        task: list[int] = []
+        if next((role for role in roles[index:] if role != "system"), "user") != "user":
+            runs = (list(run) for _, run in groupby(range(index), lambda i: roles[i] in ("user", "system")))
+            task = next((run for run in reversed(list(runs)) if any(roles[i] == "user" for i in run)), [])
+        tools = (i for i in range(index) if self.items[i]["type"] == "additional_tools")
+        stay = sorted({*range(min(lead, index)), *task, *tools})
         return History([self.items[i] for i in stay] + self.items[index:], self.turn)
 
+    def cuts(self, room_bytes: float, bytes_per_token: float) -> list[int]:
+        """Return the indexes at which `truncation: auto` may cut, in order and beginning with 0.
 
-class CutSearch:
-    """A binary search for the place at which `truncation: auto` cuts a history, beginning with no cut at all.
-
-    Each new cut costs a full prefill, so a client that resends a growing history must keep getting the same one. The
-    search therefore does not halve its interval, which depends on the history's length. It tries the cut at the
-    roundest offset from the start: the one that passes a multiple of the highest power of two. It ends as soon as it
-    keeps at least half of what could fit. A cut then lasts for a quarter to a half of the context.
-
-    Attributes:
-        index: The first item after the cut that is to be tried next.
-    """
-
-    def __init__(self, items: Sequence[Json]) -> None:
-        self.index = 0
-        self._cuts, self._offsets = [0], [0]  # The last offset is the history's end.
-        offset, previous = 0, None
-        for index, item in enumerate(items):
-            if (role := role_of(item)) == "system":
-                continue
-            if previous and (role == "user" or (previous, role) == ("tool", "assistant")):
-                self._cuts.append(index)
-                self._offsets.append(offset)
-            previous = role
-            if item["type"] != "reasoning":  # Templates, clients and the response store all drop old reasoning.
-                offset += len(to_json([item.get(key) for key in ("content", "output", "arguments", "input")]))
-        self._offsets.append(offset)
-        self._too_long, self._tried, self._fitting = -1, 0, len(self._cuts)
-
-    @property
-    def is_at_last_cut(self) -> bool:
-        """Whether nothing more can be dropped, so that the request fails if this cut does."""
-        return self.index == self._cuts[-1]
-
-    def advance(self, *, fits: bool) -> bool:
-        """Take the result for `index`, and return whether there is another cut to try."""
-        self._too_long, self._fitting = (self._too_long, self._tried) if fits else (self._tried, self._fitting)
-        offsets, untried = self._offsets, range(self._too_long + 1, self._fitting)
-        kept = offsets[-1] - offsets[self._fitting]
-        if not untried or 0 < offsets[-1] - offsets[untried.start] <= 2 * kept:
-            return False
-        self._tried = max(untried, key=lambda cut: offsets[cut - 1] ^ offsets[cut])
-        self.index = self._cuts[self._tried]
-        return True
+        Each new cut costs a full prefill. The cuts therefore lie on a grid that is measured from the history's start,
+        so the first one that fits stays the same while the history grows. A turn that is longer than the grid's spacing
+        has a cut on both sides, and the last turn has one as a last resort.
+        """
+        markup = _MARKUP_TOKENS * bytes_per_token
+        # Templates, clients and the response store all drop old reasoning, so it must not shift the grid.
+        sizes = (0 if item["type"] == "reasoning" else len(text_of(item).encode()) + markup for item in self.items)
+        offsets = [0, *accumulate(sizes)]
+        spoken = [(i, role) for i, item in enumerate(self.items) if (role := role_of(item)) != "system"]
+        # System items go with the turn that follows them.
+        starts = [i + 1 for (i, a), (_, b) in pairwise(spoken) if b == "user" or (a, b) == ("tool", "assistant")]
+        spacing = max(1, (room_bytes - offsets[spoken[0][0] if spoken else 0]) / _CUTS_PER_CONTEXT)
+        marks = [offsets[i] / spacing for i in (0, *starts, -1)]
+        turns = zip(starts, marks, marks[1:], marks[2:], strict=False)
+        return sorted({0, *(i for i, last, at, end in turns if int(last) < int(at) or end - at >= 1), *starts[-1:]})
 
 
 async def load_history(

@@ -214,7 +214,7 @@ def role_of(item: Json) -> Role:
 def text_of(item: Json) -> str:
     """Return the text that an item adds to a prompt."""
     content = item.get("content") or item.get("output") or item.get("arguments") or item.get("input") or ""
-    return item.get("name", "") + item.get("call_id", "") + _text(content)
+    return "".join((item.get("name", ""), item.get("call_id", ""), _text(content)))
 
 
 def to_messages(instructions: str | None, items: Iterable[Json]) -> list[Message]:

@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
+from pydantic_core import to_json
+
 from segue_ingress.errors import ApiError, abbreviate, bad_request
 from segue_ingress.http.endpoint import ErrorFormat, Exchange, JsonResponse
 from segue_ingress.http.routes import HttpRoute
@@ -18,7 +20,7 @@ from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.limits import offload
 from segue_ingress.responses.background import handlers as background
 from segue_ingress.responses.background.handlers import Reader, ResponsesContext
-from segue_ingress.responses.history import CutSearch, History, load_history
+from segue_ingress.responses.history import History, load_history
 from segue_ingress.responses.output import DONE, ResponseBuilder, new_response
 from segue_ingress.responses.records import Record, TenantRecords, new_response_id
 from segue_ingress.responses.request_fields import INCLUDE_LOGPROBS, ResponsesBody
@@ -28,6 +30,7 @@ T = TypeVar("T")
 
 _PAGE_SIZE = re.compile(r"[1-9][0-9]?|100")
 _SEQUENCE_NUMBER = re.compile(r"-1|[0-9]{1,18}")
+_TYPICAL_TEXT = 'The tool returned {"path": "src/main.py", "lines": 120}, so the next step is to read that file.'
 
 
 async def create_response(api: ResponsesContext, exchange: Exchange) -> JsonResponse | None:
@@ -51,7 +54,7 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
         await records.check_quota()
     history = await load_history(records, body.previous_response_id, body.input_items, response_id)
     tokenize = partial(prepare, api, exchange, tenant)
-    generation, history, tools = await _fit_context(exchange, body, history, tokenize, _leaves_room)
+    generation, history, tools = await _fit_context(api, exchange, body, history, tokenize, _leaves_room)
     parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
     response, style = new_response(response_id, parameters), body.output_style(tools)
     if body.background:
@@ -73,6 +76,7 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
 
 
 async def _fit_context(
+    api: ApiContext,
     exchange: Exchange,
     body: ResponsesBody,
     history: History,
@@ -84,21 +88,26 @@ async def _fit_context(
     tools = await offload(partial(body.tool_set, history), inline=small)
     if body.truncation != "auto":
         return await tokenize(await offload(partial(body.to_request, history, tools), inline=small)), history, tools
-    search, best, has_next = await offload(partial(CutSearch, history.items), inline=small), None, True
-    while has_next:
-        shorter, reserved = await offload(partial(history.cut_at, search.index), inline=small), exchange.memory.size
+    model = await api.find_model(body.model)
+    bytes_per_token = len(_TYPICAL_TEXT) / len(await model.tokenizer.encode(_TYPICAL_TEXT))
+    preamble = await offload(partial(to_json, [body.instructions, tools.functions]), inline=small)
+    room_bytes = model.max_context * bytes_per_token - len(preamble)
+    cuts = await offload(partial(history.cuts, room_bytes, bytes_per_token), inline=small)
+    best, low, high = None, 0, len(cuts)
+    while low < high:  # A binary search for the first cut that fits. Most requests need none, so that is tried first.
+        middle = (low + high) // 2 if low else 0
+        is_last, reserved = middle == len(cuts) - 1, exchange.memory.size
+        shorter = await offload(partial(history.cut_at, cuts[middle]), inline=small)
         try:
             result = await tokenize(await offload(partial(body.to_request, shorter, tools), inline=small))
-            fits = search.is_at_last_cut or is_short_enough(result)
+            if is_last or is_short_enough(result):
+                best, high = (result, shorter, tools), middle
+                continue
         except ApiError as error:
-            if search.is_at_last_cut or error.code != "context_length_exceeded":
+            if is_last or error.code != "context_length_exceeded":
                 raise
-            fits = False
-        if fits:
-            best = result, shorter, tools
-        else:
-            exchange.memory.shrink_to(reserved)
-        has_next = search.advance(fits=fits)
+        exchange.memory.shrink_to(reserved)
+        low = middle + 1
     assert best is not None
     return best
 
@@ -134,7 +143,7 @@ async def count_input_tokens(api: ApiContext, exchange: Exchange) -> JsonRespons
     tokenize = partial(tokenize_input, api, exchange.memory, tenant, model, must_fit=body.truncation == "auto")
     records = TenantRecords.of(api, tenant, exchange.memory)
     history = await load_history(records, body.previous_response_id, body.input_items, new_response_id())
-    (prompt,), _, _ = await exchange.run_while_connected(_fit_context(exchange, body, history, tokenize))
+    (prompt,), _, _ = await exchange.run_while_connected(_fit_context(api, exchange, body, history, tokenize))
     return JsonResponse({"object": "response.input_tokens", "input_tokens": len(prompt.ids)})
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
+import re
+from itertools import cycle, pairwise
 from typing import Any
 
 import pytest
@@ -107,6 +108,35 @@ async def test_truncation_keeps_its_cut_while_a_conversation_grows(api: Api, sto
     step, room = len(prompts[2]) - len(prompts[1]), CONTEXT - len(prompts[0])
     assert 1 <= len(cuts) <= 1 + (60 * step - room) / (room / 4) < 13
     assert min(map(len, cuts)) >= CONTEXT / 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sizes", [[150], [600], [40, 40, 900, 200, 40, 2_600]], ids=str)
+async def test_a_cut_moves_only_when_it_no_longer_fits(api: Api, sizes: list[int]) -> None:
+    async def count(items: list[Any], **fields: Any) -> int:
+        return (await api.sdk.input_tokens.count(input=items, **fields)).input_tokens
+
+    items, whole, kept = [USER], [], []
+    for step, size in zip(range(45), cycle(sizes)):
+        items.append({"type": "function_call", "call_id": f"{step:02}", "name": "f"})
+        items.append({"type": "function_call_output", "call_id": f"{step:02}", "output": "x" * size})
+        whole.append(await count(items))
+        kept.append(await count(items, truncation="auto"))
+    unmoved = [old + after - before for old, (before, after) in zip(kept, pairwise(whole), strict=False)]
+    moves = [expected for expected, actual in zip(unmoved, kept[1:], strict=True) if expected != actual]
+    assert len(moves) > 1 and min(moves) >= CONTEXT
+
+
+async def test_truncation_drops_later_system_messages_with_their_turns(api: Api) -> None:
+    items: list[Any] = [{"role": "developer", "content": "rules"}]
+    for turn in range(30):
+        items += [USER, {"role": "assistant", "content": "ok"}, {"role": "developer", "content": f"<{turn}>" * 100}]
+    items.insert(3, {"type": "additional_tools", "tools": [WEATHER]})
+    response = await api.create(input=[*items, USER], truncation="auto")
+    prompt = "".join(api.turns)
+    assert "rules" in api.turns[0] and "<0>" not in prompt and "<29>" in prompt
+    assert prompt.count("user:hi") == len(set(re.findall(r"<\d+>", prompt))) > 1
+    assert "weather" in (await api.http.get(f"/v1/responses/{response['id']}/input_items?order=asc")).text
 
 
 async def test_truncating_a_long_history_takes_few_attempts(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
