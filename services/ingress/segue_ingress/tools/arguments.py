@@ -249,7 +249,7 @@ class TaggedReader:
         self._is_token = has_token(tags.closer)
         # These cannot stand in a value unless it has opened a parameter. Text may hold one closing tag of XML.
         self._strays = [self._closer, self._opener] if self._is_token else [self._closer * 2]
-        self._strays += [self._after_key[:1]] * has_token(after_key)
+        self._strays += [self._after_key[:1] if has_token(after_key) else self._closer[:2]] * self._is_token
         self._unconfirmed_end = pattern(tags.closer, tail) if self.imitable else ()
         self._block = pattern(start), pattern(end)
         # Where the block's end is a token, only that token, another call or the answer's end confirms a call's end.
@@ -346,7 +346,7 @@ class TaggedReader:
             if spare is Search.NOT_FOUND:
                 break
             guessed |= spare is Search.UNDECIDED
-            if spare is None and not nesting.depth:
+            if spare is None and not (nesting.depth or nesting.blocks):
                 is_stray |= (yield from scanner.at(*self._strays)) and not (yield from nesting.at_opener())
                 may_have_ended |= yield from scanner.at(self._unconfirmed_end)
             yield from nesting.step(sink)
@@ -366,6 +366,8 @@ class TaggedReader:
                 return Search.UNDECIDED  # Searching at each element would keep an XML file from streaming.
         elif not (yield from scanner.at(*self._unclosed_ends)):
             key = yield from self._key_after(self._early_start)
+            if key is None and (yield from nesting.at_opener(or_mention=False)):
+                key = yield from self._key_after(self.start)
             if not _is_due(key, arguments):
                 return None
         return (yield from nesting.find_spare_closer())

@@ -16,7 +16,7 @@ from segue_ingress.tools.calls import CallListener, CallReader
 from segue_ingress.tools.nesting import DoubtfulCallError
 from segue_ingress.tools.plan import OutputPlan
 from segue_ingress.tools.quotation import Quotation
-from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink
+from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink, discard
 
 _TAG = re.compile(r"(?s:.)[^<>\n]{0,258}>?")
 
@@ -99,11 +99,19 @@ class ContentReader:
                 self._text(scanner.advance(1))
             elif self._is_reasoning or (yield from self._quotation.is_closed_ahead(scanner)):
                 self._text((yield from self._take_markup()))
-            elif (yield from scanner.at(*stops)):
+            elif (yield from scanner.at(*stops)) and (yield from self._may_stop()):
                 self._quotation = Quotation()
                 return
             else:
                 yield from self._take_markup()
+
+    def _may_stop(self) -> Reading[bool]:
+        """Return whether a stop is meant. Where thoughts do not normally recur, one that is never closed is a stray."""
+        scanner, plan = self._scanner, self._plan
+        if plan.reasoning is None or plan.call_format.reasoning_recurs or plan.call_format.channels:
+            return True
+        with scanner.lookahead() as limit:
+            return (yield from scanner.copy_until([scanner.pattern(plan.reasoning.end)], discard, limit=limit))
 
     def _is_quoted(self) -> bool:
         return bool(self._quotation.opening()) or self._scanner.position < self.quoted_until
@@ -165,5 +173,11 @@ class ContentReader:
             yield from reader.read_blocks(headed=self._headed)
         except DoubtfulCallError:
             trial.complete = False
+        # A misspelt end marker does not keep a draft from being the last thing that the model wrote.
+        while trial.complete and not is_quoted and (yield from self._scanner.at(*self._strays)):
+            if (yield from self._scanner.at(reader.start)):
+                break
+            yield from self._take_markup()
+            yield from self._scanner.skip_whitespace()
         self._tried_until = self._scanner.position  # Trying each opener within a fragment would take quadratic time.
         return trial.complete and (reader.is_enclosed or not is_quoted)

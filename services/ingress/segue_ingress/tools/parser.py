@@ -101,9 +101,9 @@ class OutputParser:
             yield from self._content.read()
             return
         start, end = scanner.pattern(markers.start), scanner.pattern(markers.end)
-        # Gemma sometimes leaves out the word after its marker.
+        # A marker's token may begin another thought at any place. Gemma sometimes leaves out the word after it.
         starts = (start, start[:1]) if self._symbols.has_token(markers.start) else (start,)
-        stops = (*starts, end) if plan.call_format.reasoning_recurs else ()
+        stops = (*starts, end) if plan.call_format.reasoning_recurs else starts[1:]
         self._content.calls.follows_grammar = plan.reasoning_open or not (yield from scanner.peek()).isspace()
         # Some models repeat the marker with which the prompt ends.
         if (not plan.open_quotation and (yield from scanner.accept(*starts))) or plan.reasoning_open:

@@ -36,7 +36,7 @@ class Symbols:
         self._skipped: dict[str, str] = {}
         self._spellings = {ord(symbol): marker for marker, symbol in self._markers.items()}
         parts = [symbol for marker, symbol in self._markers.items() if marker[0] not in "<["]
-        self.markup = re.compile("|".join([*(rf"</?{part}[^<>\n]{{0,256}}>?" for part in parts), _MARKER.pattern]))
+        self.markup = re.compile("|".join([*(rf"</?{part}(?:[^<>\n]{{0,256}}>)?" for part in parts), _MARKER.pattern]))
         self.markup_starts = [*self._markers.values(), *(bracket + part for part in parts for bracket in ("<", "</"))]
 
     def of_token(self, spelling: str) -> str:

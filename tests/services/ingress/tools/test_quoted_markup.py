@@ -241,6 +241,7 @@ BLOCK = "<tool_call>\n<function=write>\n<parameter=text>\n%s\n</parameter>\n</fu
         ("hermes", '<tool_call>{"name": "write", "arguments": {"text": "a"}} more"}}</tool_call>'),
         ("hermes", '<tool_call>{"arguments": {"path": "a", "p\\u0061th": "b"}, "name": "write"}</tool_call>'),
         ("hermes", '<tool_call>{"name": "write", "arguments": [1]}</tool_call>'),
+        ("deepseek_v4", spell("deepseek_v4", LS).replace("</｜DSML｜parameter>", "</｜DSML｜>")),
         ("gemma4", "<|tool_call>call:shell(command=ls (x), timeout=3)<tool_call|>"),
         ("glm47", "<tool_call>write<arg_key>text</arg_key><arg_value>a</arg_key></tool_call>"),
         ("hermes", "<tool_call><function=write><parameter=text>a</parameter></function></tool_call>"),
@@ -307,6 +308,7 @@ Q = '<|"|>'
         ("qwen3_coder", "<tool_call>\n<shell>\n<parameter=command>\nls\n</parameter>\n</function>\n</tool_call>"),
         ("qwen3_coder", "<tool_call>\nfunction=shell>\n<parameter=command>\nls\n</parameter>\n</tool_call>"),
         ("qwen3_coder", spell("qwen3_coder", ("shell", {"timeout": "", "command": "ls"}))),
+        ("deepseek_v4", "<think>" + spell("deepseek_v4", LS).replace("tool_calls", "toolcalls")),
         ("minimax_m2", spell("minimax_m2", ("shell", {"input": {"command": "ls"}}))),
         ("harmony", f"<|channel|>analysis<|message|>{spell('harmony', LS)}"),
     ],
@@ -314,6 +316,20 @@ Q = '<|"|>'
 def test_slips_are_forgiven(name: str, text: str) -> None:
     parsed = parse_tokens(plan_of(name), text)
     assert (parsed.content, parsed.decoded_calls) == ("", [LS])
+
+
+def test_an_unclosed_value_ends_at_a_parameter_on_the_same_line() -> None:
+    text = "<tool_call><function=shell><parameter=command>ls<parameter=timeout>10</parameter></function></tool_call>"
+    assert parse_tokens(plan_of("qwen3_coder"), text).decoded_calls == [("shell", {"command": "ls", "timeout": 10})]
+
+
+def test_a_later_thought_is_reasoning_too() -> None:
+    draft = spell("hermes", RM)
+    assert parse_tokens(plan_of("hermes"), f"<think>a</think>B. <think>{draft}</think>C.") == (f"a{draft}", "B. C.", [])
+
+
+def test_a_stray_part_of_a_tag_takes_no_prose_with_it() -> None:
+    assert parse_tokens(plan_of("deepseek_v4"), "See <｜DSML｜ here.").content == "See  here."
 
 
 @pytest.mark.parametrize("name", CALL_FORMATS)
