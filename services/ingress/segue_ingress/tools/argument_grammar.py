@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache
 from typing import NamedTuple
 
 from llguidance import regex_to_lark
@@ -243,6 +244,7 @@ class ArgumentGrammar:
         return self._lark.rule(" | ".join(possible)) if len(possible) > 1 else next(iter(possible), None)
 
 
+@cache
 def _string_regex(tags: TaggedArguments, *, holds_tags: bool) -> str:
     """Return llguidance's regular expression for a string whose closing tag is plain text.
 

@@ -131,12 +131,15 @@ def _limit_cpu(seconds: float) -> None:
 
 
 def _compile(plan: OutputPlan, tokenizer: LLTokenizer) -> bytes:
+    """Each step has its own CPU limit. Together they take half of it for 128 tools, which a busy host can double."""
     _limit_cpu(MAX_CPU_S)
     grammar = build_grammar(plan).encode()
     if len(grammar) > MAX_GRAMMAR_BYTES:
         raise ValueError(f"it has {len(grammar)} bytes and the limit is {MAX_GRAMMAR_BYTES}")
     # The trial has no model vocabulary, and it would spend all its steps in free reasoning.
+    _limit_cpu(MAX_CPU_S)
     trial = build_grammar(replace(plan, marker_ids={}, reasoning=None))
+    _limit_cpu(MAX_CPU_S)
     _try_out(LLMatcher(tokenizer, trial, log_level=0, limits=_LIMITS))
     return grammar
 
