@@ -153,10 +153,12 @@ async def test_a_time_limit_starts_with_its_read_and_grows_with_the_size(monkeyp
     # Each read has 3 s, and 10 s for its size. It takes 12 s, so the last of them waits 48 s for the only thread.
     pool = make_pool(read_threads=1, read_timeout_s=3, min_read_bytes_per_s=REQUEST.size / 10)
     source, limits = FakeSource(TierKind.OBJECT, "good"), []
-    read_into = source.read_into
+    read_into, loop = source.read_into, asyncio.get_running_loop()
 
     def slow_read(key, buffer, *, timeout_s, abort):
         limits.append(timeout_s)
+        # The loop must learn that the previous read has ended before the clock jumps past that read's deadline.
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result(TIMEOUT_S)
         clock.monotonic.return_value += 12
         return read_into(key, buffer, timeout_s=timeout_s, abort=abort)
 
