@@ -98,6 +98,8 @@ async def test_hostile_schemas_are_refused_while_another_stream_continues(deploy
         {"response_format": {"type": "json_schema", "json_schema": {"schema": external, "strict": True}}},
         {"structured_outputs": {"regex": "a?" * 30_000}},
     ]
+    # In the prompt, the large schemas would exceed the context before they reached the compiler.
+    attacks = [attack | {"chat_template_kwargs": {"show_output_schema": False}} for attack in attacks]
     answers: list[Answer] = []
     attack_ended = asyncio.Event()
 
