@@ -3,29 +3,42 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from typing import TypeVar
 
+from segue.backoff import Backoff
 from segue.s3.client import LIST_PAGE_SIZE, ListedObject, ObjectStat, S3Client, Upload
-from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreResponseError
+from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreError, StoreResponseError
 from segue.s3.settings import S3Config
 
 T = TypeVar("T")
 
 RequestObserver = Callable[[str, float, bool], None]
-"""Receives each request's operation name, its duration in seconds, and whether the store responded."""
+"""Receives each attempt's operation name, its duration in seconds, and whether the store responded."""
+
+MAX_ATTEMPTS = 6
+"""If 5 % of attempts fail, one call in 64 million does."""
+
+_BACKOFF = Backoff(initial_s=0.04, max_s=0.4)
+_REMOVAL_BATCH_KEYS = 1_000
+_REMOVAL_S_PER_KEY = 0.06
+_CONCURRENT_REMOVALS = 4
 
 
 class AsyncS3Client:
-    """Runs S3 requests on a thread pool. Every request may raise `StoreError`, and none is retried.
+    """Runs S3 requests on a thread pool, and retries those that fail from overload or an outage.
+
+    Every method may raise `StoreError`: after about a second if the store is down, and after about twice `timeout_s` if
+    it hangs. All requests are idempotent, so it does no harm if an attempt succeeded and only its response was lost.
 
     Args:
         config: The bucket and its credentials.
-        observe: Called after each request, for metrics.
+        observe: Called after each attempt, for metrics.
         threads: Maximum number of concurrent requests.
         timeout_s: Maximum time to wait for a connection or for the next bytes of a response.
     """
@@ -34,7 +47,8 @@ class AsyncS3Client:
         self, config: S3Config, observe: RequestObserver | None = None, *, threads: int = 16, timeout_s: float = 3.0
     ) -> None:
         self.config = config
-        self._observe = observe
+        self._observe, self._timeout_s = observe, timeout_s
+        self._removals = asyncio.Semaphore(_CONCURRENT_REMOVALS)
         self._executor = ThreadPoolExecutor(threads, thread_name_prefix="s3")
         self._client = S3Client(config, connections=threads, timeout_s=timeout_s)
 
@@ -69,6 +83,16 @@ class AsyncS3Client:
     async def remove(self, key: str) -> None:
         """Delete an object if it exists."""
         await self._run("remove", lambda: self._client.remove(key))
+
+    async def remove_many(self, keys: Sequence[str]) -> None:
+        """Delete the objects that exist, 1,000 per request. After an error, any of them may remain."""
+        for start in range(0, len(keys), _REMOVAL_BATCH_KEYS):
+            remaining = list(keys[start : start + _REMOVAL_BATCH_KEYS])
+            # A batch can hold its thread for a minute, so most threads are left to other requests.
+            async with self._removals:
+                await self._run(
+                    "remove_many", partial(self._client.remove_many, remaining), len(remaining) * _REMOVAL_S_PER_KEY
+                )
 
     async def list(self, prefix: str) -> AsyncGenerator[tuple[ListedObject, ...]]:
         """Yield the objects under `prefix` in key order, in non-empty pages."""
@@ -111,10 +135,30 @@ class AsyncS3Client:
         self._executor.shutdown(wait=False, cancel_futures=True)
         self._client.close()
 
-    async def _run(self, operation: str, request: Callable[[], T]) -> T:
+    async def _run(self, operation: str, request: Callable[[], T], extra_s: float = 0.0) -> T:
+        """Make a request with retries. `extra_s` is added to the timeout, for work that takes the store long."""
+        started, failures = time.monotonic(), 0
+        while True:
+            # A stalled connection is replaced early, and later attempts leave a slow store the whole timeout.
+            timeout_s = min(self._timeout_s, self._timeout_s / 3 + time.monotonic() - started)
+            try:
+                return await self._attempt(operation, request, timeout_s + extra_s)
+            except StoreError as error:
+                failures += 1
+                overdue = time.monotonic() - started > 1.5 * self._timeout_s + extra_s
+                seems_hung = overdue and not isinstance(error, StoreResponseError)
+                if not error.is_outage or seems_hung or failures == MAX_ATTEMPTS:
+                    raise
+            await asyncio.sleep(_BACKOFF.delay_s(failures, random.random()))  # noqa: S311
+
+    async def _attempt(self, operation: str, request: Callable[[], T], timeout_s: float) -> T:
+        def send() -> T:
+            with self._client.timeout(timeout_s):
+                return request()
+
         started, responded = time.monotonic(), False
         try:
-            result = await asyncio.get_running_loop().run_in_executor(self._executor, request)
+            result = await asyncio.get_running_loop().run_in_executor(self._executor, send)
             responded = True
             return result
         except (StoreResponseError, StoreDeniedError, BucketMissingError):

@@ -15,6 +15,7 @@ from itertools import islice
 from typing import TypeVar
 
 import urllib3
+from minio.deleteobjects import DeleteObject
 from minio.error import InvalidResponseError, S3Error, ServerError
 
 from segue.s3 import minio_private
@@ -144,6 +145,15 @@ class S3Client:
         finally:
             self._http.thread_state.deadline = None
 
+    @contextmanager
+    def timeout(self, timeout_s: float) -> Iterator[None]:
+        """Replace this thread's socket timeout. Only writes can get more than the client's own `timeout_s`."""
+        self._http.thread_state.timeout_s = timeout_s
+        try:
+            yield
+        finally:
+            self._http.thread_state.timeout_s = None
+
     def ensure_bucket(self, create: bool) -> None:
         """Check that the bucket exists. If it does not, create it or raise `BucketMissingError`."""
         if self._request(lambda: self._minio.bucket_exists(self._bucket)):
@@ -180,6 +190,20 @@ class S3Client:
     def remove(self, key: str) -> None:
         """Delete an object if it exists."""
         self._request(lambda: self._minio.remove_object(self._bucket, key))
+
+    def remove_many(self, keys: list[str]) -> None:
+        """Delete up to 1,000 objects. If that fails for some, only their keys stay in `keys`, for another attempt."""
+        with _typed_errors(self._endpoint):
+            results = self._minio.remove_objects(self._bucket, [DeleteObject(key) for key in keys])
+            errors = [error for error in results if error.code not in _NOT_FOUND_CODES]
+        if not errors:
+            return
+        if all(error.name for error in errors):  # An error without a key is about the whole request.
+            keys[:] = [str(error.name) for error in errors]
+        if denial := next((error for error in errors if error.code in _DENIED_CODES), None):
+            raise StoreDeniedError(self._endpoint, f"{denial.code} for the deletion of {denial.name}")
+        reason = f"{errors[0].code} for the deletion of {errors[0].name}, and {len(errors) - 1} more errors"
+        raise StoreResponseError(self._endpoint, reason, errors[0].code, status=500)
 
     def list_objects(self, prefix: str, after: str | None = None) -> tuple[ListedObject, ...]:
         """Return up to `LIST_PAGE_SIZE` objects in key order, starting after the key `after`."""

@@ -29,9 +29,10 @@ class DeadlinePool(urllib3.PoolManager):
         self._aborted = False
 
     def remaining_s(self) -> float:
-        """Return the time until the calling thread's deadline, or the default timeout if it has none."""
+        """Return the time until the calling thread's deadline, or its timeout if it has none."""
         deadline: float | None = getattr(self.thread_state, "deadline", None)
-        return self._timeout_s if deadline is None else max(0.001, deadline - time.monotonic())
+        timeout_s: float = getattr(self.thread_state, "timeout_s", None) or self._timeout_s
+        return timeout_s if deadline is None else max(0.001, deadline - time.monotonic())
 
     def urlopen(  # type: ignore[override]  # PoolManager's own signature also differs from its base class's.
         self, method: str, url: str, redirect: bool = True, **options: Any

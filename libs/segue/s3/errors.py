@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+# S3 sends these with HTTP 400 or 409, and asks for a retry.
+_TRANSIENT_CODES = ("ConditionalRequestConflict", "OperationAborted", "RequestTimeout")
+
 
 class StoreError(RuntimeError):
     """A request to the object store failed.
@@ -36,7 +39,7 @@ class StoreResponseError(StoreUnavailableError):
     def __init__(self, endpoint: str, reason: str, code: str = "", status: int = 0) -> None:
         super().__init__(endpoint, reason)
         self.code = code
-        self.is_outage = status in (429, 500, 502, 503, 504)
+        self.is_outage = status in (408, 429, 500, 502, 503, 504) or code in _TRANSIENT_CODES
 
 
 class StoreDeniedError(StoreError):

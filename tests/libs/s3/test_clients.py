@@ -8,12 +8,13 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import ANY, Mock
+from unittest.mock import ANY, Mock, call
 
 import pytest
 from minio import Minio
+from minio.deleteobjects import DeleteError
 
-from segue.s3.async_client import AsyncS3Client
+from segue.s3.async_client import MAX_ATTEMPTS, AsyncS3Client
 from segue.s3.client import ObjectStat, S3Client, Upload
 from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreResponseError, StoreUnavailableError
 from segue.s3.settings import S3Config
@@ -49,6 +50,24 @@ async def test_write_read_and_remove(async_client: AsyncS3Client) -> None:
     await async_client.remove("key")
     assert await async_client.read("key") is None
     assert await async_client.stat("key") is None
+
+
+async def test_many_objects_are_removed(async_client: AsyncS3Client) -> None:
+    keys = [f"a&b/{index}" for index in range(1_001)]
+    for key in (keys[0], keys[-1], "kept"):
+        await async_client.put(key, b"x")
+    await async_client.remove_many(keys)
+    assert [item.key async for page in async_client.list("") for item in page] == ["kept"]
+
+
+async def test_only_failed_removals_are_retried(async_client: AsyncS3Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    slow, missing, denied = (DeleteError(code, "", "b", None) for code in ("SlowDown", "NoSuchKey", "AccessDenied"))
+    remove = Mock(side_effect=[[slow], [missing], [denied]])
+    monkeypatch.setattr(Minio, "remove_objects", remove)
+    await async_client.remove_many(["a", "b"])
+    with pytest.raises(StoreDeniedError):
+        await async_client.remove_many(["b"])
+    assert [[item.name for item in sent.args[1]] for sent in remove.call_args_list] == [["a", "b"], ["b"], ["b"]]
 
 
 def test_multipart_upload_is_conditional(client: S3Client) -> None:
@@ -129,7 +148,7 @@ async def test_failures_are_typed_and_observed(config: S3Config, changes: dict, 
     with pytest.raises(error):
         await client.ensure_bucket(create=False)
     await client.close()
-    observe.assert_called_once_with("bucket", ANY, responded)
+    assert observe.call_args_list == [call("bucket", ANY, responded)] * (1 if responded else MAX_ATTEMPTS)
 
 
 def test_request_after_a_refused_conditional_write_succeeds(client: S3Client) -> None:
