@@ -243,7 +243,7 @@ class Rig:
         def upload(cached: BorrowedObject) -> Receipt:
             key, stored = cached.key, store.put(cached.key, [cached.view.data], timeout_s=TIMEOUT_S)
             assert stored.created
-            return Receipt(key.group, store.bucket, key.text, stored.etag, cached.size, key.content_id)
+            return Receipt(key.group, store.bucket, key.text, cached.size, key.content_id)
 
         with self.objects() as objects, ThreadPoolExecutor(self.settings.checkpoint.upload_concurrency) as executor:
             for cached in objects:

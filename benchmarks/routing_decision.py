@@ -84,7 +84,7 @@ class Scenario:
 
 
 def _catalog_entries(chunks: Sequence[chains.Node]) -> tuple[ChunkEntry, ...]:
-    receipts = (Receipt(GROUP.name, "b", "k", "e", BYTES_PER_TOKEN * CHUNK_TOKENS, "c"),)
+    receipts = (Receipt(GROUP.name, "b", "k", BYTES_PER_TOKEN * CHUNK_TOKENS, "c"),)
     return tuple(
         ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end, receipts=receipts)) for chunk in chunks
     )

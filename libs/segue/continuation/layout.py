@@ -28,6 +28,9 @@ DTYPES: dict[str, tuple[str, int]] = {"float32": ("F32", 4), "float16": ("F16", 
 
 STATE_WINDOW = 1
 
+STATE_GROUP_PREFIX = "state-"
+"""How the name of every group with recurrent state begins."""
+
 _OPAQUE_NAME = re.compile(r"(?:full|(state)|w([1-9][0-9]*))-raw-p([1-9][0-9]*)-b([1-9][0-9]*)")
 _GROUP_NAME = re.compile(r"(?:full|w([1-9][0-9]*))-kv([1-9][0-9]*)-d([1-9][0-9]*)-([a-z0-9]+)")
 

@@ -1,7 +1,7 @@
 """Immutable values that describe models, workers and stored KV cache chunks. They mirror `catalog.proto`.
 
-A record in the catalog is called a fact. A chunk's fact only ever gains layer groups. The workers that hold the chunk
-change often and are known only to routers, so `ChunkEntry` keeps the two apart.
+A record in the catalog is called a fact. Of a chunk's fact, only the layer groups change. The workers that hold the
+chunk change often and are known only to routers, so `ChunkEntry` keeps the two apart.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ MAX_CRASH_REPORTS = 256
 """The catalog and each router keep this many crash reports, and forget the oldest first."""
 MAX_PROMPTS_PER_CRASH = 1_024
 SHORT_HASH_DIGITS = 16
-"""Hex digits of a chunk hash in the catalog's lists of pinned and collected chunks (`ShortHashes`)."""
+"""Hex digits of a chunk hash that suffice to tell one tenant's chunks apart, as in a `Use`."""
 REMOTE_DEVICE = "remote"
 """The first part of `Model.variant` if the model runs in a server whose KV cache Segue cannot reach."""
 
@@ -111,7 +111,6 @@ class Receipt:
     group: str
     bucket: str
     key: str
-    etag: str
     size: int
     content_id: str
 
@@ -135,7 +134,6 @@ class Chunk:
     parent: str
     start: int
     end: int
-    tokens_sha256: str = ""
     owner: str = ""
     receipts: tuple[Receipt, ...] = ()
     created_ms: int = 0

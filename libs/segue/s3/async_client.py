@@ -94,9 +94,8 @@ class AsyncS3Client:
                     "remove_many", partial(self._client.remove_many, remaining), len(remaining) * _REMOVAL_S_PER_KEY
                 )
 
-    async def list(self, prefix: str) -> AsyncGenerator[tuple[ListedObject, ...]]:
-        """Yield the objects under `prefix` in key order, in non-empty pages."""
-        after: str | None = None
+    async def list(self, prefix: str, after: str | None = None) -> AsyncGenerator[tuple[ListedObject, ...]]:
+        """Yield the objects under `prefix` in key order and in non-empty pages, starting after the key `after`."""
         while page := await self._run("list", partial(self._client.list_objects, prefix, after)):
             yield page
             if len(page) < LIST_PAGE_SIZE:

@@ -69,8 +69,6 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/segue.v1.Catalog/RecordUse": {Role.WORKER},
     "/segue.v1.Catalog/ListChunks": {Role.OPERATOR},
     # Catalog: maintenance
-    "/segue.v1.Catalog/Pin": {Role.OPERATOR},
-    "/segue.v1.Catalog/Unpin": {Role.OPERATOR},
     "/segue.v1.Catalog/SetRetention": {Role.OPERATOR},
     "/segue.v1.Catalog/ListRetentions": _READERS,
     "/segue.v1.Catalog/CollectGarbage": {Role.OPERATOR},
@@ -80,8 +78,6 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     # Catalog: cleanup of workers' caches
     "/segue.v1.Catalog/GetCleanupRules": {Role.WORKER},
     "/segue.v1.Catalog/ConfirmPurges": {Role.WORKER},
-    "/segue.v1.Catalog/ListPinnedChunks": {Role.WORKER},
-    "/segue.v1.Catalog/ListCollectedChunks": {Role.WORKER},
     # Catalog: worker crashes
     "/segue.v1.Catalog/ReportCrash": {Role.ROUTER},
     "/segue.v1.Catalog/WatchCrashes": {Role.ROUTER},

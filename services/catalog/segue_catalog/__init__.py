@@ -4,8 +4,8 @@ It keeps its records in etcd and is the only service that talks to etcd. `server
 which uses only those below it:
 
 - `api`: the gRPC servicer.
-- `gc`: garbage collection, purge, repair and rebuild.
-- `responses` and `bundles`: the responses of `/v1/responses` and the models' tokenizers, which are in the bucket.
-- `facts`: the records in etcd and the rules for changing them.
+- `gc`: eviction, garbage collection, purge, repair and rebuild.
+- `chunks`, `responses` and `bundles`: KV cache, the responses of `/v1/responses` and the models' tokenizers.
+- `facts`: the other records in etcd and the rules for changing them.
 - `etcd`: the etcd client.
 """

@@ -92,13 +92,13 @@ class NotDurableError(ServiceError):
 
 
 class BeingCollectedError(ServiceError):
-    """A receipt refers to an object that garbage collection is deleting or has just deleted."""
+    """A receipt refers to an object that garbage collection is deleting."""
 
     code = grpc.StatusCode.FAILED_PRECONDITION
 
     def __init__(self, chunk_hash: str, key: str) -> None:
         super().__init__(
-            f"object {key} of chunk {chunk_hash} is being deleted by garbage collection",
+            f"object {key} of chunk {chunk_hash} is being deleted",
             remedy="upload and publish it again later",
             values={"hash": chunk_hash},
         )
@@ -131,7 +131,7 @@ class MissingParentError(ServiceError):
 
 
 class ChunkConflictError(ServiceError):
-    """A hash is recorded with different tokens or a different position, which indicates a bug or corruption."""
+    """A hash is recorded with a different model, parent or position, which indicates a bug or corruption."""
 
     code = grpc.StatusCode.ALREADY_EXISTS
 
@@ -171,7 +171,17 @@ class CatalogFullError(ServiceError):
     code = grpc.StatusCode.RESOURCE_EXHAUSTED
 
     def __init__(self, reason: str) -> None:
-        super().__init__(reason, remedy="free space in etcd; reads still work", retry_after_s=30.0)
+        remedy = "delete keys or raise its quota, then compact, defragment and disarm it (runbook: SegueEtcdFilling)"
+        super().__init__(reason, remedy=remedy, retry_after_s=30.0)
+
+
+class CacheFullError(ServiceError):
+    """The catalog takes no more chunks for now. Workers wait, and upload nothing meanwhile."""
+
+    code = grpc.StatusCode.RESOURCE_EXHAUSTED
+
+    def __init__(self, cause: str, remedy: str) -> None:
+        super().__init__(f"the catalog takes no more chunks, because {cause}", remedy=remedy, retry_after_s=1.0)
 
 
 class CatalogBrokenError(ServiceError):
@@ -183,39 +193,15 @@ class CatalogBrokenError(ServiceError):
         super().__init__(reason, remedy="check the catalog's log and configuration")
 
 
-class CollectionRunningError(ServiceError):
-    """Another collection, purge or repair holds the collection lock."""
-
-    code = grpc.StatusCode.ABORTED
-
-    def __init__(self, holder: str) -> None:
-        super().__init__(
-            f"garbage collection is already running on {holder}",
-            remedy="wait until it finishes or its lock expires",
-            retry_after_s=15.0,
-        )
-
-
-class CollectionInterruptedError(ServiceError):
-    """A collection lost its lock or its etcd snapshot."""
-
-    code = grpc.StatusCode.ABORTED
-
-    def __init__(self, cause: str) -> None:
-        super().__init__(
-            f"garbage collection stopped: {cause}", remedy="run it again to finish the work", retry_after_s=15.0
-        )
-
-
 class BucketNotOwnedError(ServiceError):
-    """Repair was refused because the catalog may be reading the wrong bucket, where every object looks lost."""
+    """etcd may not describe the bucket, so every object could look orphaned and every record stale."""
 
     code = grpc.StatusCode.FAILED_PRECONDITION
 
-    def __init__(self, bucket: str) -> None:
+    def __init__(self, bucket: str, cause: str) -> None:
         super().__init__(
-            f"bucket {bucket!r} does not have this cluster's ownership marker",
-            remedy="check s3_endpoint and s3_bucket; if they are right, run `segue cache rebuild` to adopt the bucket",
+            f"this cluster does not own bucket {bucket!r}: {cause}",
+            remedy="check s3_endpoint and s3_bucket; if no other cluster uses it, run `segue cache rebuild --adopt`",
         )
 
 

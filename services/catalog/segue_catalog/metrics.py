@@ -35,13 +35,23 @@ class CatalogMetrics:
         self.bucket_missing = gauge(
             "segue_catalog_bucket_missing", "1 while the object store does not have the bucket."
         )
+        self.bucket_unowned = gauge(
+            "segue_catalog_bucket_unowned", "1 while the bucket's ownership marker does not match etcd's."
+        )
+        self.budget_ratio = gauge(
+            "segue_catalog_budget_ratio", "The fraction of the cache's budget that is in use.", ("resource",)
+        )
+        self.etcd_ratio = gauge("segue_catalog_etcd_ratio", "The fraction of etcd_quota_bytes that is in use.")
+        self.collection_overdue = gauge(
+            "segue_catalog_collection_overdue_seconds", "Time since the next periodic collection was due, or 0."
+        )
         self.conflicts = counter(
             "segue_catalog_conflicts_total",
-            "Chunks whose hash is recorded with different tokens than the caller's. Alert on any increase.",
+            "Chunks whose hash is recorded with another model, parent or position. Alert on any increase.",
             ("where",),
         )
         self._collected = counter(
-            "segue_catalog_collected_total", "Items removed by garbage collection, purge and repair.", ("reason",)
+            "segue_catalog_collected_total", "Items removed by eviction, collection, purge and repair.", ("reason",)
         )
         # Prometheus sees the first conflict as an increase only if the series already exists.
         for operation in ("publish", "lookup"):

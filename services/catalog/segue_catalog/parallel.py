@@ -14,8 +14,8 @@ def batched(items: Sequence[T], size: int) -> list[Sequence[T]]:
     return [items[start : start + size] for start in range(0, len(items), size)]
 
 
-async def gather(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Run coroutines concurrently and return their results in order.
+async def gather(coroutines: Iterable[Coroutine[Any, Any, T]], *, limit: int = 0) -> list[T]:
+    """Run coroutines concurrently, at most `limit` at a time if that is set, and return their results in order.
 
     Unlike `asyncio.gather`, the first failure cancels the other coroutines. Unlike a `TaskGroup`, that failure is
     raised directly and not inside an exception group.
@@ -26,7 +26,12 @@ async def gather(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     tasks: list[asyncio.Task[T]] = []
     try:
         async with asyncio.TaskGroup() as group:
-            tasks.extend(group.create_task(coroutine) for coroutine in coroutines)
+            running: set[asyncio.Task[T]] = set()
+            for coroutine in coroutines:
+                tasks.append(group.create_task(coroutine))
+                running.add(tasks[-1])
+                if len(running) == limit:
+                    _, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
     except BaseExceptionGroup as failures:
         # In Python 3.11 a failing task makes the TaskGroup cancel the caller without undoing that afterwards, which
         # breaks later timeouts. An outside cancellation is not raised as a group, so it does not get here.

@@ -16,6 +16,11 @@ from segue.service.logs import get_logger
 from segue.service.startup import wait_for_dependency
 from segue_catalog.api.servicer import CatalogServicer
 from segue_catalog.bundles import BundleStore
+from segue_catalog.chunks.budget import ETCD_BYTES_PER_CHUNK, Budget, Usage
+from segue_catalog.chunks.lookup import PrefixLookup
+from segue_catalog.chunks.publish import Publisher
+from segue_catalog.chunks.records import ChunkRecords
+from segue_catalog.chunks.usage import UsageRecorder
 from segue_catalog.etcd.client import EtcdClient, Login, Tls
 from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError
 from segue_catalog.facts.cleanup import Cleanup
@@ -23,16 +28,15 @@ from segue_catalog.facts.crashes import CrashLog
 from segue_catalog.facts.decisions import DecisionLog
 from segue_catalog.facts.endpoints import EndpointWatcher
 from segue_catalog.facts.holders import Holders
-from segue_catalog.facts.lookup import PrefixLookup
 from segue_catalog.facts.models import ModelRegistry
-from segue_catalog.facts.publish import Publisher
 from segue_catalog.facts.response_bytes import ResponseBytes
-from segue_catalog.facts.retention import Pins, RetentionLimits, Retentions, UsageRecorder
+from segue_catalog.facts.retention import RetentionLimits, Retentions
 from segue_catalog.facts.schema import MS_PER_DAY, Keys
 from segue_catalog.facts.workers import WorkerRegistrar
-from segue_catalog.gc.collector import Collector, collect_periodically
-from segue_catalog.gc.ownership import OWNER_MISMATCH_WARNING, BucketOwnership
+from segue_catalog.gc.collector import Collector
+from segue_catalog.gc.ownership import BucketOwnership
 from segue_catalog.gc.run import GcPolicy
+from segue_catalog.gc.upkeep import Upkeep
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.responses.background import BackgroundResponses
 from segue_catalog.responses.journals import JournalStore
@@ -61,16 +65,21 @@ def create_servicer(
     metrics: CatalogMetrics,
     now_ms: Callable[[], int] = unix_ms,
 ) -> CatalogServicer:
-    """Wire the components together. The caller must run the servicer's two watches and close the clients."""
+    """Wire the components together. The caller must run the servicer's watches and upkeep, and close the clients."""
     keys = Keys(settings.etcd_prefix)
     endpoint_watcher = EndpointWatcher(etcd, keys, metrics)
     models = ModelRegistry(etcd, keys)
-    retentions = Retentions(etcd, keys, RetentionLimits(settings.gc_idle_days, settings.gc_max_age_days))
+    retentions = Retentions(etcd, keys, RetentionLimits(settings.gc_idle_hours, settings.gc_max_age_hours))
     cleanup = Cleanup(etcd, keys, retentions, now_ms=now_ms)
     response_ms = round(settings.response_days * MS_PER_DAY)
     policy = GcPolicy(settings.decision_days, response_ms)
     holders = Holders(etcd, keys)
     responses = ResponseStore(store, ResponseBytes(etcd, keys), holders, response_ms, now_ms=now_ms)
+    max_chunks = min(settings.cache_budget_chunks, settings.etcd_quota_bytes // ETCD_BYTES_PER_CHUNK)
+    records = ChunkRecords(etcd, keys, store.config.bucket, Budget(Usage(settings.cache_budget_bytes, max_chunks)))
+    publisher = Publisher(records, store, models, metrics, now_ms=now_ms)
+    collector = Collector(records, store, metrics, policy, retentions.default, now_ms=now_ms)
+    ownership = BucketOwnership(etcd, keys, store)
     return CatalogServicer(
         etcd=etcd,
         keys=keys,
@@ -80,13 +89,14 @@ def create_servicer(
         endpoint_watcher=endpoint_watcher,
         models=models,
         bundles=BundleStore(store),
-        lookup=PrefixLookup(etcd, keys, models, metrics),
-        publisher=Publisher(etcd, keys, store, models, metrics, now_ms=now_ms),
+        records=records,
+        lookup=PrefixLookup(records, models, metrics),
+        publisher=publisher,
         cleanup=cleanup,
-        pins=Pins(etcd, keys, now_ms=now_ms),
-        usage=UsageRecorder(etcd, keys, now_ms=now_ms),
+        usage=UsageRecorder(records, now_ms=now_ms),
         retentions=retentions,
-        collector=Collector(etcd, keys, store, metrics, retentions, cleanup, policy, now_ms=now_ms),
+        collector=collector,
+        upkeep=Upkeep(settings, records, publisher, collector, ownership, metrics, now_ms=now_ms),
         responses=responses,
         background=BackgroundResponses(
             holders, JournalStore(store), responses, settings.background_lease_s, now_ms=now_ms
@@ -135,8 +145,7 @@ async def build(settings: CatalogSettings, service: Service) -> None:
     async def claim_bucket() -> None:
         try:
             await store.ensure_bucket(settings.s3_create_bucket)
-            if not await ownership.claim():
-                log.warning(OWNER_MISMATCH_WARNING, bucket=settings.s3_bucket)
+            await catalog.upkeep.refresh_ownership()
         except StoreError as error:
             # Workers and routers need the catalog to find each other. On a first start, a wrong address is likelier.
             if not (error.is_outage and await ownership.was_claimed()):
@@ -154,8 +163,8 @@ async def build(settings: CatalogSettings, service: Service) -> None:
     service.spawn(catalog.crashes.run(), "crash watch")
     service.spawn(_watch_bucket(store, metrics), "bucket watch")
     service.on_drain(end_watch_streams)
-    if settings.gc_interval_s:
-        service.spawn(collect_periodically(catalog.collector, settings.gc_interval_s), "garbage collection")
+    service.spawn(catalog.upkeep.run(), "upkeep")
+    service.on_close("collection lock", catalog.upkeep.lock.release)
     # Before the first endpoint map arrives, the cluster would appear to have no workers.
     await _wait_for_dependency("etcd", catalog.endpoint_watcher.current, deadline, _ETCD_SETTINGS)
 

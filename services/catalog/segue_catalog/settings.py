@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, ClassVar, Self
 
-from pydantic import Field, SecretStr, field_validator, model_validator
+from pydantic import ByteSize, Field, SecretStr, field_validator, model_validator
 
 from segue.s3.settings import Encryption, S3Config, check_s3_settings, to_s3_config
 from segue.service.settings import Group, HttpEndpoint, ServiceSettings
 
 ETCD = Group("etcd")
 STORE = Group("Object store")
-GC = Group("Garbage collection")
+GC = Group("Budget and retention")
 
 
 class CatalogSettings(ServiceSettings):
@@ -43,6 +43,12 @@ class CatalogSettings(ServiceSettings):
     etcd_timeout_s: Annotated[float, ETCD] = Field(
         2.0, ge=0.05, le=60, description="Timeout of each etcd request, in seconds."
     )
+    etcd_quota_bytes: Annotated[ByteSize, ETCD] = Field(
+        ByteSize(2 << 30), ge=1 << 20, description="etcd's --quota-backend-bytes. Uploads stop at 70 % of it."
+    )
+    etcd_compaction: Annotated[bool, ETCD] = Field(
+        True, description="Compact etcd's history to ten minutes or less. That applies to all of etcd's users."
+    )
 
     s3_endpoint: Annotated[HttpEndpoint, STORE] = Field(
         "http://127.0.0.1:9000", description="URL of the S3-compatible store, as http[s]://HOST:PORT."
@@ -67,14 +73,20 @@ class CatalogSettings(ServiceSettings):
         3.0, ge=0.05, le=60, description="Connect and read timeout of S3 requests, in seconds."
     )
 
+    cache_budget_bytes: Annotated[ByteSize, GC] = Field(
+        ByteSize(1 << 40), ge=1, description="Size of the chunks in the bucket, beyond which some are evicted."
+    )
+    cache_budget_chunks: Annotated[int, GC] = Field(
+        1 << 21, ge=1, description="The same for their number. It is lowered to one per KiB of etcd_quota_bytes."
+    )
     gc_interval_s: Annotated[float, GC] = Field(
-        3_600.0, ge=0, le=604_800, description="Average seconds between automatic collections. 0 disables them."
+        3_600.0, ge=0, le=604_800, description="Seconds between collections. 0 disables them, but not eviction."
     )
-    gc_idle_days: Annotated[int, GC] = Field(
-        30, ge=0, le=36_500, description="Days that an unused chunk is kept. 0 means no limit."
+    gc_idle_hours: Annotated[int, GC] = Field(
+        720, ge=0, le=876_000, description="Hours after which an unused chunk is deleted. 0 means no limit."
     )
-    gc_max_age_days: Annotated[int, GC] = Field(
-        0, ge=0, le=36_500, description="Days after which a chunk is removed even if it is in use. 0 means no limit."
+    gc_max_age_hours: Annotated[int, GC] = Field(
+        0, ge=0, le=876_000, description="Hours after which a chunk is deleted even if it is in use. 0 means no limit."
     )
     decision_days: Annotated[int, GC] = Field(7, ge=1, le=36_500, description="Days that routing decisions are kept.")
     response_days: Annotated[float, GC] = Field(

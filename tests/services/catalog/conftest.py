@@ -31,6 +31,7 @@ async def catalog(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) 
     settings = catalog_settings(etcd_server.endpoint, s3_server, prefix, s3_bucket=prefix.rstrip("/"))
     async with running_catalog(settings) as running:
         await running.store.ensure_bucket(create=True)
+        await running.servicer.upkeep.refresh_ownership()
         yield running
 
 

@@ -101,16 +101,6 @@ class CatalogStub:
                 request_serializer=segue_dot_v1_dot_chunks__pb2.PublishRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_chunks__pb2.PublishResponse.FromString,
                 _registered_method=True)
-        self.Pin = channel.unary_unary(
-                '/segue.v1.Catalog/Pin',
-                request_serializer=segue_dot_v1_dot_chunks__pb2.PinRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_chunks__pb2.PinResponse.FromString,
-                _registered_method=True)
-        self.Unpin = channel.unary_unary(
-                '/segue.v1.Catalog/Unpin',
-                request_serializer=segue_dot_v1_dot_chunks__pb2.UnpinRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_chunks__pb2.UnpinResponse.FromString,
-                _registered_method=True)
         self.RecordUse = channel.unary_unary(
                 '/segue.v1.Catalog/RecordUse',
                 request_serializer=segue_dot_v1_dot_chunks__pb2.RecordUseRequest.SerializeToString,
@@ -160,16 +150,6 @@ class CatalogStub:
                 '/segue.v1.Catalog/ConfirmPurges',
                 request_serializer=segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesResponse.FromString,
-                _registered_method=True)
-        self.ListPinnedChunks = channel.unary_stream(
-                '/segue.v1.Catalog/ListPinnedChunks',
-                request_serializer=segue_dot_v1_dot_cleanup__pb2.ListPinnedChunksRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_cleanup__pb2.ShortHashes.FromString,
-                _registered_method=True)
-        self.ListCollectedChunks = channel.unary_stream(
-                '/segue.v1.Catalog/ListCollectedChunks',
-                request_serializer=segue_dot_v1_dot_cleanup__pb2.ListCollectedChunksRequest.SerializeToString,
-                response_deserializer=segue_dot_v1_dot_cleanup__pb2.ShortHashes.FromString,
                 _registered_method=True)
         self.ReportCrash = channel.unary_unary(
                 '/segue.v1.Catalog/ReportCrash',
@@ -344,35 +324,22 @@ class CatalogServicer:
 
         The call fails with FAILED_PRECONDITION if an object is missing or has the wrong size (reason NOT_DURABLE), if a
         parent is unknown or has lost a full-attention object (MISSING_PARENT), or if garbage collection is deleting an
-        object (BEING_COLLECTED). It fails with ALREADY_EXISTS if a hash is recorded with different tokens.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Pin(self, request, context):
-        """Pin protects chunks and their ancestors from garbage collection. A new pin replaces the chunk's previous pin.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Unpin(self, request, context):
-        """Unpin removes pins.
+        object (BEING_COLLECTED). It fails with ALREADY_EXISTS if a hash is recorded with different positions, and with
+        RESOURCE_EXHAUSTED (CACHE_FULL) while the cache is over its budget, etcd is nearly full or the bucket is not owned.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecordUse(self, request, context):
-        """RecordUse records that chunks were used today (UTC). It writes at most once per chunk and day.
+        """RecordUse marks the stored prefixes of prompts as recently used, which protects them from eviction and expiry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListChunks(self, request, context):
-        """ListChunks returns one page of chunks with their pins and usage.
+        """ListChunks returns one page of chunks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -395,9 +362,10 @@ class CatalogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CollectGarbage(self, request, context):
-        """CollectGarbage removes expired chunks, superseded tails, orphaned objects, and old decisions and responses, and
-        streams its progress. It fails with ABORTED while another collection, purge or repair is running.
-        It can be cancelled and restarted at any point.
+        """CollectGarbage runs the periodic collection now, and streams its progress. It removes expired chunks, chunks
+        beyond the budget, all orphaned objects, and old decisions and responses. It can be cancelled and restarted at any
+        point. It fails with FAILED_PRECONDITION (reason BUCKET_NOT_OWNED) unless the bucket's ownership marker matches
+        etcd's.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -406,25 +374,23 @@ class CatalogServicer:
     def Purge(self, request, context):
         """Purge removes one owner's chunks, objects, unfinished uploads and stored responses immediately, orders all workers
         to delete their copies, and streams its progress. It waits for the workers, and then removes what they uploaded
-        in the meantime. The purge is complete if the last message lists nothing as pending.
+        in the meantime. The purge is complete if the last message lists nothing as pending or left.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Rebuild(self, request, context):
-        """Rebuild publishes the chunks found in the bucket after etcd has lost its data, and streams its progress. The models
-        must be registered first. Chunks that are already published are not changed.
+        """Rebuild recreates the records of models and chunks from the bucket, and streams its progress. It deletes nothing,
+        and does not read the objects that are recorded already. It fails as CollectGarbage does, unless `adopt` is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Repair(self, request, context):
-        """Repair removes chunks whose objects are missing or corrupt, together with their descendants and pins, and
-        streams its progress. It fails with FAILED_PRECONDITION (reason BUCKET_NOT_OWNED) unless the bucket's ownership
-        marker matches etcd's, and with UNAVAILABLE if the object store does not respond. It takes the same lock as
-        CollectGarbage.
+        """Repair removes chunks whose objects are missing or corrupt, or whose parent is not recorded, together with their
+        descendants, and streams its progress. It fails as CollectGarbage does.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -441,21 +407,6 @@ class CatalogServicer:
 
     def ConfirmPurges(self, request, context):
         """ConfirmPurges records how far a worker has carried out the purges.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ListPinnedChunks(self, request, context):
-        """ListPinnedChunks streams the pinned chunks and their ancestors.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ListCollectedChunks(self, request, context):
-        """ListCollectedChunks streams the chunks that garbage collection or repair has removed and that are not published
-        again. A chunk is listed until the collection after the one that deletes its objects.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -641,16 +592,6 @@ def add_CatalogServicer_to_server(servicer, server):
                     request_deserializer=segue_dot_v1_dot_chunks__pb2.PublishRequest.FromString,
                     response_serializer=segue_dot_v1_dot_chunks__pb2.PublishResponse.SerializeToString,
             ),
-            'Pin': grpc.unary_unary_rpc_method_handler(
-                    servicer.Pin,
-                    request_deserializer=segue_dot_v1_dot_chunks__pb2.PinRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_chunks__pb2.PinResponse.SerializeToString,
-            ),
-            'Unpin': grpc.unary_unary_rpc_method_handler(
-                    servicer.Unpin,
-                    request_deserializer=segue_dot_v1_dot_chunks__pb2.UnpinRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_chunks__pb2.UnpinResponse.SerializeToString,
-            ),
             'RecordUse': grpc.unary_unary_rpc_method_handler(
                     servicer.RecordUse,
                     request_deserializer=segue_dot_v1_dot_chunks__pb2.RecordUseRequest.FromString,
@@ -700,16 +641,6 @@ def add_CatalogServicer_to_server(servicer, server):
                     servicer.ConfirmPurges,
                     request_deserializer=segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesRequest.FromString,
                     response_serializer=segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesResponse.SerializeToString,
-            ),
-            'ListPinnedChunks': grpc.unary_stream_rpc_method_handler(
-                    servicer.ListPinnedChunks,
-                    request_deserializer=segue_dot_v1_dot_cleanup__pb2.ListPinnedChunksRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_cleanup__pb2.ShortHashes.SerializeToString,
-            ),
-            'ListCollectedChunks': grpc.unary_stream_rpc_method_handler(
-                    servicer.ListCollectedChunks,
-                    request_deserializer=segue_dot_v1_dot_cleanup__pb2.ListCollectedChunksRequest.FromString,
-                    response_serializer=segue_dot_v1_dot_cleanup__pb2.ShortHashes.SerializeToString,
             ),
             'ReportCrash': grpc.unary_unary_rpc_method_handler(
                     servicer.ReportCrash,
@@ -1105,60 +1036,6 @@ class Catalog:
             _registered_method=True)
 
     @staticmethod
-    def Pin(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/segue.v1.Catalog/Pin',
-            segue_dot_v1_dot_chunks__pb2.PinRequest.SerializeToString,
-            segue_dot_v1_dot_chunks__pb2.PinResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Unpin(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/segue.v1.Catalog/Unpin',
-            segue_dot_v1_dot_chunks__pb2.UnpinRequest.SerializeToString,
-            segue_dot_v1_dot_chunks__pb2.UnpinResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def RecordUse(request,
             target,
             options=(),
@@ -1418,60 +1295,6 @@ class Catalog:
             '/segue.v1.Catalog/ConfirmPurges',
             segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesRequest.SerializeToString,
             segue_dot_v1_dot_cleanup__pb2.ConfirmPurgesResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ListPinnedChunks(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/segue.v1.Catalog/ListPinnedChunks',
-            segue_dot_v1_dot_cleanup__pb2.ListPinnedChunksRequest.SerializeToString,
-            segue_dot_v1_dot_cleanup__pb2.ShortHashes.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ListCollectedChunks(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/segue.v1.Catalog/ListCollectedChunks',
-            segue_dot_v1_dot_cleanup__pb2.ListCollectedChunksRequest.SerializeToString,
-            segue_dot_v1_dot_cleanup__pb2.ShortHashes.FromString,
             options,
             channel_credentials,
             insecure,

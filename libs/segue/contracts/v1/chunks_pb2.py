@@ -24,51 +24,45 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/chunks.proto\x12\x08segue.v1\"\x7f\n\rLookupRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x13\n\x0btenant_salt\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\x12\x0e\n\x06tokens\x18\x04 \x03(\x07\x12\r\n\x05start\x18\x05 \x01(\r\x12\x16\n\x0everify_objects\x18\x06 \x01(\x08\"e\n\x07Receipt\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0c\n\x04\x65tag\x18\x04 \x01(\t\x12\x0c\n\x04size\x18\x05 \x01(\x04\x12\x12\n\ncontent_id\x18\x06 \x01(\t\"(\n\x07Replica\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0e\n\x06worker\x18\x05 \x01(\t\"\xae\x01\n\x05\x43hunk\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0e\n\x06parent\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\r\x12\x0b\n\x03\x65nd\x18\x04 \x01(\r\x12\x15\n\rtokens_sha256\x18\x05 \x01(\t\x12\r\n\x05owner\x18\x06 \x01(\t\x12#\n\x08receipts\x18\x07 \x03(\x0b\x32\x11.segue.v1.Receipt\x12\x12\n\ncreated_ms\x18\x08 \x01(\x04\x12\x0c\n\x04tail\x18\t \x01(\x08\"Q\n\nChunkEntry\x12\x1e\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12#\n\x08replicas\x18\x02 \x03(\x0b\x32\x11.segue.v1.Replica\"m\n\x0eLookupResponse\x12%\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x14.segue.v1.ChunkEntry\x12\"\n\x04tail\x18\x02 \x01(\x0b\x32\x14.segue.v1.ChunkEntry\x12\x10\n\x08revision\x18\x03 \x01(\x03\"F\n\x0ePublishRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1f\n\x06\x63hunks\x18\x02 \x03(\x0b\x32\x0f.segue.v1.Chunk\"*\n\tPublished\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\"6\n\x0fPublishResponse\x12#\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x13.segue.v1.Published\",\n\x07\x43hunkId\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\t\"?\n\x07PinFact\x12\x11\n\tpinned_by\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x11\n\tpinned_ms\x18\x05 \x01(\x04\"R\n\nPinRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\x12\x11\n\tpinned_by\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\"\x1e\n\x0bPinResponse\x12\x0f\n\x07unknown\x18\x01 \x03(\t\"1\n\x0cUnpinRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\"\x0f\n\rUnpinResponse\"5\n\x10RecordUseRequest\x12!\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x11.segue.v1.ChunkId\"\x13\n\x11RecordUseResponse\"s\n\x11ListChunksRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x13\n\x0bhash_prefix\x18\x03 \x01(\t\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\"\x8a\x01\n\x0bListedChunk\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1e\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12\x1e\n\x03pin\x18\x04 \x01(\x0b\x32\x11.segue.v1.PinFact\x12\x14\n\x0clast_use_day\x18\x05 \x01(\r\x12\x10\n\x08use_days\x18\x06 \x01(\r\"T\n\x12ListChunksResponse\x12%\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x15.segue.v1.ListedChunk\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15segue/v1/chunks.proto\x12\x08segue.v1\"\x8e\x01\n\rLookupRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x13\n\x0btenant_salt\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\x12\x0e\n\x06tokens\x18\x04 \x03(\x07\x12\r\n\x05start\x18\x05 \x01(\r\x12\x16\n\x0everify_objects\x18\x06 \x01(\x08\x12\r\n\x05owner\x18\x07 \x01(\t\"W\n\x07Receipt\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0c\n\x04size\x18\x05 \x01(\x04\x12\x12\n\ncontent_id\x18\x06 \x01(\t\"(\n\x07Replica\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0e\n\x06worker\x18\x05 \x01(\t\"\x97\x01\n\x05\x43hunk\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0e\n\x06parent\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\r\x12\x0b\n\x03\x65nd\x18\x04 \x01(\r\x12\r\n\x05owner\x18\x06 \x01(\t\x12#\n\x08receipts\x18\x07 \x03(\x0b\x32\x11.segue.v1.Receipt\x12\x12\n\ncreated_ms\x18\x08 \x01(\x04\x12\x0c\n\x04tail\x18\t \x01(\x08\"?\n\x0cStoredObject\x12\r\n\x05group\x18\x01 \x01(\t\x12\x12\n\ncontent_id\x18\x02 \x01(\x0c\x12\x0c\n\x04size\x18\x03 \x01(\x04\"\xd5\x01\n\x0bStoredChunk\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\x0c\x12\x0e\n\x06parent\x18\x02 \x01(\x0c\x12\r\n\x05start\x18\x03 \x01(\r\x12\x0b\n\x03\x65nd\x18\x04 \x01(\r\x12\x0c\n\x04tail\x18\x05 \x01(\x08\x12\x12\n\ncreated_ms\x18\x06 \x01(\x04\x12\x0f\n\x07used_ms\x18\x07 \x01(\x04\x12\'\n\x07objects\x18\x08 \x03(\x0b\x32\x16.segue.v1.StoredObject\x12)\n\tcondemned\x18\t \x03(\x0b\x32\x16.segue.v1.StoredObject\"Q\n\nChunkEntry\x12\x1e\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12#\n\x08replicas\x18\x02 \x03(\x0b\x32\x11.segue.v1.Replica\"m\n\x0eLookupResponse\x12%\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x14.segue.v1.ChunkEntry\x12\"\n\x04tail\x18\x02 \x01(\x0b\x32\x14.segue.v1.ChunkEntry\x12\x10\n\x08revision\x18\x03 \x01(\x03\"^\n\x0ePublishRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1f\n\x06\x63hunks\x18\x02 \x03(\x0b\x32\x0f.segue.v1.Chunk\x12\x16\n\x0e\x61\x62\x61ndoned_keys\x18\x03 \x03(\t\"*\n\tPublished\x12\x0c\n\x04hash\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\"6\n\x0fPublishResponse\x12#\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x13.segue.v1.Published\"*\n\x03Use\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x14\n\x0cshort_hashes\x18\x02 \x01(\x0c\"/\n\x10RecordUseRequest\x12\x1b\n\x04uses\x18\x01 \x03(\x0b\x32\r.segue.v1.Use\"\x13\n\x11RecordUseResponse\"s\n\x11ListChunksRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x13\n\x0bhash_prefix\x18\x03 \x01(\t\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\"S\n\x0bListedChunk\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x1e\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x0f.segue.v1.Chunk\x12\x0f\n\x07used_ms\x18\x03 \x01(\x04\"T\n\x12ListChunksResponse\x12%\n\x06\x63hunks\x18\x01 \x03(\x0b\x32\x15.segue.v1.ListedChunk\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'segue.v1.chunks_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_LOOKUPREQUEST']._serialized_start=35
-  _globals['_LOOKUPREQUEST']._serialized_end=162
-  _globals['_RECEIPT']._serialized_start=164
-  _globals['_RECEIPT']._serialized_end=265
-  _globals['_REPLICA']._serialized_start=267
-  _globals['_REPLICA']._serialized_end=307
-  _globals['_CHUNK']._serialized_start=310
-  _globals['_CHUNK']._serialized_end=484
-  _globals['_CHUNKENTRY']._serialized_start=486
-  _globals['_CHUNKENTRY']._serialized_end=567
-  _globals['_LOOKUPRESPONSE']._serialized_start=569
-  _globals['_LOOKUPRESPONSE']._serialized_end=678
-  _globals['_PUBLISHREQUEST']._serialized_start=680
-  _globals['_PUBLISHREQUEST']._serialized_end=750
-  _globals['_PUBLISHED']._serialized_start=752
-  _globals['_PUBLISHED']._serialized_end=794
-  _globals['_PUBLISHRESPONSE']._serialized_start=796
-  _globals['_PUBLISHRESPONSE']._serialized_end=850
-  _globals['_CHUNKID']._serialized_start=852
-  _globals['_CHUNKID']._serialized_end=896
-  _globals['_PINFACT']._serialized_start=898
-  _globals['_PINFACT']._serialized_end=961
-  _globals['_PINREQUEST']._serialized_start=963
-  _globals['_PINREQUEST']._serialized_end=1045
-  _globals['_PINRESPONSE']._serialized_start=1047
-  _globals['_PINRESPONSE']._serialized_end=1077
-  _globals['_UNPINREQUEST']._serialized_start=1079
-  _globals['_UNPINREQUEST']._serialized_end=1128
-  _globals['_UNPINRESPONSE']._serialized_start=1130
-  _globals['_UNPINRESPONSE']._serialized_end=1145
-  _globals['_RECORDUSEREQUEST']._serialized_start=1147
-  _globals['_RECORDUSEREQUEST']._serialized_end=1200
-  _globals['_RECORDUSERESPONSE']._serialized_start=1202
-  _globals['_RECORDUSERESPONSE']._serialized_end=1221
-  _globals['_LISTCHUNKSREQUEST']._serialized_start=1223
-  _globals['_LISTCHUNKSREQUEST']._serialized_end=1338
-  _globals['_LISTEDCHUNK']._serialized_start=1341
-  _globals['_LISTEDCHUNK']._serialized_end=1479
-  _globals['_LISTCHUNKSRESPONSE']._serialized_start=1481
-  _globals['_LISTCHUNKSRESPONSE']._serialized_end=1565
+  _globals['_LOOKUPREQUEST']._serialized_start=36
+  _globals['_LOOKUPREQUEST']._serialized_end=178
+  _globals['_RECEIPT']._serialized_start=180
+  _globals['_RECEIPT']._serialized_end=267
+  _globals['_REPLICA']._serialized_start=269
+  _globals['_REPLICA']._serialized_end=309
+  _globals['_CHUNK']._serialized_start=312
+  _globals['_CHUNK']._serialized_end=463
+  _globals['_STOREDOBJECT']._serialized_start=465
+  _globals['_STOREDOBJECT']._serialized_end=528
+  _globals['_STOREDCHUNK']._serialized_start=531
+  _globals['_STOREDCHUNK']._serialized_end=744
+  _globals['_CHUNKENTRY']._serialized_start=746
+  _globals['_CHUNKENTRY']._serialized_end=827
+  _globals['_LOOKUPRESPONSE']._serialized_start=829
+  _globals['_LOOKUPRESPONSE']._serialized_end=938
+  _globals['_PUBLISHREQUEST']._serialized_start=940
+  _globals['_PUBLISHREQUEST']._serialized_end=1034
+  _globals['_PUBLISHED']._serialized_start=1036
+  _globals['_PUBLISHED']._serialized_end=1078
+  _globals['_PUBLISHRESPONSE']._serialized_start=1080
+  _globals['_PUBLISHRESPONSE']._serialized_end=1134
+  _globals['_USE']._serialized_start=1136
+  _globals['_USE']._serialized_end=1178
+  _globals['_RECORDUSEREQUEST']._serialized_start=1180
+  _globals['_RECORDUSEREQUEST']._serialized_end=1227
+  _globals['_RECORDUSERESPONSE']._serialized_start=1229
+  _globals['_RECORDUSERESPONSE']._serialized_end=1248
+  _globals['_LISTCHUNKSREQUEST']._serialized_start=1250
+  _globals['_LISTCHUNKSREQUEST']._serialized_end=1365
+  _globals['_LISTEDCHUNK']._serialized_start=1367
+  _globals['_LISTEDCHUNK']._serialized_end=1450
+  _globals['_LISTCHUNKSRESPONSE']._serialized_start=1452
+  _globals['_LISTCHUNKSRESPONSE']._serialized_end=1536
 # @@protoc_insertion_point(module_scope)

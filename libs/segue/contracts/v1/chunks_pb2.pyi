@@ -7,36 +7,36 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class LookupRequest(_message.Message):
-    __slots__ = ("fingerprint", "tenant_salt", "after", "tokens", "start", "verify_objects")
+    __slots__ = ("fingerprint", "tenant_salt", "after", "tokens", "start", "verify_objects", "owner")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     TENANT_SALT_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     VERIFY_OBJECTS_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     tenant_salt: str
     after: str
     tokens: _containers.RepeatedScalarFieldContainer[int]
     start: int
     verify_objects: bool
-    def __init__(self, fingerprint: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., after: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., start: _Optional[int] = ..., verify_objects: _Optional[bool] = ...) -> None: ...
+    owner: str
+    def __init__(self, fingerprint: _Optional[str] = ..., tenant_salt: _Optional[str] = ..., after: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., start: _Optional[int] = ..., verify_objects: _Optional[bool] = ..., owner: _Optional[str] = ...) -> None: ...
 
 class Receipt(_message.Message):
-    __slots__ = ("group", "bucket", "key", "etag", "size", "content_id")
+    __slots__ = ("group", "bucket", "key", "size", "content_id")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
-    ETAG_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
     CONTENT_ID_FIELD_NUMBER: _ClassVar[int]
     group: str
     bucket: str
     key: str
-    etag: str
     size: int
     content_id: str
-    def __init__(self, group: _Optional[str] = ..., bucket: _Optional[str] = ..., key: _Optional[str] = ..., etag: _Optional[str] = ..., size: _Optional[int] = ..., content_id: _Optional[str] = ...) -> None: ...
+    def __init__(self, group: _Optional[str] = ..., bucket: _Optional[str] = ..., key: _Optional[str] = ..., size: _Optional[int] = ..., content_id: _Optional[str] = ...) -> None: ...
 
 class Replica(_message.Message):
     __slots__ = ("group", "worker")
@@ -47,12 +47,11 @@ class Replica(_message.Message):
     def __init__(self, group: _Optional[str] = ..., worker: _Optional[str] = ...) -> None: ...
 
 class Chunk(_message.Message):
-    __slots__ = ("hash", "parent", "start", "end", "tokens_sha256", "owner", "receipts", "created_ms", "tail")
+    __slots__ = ("hash", "parent", "start", "end", "owner", "receipts", "created_ms", "tail")
     HASH_FIELD_NUMBER: _ClassVar[int]
     PARENT_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
-    TOKENS_SHA256_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     CREATED_MS_FIELD_NUMBER: _ClassVar[int]
@@ -61,12 +60,43 @@ class Chunk(_message.Message):
     parent: str
     start: int
     end: int
-    tokens_sha256: str
     owner: str
     receipts: _containers.RepeatedCompositeFieldContainer[Receipt]
     created_ms: int
     tail: bool
-    def __init__(self, hash: _Optional[str] = ..., parent: _Optional[str] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., tokens_sha256: _Optional[str] = ..., owner: _Optional[str] = ..., receipts: _Optional[_Iterable[_Union[Receipt, _Mapping]]] = ..., created_ms: _Optional[int] = ..., tail: _Optional[bool] = ...) -> None: ...
+    def __init__(self, hash: _Optional[str] = ..., parent: _Optional[str] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., owner: _Optional[str] = ..., receipts: _Optional[_Iterable[_Union[Receipt, _Mapping]]] = ..., created_ms: _Optional[int] = ..., tail: _Optional[bool] = ...) -> None: ...
+
+class StoredObject(_message.Message):
+    __slots__ = ("group", "content_id", "size")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    CONTENT_ID_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    content_id: bytes
+    size: int
+    def __init__(self, group: _Optional[str] = ..., content_id: _Optional[bytes] = ..., size: _Optional[int] = ...) -> None: ...
+
+class StoredChunk(_message.Message):
+    __slots__ = ("fingerprint", "parent", "start", "end", "tail", "created_ms", "used_ms", "objects", "condemned")
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    PARENT_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    TAIL_FIELD_NUMBER: _ClassVar[int]
+    CREATED_MS_FIELD_NUMBER: _ClassVar[int]
+    USED_MS_FIELD_NUMBER: _ClassVar[int]
+    OBJECTS_FIELD_NUMBER: _ClassVar[int]
+    CONDEMNED_FIELD_NUMBER: _ClassVar[int]
+    fingerprint: bytes
+    parent: bytes
+    start: int
+    end: int
+    tail: bool
+    created_ms: int
+    used_ms: int
+    objects: _containers.RepeatedCompositeFieldContainer[StoredObject]
+    condemned: _containers.RepeatedCompositeFieldContainer[StoredObject]
+    def __init__(self, fingerprint: _Optional[bytes] = ..., parent: _Optional[bytes] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., tail: _Optional[bool] = ..., created_ms: _Optional[int] = ..., used_ms: _Optional[int] = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., condemned: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ...) -> None: ...
 
 class ChunkEntry(_message.Message):
     __slots__ = ("chunk", "replicas")
@@ -87,12 +117,14 @@ class LookupResponse(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[_Union[ChunkEntry, _Mapping]]] = ..., tail: _Optional[_Union[ChunkEntry, _Mapping]] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
-    __slots__ = ("fingerprint", "chunks")
+    __slots__ = ("fingerprint", "chunks", "abandoned_keys")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     CHUNKS_FIELD_NUMBER: _ClassVar[int]
+    ABANDONED_KEYS_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     chunks: _containers.RepeatedCompositeFieldContainer[Chunk]
-    def __init__(self, fingerprint: _Optional[str] = ..., chunks: _Optional[_Iterable[_Union[Chunk, _Mapping]]] = ...) -> None: ...
+    abandoned_keys: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, fingerprint: _Optional[str] = ..., chunks: _Optional[_Iterable[_Union[Chunk, _Mapping]]] = ..., abandoned_keys: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Published(_message.Message):
     __slots__ = ("hash", "created")
@@ -108,55 +140,19 @@ class PublishResponse(_message.Message):
     chunks: _containers.RepeatedCompositeFieldContainer[Published]
     def __init__(self, chunks: _Optional[_Iterable[_Union[Published, _Mapping]]] = ...) -> None: ...
 
-class ChunkId(_message.Message):
-    __slots__ = ("fingerprint", "hash")
-    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
-    HASH_FIELD_NUMBER: _ClassVar[int]
-    fingerprint: str
-    hash: str
-    def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ...) -> None: ...
-
-class PinFact(_message.Message):
-    __slots__ = ("pinned_by", "reason", "pinned_ms")
-    PINNED_BY_FIELD_NUMBER: _ClassVar[int]
-    REASON_FIELD_NUMBER: _ClassVar[int]
-    PINNED_MS_FIELD_NUMBER: _ClassVar[int]
-    pinned_by: str
-    reason: str
-    pinned_ms: int
-    def __init__(self, pinned_by: _Optional[str] = ..., reason: _Optional[str] = ..., pinned_ms: _Optional[int] = ...) -> None: ...
-
-class PinRequest(_message.Message):
-    __slots__ = ("chunks", "pinned_by", "reason")
-    CHUNKS_FIELD_NUMBER: _ClassVar[int]
-    PINNED_BY_FIELD_NUMBER: _ClassVar[int]
-    REASON_FIELD_NUMBER: _ClassVar[int]
-    chunks: _containers.RepeatedCompositeFieldContainer[ChunkId]
-    pinned_by: str
-    reason: str
-    def __init__(self, chunks: _Optional[_Iterable[_Union[ChunkId, _Mapping]]] = ..., pinned_by: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
-
-class PinResponse(_message.Message):
-    __slots__ = ("unknown",)
-    UNKNOWN_FIELD_NUMBER: _ClassVar[int]
-    unknown: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, unknown: _Optional[_Iterable[str]] = ...) -> None: ...
-
-class UnpinRequest(_message.Message):
-    __slots__ = ("chunks",)
-    CHUNKS_FIELD_NUMBER: _ClassVar[int]
-    chunks: _containers.RepeatedCompositeFieldContainer[ChunkId]
-    def __init__(self, chunks: _Optional[_Iterable[_Union[ChunkId, _Mapping]]] = ...) -> None: ...
-
-class UnpinResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+class Use(_message.Message):
+    __slots__ = ("owner", "short_hashes")
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    SHORT_HASHES_FIELD_NUMBER: _ClassVar[int]
+    owner: str
+    short_hashes: bytes
+    def __init__(self, owner: _Optional[str] = ..., short_hashes: _Optional[bytes] = ...) -> None: ...
 
 class RecordUseRequest(_message.Message):
-    __slots__ = ("chunks",)
-    CHUNKS_FIELD_NUMBER: _ClassVar[int]
-    chunks: _containers.RepeatedCompositeFieldContainer[ChunkId]
-    def __init__(self, chunks: _Optional[_Iterable[_Union[ChunkId, _Mapping]]] = ...) -> None: ...
+    __slots__ = ("uses",)
+    USES_FIELD_NUMBER: _ClassVar[int]
+    uses: _containers.RepeatedCompositeFieldContainer[Use]
+    def __init__(self, uses: _Optional[_Iterable[_Union[Use, _Mapping]]] = ...) -> None: ...
 
 class RecordUseResponse(_message.Message):
     __slots__ = ()
@@ -177,18 +173,14 @@ class ListChunksRequest(_message.Message):
     def __init__(self, fingerprint: _Optional[str] = ..., owner: _Optional[str] = ..., hash_prefix: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListedChunk(_message.Message):
-    __slots__ = ("fingerprint", "chunk", "pin", "last_use_day", "use_days")
+    __slots__ = ("fingerprint", "chunk", "used_ms")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     CHUNK_FIELD_NUMBER: _ClassVar[int]
-    PIN_FIELD_NUMBER: _ClassVar[int]
-    LAST_USE_DAY_FIELD_NUMBER: _ClassVar[int]
-    USE_DAYS_FIELD_NUMBER: _ClassVar[int]
+    USED_MS_FIELD_NUMBER: _ClassVar[int]
     fingerprint: str
     chunk: Chunk
-    pin: PinFact
-    last_use_day: int
-    use_days: int
-    def __init__(self, fingerprint: _Optional[str] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ..., pin: _Optional[_Union[PinFact, _Mapping]] = ..., last_use_day: _Optional[int] = ..., use_days: _Optional[int] = ...) -> None: ...
+    used_ms: int
+    def __init__(self, fingerprint: _Optional[str] = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ..., used_ms: _Optional[int] = ...) -> None: ...
 
 class ListChunksResponse(_message.Message):
     __slots__ = ("chunks", "next_page_token")

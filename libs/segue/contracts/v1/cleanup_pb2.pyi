@@ -8,14 +8,12 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class PurgeRecord(_message.Message):
-    __slots__ = ("owner", "serial", "include_pinned")
+    __slots__ = ("owner", "serial")
     OWNER_FIELD_NUMBER: _ClassVar[int]
     SERIAL_FIELD_NUMBER: _ClassVar[int]
-    INCLUDE_PINNED_FIELD_NUMBER: _ClassVar[int]
     owner: str
     serial: int
-    include_pinned: bool
-    def __init__(self, owner: _Optional[str] = ..., serial: _Optional[int] = ..., include_pinned: _Optional[bool] = ...) -> None: ...
+    def __init__(self, owner: _Optional[str] = ..., serial: _Optional[int] = ...) -> None: ...
 
 class GetCleanupRulesRequest(_message.Message):
     __slots__ = ("known_version",)
@@ -63,19 +61,3 @@ class StoredConfirmation(_message.Message):
     progress: ConfirmPurgesRequest
     confirmed_ms: int
     def __init__(self, progress: _Optional[_Union[ConfirmPurgesRequest, _Mapping]] = ..., confirmed_ms: _Optional[int] = ...) -> None: ...
-
-class ListPinnedChunksRequest(_message.Message):
-    __slots__ = ("owner",)
-    OWNER_FIELD_NUMBER: _ClassVar[int]
-    owner: str
-    def __init__(self, owner: _Optional[str] = ...) -> None: ...
-
-class ListCollectedChunksRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
-
-class ShortHashes(_message.Message):
-    __slots__ = ("hashes",)
-    HASHES_FIELD_NUMBER: _ClassVar[int]
-    hashes: bytes
-    def __init__(self, hashes: _Optional[bytes] = ...) -> None: ...

@@ -15,6 +15,7 @@ class CollectReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COLLECT_REASON_SUPERSEDED: _ClassVar[CollectReason]
     COLLECT_REASON_PURGED: _ClassVar[CollectReason]
     COLLECT_REASON_ORPHANED: _ClassVar[CollectReason]
+    COLLECT_REASON_EVICTED: _ClassVar[CollectReason]
     COLLECT_REASON_OLD_DECISIONS: _ClassVar[CollectReason]
     COLLECT_REASON_OBJECT_MISSING: _ClassVar[CollectReason]
     COLLECT_REASON_UNFINISHED_UPLOAD: _ClassVar[CollectReason]
@@ -33,6 +34,7 @@ COLLECT_REASON_AGE: CollectReason
 COLLECT_REASON_SUPERSEDED: CollectReason
 COLLECT_REASON_PURGED: CollectReason
 COLLECT_REASON_ORPHANED: CollectReason
+COLLECT_REASON_EVICTED: CollectReason
 COLLECT_REASON_OLD_DECISIONS: CollectReason
 COLLECT_REASON_OBJECT_MISSING: CollectReason
 COLLECT_REASON_UNFINISHED_UPLOAD: CollectReason
@@ -44,14 +46,14 @@ PENDING_REASON_DISK: PendingReason
 PENDING_REASON_WORKER_DOWN: PendingReason
 
 class Retention(_message.Message):
-    __slots__ = ("owner", "idle_days", "max_age_days")
+    __slots__ = ("owner", "idle_hours", "max_age_hours")
     OWNER_FIELD_NUMBER: _ClassVar[int]
-    IDLE_DAYS_FIELD_NUMBER: _ClassVar[int]
-    MAX_AGE_DAYS_FIELD_NUMBER: _ClassVar[int]
+    IDLE_HOURS_FIELD_NUMBER: _ClassVar[int]
+    MAX_AGE_HOURS_FIELD_NUMBER: _ClassVar[int]
     owner: str
-    idle_days: int
-    max_age_days: int
-    def __init__(self, owner: _Optional[str] = ..., idle_days: _Optional[int] = ..., max_age_days: _Optional[int] = ...) -> None: ...
+    idle_hours: int
+    max_age_hours: int
+    def __init__(self, owner: _Optional[str] = ..., idle_hours: _Optional[int] = ..., max_age_hours: _Optional[int] = ...) -> None: ...
 
 class SetRetentionRequest(_message.Message):
     __slots__ = ("retention", "reset")
@@ -94,14 +96,12 @@ class Collected(_message.Message):
     def __init__(self, reason: _Optional[_Union[CollectReason, str]] = ..., fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., owner: _Optional[str] = ..., key: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class CollectTotals(_message.Message):
-    __slots__ = ("chunks_examined", "chunks_removed", "bytes_pending_delete", "objects_examined", "objects_removed", "bytes_removed", "objects_waiting", "decisions_removed", "raced", "foreign_objects", "uploads_aborted", "uploads_waiting", "responses_removed")
+    __slots__ = ("chunks_examined", "chunks_removed", "objects_examined", "objects_removed", "bytes_removed", "decisions_removed", "raced", "foreign_objects", "uploads_aborted", "uploads_waiting", "responses_removed")
     CHUNKS_EXAMINED_FIELD_NUMBER: _ClassVar[int]
     CHUNKS_REMOVED_FIELD_NUMBER: _ClassVar[int]
-    BYTES_PENDING_DELETE_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_EXAMINED_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_REMOVED_FIELD_NUMBER: _ClassVar[int]
     BYTES_REMOVED_FIELD_NUMBER: _ClassVar[int]
-    OBJECTS_WAITING_FIELD_NUMBER: _ClassVar[int]
     DECISIONS_REMOVED_FIELD_NUMBER: _ClassVar[int]
     RACED_FIELD_NUMBER: _ClassVar[int]
     FOREIGN_OBJECTS_FIELD_NUMBER: _ClassVar[int]
@@ -110,18 +110,16 @@ class CollectTotals(_message.Message):
     RESPONSES_REMOVED_FIELD_NUMBER: _ClassVar[int]
     chunks_examined: int
     chunks_removed: int
-    bytes_pending_delete: int
     objects_examined: int
     objects_removed: int
     bytes_removed: int
-    objects_waiting: int
     decisions_removed: int
     raced: int
     foreign_objects: int
     uploads_aborted: int
     uploads_waiting: int
     responses_removed: int
-    def __init__(self, chunks_examined: _Optional[int] = ..., chunks_removed: _Optional[int] = ..., bytes_pending_delete: _Optional[int] = ..., objects_examined: _Optional[int] = ..., objects_removed: _Optional[int] = ..., bytes_removed: _Optional[int] = ..., objects_waiting: _Optional[int] = ..., decisions_removed: _Optional[int] = ..., raced: _Optional[int] = ..., foreign_objects: _Optional[int] = ..., uploads_aborted: _Optional[int] = ..., uploads_waiting: _Optional[int] = ..., responses_removed: _Optional[int] = ...) -> None: ...
+    def __init__(self, chunks_examined: _Optional[int] = ..., chunks_removed: _Optional[int] = ..., objects_examined: _Optional[int] = ..., objects_removed: _Optional[int] = ..., bytes_removed: _Optional[int] = ..., decisions_removed: _Optional[int] = ..., raced: _Optional[int] = ..., foreign_objects: _Optional[int] = ..., uploads_aborted: _Optional[int] = ..., uploads_waiting: _Optional[int] = ..., responses_removed: _Optional[int] = ...) -> None: ...
 
 class CollectGarbageRequest(_message.Message):
     __slots__ = ("dry_run",)
@@ -130,30 +128,26 @@ class CollectGarbageRequest(_message.Message):
     def __init__(self, dry_run: _Optional[bool] = ...) -> None: ...
 
 class CollectGarbageResponse(_message.Message):
-    __slots__ = ("phase", "collected", "totals", "done", "bucket_owner_mismatch")
+    __slots__ = ("phase", "collected", "totals", "done")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     COLLECTED_FIELD_NUMBER: _ClassVar[int]
     TOTALS_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
-    BUCKET_OWNER_MISMATCH_FIELD_NUMBER: _ClassVar[int]
     phase: str
     collected: _containers.RepeatedCompositeFieldContainer[Collected]
     totals: CollectTotals
     done: bool
-    bucket_owner_mismatch: bool
-    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., bucket_owner_mismatch: _Optional[bool] = ...) -> None: ...
+    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ...) -> None: ...
 
 class PurgeRequest(_message.Message):
-    __slots__ = ("owner", "dry_run", "include_pinned", "wait_ms")
+    __slots__ = ("owner", "dry_run", "wait_ms")
     OWNER_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
-    INCLUDE_PINNED_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     owner: str
     dry_run: bool
-    include_pinned: bool
     wait_ms: int
-    def __init__(self, owner: _Optional[str] = ..., dry_run: _Optional[bool] = ..., include_pinned: _Optional[bool] = ..., wait_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, owner: _Optional[str] = ..., dry_run: _Optional[bool] = ..., wait_ms: _Optional[int] = ...) -> None: ...
 
 class PendingPurge(_message.Message):
     __slots__ = ("worker", "volume_id", "reason")
@@ -166,20 +160,20 @@ class PendingPurge(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., volume_id: _Optional[str] = ..., reason: _Optional[_Union[PendingReason, str]] = ...) -> None: ...
 
 class PurgeResponse(_message.Message):
-    __slots__ = ("phase", "collected", "totals", "done", "pinned", "pending")
+    __slots__ = ("phase", "collected", "totals", "done", "data_left", "pending")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     COLLECTED_FIELD_NUMBER: _ClassVar[int]
     TOTALS_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
-    PINNED_FIELD_NUMBER: _ClassVar[int]
+    DATA_LEFT_FIELD_NUMBER: _ClassVar[int]
     PENDING_FIELD_NUMBER: _ClassVar[int]
     phase: str
     collected: _containers.RepeatedCompositeFieldContainer[Collected]
     totals: CollectTotals
     done: bool
-    pinned: int
+    data_left: bool
     pending: _containers.RepeatedCompositeFieldContainer[PendingPurge]
-    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., pinned: _Optional[int] = ..., pending: _Optional[_Iterable[_Union[PendingPurge, _Mapping]]] = ...) -> None: ...
+    def __init__(self, phase: _Optional[str] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., data_left: _Optional[bool] = ..., pending: _Optional[_Iterable[_Union[PendingPurge, _Mapping]]] = ...) -> None: ...
 
 class RepairRequest(_message.Message):
     __slots__ = ("fingerprint", "owner", "dry_run", "corrupt_keys")
@@ -206,28 +200,26 @@ class MissingObject(_message.Message):
     def __init__(self, fingerprint: _Optional[str] = ..., hash: _Optional[str] = ..., group: _Optional[str] = ..., key: _Optional[str] = ...) -> None: ...
 
 class RepairResponse(_message.Message):
-    __slots__ = ("phase", "missing", "collected", "totals", "done", "pinned")
+    __slots__ = ("phase", "missing", "collected", "totals", "done")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
     COLLECTED_FIELD_NUMBER: _ClassVar[int]
     TOTALS_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
-    PINNED_FIELD_NUMBER: _ClassVar[int]
     phase: str
     missing: _containers.RepeatedCompositeFieldContainer[MissingObject]
     collected: _containers.RepeatedCompositeFieldContainer[Collected]
     totals: CollectTotals
     done: bool
-    pinned: int
-    def __init__(self, phase: _Optional[str] = ..., missing: _Optional[_Iterable[_Union[MissingObject, _Mapping]]] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ..., pinned: _Optional[int] = ...) -> None: ...
+    def __init__(self, phase: _Optional[str] = ..., missing: _Optional[_Iterable[_Union[MissingObject, _Mapping]]] = ..., collected: _Optional[_Iterable[_Union[Collected, _Mapping]]] = ..., totals: _Optional[_Union[CollectTotals, _Mapping]] = ..., done: _Optional[bool] = ...) -> None: ...
 
 class RebuildRequest(_message.Message):
-    __slots__ = ("fingerprint", "dry_run")
-    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("adopt", "dry_run")
+    ADOPT_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
-    fingerprint: str
+    adopt: bool
     dry_run: bool
-    def __init__(self, fingerprint: _Optional[str] = ..., dry_run: _Optional[bool] = ...) -> None: ...
+    def __init__(self, adopt: _Optional[bool] = ..., dry_run: _Optional[bool] = ...) -> None: ...
 
 class UnusableObject(_message.Message):
     __slots__ = ("key", "reason", "detail")
@@ -240,19 +232,19 @@ class UnusableObject(_message.Message):
     def __init__(self, key: _Optional[str] = ..., reason: _Optional[str] = ..., detail: _Optional[str] = ...) -> None: ...
 
 class RebuildResponse(_message.Message):
-    __slots__ = ("phase", "objects", "read", "published", "already_present", "unusable", "done")
-    PHASE_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("owns_bucket", "objects", "read", "published", "already_present", "unusable", "done")
+    OWNS_BUCKET_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
     READ_FIELD_NUMBER: _ClassVar[int]
     PUBLISHED_FIELD_NUMBER: _ClassVar[int]
     ALREADY_PRESENT_FIELD_NUMBER: _ClassVar[int]
     UNUSABLE_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
-    phase: str
+    owns_bucket: bool
     objects: int
     read: int
     published: int
     already_present: int
     unusable: _containers.RepeatedCompositeFieldContainer[UnusableObject]
     done: bool
-    def __init__(self, phase: _Optional[str] = ..., objects: _Optional[int] = ..., read: _Optional[int] = ..., published: _Optional[int] = ..., already_present: _Optional[int] = ..., unusable: _Optional[_Iterable[_Union[UnusableObject, _Mapping]]] = ..., done: _Optional[bool] = ...) -> None: ...
+    def __init__(self, owns_bucket: _Optional[bool] = ..., objects: _Optional[int] = ..., read: _Optional[int] = ..., published: _Optional[int] = ..., already_present: _Optional[int] = ..., unusable: _Optional[_Iterable[_Union[UnusableObject, _Mapping]]] = ..., done: _Optional[bool] = ...) -> None: ...

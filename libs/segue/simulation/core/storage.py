@@ -46,7 +46,7 @@ class Catalog:
     def _node(self, chunk_hash: str) -> ChunkEntry:
         chunk = self.chunks[chunk_hash]
         size = (chunk.end - chunk.start) * BYTES_PER_TOKEN
-        return ChunkEntry(replace(chunk, receipts=(Receipt(GROUP, "bucket", chunk_hash, "etag", size, "content"),)))
+        return ChunkEntry(replace(chunk, receipts=(Receipt(GROUP, "bucket", chunk_hash, size, "content"),)))
 
 
 class Storage:

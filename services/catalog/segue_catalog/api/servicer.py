@@ -21,21 +21,23 @@ from segue.contracts.v1 import (
 from segue.s3.async_client import AsyncS3Client
 from segue_catalog.api.status import RETRY_AFTER_S, rpc_scope
 from segue_catalog.bundles import BundleStore
+from segue_catalog.chunks.listing import list_chunks
+from segue_catalog.chunks.lookup import PrefixLookup
+from segue_catalog.chunks.publish import Publisher
+from segue_catalog.chunks.records import ChunkRecords
+from segue_catalog.chunks.usage import UsageRecorder
 from segue_catalog.errors import CatalogUnavailableError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.facts.cleanup import Cleanup
 from segue_catalog.facts.crashes import CrashLog
 from segue_catalog.facts.decisions import DecisionLog
 from segue_catalog.facts.endpoints import EndpointWatcher
-from segue_catalog.facts.listing import list_chunks
-from segue_catalog.facts.lookup import PrefixLookup
 from segue_catalog.facts.models import ModelRegistry
-from segue_catalog.facts.publish import Publisher
-from segue_catalog.facts.retention import Pins, Retentions, UsageRecorder
+from segue_catalog.facts.retention import Retentions
 from segue_catalog.facts.schema import Keys
 from segue_catalog.facts.workers import WorkerRegistrar
 from segue_catalog.gc.collector import Collector
-from segue_catalog.gc.rebuild import Rebuild
+from segue_catalog.gc.upkeep import Upkeep
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.responses.background import BackgroundResponses
 from segue_catalog.responses.store import ResponseStore
@@ -55,13 +57,14 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     endpoint_watcher: EndpointWatcher
     models: ModelRegistry
     bundles: BundleStore
+    records: ChunkRecords
     lookup: PrefixLookup
     publisher: Publisher
     cleanup: Cleanup
-    pins: Pins
     usage: UsageRecorder
     retentions: Retentions
     collector: Collector
+    upkeep: Upkeep
     crashes: CrashLog
     decisions: DecisionLog
     responses: ResponseStore
@@ -132,7 +135,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
         with rpc_scope(self.metrics, "Lookup"):
             response = await self.lookup.longest_prefix(request)
             if request.verify_objects:
-                await self.publisher.omit_lost_receipts(response)
+                await self.publisher.prepare_upload(response)
             return response
 
     async def Publish(self, request: chunks_pb2.PublishRequest, context: Any) -> chunks_pb2.PublishResponse:
@@ -141,15 +144,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
 
     async def ListChunks(self, request: chunks_pb2.ListChunksRequest, context: Any) -> chunks_pb2.ListChunksResponse:
         with rpc_scope(self.metrics, "ListChunks"):
-            return await list_chunks(self.etcd, self.keys, request)
-
-    async def Pin(self, request: chunks_pb2.PinRequest, context: Any) -> chunks_pb2.PinResponse:
-        with rpc_scope(self.metrics, "Pin"):
-            return await self.pins.pin(request)
-
-    async def Unpin(self, request: chunks_pb2.UnpinRequest, context: Any) -> chunks_pb2.UnpinResponse:
-        with rpc_scope(self.metrics, "Unpin"):
-            return await self.pins.unpin(request)
+            return await list_chunks(self.records, request)
 
     async def RecordUse(self, request: chunks_pb2.RecordUseRequest, context: Any) -> chunks_pb2.RecordUseResponse:
         with rpc_scope(self.metrics, "RecordUse"):
@@ -197,7 +192,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
         self, request: maintenance_pb2.RebuildRequest, context: Any
     ) -> AsyncIterator[maintenance_pb2.RebuildResponse]:
         with rpc_scope(self.metrics, "Rebuild"):
-            async with aclosing(Rebuild(self.etcd, self.keys, self.store, self.publisher, request).run()) as messages:
+            async with aclosing(self.collector.rebuild(request)) as messages:
                 async for message in messages:
                     yield message
 
@@ -215,20 +210,6 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
         with rpc_scope(self.metrics, "ConfirmPurges"):
             await self.cleanup.confirm(request)
             return cleanup_pb2.ConfirmPurgesResponse()
-
-    async def ListPinnedChunks(
-        self, request: cleanup_pb2.ListPinnedChunksRequest, context: Any
-    ) -> AsyncIterator[cleanup_pb2.ShortHashes]:
-        with rpc_scope(self.metrics, "ListPinnedChunks"):
-            for message in await self.cleanup.pinned(request.owner):
-                yield message
-
-    async def ListCollectedChunks(
-        self, request: cleanup_pb2.ListCollectedChunksRequest, context: Any
-    ) -> AsyncIterator[cleanup_pb2.ShortHashes]:
-        with rpc_scope(self.metrics, "ListCollectedChunks"):
-            for message in await self.cleanup.collected():
-                yield message
 
     # Worker crashes
 

@@ -1,22 +1,26 @@
 """An etcd v3 client for transactions, scans and leases.
 
-Every call has a deadline and raises an `EtcdError` on failure. The client does not retry. A write whose response was
-lost may have been committed, and callers of a failed read would rather recompute a prefix than wait. The exception is
-a request rejected for a stale auth token: etcd has not executed it, so the client logs in again and resends it once.
+Every call has a deadline and raises an `EtcdError` on failure. Only `retrying` clients retry: a write whose response
+was lost may have been committed, and callers of a failed read would rather recompute a prefix than wait. The exception
+is a request rejected for a stale auth token: etcd has not executed it, so the client logs in again and resends it once.
 """
 
 from __future__ import annotations
 
 import asyncio
+import copy
+import random
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 import grpc
 from aetcd import rpc
 
-from segue_catalog.etcd.errors import EtcdUnavailableError, from_rpc_error, token_is_stale
+from segue.backoff import Backoff
+from segue_catalog.etcd.errors import EtcdCompactedError, EtcdUnavailableError, from_rpc_error, token_is_stale
 from segue_catalog.etcd.transaction import (
     MAX_OPERATIONS,
     Comparison,
@@ -32,8 +36,12 @@ from segue_catalog.etcd.transaction import (
 )
 from segue_catalog.parallel import batched, gather
 
-# Parsing a page of chunk records (about 0.7 kB each) blocks the event loop for a few milliseconds.
+# Parsing a page blocks the event loop for a few milliseconds.
 SCAN_PAGE_SIZE = 250
+
+# The retries together outlast the election of a new leader.
+_RETRIES = 6
+_RETRY_BACKOFF = Backoff(initial_s=0.1, max_s=2.0)
 
 # grpc's type stubs omit the value that `read()` returns at the end of a stream.
 END_OF_STREAM: Any = grpc.aio.EOF  # type: ignore[attr-defined]
@@ -117,6 +125,7 @@ class EtcdClient:
         self._token: str | None = None
         self._token_lock = asyncio.Lock()
         self._observe = observe
+        self._retries = 0
         if tls is None:
             self._channel = grpc.aio.insecure_channel(endpoint, options=_CHANNEL_OPTIONS)
         else:
@@ -126,6 +135,13 @@ class EtcdClient:
         self._lease = rpc.LeaseStub(self._channel)
         self._auth = rpc.AuthStub(self._channel)
         self._watch = rpc.WatchStub(self._channel)
+        self._maintenance = rpc.MaintenanceStub(self._channel)
+
+    def retrying(self) -> EtcdClient:
+        """Return a client on the same connection for long jobs. Its writes must be conditional or safe to repeat."""
+        client = copy.copy(self)
+        client._retries = _RETRIES
+        return client
 
     async def close(self) -> None:
         await self._channel.close(grace=None)
@@ -165,24 +181,29 @@ class EtcdClient:
         found = tuple(kvs for result in results for kvs in result.reads)
         return ReadResult(found, min(result.revision for result in results))
 
-    async def scan(
-        self, prefix: bytes, *, at_revision: int = 0, page_size: int = SCAN_PAGE_SIZE
-    ) -> AsyncGenerator[tuple[KeyValue, ...]]:
-        """Yield all keys under `prefix` in ascending order, in non-empty pages.
+    async def scan(self, prefix: bytes, *, page_size: int = SCAN_PAGE_SIZE) -> AsyncGenerator[tuple[KeyValue, ...]]:
+        """Yield the keys under `prefix` in ascending order, in non-empty pages, each read at the latest revision.
 
-        With `at_revision` the pages form one consistent snapshot. Without it, each is read at the latest revision.
-
-        Raises:
-            EtcdCompactedError: If `at_revision` is compacted before the scan ends.
+        etcd's work grows with the square of the number of pages, so this suits up to some ten thousand keys.
         """
         start, end = prefix, prefix_end(prefix)
         while True:
-            (page,) = (await self.read([GetRange(start, end, page_size, at_revision=at_revision)])).reads
+            (page,) = (await self.read([GetRange(start, end, page_size)])).reads
             if page:
                 yield page
             if len(page) < page_size:
                 return
             start = page[-1].key + b"\0"
+
+    async def used_bytes(self) -> int | None:
+        """Return the size of etcd's data and history, or None if etcd has raised its alarm for lack of space."""
+        status = await self._call("status", self._maintenance.Status, rpc.StatusRequest())
+        return None if any("NOSPACE" in error for error in status.errors) else int(status.dbSizeInUse)
+
+    async def compact(self, revision: int) -> None:
+        """Discard the history before `revision`, for all of etcd's users."""
+        with suppress(EtcdCompactedError):
+            await self._call("compact", self._kv.Compact, rpc.CompactionRequest(revision=revision))
 
     async def grant_lease(self, ttl_s: int) -> tuple[int, int]:
         """Create a lease and return its id and its lifetime in seconds, which etcd may raise to its minimum."""
@@ -226,6 +247,13 @@ class EtcdClient:
         return response
 
     async def _call(self, operation: str, method: Callable[..., Any], request: Any) -> Any:
+        for failures in range(1, self._retries + 1):
+            with suppress(EtcdUnavailableError):
+                return await self._call_once(operation, method, request)
+            await asyncio.sleep(_RETRY_BACKOFF.delay_s(failures, random.random()))  # noqa: S311 - jitter
+        return await self._call_once(operation, method, request)
+
+    async def _call_once(self, operation: str, method: Callable[..., Any], request: Any) -> Any:
         started = time.monotonic()
         answered = True
         try:

@@ -38,12 +38,10 @@ class EtcdDeniedError(EtcdError):
 
 
 class EtcdFullError(EtcdError):
-    """etcd has reached its space quota and rejects writes."""
+    """etcd has reached its space quota and rejects transactions, even those that only read."""
 
     def __init__(self, endpoint: str, reason: str) -> None:
-        super().__init__(
-            f"etcd at {endpoint} is full ({reason}): compact, defragment and disarm the alarm, or raise its quota"
-        )
+        super().__init__(f"etcd at {endpoint} is full ({reason})")
 
 
 class EtcdLeaseError(EtcdError):
@@ -54,10 +52,7 @@ class EtcdLeaseError(EtcdError):
 
 
 class EtcdCompactedError(EtcdError):
-    """The requested revision has been compacted."""
-
-    def __init__(self, reason: str) -> None:
-        super().__init__(f"etcd has compacted the revision being read ({reason}): read again at the latest revision")
+    """The requested revision has been compacted already."""
 
 
 def token_is_stale(error: grpc.aio.AioRpcError) -> bool:

@@ -42,13 +42,12 @@ class GetPrefix:
 
 @dataclass(frozen=True, slots=True)
 class GetRange:
-    """Read up to `limit` keys in `[start, end)`, at the latest revision unless `at_revision` is set."""
+    """Read up to `limit` keys in `[start, end)`. etcd 3.4 visits the index entries of all keys in the range."""
 
     start: bytes
     end: bytes
     limit: int
     descending: bool = False
-    at_revision: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,9 +93,17 @@ class Exists:
     key: bytes
 
 
+@dataclass(frozen=True, slots=True)
+class NoneWrittenAfter:
+    """Holds if no existing key that starts with `prefix` was written after `revision`."""
+
+    prefix: bytes
+    revision: int
+
+
 Read = Get | GetPrefix | GetRange
 Operation = Read | Put | Delete | DeletePrefix
-Comparison = Unchanged | Exists
+Comparison = Unchanged | Exists | NoneWrittenAfter
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +167,9 @@ def _build_comparison(comparison: Comparison) -> Any:
             return rpc.Compare(result=rpc.Compare.EQUAL, target=rpc.Compare.MOD, key=key, mod_revision=mod_revision)
         case Exists(key):
             return rpc.Compare(result=rpc.Compare.GREATER, target=rpc.Compare.CREATE, key=key, create_revision=0)
+        case NoneWrittenAfter(prefix, revision):
+            keys = {"key": prefix, "range_end": prefix_end(prefix)}
+            return rpc.Compare(result=rpc.Compare.LESS, target=rpc.Compare.MOD, mod_revision=revision + 1, **keys)
 
 
 def _fill_operation(message: Any, operation: Operation) -> None:
@@ -170,11 +180,10 @@ def _fill_operation(message: Any, operation: Operation) -> None:
         case GetPrefix(prefix):
             message.request_range.key = prefix
             message.request_range.range_end = prefix_end(prefix)
-        case GetRange(start, end, limit, descending, at_revision):
+        case GetRange(start, end, limit, descending):
             message.request_range.key = start
             message.request_range.range_end = end
             message.request_range.limit = limit
-            message.request_range.revision = at_revision
             message.request_range.sort_order = rpc.RangeRequest.DESCEND if descending else rpc.RangeRequest.NONE
         case Put(key, value, lease):
             message.request_put.key = key

@@ -1,9 +1,8 @@
 """Facts are the records that the catalog keeps in etcd. This package reads them and enforces the rules for writes.
 
 - Workers: `workers` (epochs and leases), `models` and `endpoints` (the live endpoint map).
-- Chunks: `publish`, `lookup` and `listing`.
 - Workers' caches: `cleanup` (the purges that workers must apply, and their progress).
-- Inputs to garbage collection: `retention` (limits, pins and usage) and `garbage` (objects awaiting deletion).
+- Privacy: `retention` (how long each tenant's chunks may be kept).
 - Routing history: `decisions`, and `crashes` (the input to the routers' quarantine).
 - Storage quotas: `response_bytes`.
 

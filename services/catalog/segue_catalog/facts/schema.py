@@ -7,11 +7,11 @@
     workers/<id>/epoch                         decimal number                             7 days from registration,
                                                                                           or while registered
     workers/<id>/endpoint                      protobuf Endpoint                          lease
-    chunks/<fingerprint>/<hash>                protobuf Chunk                             until collected
-    uses/<fingerprint>/<hash>                  JSON {day, days}                           until collected
-    pins/<fingerprint>/<hash>                  JSON {who, why, pinned_ms}                 until unpinned
-    garbage/<fingerprint>/<hash>               JSON {object key: deletion state}          until deleted
-    retentions/<owner>                         JSON {idle_days, max_age_days}             permanent
+    cache/chunks/<raw owner><raw hash>         protobuf StoredChunk                       until evicted or expired
+    cache/ledger/<owner>/<random>              a change in bytes and in chunks            until merged
+    cache/rounds/<2 digits of owner>           empty, see chunks/records.py               permanent
+    cache/markers/<bucket>                     the bucket's ownership marker              permanent
+    retentions/<owner>                         JSON {idle_hours, max_age_hours}           permanent
     purges/<owner>                             protobuf PurgeRecord                       permanent
     cleanup-version                            random text, see CleanupRules              permanent
     confirmations/volumes/<volume>             protobuf StoredConfirmation                7 days
@@ -24,25 +24,23 @@
     background/responses/<owner>/<id>          the same, or empty after a deletion        until it ends, or lease
     decisions/<day>/<batch>                    JSON summary of a batch in the bucket      decision_days
     crashes/<worker>/<epoch>/<router>          protobuf StoredCrashReport                 lease
-    buckets/<name>                             the bucket's ownership marker              permanent
-    locks/collection                           the process that is collecting garbage     lease
+    last-collection                            JSON {finished_ms, orphan_cursor}          permanent
+    locks/collection                           the process that evicts and collects       lease
 
 A fingerprint identifies a model variant, an owner id a tenant, and a volume id a worker's SSD chunk directory. Days
-are counted from 1970-01-01 UTC. Only a served name can contain "/". Encodings are deterministic, so values can be
-compared as bytes.
+are counted from 1970-01-01 UTC. Only a served name and raw bytes can contain "/". Encodings are deterministic, so
+values can be compared as bytes. Everything under `cache/` can be deleted together, and rebuilt from the bucket.
 """
 
 from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from typing import Literal
 
 from google.protobuf.message import Message
 
-MS_PER_DAY = 86_400_000
-
-ChunkRecordKind = Literal["chunks", "pins", "uses", "garbage"]
+MS_PER_HOUR = 3_600_000
+MS_PER_DAY = 24 * MS_PER_HOUR
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,21 +80,23 @@ class Keys:
     def workers(self) -> bytes:
         return self._join("workers", "")
 
-    def chunk(self, fingerprint: str, chunk_hash: str) -> bytes:
-        return self._join("chunks", fingerprint, chunk_hash)
+    def chunk(self, owner: str, chunk_hash: str = "") -> bytes:
+        """Return a chunk's key or, given only the first digits of its hash or none, a key prefix."""
+        return self.chunks + bytes.fromhex(owner + chunk_hash)
 
-    def use(self, fingerprint: str, chunk_hash: str) -> bytes:
-        return self._join("uses", fingerprint, chunk_hash)
+    @property
+    def chunks(self) -> bytes:
+        return self._join("cache", "chunks", "")
 
-    def pin(self, fingerprint: str, chunk_hash: str) -> bytes:
-        return self._join("pins", fingerprint, chunk_hash)
+    def ledger(self, owner: str = "") -> bytes:
+        """Return the prefix of one tenant's ledger entries, or of all."""
+        return self._join("cache", "ledger", f"{owner}/" if owner else "")
 
-    def garbage(self, fingerprint: str, chunk_hash: str) -> bytes:
-        return self._join("garbage", fingerprint, chunk_hash)
+    def round(self, owner: str) -> bytes:
+        return self._join("cache", "rounds", owner[:2])
 
-    def records(self, kind: ChunkRecordKind, fingerprint: str = "") -> bytes:
-        """Return the prefix of one kind of per-chunk record, for one model or for all."""
-        return self._join(kind, fingerprint, "") if fingerprint else self._join(kind, "")
+    def marker(self, bucket: str) -> bytes:
+        return self._join("cache", "markers", bucket)
 
     def retention(self, owner: str) -> bytes:
         return self._join("retentions", owner)
@@ -174,15 +174,16 @@ class Keys:
     def crashes(self) -> bytes:
         return self._join("crashes", "")
 
-    def bucket(self, name: str) -> bytes:
-        return self._join("buckets", name)
+    @property
+    def last_collection(self) -> bytes:
+        return self._join("last-collection")
 
     @property
     def collection_lock(self) -> bytes:
         return self._join("locks", "collection")
 
     def split(self, key: bytes) -> list[str]:
-        """Return the parts of a key after the prefix, such as `["chunks", fingerprint, hash]`."""
+        """Return the parts of a key after the prefix, such as `["workers", worker, "epoch"]`."""
         return key[len(self.prefix) :].decode().split("/")
 
     def _join(self, *parts: str) -> bytes:

@@ -30,11 +30,6 @@ def check_owner(owner: str) -> None:
     check_hex("owner", owner, OWNER_BYTES)
 
 
-def check_chunk_id(fingerprint: str, chunk_hash: str) -> None:
-    check_hex("fingerprint", fingerprint)
-    check_hex("hash", chunk_hash)
-
-
 def check_filters(fingerprint: str = "", owner: str = "", hash_prefix: str = "") -> None:
     """Check optional chunk filters, where an empty string selects everything."""
     if fingerprint:

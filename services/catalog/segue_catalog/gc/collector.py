@@ -1,50 +1,36 @@
-"""Run garbage collection, purge and repair phase by phase, and stream their progress."""
+"""Run eviction, garbage collection, purge, repair and rebuild phase by phase, and stream their progress."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import random
-import socket
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
-from contextlib import aclosing, asynccontextmanager, nullcontext
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator
+from functools import partial
 
+import numpy as np
+
+from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import maintenance_pb2
 from segue.s3.async_client import AsyncS3Client
-from segue.s3.errors import StoreError
-from segue.service.errors import ServiceError
-from segue.service.logs import get_logger
-from segue_catalog.errors import BucketNotOwnedError, CollectionRunningError
-from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.errors import EtcdError
+from segue_catalog.chunks.records import ChunkRecords
 from segue_catalog.facts.cleanup import Cleanup
-from segue_catalog.facts.retention import Retentions, new_cleanup_version
-from segue_catalog.facts.schema import Keys
+from segue_catalog.facts.models import ModelRegistry
+from segue_catalog.facts.retention import RetentionLimits, Retentions, new_cleanup_version
+from segue_catalog.facts.schema import MS_PER_HOUR
 from segue_catalog.facts.validation import check_at_most, check_filters, check_owner
-from segue_catalog.gc.chunks import ChunkRemover, list_fingerprints, snapshot_chunks
 from segue_catalog.gc.confirmations import remove_old_confirmations
 from segue_catalog.gc.decisions import remove_expired_decisions, remove_unindexed_decisions
 from segue_catalog.gc.epochs import remove_old_epochs
-from segue_catalog.gc.lock import collection_lock
-from segue_catalog.gc.marking import (
-    ChunkInfo,
-    ExpiryRule,
-    MarkedChunk,
-    expire_by_retention,
-    expire_lost,
-    expire_owner,
-    mark,
-)
-from segue_catalog.gc.objects import CHUNK_OBJECTS_PREFIX, abort_stale_uploads, delete_due_objects, record_orphans
-from segue_catalog.gc.ownership import OWNER_MISMATCH_WARNING, BucketOwnership
-from segue_catalog.gc.repair import MissingObjectSearch
+from segue_catalog.gc.eviction import Evictor
+from segue_catalog.gc.orphans import OrphanSearch, abort_stale_uploads, purge_orphans
+from segue_catalog.gc.ownership import BucketOwnership
+from segue_catalog.gc.ranking import ChunkForest, Ids
+from segue_catalog.gc.rebuild import Rebuild
+from segue_catalog.gc.removal import Plan, Remover
+from segue_catalog.gc.repair import repair_tenant
 from segue_catalog.gc.responses import remove_responses, remove_unused_journals
-from segue_catalog.gc.run import GcPolicy, Phase, Run, Step
-from segue_catalog.gc.tails import find_superseded_tails
+from segue_catalog.gc.run import GcPolicy, Phase, Run
 from segue_catalog.metrics import CatalogMetrics
-
-log = get_logger(__name__)
 
 # Workers can publish more of the owner's chunks during a purge, so it repeats until a pass finds none.
 _MAX_PURGE_PASSES = 10
@@ -53,10 +39,10 @@ _PENDING_POLL_S = 0.2
 
 
 class Collector:
-    """Implements CollectGarbage, Purge and Repair.
+    """Implements CollectGarbage, Purge, Repair and Rebuild, and their periodic forms.
 
-    Each job yields progress messages, the last of which has `done` set. Except in a dry run, a job raises
-    `CollectionRunningError` if another job holds the lock and `CollectionInterruptedError` if it loses the lock.
+    Each job yields progress messages, the last of which has `done` set. All but a purge can raise
+    `BucketNotOwnedError`.
 
     Args:
         now_ms: Returns the Unix time in milliseconds.
@@ -64,84 +50,98 @@ class Collector:
 
     def __init__(
         self,
-        etcd: EtcdClient,
-        keys: Keys,
+        records: ChunkRecords,
         store: AsyncS3Client,
         metrics: CatalogMetrics,
-        retentions: Retentions,
-        cleanup: Cleanup,
         policy: GcPolicy,
+        default_retention: RetentionLimits,
         *,
         now_ms: Callable[[], int],
     ) -> None:
-        self._etcd = etcd
-        self._keys = keys
+        etcd, keys = records.etcd.retrying(), records.keys
+        self._records = ChunkRecords(etcd, keys, records.bucket, records.budget)
         self._store = store
         self._metrics = metrics
-        self._retentions = retentions
-        self._cleanup = cleanup
         self._policy = policy
         self._now_ms = now_ms
+        self._retentions = Retentions(etcd, keys, default_retention)
+        self._cleanup = Cleanup(etcd, keys, self._retentions, now_ms=now_ms)
         self._ownership = BucketOwnership(etcd, keys, store)
+        self._evictor = Evictor()
+        self._scan_lock = asyncio.Lock()
+
+    async def evict(self) -> bool:
+        """Evict what is over the budget, and return whether there was anything."""
+        run = await self._start_run()
+        async for _ in self._evictor.evict(run):
+            run.take_reported()
+        return run.totals.objects_removed > 0
+
+    async def discard(self, keys: Collection[ObjectKey]) -> None:
+        """Delete those of some objects that no chunk refers to."""
+        remover = Remover(await self._start_run())
+        await remover.discard(dict.fromkeys(keys, 0), maintenance_pb2.COLLECT_REASON_ORPHANED)
+        await remover.flush()
 
     async def collect(
         self, request: maintenance_pb2.CollectGarbageRequest
     ) -> AsyncGenerator[maintenance_pb2.CollectGarbageResponse]:
-        """Remove everything that has expired."""
-        async with self._start_run(request.dry_run) as run:
-            owns_bucket = await self._ownership.claim(dry_run=request.dry_run)
-            for name, phase in self._phases(run, owns_bucket):
-                async for _ in phase:
-                    yield maintenance_pb2.CollectGarbageResponse(
-                        phase=name, collected=run.take_reported(), totals=run.totals
-                    )
-        # The lock is released first, so that a client can start another job as soon as it sees `done`.
-        yield maintenance_pb2.CollectGarbageResponse(
-            collected=run.take_reported(),
-            totals=run.totals,
-            done=True,
-            bucket_owner_mismatch=not owns_bucket,
-        )
+        """Remove everything that has expired or is over the budget."""
+        run = await self._start_run(request.dry_run)
+        # The periodic eviction has its own plans, which a dry run must not use up.
+        for name, phase in self._phases(run, OrphanSearch(), Evictor()):
+            async for _ in phase:
+                yield maintenance_pb2.CollectGarbageResponse(
+                    phase=name, collected=run.take_reported(), totals=run.totals
+                )
+        yield maintenance_pb2.CollectGarbageResponse(collected=run.take_reported(), totals=run.totals, done=True)
 
-    def _phases(self, run: Run, owns_bucket: bool) -> Iterator[tuple[str, Phase]]:
-        """List the phases in order. Those that delete objects unknown to etcd require ownership of the bucket."""
+    async def collect_unattended(self, search: OrphanSearch) -> maintenance_pb2.CollectTotals:
+        """Remove everything that has expired, and the orphans that `search` finds. Eviction runs separately."""
+        run = await self._start_run()
+        for _name, phase in self._phases(run, search):
+            async for _ in phase:
+                run.take_reported()
+        return run.totals
+
+    def _phases(self, run: Run, search: OrphanSearch, evictor: Evictor | None = None) -> Iterator[tuple[str, Phase]]:
         yield "chunks", self._remove_expired_chunks(run)
-        if owns_bucket:
-            yield "orphans", record_orphans(run)
-        yield "objects", delete_due_objects(run)
+        if evictor is not None:
+            yield "eviction", evictor.evict(run)
         yield "decisions", remove_expired_decisions(run)
-        if owns_bucket:
-            yield "decisions", remove_unindexed_decisions(run)
-            yield "responses", remove_responses(run)
-            yield "responses", remove_unused_journals(run)
-            yield "uploads", abort_stale_uploads(run)
+        yield "decisions", remove_unindexed_decisions(run)
+        yield "responses", remove_responses(run)
+        yield "responses", remove_unused_journals(run)
         yield "confirmations", remove_old_confirmations(run)
         yield "epochs", remove_old_epochs(run)
+        yield "orphans", search.remove(run)
+        yield "uploads", abort_stale_uploads(run)
 
     async def _remove_expired_chunks(self, run: Run) -> Phase:
-        overrides = await self._retentions.read_overrides()
-        for fingerprint in await list_fingerprints(run):
-            chunks = await snapshot_chunks(run, fingerprint)
+        overrides, remover = await self._retentions.read_overrides(), Remover(run)
+        for owner in await run.records.ledger.read():
+            limits = overrides.get(owner, self._retentions.default)
+            revision, expired = await remover.scan(owner, partial(_find_expired, limits, run.now_ms))
+            for reason, ids in expired.items():
+                async for _ in remover.carry_out(Plan(owner, revision, reason, ids)):
+                    yield
             yield
-            superseded = await find_superseded_tails(run, fingerprint, chunks)
-            rule = expire_by_retention(run.today, self._retentions.default, overrides, superseded)
-            marked = await _mark_in_thread(run, chunks, rule, keep_pinned=True)
-            async for _ in ChunkRemover(run, fingerprint).remove(marked):
-                yield
+        await remover.flush()
         await _notify_workers(run)
 
     async def purge(self, request: maintenance_pb2.PurgeRequest) -> AsyncGenerator[maintenance_pb2.PurgeResponse]:
-        """Remove one owner's data regardless of its age and without a grace period, and have the workers do so too."""
+        """Remove one owner's data regardless of its age, and have the workers do so too."""
         check_owner(request.owner)
         check_at_most("wait_ms", request.wait_ms, _MAX_PURGE_WAIT_MS)
         result = maintenance_pb2.PurgeResponse(done=True)
-        async with self._start_run(request.dry_run) as run:
-            if not run.dry_run:
-                # This comes first, so that an outage of the object store does not keep the purge from the workers.
-                await run.write([], await self._cleanup.purge_writes(request.owner, request.include_pinned))
-            for name, phase in self._purge_phases(run, request, result):
-                async for _ in phase:
-                    yield maintenance_pb2.PurgeResponse(phase=name, collected=run.take_reported(), totals=run.totals)
+        run = await self._start_run(request.dry_run, needs_ownership=False)
+        if not run.dry_run:
+            # This comes first, so that an outage of the object store does not keep the purge from the workers.
+            await self._cleanup.order_purge(request.owner)
+        for name, phase in self._purge_phases(run, request, result):
+            async for _ in phase:
+                yield maintenance_pb2.PurgeResponse(phase=name, collected=run.take_reported(), totals=run.totals)
+        result.collected.extend(run.take_reported())
         result.totals.CopyFrom(run.totals)
         yield result
 
@@ -149,21 +149,17 @@ class Collector:
         self, run: Run, request: maintenance_pb2.PurgeRequest, result: maintenance_pb2.PurgeResponse
     ) -> Iterator[tuple[str, Phase]]:
         """List the phases in order, each after the previous one has run. They fill in `result`."""
-        yield "chunks", _purge_chunks(run, request, result)
-        yield "objects", _purge_objects(run, request.owner)
-        # This stops the background responses, which the workers would otherwise wait for.
-        yield "responses", remove_responses(run, request.owner)
+        # This also stops the background responses, which the workers would otherwise wait for.
+        yield from _purge_bucket(run, request.owner)
         yield "workers", self._wait_for_workers(run, request, result)
         # A worker that has confirmed has no upload in flight, so the following phases find all that it wrote.
         yield "uploads", abort_stale_uploads(run, request.owner)
         for _pass in range(0 if run.dry_run else _MAX_PURGE_PASSES):
-            removed_before = run.totals.chunks_removed
-            yield "chunks", _purge_chunks(run, request, result)
-            yield "objects", _purge_objects(run, request.owner)
-            if run.totals.chunks_removed == removed_before:
+            found_before = _found(run.totals)
+            yield from _purge_bucket(run, request.owner)
+            result.data_left = _found(run.totals) != found_before
+            if not result.data_left:
                 break
-        if not run.dry_run:  # Foreground requests have stored their responses meanwhile.
-            yield "responses", remove_responses(run, request.owner)
 
     async def _wait_for_workers(
         self, run: Run, request: maintenance_pb2.PurgeRequest, result: maintenance_pb2.PurgeResponse
@@ -179,111 +175,54 @@ class Collector:
             await asyncio.sleep(_PENDING_POLL_S)
 
     async def repair(self, request: maintenance_pb2.RepairRequest) -> AsyncGenerator[maintenance_pb2.RepairResponse]:
-        """Remove chunks whose objects are missing or corrupt, together with their descendants and pins.
-
-        Raises:
-            BucketNotOwnedError: If the bucket's ownership marker is missing or does not match.
-        """
+        """Remove chunks whose objects are missing or corrupt, together with their descendants."""
         check_filters(request.fingerprint, request.owner)
-        pinned = 0
-        async with self._start_run(request.dry_run) as run:
-            await self._require_ownership()
-            fingerprints = [request.fingerprint] if request.fingerprint else await list_fingerprints(run)
-            for fingerprint in fingerprints:
-                search = MissingObjectSearch(run, fingerprint, request.owner, request.corrupt_keys)
-                async for missing in search.scan():
-                    yield maintenance_pb2.RepairResponse(phase="objects", missing=missing, totals=run.totals)
-                lost = await search.confirm()
-                # A bucket that disappeared during the search would have answered "not found" for every object.
-                await self._require_ownership()
-                chunks = await snapshot_chunks(run, fingerprint, request.owner) if lost else []
-                marked = await _mark_in_thread(run, chunks, expire_lost(lost), keep_pinned=False)
-                pinned += sum(chunk.info.pinned for chunk in marked)
-                async for _ in ChunkRemover(run, fingerprint, keep_pinned=False).remove(marked):
-                    yield maintenance_pb2.RepairResponse(
-                        phase="chunks", collected=run.take_reported(), totals=run.totals
-                    )
-            await _notify_workers(run)
-        yield maintenance_pb2.RepairResponse(totals=run.totals, done=True, pinned=pinned)
+        run, corrupt_keys = await self._start_run(request.dry_run), frozenset(request.corrupt_keys)
+        for owner in await run.records.ledger.read(request.owner):
+            async for phase, missing in repair_tenant(run, owner, request.fingerprint, corrupt_keys):
+                yield maintenance_pb2.RepairResponse(
+                    phase=phase, missing=missing, collected=run.take_reported(), totals=run.totals
+                )
+        await _notify_workers(run)
+        yield maintenance_pb2.RepairResponse(totals=run.totals, done=True)
 
-    async def _require_ownership(self) -> None:
-        if not await self._ownership.is_verified():
-            raise BucketNotOwnedError(self._store.config.bucket)
+    async def rebuild(self, request: maintenance_pb2.RebuildRequest) -> AsyncGenerator[maintenance_pb2.RebuildResponse]:
+        """Recreate the records from the bucket."""
+        run = await self._start_run(request.dry_run, needs_ownership=False)
+        async for message in Rebuild(run, self._ownership, ModelRegistry(run.etcd, run.keys)).run(adopt=request.adopt):
+            yield message
 
-    @asynccontextmanager
-    async def _start_run(self, dry_run: bool) -> AsyncIterator[Run]:
-        holder = f"{socket.gethostname()} (pid {os.getpid()})"
-        async with nullcontext() if dry_run else collection_lock(self._etcd, self._keys, holder) as lock:
-            run = Run(self._etcd, self._keys, self._store, self._metrics, self._policy, lock, self._now_ms())
-            run.reached(Step.LOCKED)
-            yield run
+    async def _start_run(self, dry_run: bool = False, *, needs_ownership: bool = True) -> Run:
+        ownership = self._ownership if needs_ownership else None
+        run = Run(
+            self._records, self._store, self._metrics, self._policy, ownership, self._scan_lock, dry_run, self._now_ms()
+        )
+        await run.require_ownership()
+        return run
 
 
-async def _mark_in_thread(
-    run: Run, chunks: list[ChunkInfo], rule: ExpiryRule, *, keep_pinned: bool
-) -> list[MarkedChunk]:
-    # Marking a million chunks takes seconds, during which the event loop must keep serving lookups.
-    marked = await asyncio.to_thread(mark, chunks, rule, keep_pinned=keep_pinned)
-    run.reached(Step.MARKED)
-    return marked
+def _find_expired(
+    limits: RetentionLimits, now_ms: int, forest: ChunkForest
+) -> dict[maintenance_pb2.CollectReason, Ids]:
+    # A limit of 0 becomes the beginning of time.
+    max_age_ms, idle_ms = (hours * MS_PER_HOUR or now_ms + 1 for hours in (limits.max_age_hours, limits.idle_hours))
+    aged = forest.aged(now_ms - max_age_ms)
+    idle = np.setdiff1d(forest.idle(now_ms - idle_ms), aged, assume_unique=True)  # This keeps the order.
+    return {maintenance_pb2.COLLECT_REASON_AGE: aged, maintenance_pb2.COLLECT_REASON_IDLE: idle}
 
 
 async def _notify_workers(run: Run) -> None:
-    """Make the workers check again which of their chunks are durable, collected or expired."""
+    """Make the workers check again which of their chunks are durable or expired."""
     if not run.dry_run:
         await run.write([], [new_cleanup_version(run.keys)])
 
 
-async def _purge_chunks(
-    run: Run, request: maintenance_pb2.PurgeRequest, result: maintenance_pb2.PurgeResponse
-) -> Phase:
-    keep_pinned = not request.include_pinned
-    result.pinned = 0
-    for fingerprint in await list_fingerprints(run):
-        chunks = await snapshot_chunks(run, fingerprint, request.owner)
-        marked = await _mark_in_thread(run, chunks, expire_owner(request.owner), keep_pinned=keep_pinned)
-        result.pinned += len(chunks) - len(marked)
-        async for _ in ChunkRemover(run, fingerprint, keep_pinned=keep_pinned, skip_grace=True).remove(marked):
-            yield
+def _purge_bucket(run: Run, owner: str) -> Iterator[tuple[str, Phase]]:
+    yield "chunks", Remover(run).purge(owner)
+    yield "objects", purge_orphans(run, owner)
+    yield "responses", remove_responses(run, owner)
 
 
-async def _purge_objects(run: Run, owner: str) -> Phase:
-    # The bucket is asked for the models, because etcd may have lost some.
-    for model_prefix in await run.store.folders(CHUNK_OBJECTS_PREFIX):
-        async for _ in record_orphans(run, f"{model_prefix}{owner}/", purge=True):
-            yield
-    async for _ in delete_due_objects(run, purged_owner=owner):
-        yield
-
-
-async def collect_periodically(collector: Collector, interval_s: float) -> None:
-    """Collect garbage about every `interval_s` seconds until cancelled.
-
-    Every catalog process runs this loop. Jitter spreads their attempts, and the lock prevents overlaps.
-    """
-    while True:
-        await asyncio.sleep(interval_s * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
-        started = time.monotonic()
-        try:
-            async with aclosing(collector.collect(maintenance_pb2.CollectGarbageRequest())) as messages:
-                async for message in messages:
-                    if message.done:
-                        _log_result(message, time.monotonic() - started)
-        except CollectionRunningError:
-            pass
-        except (ServiceError, EtcdError, StoreError) as error:
-            log.warning("garbage collection failed", error=str(error), retry_within_s=interval_s * 1.5)
-
-
-def _log_result(result: maintenance_pb2.CollectGarbageResponse, seconds: float) -> None:
-    if result.bucket_owner_mismatch:
-        log.warning(OWNER_MISMATCH_WARNING)
-    log.info(
-        "garbage collection finished",
-        seconds=round(seconds, 1),
-        chunks_examined=result.totals.chunks_examined,
-        chunks_removed=result.totals.chunks_removed,
-        objects_removed=result.totals.objects_removed,
-        bytes_removed=result.totals.bytes_removed,
-        objects_waiting=result.totals.objects_waiting,
-    )
+def _found(totals: maintenance_pb2.CollectTotals) -> int:
+    """Count what a purge has come across, whether or not it could remove it."""
+    return totals.chunks_examined + totals.objects_examined - totals.foreign_objects + totals.responses_removed

@@ -13,8 +13,8 @@ from segue_catalog.facts.decisions import (
     batch_object_key,
     sortable_day,
 )
-from segue_catalog.gc.run import Phase, Run, Step
-from segue_catalog.parallel import batched, gather
+from segue_catalog.gc.run import Phase, Run
+from segue_catalog.parallel import batched
 
 _BATCHES_PER_TRANSACTION = 50
 
@@ -27,7 +27,6 @@ async def remove_expired_decisions(run: Run) -> Phase:
         for index_keys in batched(expired, _BATCHES_PER_TRANSACTION):
             if not run.dry_run:
                 await run.write([], [Delete(key) for key in index_keys])
-                run.reached(Step.DECISIONS_UNINDEXED)
             await _delete_objects(run, [batch_object_key(run.keys, key) for key in index_keys])
             yield
         if len(expired) < len(page):  # Keys sort by day, so all remaining batches are newer.
@@ -48,10 +47,7 @@ async def remove_unindexed_decisions(run: Run) -> Phase:
 
 
 async def _delete_objects(run: Run, object_keys: Sequence[str]) -> None:
-    if object_keys and not run.dry_run:
-        run.check_lock()
-        await gather(run.store.remove(key) for key in object_keys)
-        run.reached(Step.DECISIONS_DELETED)
+    await run.delete(object_keys)
     run.totals.decisions_removed += len(object_keys)
     for key in object_keys:
         run.report(maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_OLD_DECISIONS, key=key))

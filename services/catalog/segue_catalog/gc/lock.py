@@ -1,83 +1,53 @@
-"""The etcd lock that allows one garbage collection, purge or repair at a time in the cluster.
+"""The etcd lock that lets one catalog process do the periodic work, so that the others do not repeat it.
 
-The lock is a key under a lease. Every etcd write of the holder is conditional on that key, which fences a holder that
-was paused until its lease expired. Object deletions cannot be conditional, so the holder also checks a local deadline
-that ends before the lease does. Tombstones (`facts/garbage.py`) cover a deletion that arrives late nevertheless.
+Nothing is fenced by it, because that work is safe beside other runs.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+import os
+import socket
+from contextlib import suppress
 
-from segue.supervision import spawn
-from segue_catalog.errors import CollectionInterruptedError, CollectionRunningError
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.errors import EtcdError, EtcdLeaseError
-from segue_catalog.etcd.transaction import Get, Put, Unchanged
+from segue_catalog.etcd.errors import EtcdError
+from segue_catalog.etcd.transaction import Put, Unchanged
 from segue_catalog.facts.schema import Keys
 
-LEASE_TTL_S = 15
+LEASE_TTL_S = 10
 
 
-@dataclass(slots=True)
-class HeldLock:
-    """An acquired lock.
+class CollectionLock:
+    """A key under a lease. Call `renew` well within `LEASE_TTL_S`.
 
     Attributes:
-        fence: The comparison that every transaction of the holder must include.
-        deadline: The earliest `time.monotonic` value at which the lease could expire.
+        held: Set if this process had the lock at the last renewal that etcd answered.
     """
 
-    fence: Unchanged
-    deadline: float
+    def __init__(self, etcd: EtcdClient, keys: Keys) -> None:
+        self.held = asyncio.Event()
+        self._etcd = etcd
+        self._key = keys.collection_lock
+        self._lease = 0
 
-    def check(self) -> None:
-        """Raise `CollectionInterruptedError` if the lease may have expired."""
-        if time.monotonic() >= self.deadline:
-            raise CollectionInterruptedError("the lock's lease could not be extended in time")
+    async def renew(self) -> None:
+        """Extend the lock, or take it if it is free. This can raise `EtcdError`."""
+        stored = await self._etcd.get(self._key)
+        if stored is None:
+            self._lease, _ = await self._etcd.grant_lease(LEASE_TTL_S)
+            write = Put(self._key, f"{socket.gethostname()} (pid {os.getpid()})".encode(), self._lease)
+            is_held = (await self._etcd.transact(compare=[Unchanged(self._key, 0)], success=[write])).succeeded
+        else:
+            is_held = stored.lease == self._lease and await self._etcd.extend_lease(self._lease) > 0
+        if is_held:
+            self.held.set()
+        else:
+            self.held.clear()
 
-
-@asynccontextmanager
-async def collection_lock(etcd: EtcdClient, keys: Keys, holder: str) -> AsyncIterator[HeldLock]:
-    """Hold the lock and keep extending its lease. `holder` describes this process in other processes' errors.
-
-    Raises:
-        CollectionRunningError: If the lock is already held.
-    """
-    requested_at = time.monotonic()
-    lease, ttl_s = await etcd.grant_lease(LEASE_TTL_S)
-    key = keys.collection_lock
-    try:
-        result = await etcd.transact(
-            compare=[Unchanged(key, 0)], success=[Put(key, holder.encode(), lease)], failure=[Get(key)]
-        )
-        if not result.succeeded:
-            raise CollectionRunningError(result.reads[0][0].value.decode())
-        lock = HeldLock(Unchanged(key, result.revision), requested_at + ttl_s)
-        keep_alive = spawn(_keep_alive(etcd, lease, lock, ttl_s), name="collection lease")
-        try:
-            yield lock
-        finally:
-            keep_alive.cancel()
-            await asyncio.wait({keep_alive})
-    finally:
-        with suppress(EtcdError):  # If this fails, the lock is released when the lease expires.
-            await etcd.revoke_lease(lease)
-
-
-async def _keep_alive(etcd: EtcdClient, lease: int, lock: HeldLock, ttl_s: int) -> None:
-    remaining_s = ttl_s
-    while remaining_s > 0:
-        await asyncio.sleep(ttl_s / 4)
-        requested_at = time.monotonic()
-        try:
-            remaining_s = await etcd.extend_lease(lease)
-        except EtcdLeaseError:
-            remaining_s = 0
-        except EtcdError:
-            continue
-        lock.deadline = requested_at + remaining_s
+    async def release(self) -> None:
+        """Let another process take over at once."""
+        if self.held.is_set():
+            self.held.clear()
+            with suppress(EtcdError):  # The lease also expires.
+                await self._etcd.revoke_lease(self._lease)

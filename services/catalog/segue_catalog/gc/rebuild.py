@@ -3,126 +3,177 @@
 An object's key and header contain everything that its record needs. The token ids stored in the object must hash to
 the chunk hash in the key, which exposes misplaced objects. Only the header and the token ids are read, not the tensors.
 
-The chunks go through the normal `Publisher`, so a rebuild can be repeated and can run beside live workers.
-
-To *adopt* the bucket is to replace its ownership marker with this catalog's.
+The bucket is read one page at a time, so a chunk can be recorded before its parent. Recorded objects are not read
+again, so a rebuild continues where an earlier one failed. It can run beside live workers.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 
 import numpy as np
 
 from segue.continuation.chain import node_hash
 from segue.continuation.errors import IdentityError, ObjectError, SwappedObjectError, TokenMismatchError
-from segue.continuation.hashing import tokens_sha256
-from segue.continuation.keys import ObjectKey, key_prefix, parse_key
-from segue.continuation.object_format import TOKENS_TENSOR, header_size, read_header
+from segue.continuation.keys import ObjectKey, parse_key
+from segue.continuation.object_format import TOKENS_TENSOR, ObjectMetadata, header_size, read_header
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
-from segue.s3.async_client import AsyncS3Client
 from segue.s3.client import ListedObject
-from segue.service.errors import ServiceError
-from segue_catalog.errors import (
-    BeingCollectedError,
-    ChunkConflictError,
-    MissingGroupError,
-    MissingParentError,
-    NotDurableError,
-    UnknownModelError,
-)
-from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import Get
-from segue_catalog.facts.garbage import decode_garbage
-from segue_catalog.facts.publish import Publisher
-from segue_catalog.facts.schema import Keys
-from segue_catalog.facts.validation import check_filters
-from segue_catalog.gc.objects import CHUNK_OBJECTS_PREFIX
+from segue.s3.errors import StoreError
+from segue_catalog.chunks.records import Record, has_object, remove_objects
+from segue_catalog.errors import BucketNotOwnedError, UnknownModelError
+from segue_catalog.facts.models import ModelRegistry
+from segue_catalog.gc.orphans import CHUNK_OBJECTS_PREFIX
 from segue_catalog.gc.ownership import BucketOwnership
+from segue_catalog.gc.run import CONCURRENT_REQUESTS, Run
 from segue_catalog.parallel import batched, gather
 
 _HEADER_READ_BYTES = 16 << 10  # A longer header takes a second read.
-_CONCURRENT_READS = 64
-_CHUNKS_PER_PUBLISH = 200
+_CHUNKS_PER_STEP = 100
 _MAX_DETAIL_CHARS = 300
-_REJECTION_REASONS: dict[type[ServiceError], str] = {
-    UnknownModelError: "unknown_model",
-    MissingGroupError: "incomplete",
-    MissingParentError: "missing_parent",
-    ChunkConflictError: "conflict",
-    NotDurableError: "missing",
-    BeingCollectedError: "pending_delete",
-}
+_MAX_FAILURES_IN_A_ROW = 2 * CONCURRENT_REQUESTS
+
+_Objects = dict[ObjectKey, ListedObject]
+"""The objects of one chunk."""
 
 
 class Rebuild:
     """One Rebuild call."""
 
-    def __init__(
-        self,
-        etcd: EtcdClient,
-        keys: Keys,
-        store: AsyncS3Client,
-        publisher: Publisher,
-        request: maintenance_pb2.RebuildRequest,
-    ) -> None:
-        self._etcd = etcd
-        self._keys = keys
-        self._store = store
-        self._publisher = publisher
-        self._request = request
+    def __init__(self, run: Run, ownership: BucketOwnership, models: ModelRegistry) -> None:
+        self._run = run
+        self._store = run.store
+        self._ownership = ownership
+        self._models = models
         self._progress = maintenance_pb2.RebuildResponse()
-        self._chunks: dict[str, dict[str, chunks_pb2.Chunk]] = {}  # By fingerprint and hash.
+        self._is_complete = True
+        self._failures_in_a_row = 0
 
-    async def run(self) -> AsyncGenerator[maintenance_pb2.RebuildResponse]:
-        """Read and publish, and yield progress messages. A rebuild of all models also adopts the bucket."""
-        request = self._request
-        check_filters(request.fingerprint)
-        prefix = key_prefix(request.fingerprint) if request.fingerprint else CHUNK_OBJECTS_PREFIX
-        self._progress.phase = "reading"
-        async for page in self._store.list(prefix):
-            self._progress.objects += len(page)
-            for batch in batched(await self._candidates(page), _CONCURRENT_READS):
-                described = await gather(self._read_chunk(key, size) for key, size in batch)
-                for (key, size), chunk in zip(batch, described, strict=True):
-                    if chunk is not None:
-                        self._add_object(key, size, chunk)
-                yield self._take_progress()
+    async def run(self, *, adopt: bool) -> AsyncGenerator[maintenance_pb2.RebuildResponse]:
+        """Rebuild, and yield progress messages.
 
-        self._progress.phase = "publishing"
-        for fingerprint, by_hash in self._chunks.items():
-            parents_first = sorted(by_hash.values(), key=lambda chunk: (chunk.start, chunk.hash))
-            for chunks in batched(parents_first, _CHUNKS_PER_PUBLISH):
-                await self._publish(fingerprint, chunks)
-                yield self._take_progress()
-
-        ownership = BucketOwnership(self._etcd, self._keys, self._store)
-        if not request.dry_run and not request.fingerprint and not await ownership.claim():
+        Raises:
+            BucketNotOwnedError: If the bucket would have to be adopted, and neither `adopt` nor a dry run is asked for.
+            CacheFullError: If etcd has no room for the records.
+        """
+        dry_run, is_owned = self._run.dry_run, True
+        try:
+            await self._ownership.require()
+        except BucketNotOwnedError:
+            if not (adopt or dry_run):
+                raise
+            is_owned = False
+        if not (is_owned or dry_run):
+            await self._ownership.restore_registry()
+        async for chunks in self._list_chunks():
+            self._run.records.budget.check_etcd()
+            await self._record(chunks)
+            yield self._take_progress()
+        if not (is_owned or dry_run) and self._is_complete:
             # Every usable object has a record now, so garbage collection may treat the rest as orphans.
-            await ownership.adopt()
-        self._progress.done = True
+            await self._ownership.adopt()
+            is_owned = self._run.records.budget.owns_bucket = True
+        self._progress.owns_bucket, self._progress.done = is_owned, True
         yield self._take_progress()
 
-    async def _candidates(self, page: Sequence[ListedObject]) -> list[tuple[ObjectKey, int]]:
-        """Return the key and size of each chunk object, except those whose chunk was collected on purpose."""
-        parsed: list[tuple[ObjectKey, int]] = []
-        for listed in page:
-            try:
-                parsed.append((parse_key(listed.key), listed.size))
-            except IdentityError as error:
-                self._reject(listed.key, "invalid_key", str(error))
-        result = await self._etcd.read([Get(self._keys.garbage(key.fingerprint, key.hash)) for key, _ in parsed])
-        candidates = []
-        for (key, size), kvs in zip(parsed, result.reads, strict=True):
-            garbage = decode_garbage(kvs[0] if kvs else None).get(key.text)
-            if garbage is not None and not garbage.deleted_ms:
-                self._reject(key.text, "pending_delete", "garbage collection has removed the chunk")
-            else:
-                candidates.append((key, size))
-        return candidates
+    async def _list_chunks(self) -> AsyncGenerator[dict[bytes, _Objects]]:
+        """Yield the bucket's objects by the key of their chunk's record, a few whole chunks at a time."""
+        chunks: dict[bytes, _Objects] = defaultdict(dict)
+        async for page in self._store.list(CHUNK_OBJECTS_PREFIX):
+            self._progress.objects += len(page)
+            for listed in page:
+                try:
+                    key = parse_key(listed.key)
+                except IdentityError as error:
+                    self._reject(listed.key, "invalid_key", str(error))
+                else:
+                    chunks[self._run.keys.chunk(key.owner, key.hash)][key] = listed
+            for batch in batched(list(chunks)[:-1], _CHUNKS_PER_STEP):  # The last may continue on the next page.
+                yield {record_key: chunks.pop(record_key) for record_key in batch}
+        yield chunks
 
-    async def _read_chunk(self, key: ObjectKey, size: int) -> chunks_pb2.Chunk | None:
-        """Return the chunk that an object describes, without receipts. Report a bad object and return `None`."""
+    async def _record(self, chunks: Mapping[bytes, _Objects]) -> None:
+        records = self._run.records
+        found = await records.read(list(chunks))
+        self._progress.already_present += sum(record.published for record in found)
+        unrecorded = [item for record in found for item in _unrecorded(record, chunks[record.key]).items()]
+        headers = await gather(
+            (self._try_read(key, listed.size) for key, listed in unrecorded), limit=CONCURRENT_REQUESTS
+        )
+        usable = {key: header for (key, _), header in zip(unrecorded, headers, strict=True) if header is not None}
+        required = {name: await self._required_groups(name) for name in {key.fingerprint for key in usable}}
+        rejected: dict[str, tuple[str, str]] = {}
+        written = await records.update(
+            list(chunks), partial(self._merge, chunks, usable, required, rejected), dry_run=self._run.dry_run
+        )
+        for text, (reason, detail) in rejected.items():
+            self._reject(text, reason, detail)
+        self._progress.published += sum(record.revision == 0 for record, _ in written)
+
+    def _merge(
+        self,
+        chunks: Mapping[bytes, _Objects],
+        usable: Mapping[ObjectKey, ObjectMetadata],
+        required: Mapping[str, Sequence[str]],
+        rejected: dict[str, tuple[str, str]],
+        record: Record,
+    ) -> bool | None:
+        """Add a chunk's usable objects to its record. If a layer group has several, the first one is used."""
+        chunk, added = record.chunk, dict[str, ObjectKey]()
+        for key, listed in _unrecorded(record, chunks[record.key]).items():
+            if (header := usable.get(key)) is None or key.group in added:
+                continue
+            if not chunk.end:
+                chunk.fingerprint = chunk.fingerprint or bytes.fromhex(key.fingerprint)
+                chunk.parent, chunk.tail = bytes.fromhex(header.parent), header.is_tail
+                chunk.start, chunk.end = header.start, header.end
+                # The last use is unknown, and a guess that is too early would expire the chunk.
+                chunk.created_ms, chunk.used_ms = listed.modified_ms, self._run.now_ms
+            if (chunk.fingerprint.hex(), chunk.parent.hex(), chunk.start) != (
+                key.fingerprint,
+                header.parent,
+                header.start,
+            ):
+                rejected[key.text] = "conflict", "another object of the chunk has a different model, parent or start"
+                continue
+            remove_objects(chunk.objects, [stored for stored in chunk.objects if stored.group == key.group])
+            chunk.objects.append(_stored_object(key, listed))
+            added[key.group] = key
+        if not added:
+            return None
+        if missing := set(required[chunk.fingerprint.hex()]).difference(stored.group for stored in chunk.objects):
+            detail = f"the chunk lacks full-attention group {', '.join(sorted(missing))}"
+            rejected.update(dict.fromkeys((key.text for key in added.values()), ("incomplete", detail)))
+            return None
+        return True
+
+    async def _required_groups(self, fingerprint: str) -> list[str]:
+        with suppress(UnknownModelError):  # Its chunks are kept, because a worker may still register it.
+            return [group.name for group in (await self._models.model(fingerprint)).groups if not group.window]
+        return []
+
+    async def _try_read(self, key: ObjectKey, size: int) -> ObjectMetadata | None:
+        """`_read_header`, but carry on after a failure unless the whole store seems to be down."""
+        try:
+            header = await self._read_header(key, size)
+        except StoreError as error:
+            self._is_complete = False
+            self._failures_in_a_row += 1
+            if self._failures_in_a_row >= _MAX_FAILURES_IN_A_ROW:
+                raise
+            self._reject(key.text, "unreadable", str(error))
+            return None
+        self._failures_in_a_row = 0
+        return header
+
+    async def _read_header(self, key: ObjectKey, size: int) -> ObjectMetadata | None:
+        """Return the verified identity of an object. Report a bad object and return `None`."""
+        if not size:  # A worker has emptied it, and S3 refuses to read a range of an empty object.
+            self._reject(key.text, "truncated", "the object is empty")
+            return None
         head = await self._store.read(key.text, 0, _HEADER_READ_BYTES)
         if head is None:
             self._reject(key.text, "missing", "the object was deleted after it was listed")
@@ -149,45 +200,7 @@ class Rebuild:
             self._reject(key.text, "token_mismatch", str(error))
             return None
         self._progress.read += 1
-        return chunks_pb2.Chunk(
-            hash=metadata.hash,
-            parent=metadata.parent,
-            start=metadata.start,
-            end=metadata.end,
-            tokens_sha256=tokens_sha256(tokens),
-            owner=metadata.owner,
-            tail=metadata.is_tail,
-        )
-
-    def _add_object(self, key: ObjectKey, size: int, described: chunks_pb2.Chunk) -> None:
-        """Add the object's receipt to its chunk. If a layer group has several objects, the first one is used."""
-        chunk = self._chunks.setdefault(key.fingerprint, {}).setdefault(key.hash, described)
-        if (chunk.parent, chunk.start, chunk.owner) != (described.parent, described.start, described.owner):
-            self._reject(key.text, "conflict", "another object of the chunk has a different parent, start or owner")
-        elif all(receipt.group != key.group for receipt in chunk.receipts):
-            bucket = self._store.config.bucket
-            chunk.receipts.add(group=key.group, bucket=bucket, key=key.text, size=size, content_id=key.content_id)
-
-    async def _publish(self, fingerprint: str, chunks: Sequence[chunks_pb2.Chunk]) -> None:
-        """Publish a batch. If it is rejected, publish its chunks one by one to isolate the bad ones."""
-        if self._request.dry_run:
-            result = await self._etcd.read([Get(self._keys.chunk(fingerprint, chunk.hash)) for chunk in chunks])
-            created = sum(not kvs for kvs in result.reads)
-        else:
-            try:
-                response = await self._publisher.publish(
-                    chunks_pb2.PublishRequest(fingerprint=fingerprint, chunks=chunks)
-                )
-            except tuple(_REJECTION_REASONS) as error:
-                if len(chunks) == 1:
-                    self._reject(chunks[0].receipts[0].key, _REJECTION_REASONS[type(error)], str(error))
-                else:
-                    for chunk in chunks:
-                        await self._publish(fingerprint, [chunk])
-                return
-            created = sum(published.created for published in response.chunks)
-        self._progress.published += created
-        self._progress.already_present += len(chunks) - created
+        return metadata
 
     def _reject(self, key: str, reason: str, detail: str) -> None:
         self._progress.unusable.add(key=key, reason=reason, detail=detail[:_MAX_DETAIL_CHARS])
@@ -197,3 +210,18 @@ class Rebuild:
         message.CopyFrom(self._progress)
         del self._progress.unusable[:]
         return message
+
+
+def _stored_object(key: ObjectKey, listed: ListedObject) -> chunks_pb2.StoredObject:
+    return chunks_pb2.StoredObject(group=key.group, content_id=bytes.fromhex(key.content_id), size=listed.size)
+
+
+def _unrecorded(record: Record, objects: _Objects) -> _Objects:
+    """Return the objects that are not condemned, and whose layer group has no recorded object that is in the bucket."""
+    stored = {key: _stored_object(key, listed) for key, listed in objects.items()}
+    present = {key.group for key in objects if stored[key] in record.chunk.objects}
+    return {
+        key: listed
+        for key, listed in objects.items()
+        if key.group not in present and not has_object(record.chunk.condemned, stored[key])
+    }

@@ -1,8 +1,8 @@
-"""Find published chunks whose objects are missing or corrupt, for `Collector.repair` to remove.
+"""Remove the published chunks whose objects are missing or corrupt, and those that no lookup can reach.
 
-This happens when objects are deleted by hand, or when etcd is restored from a backup that predates a garbage
-collection. An object counts as missing if it is not found or has the wrong size, as one does that a worker has found
-corrupt and emptied. Any other failure raises `StoreError` and ends the repair.
+This happens when objects are deleted by hand, or when etcd is restored from a backup that predates an eviction. An
+object counts as missing if it is not found or has the wrong size, as one does that a worker has found corrupt and
+emptied. Any other failure raises `StoreError` and ends the repair.
 
 The catalog downloads nothing, so the caller names the corrupt objects. They are deleted at once, because a worker that
 computes the same bytes would otherwise find its object in place and publish it again.
@@ -10,78 +10,63 @@ computes the same bytes would otherwise find its object in place and publish it 
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Sequence
-from dataclasses import dataclass
+from array import array
+from collections.abc import AsyncIterator, Sequence
 
-from segue.contracts.v1 import chunks_pb2, maintenance_pb2
-from segue_catalog.gc.run import Run
+from segue.contracts.v1 import maintenance_pb2
+from segue_catalog.chunks.records import Record
+from segue_catalog.gc.ranking import ID_BYTES, chunk_id
+from segue_catalog.gc.removal import Plan, Remover
+from segue_catalog.gc.run import CONCURRENT_REQUESTS, Run
 from segue_catalog.parallel import batched, gather
 
-# The S3 client's thread pool limits how many of these requests are actually in flight.
-_OBJECTS_PER_BATCH = 256
+_RECORDS_PER_STEP = 100
 
 
-@dataclass(frozen=True, slots=True)
-class _Reference:
-    """One object of a chunk, with the etcd revision of the chunk's record."""
+async def repair_tenant(
+    run: Run, owner: str, fingerprint: str, corrupt_keys: frozenset[str]
+) -> AsyncIterator[tuple[str, list[maintenance_pb2.MissingObject]]]:
+    """Repair one tenant's chunks, of one model if `fingerprint` is set. Yield each step's phase and missing objects."""
+    records = run.records
+    suspects, lost = array("Q"), array("Q")
+    async for page in records.scan(owner):
+        for batch in batched(page, _RECORDS_PER_STEP):
+            found = [Record.decode(kv.key, kv) for kv in batch]
+            found = [record for record in found if fingerprint in ("", record.chunk.fingerprint.hex())]
+            keys = [record.object_key(stored) for record in found for stored in record.chunk.objects]
+            run.totals.objects_examined += len(keys)
+            await run.delete([key for key in keys if key in corrupt_keys])
+            missing = await _find_missing(run, found, corrupt_keys)
+            suspects.extend(_ids(missing))
+            yield "objects", missing
+    # A worker may have uploaded an object again during the search.
+    for ids in batched(suspects, _RECORDS_PER_STEP):
+        found = await records.read([records.keys.chunk(owner) + number.to_bytes(ID_BYTES) for number in ids])
+        lost.extend(_ids(await _find_missing(run, found, corrupt_keys)))
+    # A bucket that disappeared during the search would have answered "not found" for every object.
+    await run.require_ownership()
+    remover = Remover(run)
+    # The ranking does not know the models, so chunks without a parent are left to a repair of all.
+    before_ms = 0 if fingerprint else run.now_ms
+    revision, unreachable = await remover.scan(owner, lambda forest: forest.unreachable(lost, before_ms))
+    async for _ in remover.carry_out(Plan(owner, revision, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING, unreachable)):
+        yield "chunks", []
+    await remover.flush()
 
-    chunk_hash: str
-    revision: int
-    group: str
-    key: str
-    size: int
+
+async def _find_missing(
+    run: Run, records: Sequence[Record], corrupt_keys: frozenset[str]
+) -> list[maintenance_pb2.MissingObject]:
+    objects = [(record, stored, record.object_key(stored)) for record in records for stored in record.chunk.objects]
+    stats = await gather((run.store.stat(key) for _, _, key in objects), limit=CONCURRENT_REQUESTS)
+    return [
+        maintenance_pb2.MissingObject(
+            fingerprint=record.chunk.fingerprint.hex(), hash=record.hash, group=stored.group, key=key
+        )
+        for (record, stored, key), stat in zip(objects, stats, strict=True)
+        if stat is None or stat.size != stored.size or (run.dry_run and key in corrupt_keys)
+    ]
 
 
-class MissingObjectSearch:
-    """Checks every object of one model with a HEAD request. A non-empty `owner` limits the search to that tenant."""
-
-    def __init__(self, run: Run, fingerprint: str, owner: str, corrupt_keys: Collection[str]) -> None:
-        self._run = run
-        self._fingerprint = fingerprint
-        self._owner = owner
-        self._corrupt_keys = frozenset(corrupt_keys)
-        self._suspects: list[_Reference] = []
-
-    async def scan(self) -> AsyncIterator[list[maintenance_pb2.MissingObject]]:
-        """Yield the missing objects of each page of chunk records."""
-        run = self._run
-        async for page in run.etcd.scan(run.keys.records("chunks", self._fingerprint)):
-            references: list[_Reference] = []
-            for kv in page:
-                chunk = chunks_pb2.Chunk.FromString(kv.value)
-                if not self._owner or chunk.owner == self._owner:
-                    references += [
-                        _Reference(chunk.hash, kv.mod_revision, receipt.group, receipt.key, receipt.size)
-                        for receipt in chunk.receipts
-                    ]
-            run.totals.objects_examined += len(references)
-            if not run.dry_run:
-                run.check_lock()
-                await gather(run.store.remove(item.key) for item in references if item.key in self._corrupt_keys)
-            missing = await self._filter_missing(references)
-            self._suspects += missing
-            yield [
-                maintenance_pb2.MissingObject(
-                    fingerprint=self._fingerprint, hash=item.chunk_hash, group=item.group, key=item.key
-                )
-                for item in missing
-            ]
-
-    async def confirm(self) -> dict[bytes, int]:
-        """Check the objects that `scan` reported again, because a worker may have uploaded them since.
-
-        Returns:
-            The record's revision, by raw hash, for each chunk that still lacks an object.
-        """
-        return {bytes.fromhex(item.chunk_hash): item.revision for item in await self._filter_missing(self._suspects)}
-
-    async def _filter_missing(self, references: Sequence[_Reference]) -> list[_Reference]:
-        missing: list[_Reference] = []
-        for batch in batched(references, _OBJECTS_PER_BATCH):
-            self._run.check_lock()
-            stats = await gather(self._run.store.stat(reference.key) for reference in batch)
-            for reference, stat in zip(batch, stats, strict=True):
-                would_be_deleted = self._run.dry_run and reference.key in self._corrupt_keys
-                if stat is None or stat.size != reference.size or would_be_deleted:
-                    missing.append(reference)
-        return missing
+def _ids(missing: Sequence[maintenance_pb2.MissingObject]) -> set[int]:
+    return {chunk_id(bytes.fromhex(item.hash)) for item in missing}

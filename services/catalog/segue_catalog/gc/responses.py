@@ -9,13 +9,11 @@ from segue_catalog.etcd.transaction import Delete, Put, Unchanged
 from segue_catalog.facts.holders import Holders
 from segue_catalog.facts.response_bytes import Count
 from segue_catalog.facts.schema import last_part
-from segue_catalog.gc.run import Phase, Run
-from segue_catalog.parallel import batched, gather
+from segue_catalog.gc.run import CONCURRENT_REQUESTS, Phase, Run
+from segue_catalog.parallel import gather
 from segue_catalog.responses.journals import JOURNAL_KEY, JOURNALS_PREFIX
 from segue_catalog.responses.store import RESPONSE_KEY, RESPONSES_PREFIX
 
-# Requests wait for the same S3 threads to store their responses, so deletions must not fill the queue.
-_CONCURRENT_DELETES = 8
 _MAX_RECOUNT_ATTEMPTS = 64
 # This exceeds the time that storing a finished response can take.
 _FINISH_MS = 300_000
@@ -37,9 +35,10 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
         found = [(listed, match) for listed in page if (match := RESPONSE_KEY.fullmatch(listed.key))]
         if purged_owner and not run.dry_run:
             # A background response may have just ended, while a former holder's write of it is still under way.
-            recent = {match["id"] for listed, match in found if run.now_ms < listed.modified_ms + _FINISH_MS}
-            for ids in batched(list(recent), _CONCURRENT_DELETES):
-                await gather(holders.mark_deleted(purged_owner, response_id) for response_id in ids)
+            # The store's clock is at least at its newest object, and may disagree with the catalog's.
+            store_ms = max(listed.modified_ms for listed in page)
+            recent = {match["id"] for listed, match in found if store_ms < listed.modified_ms + _FINISH_MS}
+            await gather((holders.mark_deleted(purged_owner, name) for name in recent), limit=CONCURRENT_REQUESTS)
         # The records are read after the listing, because each is older than the spills of its response.
         located = await holders.locate([] if purged_owner else [(match["owner"], match["id"]) for _, match in found])
         due = []
@@ -50,9 +49,11 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
                 due.append(maintenance_pb2.Collected(reason=reason, owner=owner, key=listed.key, bytes=listed.size))
             elif not match["spill"]:
                 kept_bytes[owner] += listed.size
-        for items in batched(due, _CONCURRENT_DELETES):
-            run.check_lock()
-            await gather(_delete(run, item) for item in items)
+        await run.delete([item.key for item in due])
+        for item in due:
+            if "." not in item.key:  # A spill is part of its response.
+                run.totals.responses_removed += 1
+                run.report(item)
         yield
     if not run.dry_run:
         for owner in counts_before.keys() | kept_bytes.keys():
@@ -79,8 +80,7 @@ async def remove_unused_journals(run: Run) -> Phase:
                 fence = Unchanged(pointer.key, pointer.mod_revision)
                 if not (await run.write([fence], [Put(pointer.key, pointer.value)])).succeeded:
                     continue
-            run.check_lock()
-            await run.store.remove(listed.key)
+            await run.delete([listed.key])
         yield
 
 
@@ -103,11 +103,3 @@ async def _recount(run: Run, owner: str, listed_bytes: int, before: Count) -> No
         write = Put(key, Count(used, written).encode()) if used else Delete(key)
         if (await run.write([Unchanged.since_read(key, stored)], [write])).succeeded:
             return
-
-
-async def _delete(run: Run, item: maintenance_pb2.Collected) -> None:
-    if not run.dry_run:
-        await run.store.remove(item.key)
-    if "." not in item.key:  # A spill is part of its response.
-        run.totals.responses_removed += 1
-        run.report(item)

@@ -1,47 +1,31 @@
-"""The state that all phases of one garbage collection, purge or repair share.
+"""The state that all phases of one eviction, garbage collection, purge, repair or rebuild share.
 
 A *purge* removes one tenant's chunks, and a *repair* removes the chunks whose objects are missing.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
-from enum import Enum, auto
 
-from segue.continuation.errors import IdentityError
-from segue.continuation.keys import parse_key
 from segue.contracts.v1 import maintenance_pb2
 from segue.s3.async_client import AsyncS3Client
-from segue_catalog.errors import CollectionInterruptedError
+from segue_catalog.chunks.records import ChunkRecords
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import Comparison, Get, Operation, TxnResult
+from segue_catalog.etcd.transaction import Comparison, Operation, TxnResult
 from segue_catalog.facts.schema import Keys, day_of
-from segue_catalog.gc.lock import HeldLock
+from segue_catalog.gc.ownership import BucketOwnership
 from segue_catalog.metrics import CatalogMetrics
 
+CONCURRENT_REQUESTS = 12
+"""The most requests that a run makes to the bucket at once. Publications and responses wait for the same threads."""
+
 GRACE_MS = 3_600_000
-"""How long an unreferenced object stays. It far exceeds the timeouts of restores and checkpoints."""
+"""How long an object may wait for its record. It far exceeds the timeouts of checkpoints."""
 
 Phase = AsyncIterator[None]
 """A phase does its work while it is iterated, and yields whenever a progress message should be sent."""
-
-
-class Step(Enum):
-    """The points between the side effects of a run. Crash tests kill the process at each of them."""
-
-    LOCKED = auto()
-    MARKED = auto()
-    CHUNKS_REMOVED = auto()
-    ORPHANS_RECORDED = auto()
-    DELETION_ANNOUNCED = auto()
-    OBJECT_DELETED = auto()
-    DELETION_RECORDED = auto()
-    TOMBSTONE_DROPPED = auto()
-    DECISIONS_UNINDEXED = auto()
-    DECISIONS_DELETED = auto()
-    UPLOAD_ABORTED = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,24 +46,31 @@ class Run:
     """The dependencies and the progress of one run.
 
     Attributes:
-        lock: The collection lock, or `None` in a dry run, which writes nothing.
+        ownership: Is checked before each deletion. It is None in a purge, which deletes the tenant's data regardless.
+        scan_lock: Limits the process to one scan at a time, because each takes memory for all of a tenant's chunks.
+        dry_run: Whether the run changes nothing.
         now_ms: Unix time at the start of the run. All ages are measured against it.
         totals: Running totals for progress messages.
     """
 
-    etcd: EtcdClient
-    keys: Keys
+    records: ChunkRecords
     store: AsyncS3Client
     metrics: CatalogMetrics
     policy: GcPolicy
-    lock: HeldLock | None
+    ownership: BucketOwnership | None
+    scan_lock: asyncio.Lock
+    dry_run: bool
     now_ms: int
     totals: maintenance_pb2.CollectTotals = field(default_factory=maintenance_pb2.CollectTotals)
     _unreported: list[maintenance_pb2.Collected] = field(default_factory=list)
 
     @property
-    def dry_run(self) -> bool:
-        return self.lock is None
+    def etcd(self) -> EtcdClient:
+        return self.records.etcd
+
+    @property
+    def keys(self) -> Keys:
+        return self.records.keys
 
     @property
     def today(self) -> int:
@@ -89,45 +80,29 @@ class Run:
         """Return whether a grace period that began at Unix time `since_ms` has ended."""
         return since_ms + GRACE_MS <= self.now_ms
 
-    def reached(self, step: Step) -> None:
-        """Mark a crash point. This does nothing unless a test replaces it."""
-
     def report(self, item: maintenance_pb2.Collected) -> None:
         """Queue a removed item for the next progress message."""
         self._unreported.append(item)
         if not self.dry_run:
             self.metrics.count_collected(item)
 
-    def report_object(self, key: str, size: int, reason: maintenance_pb2.CollectReason) -> None:
-        """Count and report a deleted chunk object of `size` bytes."""
-        self.totals.objects_removed += 1
-        self.totals.bytes_removed += size
-        item = maintenance_pb2.Collected(reason=reason, key=key, bytes=size)
-        with suppress(IdentityError):
-            parsed = parse_key(key)
-            item.fingerprint, item.owner, item.hash = parsed.fingerprint, parsed.owner, parsed.hash
-        self.report(item)
-
     def take_reported(self) -> list[maintenance_pb2.Collected]:
         """Return the items reported since the previous call."""
         items, self._unreported = self._unreported, []
         return items
 
-    def check_lock(self) -> None:
-        """Raise `CollectionInterruptedError` if the lock may have expired."""
-        if self.lock is not None:
-            self.lock.check()
+    async def require_ownership(self) -> None:
+        """Raise `BucketNotOwnedError` if etcd may not describe the bucket."""
+        if self.ownership is not None:
+            await self.ownership.require()
+
+    async def delete(self, object_keys: Sequence[str]) -> None:
+        """Delete objects, except in a dry run. etcd may have been replaced since the run began, which is checked."""
+        if object_keys and not self.dry_run:
+            await self.require_ownership()
+            await self.store.remove_many(object_keys)
 
     async def write(self, compare: Sequence[Comparison], writes: Sequence[Operation]) -> TxnResult:
-        """Run a transaction that is conditional on the lock as well as on `compare`.
-
-        Raises:
-            CollectionInterruptedError: If the lock was lost. Any other failed comparison is reported in the result.
-        """
-        assert self.lock is not None, "a dry run must not write"
-        self.lock.check()
-        fence = self.lock.fence
-        result = await self.etcd.transact(compare=[fence, *compare], success=writes, failure=[Get(fence.key)])
-        if not result.succeeded and [kv.mod_revision for kv in result.reads[0]] != [fence.mod_revision]:
-            raise CollectionInterruptedError("the lock expired or was taken by another process")
-        return result
+        """Run a transaction, which must be safe to repeat."""
+        assert not self.dry_run, "a dry run must not write"
+        return await self.etcd.transact(compare=compare, success=writes)

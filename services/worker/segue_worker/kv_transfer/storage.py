@@ -74,7 +74,6 @@ class Storage:
 
     def _on_restored(self, plan: RestorePlan, load: ChunkLoad) -> None:
         chunk, groups = load.entry.chunk, {part.group for part in load.ranges}
-        self.usage.record(plan.fingerprint, chunk.hash)
         if lost := [receipt for receipt in chunk.receipts if self.tiers.store.take_lost(receipt.key)]:
             self.checkpointer.forget_durable(chunk.hash)
         if lost or not (chunk.receipts and chunk.has_groups(groups)):

@@ -110,7 +110,7 @@ def held_objects(tier: Tier, group: LayerGroup, *chunks: chains.Node) -> HeldObj
 
 def stored_variant(request: GenerationRequest, tail: bool = False) -> Variant:
     """Hash a prompt whose chunks are all in the object store."""
-    receipts = tuple(Receipt(group.name, "b", "k", "e", 0, "c") for group in MODEL.groups)
+    receipts = tuple(Receipt(group.name, "b", "k", 0, "c") for group in MODEL.groups)
 
     def entry(chunk: chains.Node) -> ChunkEntry:
         return ChunkEntry(

@@ -33,7 +33,7 @@ def stored(*states: int) -> Variant:
     entries = []
     for node in UNSTORED.chain.chunks:
         groups = (FULL, STATE) if node.end in states else (FULL,)
-        receipts = tuple(Receipt(group.name, "b", "k", "e", group.page_bytes, "c") for group in groups)
+        receipts = tuple(Receipt(group.name, "b", "k", group.page_bytes, "c") for group in groups)
         entries.append(ChunkEntry(Chunk(node.hash, node.parent, node.start, node.end, receipts=receipts)))
     return replace(UNSTORED, entries=tuple(entries))
 

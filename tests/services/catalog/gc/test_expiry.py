@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-
-from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.facts.garbage import TOMBSTONE_MS
 from segue_catalog.gc.marking import ChunkInfo, expire_owner, mark
+
+from segue.contracts.v1 import maintenance_pb2
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, hashes, object_keys
 from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog, chain_of
 from tests.services.catalog.support.memory_stores import MemoryObject

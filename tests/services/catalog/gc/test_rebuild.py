@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from segue_catalog.facts.garbage import GarbageObject, garbage_write
 
 from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.etcd.transaction import DeletePrefix
-from segue_catalog.facts.garbage import GarbageObject, garbage_write
 from segue_catalog.server import unix_ms
 from tests.services.catalog.support.factories import OTHER_TOKENS, TOKENS, Tenant, hashes, hex_id, object_keys
 from tests.services.catalog.support.server import RunningCatalog, job_result

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import secrets
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -13,7 +12,6 @@ from blake3 import blake3
 
 from segue.continuation.chain import Node, chunks_after, root, tails_after
 from segue.continuation.chunking import CHUNK_TOKENS, NATIVE_CHUNKING
-from segue.continuation.hashing import pack_tokens
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import LayerGroup
 from segue.continuation.object_format import ObjectMetadata
@@ -81,6 +79,25 @@ def object_keys(chunks: Iterable[chunks_pb2.Chunk]) -> set[str]:
     return {receipt.key for chunk in chunks for receipt in chunk.receipts}
 
 
+def stored_form(fingerprint: str, chunk: chunks_pb2.Chunk, now_ms: int) -> chunks_pb2.StoredChunk:
+    """Return the record that publishing a chunk at `now_ms` writes."""
+    return chunks_pb2.StoredChunk(
+        fingerprint=bytes.fromhex(fingerprint),
+        parent=bytes.fromhex(chunk.parent),
+        start=chunk.start,
+        end=chunk.end,
+        tail=chunk.tail,
+        created_ms=now_ms,
+        used_ms=now_ms,
+        objects=[
+            chunks_pb2.StoredObject(
+                group=receipt.group, content_id=bytes.fromhex(receipt.content_id), size=receipt.size
+            )
+            for receipt in chunk.receipts
+        ],
+    )
+
+
 @dataclass
 class Tenant:
     """Builds chunks and requests for one tenant and one model.
@@ -111,8 +128,10 @@ class Tenant:
         nodes += tails_after(nodes[-1].hash if nodes else chain_root, tokens[covered:], covered)[-1:]
         return [self._chunk(node, tokens[node.start : node.end], groups, seed) for node in nodes]
 
-    def ids(self, *chunks: chunks_pb2.Chunk) -> list[chunks_pb2.ChunkId]:
-        return [chunks_pb2.ChunkId(fingerprint=self.fingerprint, hash=chunk.hash) for chunk in chunks]
+    def use(self, chunks: Sequence[chunks_pb2.Chunk]) -> chunks_pb2.RecordUseRequest:
+        """Return the report of a prompt that consists of these chunks."""
+        short_hashes = b"".join(bytes.fromhex(chunk.hash)[:8] for chunk in chunks)
+        return chunks_pb2.RecordUseRequest(uses=[chunks_pb2.Use(owner=self.owner, short_hashes=short_hashes)])
 
     def lookup(self, tokens: Sequence[int], after: chunks_pb2.Chunk | None = None) -> chunks_pb2.LookupRequest:
         """Return a request for a whole sequence, or for the part that follows the chunk `after`."""
@@ -131,7 +150,6 @@ class Tenant:
             parent=node.parent,
             start=node.start,
             end=node.end,
-            tokens_sha256=hashlib.sha256(pack_tokens(tokens)).hexdigest(),
             owner=self.owner,
             tail=node.is_tail,
         )

@@ -19,16 +19,17 @@ from segue.service.errors import read_error
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
 from segue_catalog.api.servicer import CatalogServicer
+from segue_catalog.chunks.budget import Usage
+from segue_catalog.chunks.records import Record
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import MAX_OPERATIONS, GetPrefix, Put
-from segue_catalog.facts.schema import Keys, encode_proto, last_part
-from segue_catalog.gc.ownership import MARKER_KEY
+from segue_catalog.facts.schema import Keys
+from segue_catalog.gc.ownership import MARKER_KEY, REGISTRY_KEY
 from segue_catalog.metrics import CatalogMetrics
-from segue_catalog.parallel import batched, gather
+from segue_catalog.parallel import gather
 from segue_catalog.server import create_clients, create_servicer, unix_ms
 from segue_catalog.settings import CatalogSettings
 from segue_cli.embedded.minio import MinioServer
-from tests.services.catalog.support.factories import Tenant, make_model, object_keys, registration
+from tests.services.catalog.support.factories import Tenant, make_model, object_keys, registration, stored_form
 
 TIMEOUT_S = 60.0
 VOLUME = "volume-a"
@@ -99,9 +100,13 @@ class RunningCatalog:
 
     async def write_records(self, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         """Write chunk records straight to etcd, without validation and without objects."""
-        puts = [Put(self.keys.chunk(tenant.fingerprint, chunk.hash), encode_proto(chunk)) for chunk in chunks]
-        for batch in batched(puts, MAX_OPERATIONS):
-            await self.etcd.transact(success=batch)
+        by_key = {self.keys.chunk(chunk.owner, chunk.hash): chunk for chunk in chunks}
+
+        def write(record: Record) -> bool:
+            record.chunk = stored_form(tenant.fingerprint, by_key[record.key], self.clock())
+            return True
+
+        await self.servicer.records.update(list(by_key), write)
 
     async def upload(self, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         await gather(self.store.put(key, tenant.bodies[key]) for key in object_keys(chunks))
@@ -121,14 +126,18 @@ class RunningCatalog:
         return await job_result(self.stub.CollectGarbage(maintenance_pb2.CollectGarbageRequest(dry_run=dry_run)))
 
     async def chunks(self) -> dict[str, chunks_pb2.ListedChunk]:
-        """Return the first page of published chunks by hash."""
-        return {
-            listed.chunk.hash: listed for listed in (await self.stub.ListChunks(chunks_pb2.ListChunksRequest())).chunks
-        }
+        """Return the published chunks by hash."""
+        chunks, request = {}, chunks_pb2.ListChunksRequest()
+        while True:
+            page = await self.stub.ListChunks(request)
+            chunks |= {listed.chunk.hash: listed for listed in page.chunks}
+            if not page.next_page_token:
+                return chunks
+            request.page_token = page.next_page_token
 
     async def objects(self) -> set[str]:
-        """Return the keys in the bucket, except for the ownership marker."""
-        return {listed.key async for page in self.store.list("") for listed in page} - {MARKER_KEY}
+        """Return the keys in the bucket, except for the ownership marker and the registry."""
+        return {listed.key async for page in self.store.list("") for listed in page} - {MARKER_KEY, REGISTRY_KEY}
 
     async def assert_consistent(self) -> None:
         """Assert the invariants that must hold even after a crash."""
@@ -136,8 +145,9 @@ class RunningCatalog:
         for listed in chunks.values():
             assert object_keys([listed.chunk]) <= objects, "a chunk has lost an object"
             assert listed.chunk.start == 0 or listed.chunk.parent in chunks, "a chunk has lost its parent"
-        pins = (await self.etcd.read([GetPrefix(self.keys.records("pins"))])).by_key()
-        assert {last_part(key) for key in pins} <= set(chunks), "a pinned chunk was removed"
+        records = [Record.decode(kv.key, kv) async for page in self.etcd.scan(self.keys.chunks) for kv in page]
+        in_ledger = sum((await self.servicer.records.ledger.read()).values(), Usage())
+        assert in_ledger == sum((record.usage for record in records), Usage()), "the ledger is wrong"
 
 
 def catalog_settings(etcd: str, s3: MinioServer, prefix: str, **overrides: Any) -> CatalogSettings:
@@ -148,6 +158,7 @@ def catalog_settings(etcd: str, s3: MinioServer, prefix: str, **overrides: Any) 
         "etcd_timeout_s": TIMEOUT_S,
         "s3_timeout_s": TIMEOUT_S,
         "lease_ttl_s": 600,
+        "etcd_compaction": False,  # The server is shared with other tests.
         **s3.service_settings,
     }
     return CatalogSettings(**fields | overrides)
@@ -155,7 +166,7 @@ def catalog_settings(etcd: str, s3: MinioServer, prefix: str, **overrides: Any) 
 
 @asynccontextmanager
 async def running_catalog(settings: CatalogSettings) -> AsyncIterator[RunningCatalog]:
-    """Serve a catalog on a loopback port, without the startup checks and without periodic garbage collection."""
+    """Serve a catalog on a loopback port, without the startup checks and without the upkeep."""
     registry, clock = CollectorRegistry(), Clock()
     metrics = CatalogMetrics(registry)
     etcd, store = create_clients(settings, metrics)

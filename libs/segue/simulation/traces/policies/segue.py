@@ -47,7 +47,7 @@ _GROUP = LayerGroup("full", layers=(0,), window=0, kv_heads=1, head_dim=1, dtype
 _BYTES_PER_TOKEN = 8  # One float32 key and one value.
 _MODEL = Model("1" * 64, (_GROUP,), BLOCK_TOKENS)
 _CHUNKING = Chunking(BLOCK_TOKENS, tail_tokens=BLOCK_TOKENS)
-_RECEIPT = Receipt(_GROUP.name, bucket="", key="", etag="", size=0, content_id="")
+_RECEIPT = Receipt(_GROUP.name, bucket="", key="", size=0, content_id="")
 _ANY_LENGTH = 1 << 30
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TypeVar, cast
@@ -10,7 +10,7 @@ from typing import TypeVar, cast
 import grpc
 
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, cleanup_pb2, registration_pb2
-from segue.controller.catalog_facts import SHORT_HASH_DIGITS, Chunk
+from segue.controller.catalog_facts import Chunk
 from segue.controller.wire.convert import to_proto
 from segue.service.errors import read_error
 from segue.service.logs import get_logger
@@ -22,10 +22,6 @@ log = get_logger(__name__)
 
 T = TypeVar("T")
 
-ChunkId = tuple[str, str]
-"""A model fingerprint and a chunk hash."""
-
-_LIST_TIMEOUT_S = 120.0
 _PERMANENT_CODES = frozenset(
     {
         grpc.StatusCode.FAILED_PRECONDITION,
@@ -36,23 +32,6 @@ _PERMANENT_CODES = frozenset(
         grpc.StatusCode.UNIMPLEMENTED,
     }
 )
-
-
-class ChunkSet:
-    """Chunks that the catalog has listed by their abbreviated hashes. Test a whole hex hash with `in`."""
-
-    def __init__(self) -> None:
-        self._short: set[str] = set()
-
-    def add(self, message: cleanup_pb2.ShortHashes) -> None:
-        digits = message.hashes.hex()
-        self._short.update(digits[at : at + SHORT_HASH_DIGITS] for at in range(0, len(digits), SHORT_HASH_DIGITS))
-
-    def __contains__(self, chunk_hash: str) -> bool:
-        return chunk_hash[:SHORT_HASH_DIGITS] in self._short
-
-    def __len__(self) -> int:
-        return len(self._short)
 
 
 class CatalogError(Exception):
@@ -87,7 +66,7 @@ class CatalogClient:
         first = chain[0]
         # Continuing from the parent's hash makes the tenant's salt, which checkpoints do not carry, unnecessary.
         request = chunks_pb2.LookupRequest(
-            fingerprint=first.fingerprint, after=first.parent, start=first.start, verify_objects=True
+            fingerprint=first.fingerprint, owner=first.owner, after=first.parent, start=first.start, verify_objects=True
         )
         for token_range in chain:
             request.tokens.extend(token_range.tokens)
@@ -100,9 +79,9 @@ class CatalogClient:
         messages = [cast(chunks_pb2.Chunk, to_proto(chunk)) for chunk in chunks]
         await self._call(self._stub.Publish, chunks_pb2.PublishRequest(fingerprint=fingerprint, chunks=messages))
 
-    async def record_use(self, chunks: Iterable[ChunkId]) -> None:
-        """Mark chunks as recently used, which protects them from garbage collection."""
-        await self._call(self._stub.RecordUse, chunks_pb2.RecordUseRequest(chunks=_chunk_ids(chunks)))
+    async def record_use(self, uses: Sequence[chunks_pb2.Use]) -> None:
+        """Mark the stored prefixes of prompts as recently used, which protects them from eviction and expiry."""
+        await self._call(self._stub.RecordUse, chunks_pb2.RecordUseRequest(uses=uses))
 
     async def cleanup_rules(self, known_version: str) -> cleanup_pb2.CleanupRules:
         """Return the purges and retention limits, or only their version if it is `known_version`."""
@@ -113,14 +92,6 @@ class CatalogClient:
     async def confirm_purges(self, progress: cleanup_pb2.ConfirmPurgesRequest) -> None:
         await self._call(self._stub.ConfirmPurges, progress)
 
-    async def pinned_chunks(self, owner: str = "") -> ChunkSet:
-        """Return the pinned chunks and their ancestors, of one owner or of all."""
-        return await _list(self._stub.ListPinnedChunks, cleanup_pb2.ListPinnedChunksRequest(owner=owner))
-
-    async def collected_chunks(self) -> ChunkSet:
-        """Return the chunks that garbage collection has recently removed."""
-        return await _list(self._stub.ListCollectedChunks, cleanup_pb2.ListCollectedChunksRequest())
-
     async def watch_endpoints(self, on_map: Callable[[registration_pb2.EndpointMap], None]) -> None:
         """Deliver the list of registered workers whenever it changes, until cancelled."""
         open_stream = partial(self._stub.WatchEndpoints, registration_pb2.WatchEndpointsRequest())
@@ -129,14 +100,6 @@ class CatalogClient:
     async def _call(self, method: Callable[..., Awaitable[T]], request: object) -> T:
         with _classified_errors():
             return await method(request, timeout=self._timeout_s)
-
-
-async def _list(method: Callable[..., AsyncIterable[cleanup_pb2.ShortHashes]], request: object) -> ChunkSet:
-    chunks = ChunkSet()
-    with _classified_errors():
-        async for message in method(request, timeout=_LIST_TIMEOUT_S):
-            chunks.add(message)
-    return chunks
 
 
 @contextmanager
@@ -149,10 +112,6 @@ def _classified_errors() -> Iterator[None]:
         if details.code in _PERMANENT_CODES and details.reason != "UNKNOWN_MODEL":
             raise CatalogRefusedError(details.message, details.reason) from error
         raise CatalogUnavailableError(details.message, details.retry_after_s) from error
-
-
-def _chunk_ids(chunks: Iterable[ChunkId]) -> list[chunks_pb2.ChunkId]:
-    return [chunks_pb2.ChunkId(fingerprint=fingerprint, hash=chunk_hash) for fingerprint, chunk_hash in chunks]
 
 
 def _log_disconnect(watch: str, reason: str) -> None:

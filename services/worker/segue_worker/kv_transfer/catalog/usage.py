@@ -1,29 +1,35 @@
-"""Reports restored KV cache chunks to the catalog, whose garbage collector keeps recently used chunks."""
+"""Reports admitted prompts to the catalog, which keeps the stored prefixes that are in use."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Sequence
 from itertools import islice
 
-from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError, ChunkId
+from segue.contracts.v1 import chunks_pb2
+from segue.controller.catalog_facts import SHORT_HASH_DIGITS
+from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError
 
-_INTERVAL_S = 60.0
-_MAX_PENDING = 10_000
-_BATCH_SIZE = 1_000
+_INTERVAL_S = 5.0
+_MAX_PENDING = 1_000
+_BATCH_SIZE = 100
 
 
 class UsageReporter:
-    """Collects the set of used chunks and sends it about once a minute. Use it on the event loop only."""
+    """Collects the distinct prompts and sends them every few seconds. Use it on the event loop only."""
 
     def __init__(self, catalog: CatalogClient) -> None:
         self._catalog = catalog
-        self._pending: set[ChunkId] = set()
+        self._pending: dict[str, chunks_pb2.Use] = {}  # By the prompt's last hash, oldest first.
 
-    def record(self, fingerprint: str, chunk_hash: str) -> None:
-        """Note that a chunk was restored, unless the set is full."""
-        if len(self._pending) < _MAX_PENDING:
-            self._pending.add((fingerprint, chunk_hash))
+    def record(self, owner: str, hashes: Sequence[str]) -> None:
+        """Note a prompt, given the hashes of its chunks and its tail. If too many are pending, forget the oldest."""
+        if hashes:
+            short_hashes = bytes.fromhex("".join([chunk_hash[:SHORT_HASH_DIGITS] for chunk_hash in hashes]))
+            self._pending[hashes[-1]] = chunks_pb2.Use(owner=owner, short_hashes=short_hashes)
+        if len(self._pending) > _MAX_PENDING:
+            del self._pending[next(iter(self._pending))]
 
     async def run(self) -> None:
         """Flush until cancelled. Jitter keeps workers that started together from reporting together."""
@@ -32,10 +38,11 @@ class UsageReporter:
             await self.flush()
 
     async def flush(self) -> None:
-        """Send the collected chunks. If a call fails, the rest stays for the next flush."""
-        while batch := list(islice(self._pending, _BATCH_SIZE)):
+        """Send the collected prompts. If a call fails, the rest stays for the next flush."""
+        while batch := dict(islice(self._pending.items(), _BATCH_SIZE)):
             try:
-                await self._catalog.record_use(batch)
+                await self._catalog.record_use(list(batch.values()))
             except CatalogError:
                 return
-            self._pending.difference_update(batch)
+            for last_hash in batch:
+                self._pending.pop(last_hash, None)

@@ -36,7 +36,6 @@ from typing import TypeVar
 from segue.chunks.errors import TierError
 from segue.chunks.tiers.ram import BorrowedObject
 from segue.continuation.chain import Chain, root
-from segue.continuation.hashing import tokens_sha256
 from segue.continuation.layout import Group, Layout
 from segue.continuation.tenancy import owner
 from segue.controller.catalog_facts import Chunk, Receipt
@@ -389,14 +388,13 @@ class ChunkCheckpointer:
         for cached in objects:
             key, size = cached.key, cached.size
             timeout_s = self._settings.put_timeout_s * max(1.0, size / _PUT_TIMEOUT_BYTES)
-            stored = store.put(key, [cached.view.data], timeout_s=timeout_s)
-            receipts.append(Receipt(key.group, store.bucket, key.text, stored.etag, size, key.content_id))
+            store.put(key, [cached.view.data], timeout_s=timeout_s)
+            receipts.append(Receipt(key.group, store.bucket, key.text, size, key.content_id))
         return Chunk(
             hash=token_range.hash,
             parent=token_range.parent,
             start=token_range.start,
             end=token_range.end,
-            tokens_sha256=tokens_sha256(token_range.tokens),
             owner=token_range.owner,
             receipts=tuple(receipts),
             tail=token_range.tail,

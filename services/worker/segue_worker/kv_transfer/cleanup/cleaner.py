@@ -17,8 +17,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from segue.continuation import tenancy
 from segue.continuation.errors import IdentityError
@@ -31,7 +30,6 @@ from segue_worker.kv_transfer.catalog.client import (
     CatalogError,
     CatalogRefusedError,
     CatalogUnavailableError,
-    ChunkSet,
 )
 from segue_worker.kv_transfer.retry import RetryDelay
 
@@ -39,8 +37,6 @@ if TYPE_CHECKING:  # Engines without storage run without the S3 client.
     from segue_worker.kv_transfer.cleanup.eraser import Eraser
 
 log = get_logger(__name__)
-
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 1.0
 _REFRESH_INTERVAL_S = 3_600.0
@@ -110,19 +106,12 @@ class CacheCleaner:
             return
         with suppress(TimeoutError):  # All purges then count as missed.
             self._applied = dict(await asyncio.wait_for(self._eraser.load_applied_purges(), _CATCH_UP_STEP_S))
-        for include_pinned in (True, False):
-            missed = {
-                purge.owner: purge.serial
-                for purge in purges
-                if purge.include_pinned == include_pinned and self._applied.get(purge.owner) != purge.serial
-            }
-            if missed:
-                kept = ChunkSet() if include_pinned else await self._catalog.pinned_chunks()
-                await self._eraser.hide(missed, kept)
-                with suppress(OSError, TimeoutError):
-                    await asyncio.wait_for(self._eraser.erase_ssd(missed, kept), _CATCH_UP_STEP_S)
-                    self._applied |= missed
-                    log.info("applied the purges that the SSD had missed", owners=len(missed))
+        if missed := {purge.owner: purge.serial for purge in purges if self._applied.get(purge.owner) != purge.serial}:
+            await self._eraser.hide(missed)
+            with suppress(OSError, TimeoutError):
+                await asyncio.wait_for(self._eraser.erase_ssd(missed), _CATCH_UP_STEP_S)
+                self._applied |= missed
+                log.info("applied the purges that the SSD had missed", owners=len(missed))
 
     async def run(self) -> None:
         """Work until cancelled, through catalog outages of any length."""
@@ -158,7 +147,7 @@ class CacheCleaner:
                 while shown := [running for running in self._running.values() if not running.hidden.is_set()]:
                     await shown[0].hidden.wait()
         except TimeoutError:
-            raise CatalogUnavailableError("a purge is waiting for the list of pinned chunks", None) from None
+            raise CatalogUnavailableError("a purge is still being applied", None) from None
 
     def note_request(self, request: GenerationRequest) -> None:
         """Repeat a tenant's purge if a request from before it has just been given pages. `run` must be running."""
@@ -239,10 +228,9 @@ class CacheCleaner:
         async with asyncio.TaskGroup() as tasks:
             # An upload to a store that hangs can take long to end, and must not delay the first removal.
             tasks.create_task(eraser.stop_transfers(owner))
-            kept = ChunkSet() if purge.include_pinned else await _retried(partial(self._catalog.pinned_chunks, owner))
 
             def is_purged(key: ObjectKey) -> bool:
-                return key.owner == owner and key.hash not in kept
+                return key.owner == owner
 
             await self._remove(eraser, is_purged)
             running.hidden.set()
@@ -250,7 +238,7 @@ class CacheCleaner:
         await eraser.stop_transfers(owner)
         await self._remove(eraser, is_purged)
         running.waiting_for = maintenance_pb2.PENDING_REASON_DISK
-        await _erase_ssd(eraser, {owner: purge.serial}, kept)
+        await _erase_ssd(eraser, {owner: purge.serial})
 
     async def _remove(self, eraser: Eraser, matches: Callable[[ObjectKey], bool]) -> None:
         await eraser.remove(matches)
@@ -270,20 +258,9 @@ class CacheCleaner:
             await self._sweep_due.wait()
             self._sweep_due.clear()
             eraser.forget_durable()
-            await _retried(partial(self._sweep, eraser))
-
-    async def _sweep(self, eraser: Eraser) -> None:
-        """Delete the chunks that are past their limits here and not pinned, and those that the catalog has removed."""
-        expired = await eraser.find_expired(self._rules.retentions)
-        pinned = await self._catalog.pinned_chunks() if expired else ChunkSet()
-        collected = await self._catalog.collected_chunks()
-
-        def is_due(key: ObjectKey) -> bool:
-            return key.hash in collected or (key.hash in expired and key.hash not in pinned)
-
-        if expired or collected:
-            await eraser.remove(is_due)
-        self._files_due.set()
+            if expired := await eraser.find_expired(self._rules.retentions):
+                await eraser.remove(lambda key: key.hash in expired)
+            self._files_due.set()
 
 
 def _owner_of(salt: str) -> str:
@@ -293,23 +270,14 @@ def _owner_of(salt: str) -> str:
         return ""
 
 
-async def _erase_ssd(eraser: Eraser, serials: Mapping[str, int], kept: ChunkSet) -> None:
+async def _erase_ssd(eraser: Eraser, serials: Mapping[str, int]) -> None:
     retry, failed = RetryDelay(), False
     while True:
         try:
-            await eraser.erase_ssd(serials, kept)
+            await eraser.erase_ssd(serials)
             return
         except OSError as error:
             if not failed:
                 log.warning("cannot purge the chunk directory; retrying. Check the disk", error=str(error))
             failed = True
-            await retry.wait()
-
-
-async def _retried(call: Callable[[], Awaitable[T]]) -> T:
-    retry = RetryDelay()
-    while True:
-        try:
-            return await call()
-        except CatalogError:
             await retry.wait()

@@ -15,7 +15,6 @@ from segue.chunks.tiers import ssd_erasure
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import maintenance_pb2
 from segue.service.logs import get_logger
-from segue_worker.kv_transfer.catalog.client import ChunkSet
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.tiers.hedged_read import ReadPool
 from segue_worker.kv_transfer.tiers.local_cache import LocalCache
@@ -24,7 +23,7 @@ log = get_logger(__name__)
 
 T = TypeVar("T")
 
-_DAY_S = 86_400
+_HOUR_S = 3_600
 _POLL_S = 0.02
 
 
@@ -74,21 +73,20 @@ class Eraser:
         """Put objects out of reach in RAM and on the SSD, even if the disk hangs. `delete_files` must follow."""
         await asyncio.to_thread(self._cache.remove, matches)
 
-    async def hide(self, owners: Container[str], kept: ChunkSet) -> None:
-        """`remove` all objects of some owners, except for the `kept` chunks."""
-        await self.remove(lambda key: key.owner in owners and key.hash not in kept)
+    async def hide(self, owners: Container[str]) -> None:
+        """`remove` all objects of some owners."""
+        await self.remove(lambda key: key.owner in owners)
 
     async def delete_files(self) -> None:
         """Delete the files of removed objects, and old corrupt files. Disk errors are ignored."""
         if (ssd := self._cache.ssd) is not None and self._ssd_path is not None:
             await self._on_disk(ssd.delete_hidden)
             # The owner of a corrupt file is uncertain, so the shortest possible limit applies.
-            midnight = time.time() // _DAY_S * _DAY_S
             with suppress(OSError):
-                await self._on_disk(partial(ssd_erasure.erase_corrupt_files, self._ssd_path, midnight))
+                await self._on_disk(partial(ssd_erasure.erase_corrupt_files, self._ssd_path, time.time() - _HOUR_S))
 
-    async def erase_ssd(self, serials: Mapping[str, int], kept: ChunkSet) -> None:
-        """Delete every file of some owners, except for the `kept` chunks, and record their purges' serials.
+    async def erase_ssd(self, serials: Mapping[str, int]) -> None:
+        """Delete every file of some owners, and record their purges' serials.
 
         Raises:
             OSError: If a file may be left.
@@ -99,9 +97,9 @@ class Eraser:
         writes = {key for key in self._cache.keys_being_written() if key.owner in serials}
         while writes := writes.intersection(self._cache.keys_being_written()):  # noqa: ASYNC110 - threads write
             await asyncio.sleep(_POLL_S)
-        await self.hide(serials, kept)
+        await self.hide(serials)
         await self._on_disk(ssd.delete_hidden)
-        await self._on_disk(partial(ssd_erasure.erase_owners, root, serials, kept.__contains__))
+        await self._on_disk(partial(ssd_erasure.erase_owners, root, serials, lambda _hash: False))
         self._applied = {**self._applied, **serials}
         try:
             await self._on_disk(partial(ssd_erasure.write_applied_purges, root, self._applied))
@@ -110,9 +108,9 @@ class Eraser:
 
     async def find_expired(self, retentions: maintenance_pb2.ListRetentionsResponse) -> set[str]:
         """Return the hashes of the chunks that this worker has held, or not used, for longer than their limits."""
-        return await asyncio.to_thread(self._find_expired, retentions, time.time() // _DAY_S)
+        return await asyncio.to_thread(self._find_expired, retentions, time.time())
 
-    def _find_expired(self, retentions: maintenance_pb2.ListRetentionsResponse, today: float) -> set[str]:
+    def _find_expired(self, retentions: maintenance_pb2.ListRetentionsResponse, now: float) -> set[str]:
         overrides = {limits.owner: limits for limits in retentions.owners}
         default = retentions.default_retention
         old: set[str] = set()
@@ -121,11 +119,10 @@ class Eraser:
         ram, ssd = self._cache.ram, self._cache.ssd
         for entries in (ram.entries(), () if ssd is None else ssd.entries()):
             for entry in entries:
-                # Days are counted as in the catalog's garbage collection.
                 limits = overrides.get(entry.key.owner, default)
-                if 0 < limits.max_age_days <= today - entry.stored_at // _DAY_S:
+                if 0 < limits.max_age_hours * _HOUR_S <= now - entry.stored_at:
                     old.add(entry.key.hash)
-                is_idle = 0 < limits.idle_days <= today - entry.used_at // _DAY_S
+                is_idle = 0 < limits.idle_hours * _HOUR_S <= now - entry.used_at
                 (idle if is_idle else in_use).add(entry.key.hash)
         return old | (idle - in_use)
 

@@ -3,7 +3,7 @@
 Each chunk's hash covers its parent's hash and its own tokens, so the etcd keys to read can be computed from the
 tokens. A chunk is published after its parent and collected before it, so the search can stop at the first gap.
 
-1. Read the first 200 full chunks (at least 51,200 tokens). While all of them exist, read twice as many more.
+1. Read the first 200 full chunks (at least 51,200 tokens). While all of them exist, read 400 more.
 2. Read the tails (partial chunks) that could follow, usually at most 15.
 
 Most lookups therefore take two round trips to etcd. A record that disagrees with the caller's tokens ends the prefix
@@ -12,51 +12,49 @@ and is counted as a conflict.
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 
 import numpy as np
-from numpy.typing import NDArray
 
+from segue.continuation import tenancy
 from segue.continuation.chain import Node, chunks_after, root, tails_after
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking
 from segue.continuation.errors import IdentityError
 from segue.continuation.hashing import pack_tokens
 from segue.contracts.v1 import chunks_pb2
 from segue.service.logs import get_logger
+from segue_catalog.chunks.records import ChunkRecords, Record
 from segue_catalog.errors import InvalidRequestError, UnknownModelError
-from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import MAX_OPERATIONS, Get, KeyValue
+from segue_catalog.etcd.transaction import MAX_OPERATIONS, Get
 from segue_catalog.facts.models import ModelRegistry
-from segue_catalog.facts.schema import Keys
-from segue_catalog.facts.validation import check_at_most, check_hex
+from segue_catalog.facts.validation import check_at_most, check_hex, check_owner
 from segue_catalog.metrics import CatalogMetrics
 
 log = get_logger(__name__)
 
 MAX_TOKENS = 1 << 21
 _FIRST_READ_CHUNKS = 2 * MAX_OPERATIONS
+_LATER_READ_CHUNKS = 4 * MAX_OPERATIONS  # More would block the event loop for too long.
 
 
 class PrefixLookup:
     """Implements Lookup."""
 
-    def __init__(self, etcd: EtcdClient, keys: Keys, models: ModelRegistry, metrics: CatalogMetrics) -> None:
-        self._etcd = etcd
-        self._keys = keys
+    def __init__(self, records: ChunkRecords, models: ModelRegistry, metrics: CatalogMetrics) -> None:
+        self._records = records
         self._models = models
         self._metrics = metrics
 
     async def longest_prefix(self, request: chunks_pb2.LookupRequest) -> chunks_pb2.LookupResponse:
         """Return the stored chunks and tail, with the oldest etcd revision at which any of them was read."""
-        keys, fingerprint, start = self._keys, request.fingerprint, request.start
+        fingerprint, start = request.fingerprint, request.start
         check_hex("fingerprint", fingerprint)
         try:
             chunking = (await self._models.model(fingerprint)).chunking
         except UnknownModelError:  # It has no chunks, so any chunking finds nothing.
             chunking = NATIVE_CHUNKING
-        parent = _checked_parent(request, chunking)
+        owner, parent = _checked_origin(request, chunking)
         try:
             # Converting the field in one step matters: iterating over it would cost more than all the hashing.
             tokens = np.frombuffer(pack_tokens(np.array(request.tokens, dtype=np.uint32)), dtype="<u4")
@@ -64,54 +62,47 @@ class PrefixLookup:
         except IdentityError as error:
             raise InvalidRequestError("tokens", f"{len(request.tokens)} ids", str(error)) from None
 
-        chunks: list[chunks_pb2.Chunk] = []
-        revisions: list[int] = []
+        response = chunks_pb2.LookupResponse()
         batch_size, gap = _FIRST_READ_CHUNKS, False
         while not gap and (nodes := list(islice(chain, batch_size))):
-            result = await self._etcd.read([Get(keys.chunk(fingerprint, node.hash)) for node in nodes])
-            revisions.append(result.revision)
-            for node, kvs in zip(nodes, result.reads, strict=True):
-                chunk = self._verified_chunk(node, kvs, tokens, start)
-                if chunk is None:
-                    gap = True
+            for node, record in await self._read(owner, nodes, response):
+                if gap := not self._matches(node, record):
                     break
-                chunks.append(chunk)
-            batch_size *= 2
+                record.describe(self._records.bucket, response.entries.add().chunk)
+                parent = node.hash
+            batch_size = _LATER_READ_CHUNKS
 
-        covered = len(chunks) * chunking.chunk_tokens
-        tail_parent = chunks[-1].hash if chunks else parent
-        tails = tails_after(tail_parent, tokens[covered:], start + covered, chunking)
-        result = await self._etcd.read([Get(keys.chunk(fingerprint, tail.hash)) for tail in tails])
-        revisions.append(result.revision)
-
-        response = chunks_pb2.LookupResponse(revision=min(revisions))
-        for chunk in chunks:
-            response.entries.add(chunk=chunk)
-        for tail, kvs in zip(reversed(tails), reversed(result.reads), strict=True):  # The longest comes first.
-            chunk = self._verified_chunk(tail, kvs, tokens, start)
-            if chunk is not None:
-                response.tail.chunk.CopyFrom(chunk)
+        covered = len(response.entries) * chunking.chunk_tokens
+        tails = tails_after(parent, tokens[covered:], start + covered, chunking)
+        for tail, record in await self._read(owner, tails[::-1], response):  # The longest comes first.
+            if self._matches(tail, record):
+                record.describe(self._records.bucket, response.tail.chunk)
                 break
         return response
 
-    def _verified_chunk(
-        self, expected: Node, kvs: Sequence[KeyValue], tokens: NDArray[np.uint32], start: int
-    ) -> chunks_pb2.Chunk | None:
-        """Return the stored chunk if it exists and matches `tokens`, which begin at position `start`."""
-        if not kvs:
-            return None
-        chunk = chunks_pb2.Chunk.FromString(kvs[0].value)
-        digest = hashlib.sha256(tokens[expected.start - start : expected.end - start].tobytes()).hexdigest()
-        recorded = (chunk.hash, chunk.parent, chunk.start, chunk.end, chunk.tail, chunk.tokens_sha256)
-        if recorded != (expected.hash, expected.parent, expected.start, expected.end, expected.is_tail, digest):
+    async def _read(
+        self, owner: str, nodes: Sequence[Node], response: chunks_pb2.LookupResponse
+    ) -> Iterator[tuple[Node, Record]]:
+        """Pair each node with its record, and lower the response's revision to that of this read."""
+        keys = [self._records.keys.chunk(owner, node.hash) for node in nodes]
+        result = await self._records.etcd.read([Get(key) for key in keys])
+        response.revision = min(response.revision or result.revision, result.revision)
+        return (
+            (node, Record.decode(key, kvs[0] if kvs else None))
+            for node, key, kvs in zip(nodes, keys, result.reads, strict=True)
+        )
+
+    def _matches(self, node: Node, record: Record) -> bool:
+        chunk = record.chunk
+        if record.published and (chunk.parent.hex(), chunk.start, chunk.end) != (node.parent, node.start, node.end):
             self._metrics.conflicts.labels("lookup").inc()
-            log.error("chunk conflict: the record does not match the tokens looked up", hash=expected.hash)
-            return None
-        return chunk
+            log.error("chunk conflict: the record does not match the tokens looked up", hash=node.hash)
+            return False
+        return record.published
 
 
-def _checked_parent(request: chunks_pb2.LookupRequest, chunking: Chunking) -> str:
-    """Validate the request and return the hash of the root or chunk that precedes its tokens.
+def _checked_origin(request: chunks_pb2.LookupRequest, chunking: Chunking) -> tuple[str, str]:
+    """Validate the request, and return the owner id and the hash of the root or chunk that precedes its tokens.
 
     The existence of `after` is not checked, because a wrong value only leads to an empty result.
     """
@@ -122,7 +113,8 @@ def _checked_parent(request: chunks_pb2.LookupRequest, chunking: Chunking) -> st
     if after:
         check_hex("after", after)
         if not request.tenant_salt:
-            return after
+            check_owner(request.owner)
+            return request.owner, after
     check_hex("tenant_salt", request.tenant_salt)
     chain_root = root(request.fingerprint, request.tenant_salt, chunking)
     parent = after or chain_root
@@ -130,4 +122,4 @@ def _checked_parent(request: chunks_pb2.LookupRequest, chunking: Chunking) -> st
         raise InvalidRequestError(
             "after", after, "expected the hash of the chunk that ends at `start`, or the tenant's root if `start` is 0"
         )
-    return parent
+    return tenancy.owner(request.tenant_salt), parent

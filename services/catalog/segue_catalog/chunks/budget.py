@@ -1,0 +1,141 @@
+"""Count the bytes and chunks that each tenant has in the bucket, and refuse more when there is no room.
+
+A tenant's usage is the sum of its entries in the *ledger*. Each transaction that changes the usage adds an entry under
+a new key, so writers never conflict and a crash loses nothing. The entries are merged in the background.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import struct
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from segue_catalog.errors import CacheFullError
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.transaction import (
+    MAX_OPERATIONS,
+    Delete,
+    DeletePrefix,
+    KeyValue,
+    NoneWrittenAfter,
+    Put,
+    Unchanged,
+)
+from segue_catalog.facts.schema import Keys
+from segue_catalog.parallel import batched
+
+ETCD_BYTES_PER_CHUNK = 1_024
+"""The quota that etcd needs for each chunk. A record takes about a third, and the rest is for history and headroom."""
+MAX_BUDGET_RATIO = 1.05
+MAX_ETCD_RATIO = 0.7
+
+_ENTRY = struct.Struct("<qq")
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """Bytes in the bucket and records in etcd, or a change of both. Condemned objects count until they are deleted."""
+
+    bytes: int = 0
+    chunks: int = 0
+
+    def __add__(self, other: Usage) -> Usage:
+        return Usage(self.bytes + other.bytes, self.chunks + other.chunks)
+
+    def __sub__(self, other: Usage) -> Usage:
+        return Usage(self.bytes - other.bytes, self.chunks - other.chunks)
+
+    def __bool__(self) -> bool:
+        return bool(self.bytes or self.chunks)
+
+
+class Budget:
+    """This process's view of the room for chunks. `gc/upkeep.py` refreshes it every few seconds.
+
+    Attributes:
+        limit: The usage beyond which chunks are evicted.
+        total: The usage of all tenants when the ledger was last read, plus this process's changes since.
+        exceeded: Set whenever `total` is found to be over the limit. The evictor clears it.
+        etcd_ratio: The fraction of etcd's quota that is in use.
+        owns_bucket: Whether the ownership markers matched. Otherwise nothing is evicted and the usage is unknown.
+    """
+
+    def __init__(self, limit: Usage) -> None:
+        self.limit = limit
+        self.total = Usage()
+        self.exceeded = asyncio.Event()
+        self.etcd_ratio = 0.0
+        self.owns_bucket = True
+
+    @property
+    def ratio(self) -> float:
+        """The used fraction of whichever limit is closer."""
+        return max(self.total.bytes / self.limit.bytes, self.total.chunks / self.limit.chunks)
+
+    def set_total(self, total: Usage) -> None:
+        self.total = total
+        if self.ratio > 1:
+            self.exceeded.set()
+
+    def check_room(self) -> None:
+        """Raise `CacheFullError` unless workers may store more chunks."""
+        self.check_etcd()
+        if not self.owns_bucket:
+            raise CacheFullError("it does not own the bucket", "see the runbook for SegueBucketUnowned")
+        if self.ratio > MAX_BUDGET_RATIO:
+            raise CacheFullError(f"the cache takes {self.ratio:.0%} of its budget", "wait for eviction to catch up")
+
+    def check_etcd(self) -> None:
+        """Raise `CacheFullError` if the rest of etcd must be left to epochs and leases."""
+        if self.etcd_ratio > MAX_ETCD_RATIO:
+            cause = f"etcd takes {self.etcd_ratio:.0%} of etcd_quota_bytes"
+            raise CacheFullError(cause, "see the runbook for SegueEtcdFilling")
+
+
+class Ledger:
+    """Reads and writes the entries in etcd."""
+
+    def __init__(self, etcd: EtcdClient, keys: Keys) -> None:
+        self._etcd = etcd
+        self._keys = keys
+
+    def writes(self, changes: Mapping[str, Usage]) -> list[Put]:
+        """Return the entries that record changes, given by owner id."""
+        return [
+            Put(self._keys.ledger(owner) + secrets.token_hex(8).encode(), _ENTRY.pack(change.bytes, change.chunks))
+            for owner, change in changes.items()
+            if change
+        ]
+
+    async def read(self, owner: str = "", *, merge: bool = False) -> dict[str, Usage]:
+        """Return the usage of one tenant or of all, ordered by owner id, and optionally merge the entries."""
+        entries: dict[str, list[KeyValue]] = defaultdict(list)
+        # A merge between two pages can make one reading wrong, so the pages are large enough to be rare.
+        async for page in self._etcd.scan(self._keys.ledger(owner), page_size=2_000):
+            for entry in page:
+                entries[self._keys.split(entry.key)[2]].append(entry)
+        for tenant, own in entries.items() if merge else ():
+            for batch in batched(own, MAX_OPERATIONS - 1):
+                if len(batch) > 1:
+                    await self._etcd.transact(
+                        compare=[Unchanged(entry.key, entry.mod_revision) for entry in batch],
+                        success=[*(Delete(entry.key) for entry in batch), *self.writes({tenant: _sum(batch)})],
+                    )
+        return {tenant: usage for tenant, own in entries.items() if (usage := _sum(own))}
+
+    async def correct(self, owner: str, counted: Usage, revision: int) -> None:
+        """Replace a tenant's usage with a count that began at `revision`, unless the usage has changed since.
+
+        The two differ only if records were changed by hand.
+        """
+        prefix = self._keys.ledger(owner)
+        if (recorded := (await self.read(owner)).get(owner, Usage())) != counted:
+            writes = self.writes({owner: counted - recorded}) if counted else [DeletePrefix(prefix)]
+            await self._etcd.transact(compare=[NoneWrittenAfter(prefix, revision)], success=writes)
+
+
+def _sum(entries: Iterable[KeyValue]) -> Usage:
+    return sum((Usage(*_ENTRY.unpack(entry.value)) for entry in entries), Usage())

@@ -1,0 +1,48 @@
+"""List chunks for `segue cache`. Inference requests do not use this module."""
+
+from __future__ import annotations
+
+import re
+from contextlib import aclosing
+
+from segue.continuation.tenancy import OWNER_BYTES
+from segue.contracts.v1 import chunks_pb2
+from segue_catalog.chunks.records import ChunkRecords, Record
+from segue_catalog.errors import InvalidRequestError
+from segue_catalog.facts.validation import check_at_most, check_filters
+
+MAX_CHUNKS_PER_PAGE = 500
+_PAGE_TOKEN = re.compile(r"(?:[0-9a-f]{96})?")
+
+
+async def list_chunks(records: ChunkRecords, request: chunks_pb2.ListChunksRequest) -> chunks_pb2.ListChunksResponse:
+    """Return one page of chunks. The model is filtered after paging, so even an empty page may not be the last.
+
+    A page token is the owner id and the hash of the last chunk read, so any catalog process can continue a listing.
+    """
+    token, hash_prefix = request.page_token, request.hash_prefix
+    check_filters(request.fingerprint, request.owner, hash_prefix)
+    check_at_most("page_size", request.page_size, MAX_CHUNKS_PER_PAGE)
+    if not (_PAGE_TOKEN.fullmatch(token) and (not token or token.startswith(request.owner))):
+        raise InvalidRequestError("page_token", token, "expected next_page_token of a call with the same filters")
+    response, remaining = chunks_pb2.ListChunksResponse(), request.page_size or MAX_CHUNKS_PER_PAGE
+    for owner in await records.ledger.read(request.owner):
+        if owner < token[: 2 * OWNER_BYTES]:
+            continue
+        start = max(records.keys.chunk(owner, hash_prefix.ljust(64, "0")), records.keys.chunk(token) + b"\0")
+        last_key = records.keys.chunk(owner, hash_prefix.ljust(64, "f"))
+        async with aclosing(records.scan(owner, start)) as pages:
+            async for page in pages:
+                for record in (Record.decode(kv.key, kv) for kv in page if kv.key <= last_key):
+                    if record.published and request.fingerprint in ("", record.chunk.fingerprint.hex()):
+                        listed = response.chunks.add(
+                            fingerprint=record.chunk.fingerprint.hex(), used_ms=record.chunk.used_ms
+                        )
+                        record.describe(records.bucket, listed.chunk)
+                    remaining -= 1
+                    if not remaining:
+                        response.next_page_token = owner + record.hash
+                        return response
+                if page[-1].key >= last_key:
+                    break
+    return response

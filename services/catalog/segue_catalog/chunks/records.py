@@ -1,0 +1,219 @@
+"""The stored form of a chunk's record, and the two ways to work on many records: `scan` and `update`.
+
+etcd and the bucket cannot be changed in one transaction. An object is therefore first *condemned* in its chunk's
+record, which keeps it from being published, then deleted, and then erased from the record.
+
+A *round* begins whenever garbage collection starts to choose what to remove from a tenant. It rewrites a key that every
+publication of that tenant is conditional on. That has two uses:
+
+- A publication cannot miss that an object which it has just seen was condemned, deleted and erased.
+- Eviction and idle expiry remove only records from before their round. A new child protects its parent by rewriting
+  it, but only once in each round.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+
+from segue.continuation.keys import SUFFIX, key_prefix
+from segue.continuation.tenancy import OWNER_BYTES
+from segue.contracts.v1 import chunks_pb2
+from segue_catalog.chunks.budget import Budget, Ledger, Usage
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.transaction import (
+    MAX_OPERATIONS,
+    Delete,
+    GetPrefix,
+    GetRange,
+    KeyValue,
+    Operation,
+    Put,
+    Unchanged,
+    prefix_end,
+)
+from segue_catalog.facts.access import retry_on_conflict
+from segue_catalog.facts.schema import Keys, encode_proto
+from segue_catalog.parallel import batched
+
+T = TypeVar("T")
+
+HASH_BYTES = 32
+RECORDS_PER_TRANSACTION = MAX_OPERATIONS // 2 - 1
+"""Each record can need a second operation, for its tenant's ledger entry or round."""
+
+_SCAN_PAGE_SIZE = 1_000
+
+
+@dataclass(slots=True)
+class Record:
+    """A chunk's record, which may be changed in memory and then written.
+
+    Attributes:
+        key: The key in etcd.
+        chunk: The value. It is empty if the key does not exist.
+        revision: etcd's revision of the key, or 0 if it does not exist.
+    """
+
+    key: bytes
+    chunk: chunks_pb2.StoredChunk
+    revision: int = 0
+
+    @classmethod
+    def decode(cls, key: bytes, stored: KeyValue | None) -> Record:
+        if stored is None:
+            return cls(key, chunks_pb2.StoredChunk())
+        return cls(stored.key, chunks_pb2.StoredChunk.FromString(stored.value), stored.mod_revision)
+
+    @property
+    def owner(self) -> str:
+        return self.key[-HASH_BYTES - OWNER_BYTES : -HASH_BYTES].hex()
+
+    @property
+    def hash(self) -> str:
+        return self.key[-HASH_BYTES:].hex()
+
+    @property
+    def published(self) -> bool:
+        return bool(self.chunk.objects)
+
+    @property
+    def usage(self) -> Usage:
+        objects = [*self.chunk.objects, *self.chunk.condemned]
+        return Usage(sum(stored.size for stored in objects), int(bool(objects)))
+
+    def object_key(self, stored: chunks_pb2.StoredObject) -> str:
+        """Return the key in the bucket of one of this chunk's objects."""
+        folder = key_prefix(self.chunk.fingerprint.hex(), self.owner, self.hash)
+        return f"{folder}{stored.group}/{stored.content_id.hex()}{SUFFIX}"
+
+    def condemn(self, objects: Iterable[chunks_pb2.StoredObject]) -> None:
+        """Condemn objects, whether or not they are published. With its last object, the chunk is removed."""
+        chunk = self.chunk
+        chunk.condemned.extend(list(objects))
+        remove_objects(chunk.objects, chunk.condemned)
+        if not chunk.objects:
+            self.chunk = chunks_pb2.StoredChunk(fingerprint=chunk.fingerprint, condemned=chunk.condemned)
+
+    def write(self) -> Put | Delete:
+        chunk = self.chunk
+        return Put(self.key, encode_proto(chunk)) if chunk.objects or chunk.condemned else Delete(self.key)
+
+    def describe(self, bucket: str, message: chunks_pb2.Chunk) -> None:
+        """Fill in the form of a published chunk that clients get."""
+        chunk = self.chunk
+        message.hash, message.parent, message.owner = self.hash, chunk.parent.hex(), self.owner
+        message.start, message.end, message.tail = chunk.start, chunk.end, chunk.tail
+        message.created_ms = chunk.created_ms
+        for stored in chunk.objects:
+            key, content_id = self.object_key(stored), stored.content_id.hex()
+            message.receipts.add(group=stored.group, bucket=bucket, key=key, size=stored.size, content_id=content_id)
+
+
+def has_object(objects: Iterable[chunks_pb2.StoredObject], wanted: chunks_pb2.StoredObject) -> bool:
+    """Return whether one of a chunk's objects has the same key as `wanted`, whatever its size."""
+    return any(stored.content_id == wanted.content_id and stored.group == wanted.group for stored in objects)
+
+
+def remove_objects(objects: Sequence[chunks_pb2.StoredObject], unwanted: Sequence[chunks_pb2.StoredObject]) -> None:
+    """Remove objects from a repeated field."""
+    for index in reversed(range(len(objects))):
+        if has_object(unwanted, objects[index]):
+            del objects[index]  # type: ignore[attr-defined]
+
+
+class ChunkRecords:
+    """Access to the records of the chunks in `bucket`."""
+
+    def __init__(self, etcd: EtcdClient, keys: Keys, bucket: str, budget: Budget) -> None:
+        self.etcd = etcd
+        self.keys = keys
+        self.bucket = bucket
+        self.budget = budget
+        self.ledger = Ledger(etcd, keys)
+
+    async def read(self, keys: Sequence[bytes]) -> list[Record]:
+        """Return one record for each key. A key may end after the first 8 bytes of its hash."""
+        result = await self.etcd.read([GetPrefix(key) for key in keys])
+        return [Record.decode(key, kvs[0] if kvs else None) for key, kvs in zip(keys, result.reads, strict=True)]
+
+    async def scan(self, owner: str, start: bytes = b"") -> AsyncGenerator[tuple[KeyValue, ...]]:
+        """Yield a tenant's records from the key `start` on, in non-empty pages, each read at the latest revision.
+
+        etcd visits the whole range of a request, whatever its limit. Hashes are uniform, so the tenant's keys are cut
+        into ranges that hold a little less than a page each.
+        """
+        prefix = self.keys.chunk(owner)
+        chunks = (await self.ledger.read(owner)).get(owner, Usage()).chunks
+        num_ranges = max(1, chunks * 5 // (4 * _SCAN_PAGE_SIZE))
+        bounds = [prefix + ((index << 32) // num_ranges).to_bytes(4) for index in range(1, num_ranges)]
+        start = max(start, prefix)
+        for end in (*bounds, prefix_end(prefix)):
+            while start < end:
+                (page,) = (await self.etcd.read([GetRange(start, end, _SCAN_PAGE_SIZE)])).reads
+                start = page[-1].key + b"\0" if len(page) == _SCAN_PAGE_SIZE else end
+                if page:
+                    yield page
+
+    async def begin_round(self, owner: str) -> int:
+        """Begin a round, and return its revision."""
+        return (await self.etcd.transact(success=[Put(self.keys.round(owner), b"")])).revision
+
+    async def update(
+        self,
+        keys: Sequence[bytes],
+        change: Callable[[Record], T | None],
+        *,
+        begin_round: bool = False,
+        dry_run: bool = False,
+    ) -> list[tuple[Record, T]]:
+        """Change records in the order of their distinct `keys`, in as many transactions as their number requires.
+
+        Args:
+            keys: As for `read`.
+            change: Changes a record in memory, or returns None to leave it. It is called again after a conflict.
+            begin_round: Whether each transaction begins a round. All records must then belong to one tenant.
+            dry_run: Whether to write nothing.
+
+        Returns:
+            The records that were written, each with the result of `change`.
+        """
+
+        async def attempt(batch: Sequence[bytes]) -> list[tuple[Record, T]] | None:
+            changed: list[tuple[Record, T]] = []
+            growth: dict[str, Usage] = defaultdict(Usage)
+            for record in await self.read(batch):
+                before = record.usage
+                if (result := change(record)) is not None:
+                    changed.append((record, result))
+                    growth[record.owner] += record.usage - before
+            if dry_run or not changed:
+                return changed
+            records = [record for record, _ in changed]
+            rounds = [Put(self.keys.round(records[0].owner), b"")] if begin_round else []
+            return changed if await self.commit(records, growth, writes=rounds) else None
+
+        written: list[tuple[Record, T]] = []
+        for batch in batched(keys, RECORDS_PER_TRANSACTION):
+            written += await retry_on_conflict(f"update of {len(batch)} chunks", partial(attempt, batch))
+        return written
+
+    async def commit(
+        self,
+        records: Sequence[Record],
+        growth: dict[str, Usage],
+        *,
+        compare: Iterable[Unchanged] = (),
+        writes: Iterable[Operation] = (),
+    ) -> bool:
+        """Write records and their change of usage, by owner id. Return False if one has changed since it was read."""
+        result = await self.etcd.transact(
+            compare=[*(Unchanged(record.key, record.revision) for record in records), *compare],
+            success=[*(record.write() for record in records), *self.ledger.writes(growth), *writes],
+        )
+        if result.succeeded:
+            self.budget.set_total(sum(growth.values(), self.budget.total))
+        return result.succeeded

@@ -1,0 +1,211 @@
+"""Remove chunks and objects while serving continues: condemn, delete in batches, and erase (`chunks/records.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeVar
+
+from segue.continuation.keys import ObjectKey
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
+from segue_catalog.chunks.budget import Usage
+from segue_catalog.chunks.records import HASH_BYTES, Record, has_object, remove_objects
+from segue_catalog.etcd.transaction import MAX_OPERATIONS
+from segue_catalog.gc.ranking import ID_BYTES, ChunkForest, Ids, chunk_id, states_of
+from segue_catalog.gc.run import Phase, Run
+from segue_catalog.parallel import batched
+
+T = TypeVar("T")
+
+_RECORDS_PER_DELETION = 1_000
+_RECORDS_PER_STEP = 200
+# A chunk's use does not protect it from these reasons.
+_UNCONDITIONAL = frozenset({maintenance_pb2.COLLECT_REASON_AGE, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING})
+
+
+@dataclass(slots=True)
+class Plan:
+    """Chunks of one tenant that are to be removed.
+
+    Attributes:
+        revision: etcd's revision when the scan began. A chunk that was written later is kept, with its ancestors.
+        ids: The remaining chunks, children first. With the reason SUPERSEDED, only their states are removed.
+        has_kept_child: The ids of the chunks that must stay for a child's sake.
+    """
+
+    owner: str
+    revision: int
+    reason: maintenance_pb2.CollectReason
+    ids: Ids
+    has_kept_child: set[int] = field(default_factory=set)
+
+
+class Remover:
+    """The removals of one run. Call `flush` at the end, or the objects stay until their tenant's next scan."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._records = run.records
+        self._condemned: dict[bytes, None] = {}  # The keys of records with condemned objects.
+
+    async def scan(self, owner: str, decide: Callable[[ChunkForest], T]) -> tuple[int, T]:
+        """Begin a round and read a tenant's chunks. Return the round's revision, and what `decide` makes of them."""
+        run, records = self._run, self._records
+        async with run.scan_lock:
+            revision = await (records.etcd.revision() if run.dry_run else records.begin_round(owner))
+            forest, size, count = ChunkForest(), 0, 0
+            async for page in records.scan(owner):
+                count += len(page)
+                for kv in page:
+                    chunk = chunks_pb2.StoredChunk.FromString(kv.value)
+                    for stored in chunk.objects:
+                        size += stored.size
+                    if chunk.objects:
+                        forest.add(kv.key[-HASH_BYTES:], chunk)
+                    if chunk.condemned:  # A run has crashed or failed before it could delete them.
+                        size += sum(stored.size for stored in chunk.condemned)
+                        self._condemned[kv.key] = None
+            run.totals.chunks_examined += count
+            if not run.dry_run:
+                await records.ledger.correct(owner, Usage(size, count), revision)
+            return revision, await asyncio.to_thread(decide, forest)
+
+    async def carry_out(self, plan: Plan) -> Phase:
+        """Remove all chunks of a plan."""
+        while len(plan.ids):
+            await self.advance(plan)
+            yield
+
+    async def advance(self, plan: Plan, enough: Usage | None = None) -> Usage:
+        """Remove the next few chunks of a plan, but no more than it takes to free `enough`. Return what was freed."""
+        ids = plan.ids[:_RECORDS_PER_STEP]
+        keys = [self._records.keys.chunk(plan.owner) + int(number).to_bytes(ID_BYTES) for number in ids]
+        if enough is not None:
+            keys = keys[: _count_to_free(enough, plan, await self._records.read(keys))]
+        written = await self._records.update(keys, partial(self._condemn, plan), dry_run=self._run.dry_run)
+        plan.ids = plan.ids[len(keys) :]
+        return await self._finish(written, plan.reason)
+
+    async def purge(self, owner: str) -> Phase:
+        """Remove all records of a tenant, in the order of their keys."""
+
+        def condemn(record: Record) -> list[chunks_pb2.StoredObject] | None:
+            return self._take(record, record.chunk.objects)
+
+        async for page in self._records.scan(owner):
+            self._run.totals.chunks_examined += len(page)
+            for keys in batched([kv.key for kv in page], _RECORDS_PER_STEP):
+                written = await self._records.update(keys, condemn, begin_round=True, dry_run=self._run.dry_run)
+                await self._finish(written, maintenance_pb2.COLLECT_REASON_PURGED)
+                yield
+        await self.flush()
+
+    async def discard(self, sizes: Mapping[ObjectKey, int], reason: maintenance_pb2.CollectReason) -> None:
+        """Remove those of some objects, given with their sizes in bytes, that no chunk refers to."""
+        by_owner: dict[str, dict[bytes, list[ObjectKey]]] = defaultdict(lambda: defaultdict(list))
+        for key in sizes:
+            by_owner[key.owner][self._records.keys.chunk(key.owner, key.hash)].append(key)
+        misplaced: set[str] = set()
+
+        def condemn(record: Record) -> list[chunks_pb2.StoredObject] | None:
+            chunk, unreferenced = record.chunk, []
+            for key in by_owner[record.owner][record.key]:
+                chunk.fingerprint = chunk.fingerprint or bytes.fromhex(key.fingerprint)
+                stored = chunks_pb2.StoredObject(
+                    group=key.group, content_id=bytes.fromhex(key.content_id), size=sizes[key]
+                )
+                if key.fingerprint != chunk.fingerprint.hex():  # A hash has one model, so nothing can publish this.
+                    misplaced.add(key.text)
+                elif not has_object([*chunk.objects, *chunk.condemned], stored):
+                    unreferenced.append(stored)
+            return self._take(record, unreferenced)
+
+        for objects in by_owner.values():
+            written = await self._records.update(list(objects), condemn, begin_round=True, dry_run=self._run.dry_run)
+            await self._finish(written, reason, whole_chunks=False)
+        await self._run.delete(sorted(misplaced))
+
+    async def flush(self) -> None:
+        """Delete the condemned objects, and erase them from their records."""
+        keys, self._condemned = list(self._condemned), {}
+        for batch in () if self._run.dry_run else batched(keys, _RECORDS_PER_DELETION):
+            # They are read again, because another run may have finished the work, and a worker published them anew.
+            records = [record for part in batched(batch, MAX_OPERATIONS) for record in await self._records.read(part)]
+            deleted = {record.key: record.chunk.condemned for record in records if record.chunk.condemned}
+            await self._run.delete(
+                [record.object_key(stored) for record in records for stored in record.chunk.condemned]
+            )
+            await self._records.update(list(deleted), partial(_erase, deleted))
+
+    def _condemn(self, plan: Plan, record: Record) -> list[chunks_pb2.StoredObject] | None:
+        if not record.published:
+            return self._take(record, []) if record.revision else None
+        is_changed = record.revision > plan.revision
+        has_kept_child = chunk_id(record.key[-HASH_BYTES:]) in plan.has_kept_child
+        if (is_changed or has_kept_child) and plan.reason not in _UNCONDITIONAL:
+            self._run.totals.raced += is_changed
+            if plan.reason != maintenance_pb2.COLLECT_REASON_SUPERSEDED:
+                plan.has_kept_child.add(chunk_id(record.chunk.parent))
+            return None
+        return self._take(record, _planned_objects(plan, record))
+
+    def _take(self, record: Record, objects: Sequence[chunks_pb2.StoredObject]) -> list[chunks_pb2.StoredObject] | None:
+        """Condemn objects in memory and return them, or None if there are none."""
+        taken = list(objects)
+        record.condemn(taken)
+        if record.chunk.condemned:  # That includes objects of a transaction whose reply was lost.
+            self._condemned[record.key] = None
+        return taken or None
+
+    async def _finish(
+        self,
+        written: Sequence[tuple[Record, list[chunks_pb2.StoredObject]]],
+        reason: maintenance_pb2.CollectReason,
+        *,
+        whole_chunks: bool = True,
+    ) -> Usage:
+        """Report what was condemned, delete it if it fills a batch, and return the usage that it frees."""
+        run, freed = self._run, Usage()
+        for record, objects in written:
+            size, is_chunk = sum(stored.size for stored in objects), whole_chunks and not record.published
+            freed += Usage(size, is_chunk)
+            run.totals.objects_removed += len(objects)
+            item = partial(
+                maintenance_pb2.Collected,
+                reason=reason,
+                fingerprint=record.chunk.fingerprint.hex(),
+                owner=record.owner,
+                hash=record.hash,
+            )
+            if is_chunk:
+                run.report(item(bytes=size))
+            for stored in () if is_chunk else objects:
+                run.report(item(key=record.object_key(stored), bytes=stored.size))
+        run.totals.chunks_removed += freed.chunks
+        run.totals.bytes_removed += freed.bytes
+        if len(self._condemned) >= _RECORDS_PER_DELETION:
+            await self.flush()
+        return freed
+
+
+def _planned_objects(plan: Plan, record: Record) -> Sequence[chunks_pb2.StoredObject]:
+    return states_of(record.chunk) if plan.reason == maintenance_pb2.COLLECT_REASON_SUPERSEDED else record.chunk.objects
+
+
+def _count_to_free(enough: Usage, plan: Plan, records: Sequence[Record]) -> int:
+    """Return how many of a plan's next records free both the bytes and the chunks of `enough`, or else all."""
+    for count, record in enumerate(records, start=1):
+        enough -= Usage(sum(stored.size for stored in _planned_objects(plan, record)), record.published)
+        if enough.bytes <= 0 and enough.chunks <= 0:
+            return count
+    return len(records)
+
+
+def _erase(deleted: Mapping[bytes, Sequence[chunks_pb2.StoredObject]], record: Record) -> bool | None:
+    if not record.chunk.condemned:
+        return None
+    remove_objects(record.chunk.condemned, deleted[record.key])
+    return True

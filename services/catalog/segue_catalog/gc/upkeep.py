@@ -1,0 +1,191 @@
+"""The background work of every catalog process: measure, keep the ownership marker current, evict and collect.
+
+Each step repeats in a task of its own, so that a hung object store or a long collection delays no other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from segue.s3.errors import StoreError
+from segue.service.errors import ServiceError
+from segue.service.logs import get_logger
+from segue_catalog.chunks.budget import Usage
+from segue_catalog.chunks.publish import Publisher
+from segue_catalog.chunks.records import ChunkRecords
+from segue_catalog.errors import BucketNotOwnedError
+from segue_catalog.etcd.errors import EtcdError
+from segue_catalog.etcd.transaction import Put
+from segue_catalog.facts.schema import encode_json
+from segue_catalog.gc.collector import Collector
+from segue_catalog.gc.lock import CollectionLock
+from segue_catalog.gc.orphans import OrphanSearch
+from segue_catalog.gc.ownership import BucketOwnership
+from segue_catalog.metrics import CatalogMetrics
+from segue_catalog.settings import CatalogSettings
+
+log = get_logger(__name__)
+
+TICK_S = 2.0
+_COMPACTION_INTERVAL_S = 300.0
+# A burst of writes must not fill a small etcd before its next compaction.
+_COMPACTION_GROWTH_RATIO = 0.1
+_LISTED_OBJECTS_PER_COLLECTION = 100_000
+_COLLECTION_RETRY_S = 300.0
+
+
+class Upkeep:
+    """Runs the steps, each of which can also be called alone. `now_ms` returns the Unix time in milliseconds."""
+
+    def __init__(
+        self,
+        settings: CatalogSettings,
+        records: ChunkRecords,
+        publisher: Publisher,
+        collector: Collector,
+        ownership: BucketOwnership,
+        metrics: CatalogMetrics,
+        *,
+        now_ms: Callable[[], int],
+    ) -> None:
+        self.lock = CollectionLock(records.etcd, records.keys)
+        self._settings = settings
+        self._records = records
+        self._etcd, self._budget = records.etcd, records.budget
+        self._publisher = publisher
+        self._collector = collector
+        self._ownership = ownership
+        self._metrics = metrics
+        self._now_ms = now_ms
+        self._marked_commits = 0
+        self._collect_after = 0.0  # On the monotonic clock, like the next.
+        self._compacted_at = time.monotonic()
+        self._revision_to_compact = 0
+        self._lowest_etcd_ratio = 1.0
+
+    async def run(self) -> None:
+        """Repeat all steps until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            for name, step in (
+                ("renewing the collection lock", self.lock.renew),
+                ("measuring etcd", self.measure_etcd),
+                ("measuring the cache", self.measure_cache),
+                ("checking the bucket's ownership", self.refresh_ownership),
+                ("deleting abandoned objects", self.discard_abandoned),
+                ("eviction", self._evict_while_exceeded),
+                ("garbage collection", self.collect_if_due),
+            ):
+                tasks.create_task(_repeat(name, step), name=name)
+
+    async def measure_etcd(self) -> None:
+        """Read etcd's size, and compact its history as the Kubernetes API server does."""
+        used_bytes = await self._etcd.used_bytes()
+        ratio = 1.0 if used_bytes is None else used_bytes / self._settings.etcd_quota_bytes
+        self._budget.etcd_ratio = ratio
+        self._metrics.etcd_ratio.set(ratio)
+        self._lowest_etcd_ratio = min(self._lowest_etcd_ratio, ratio)
+        has_grown = ratio >= self._lowest_etcd_ratio + _COMPACTION_GROWTH_RATIO
+        is_due = time.monotonic() >= self._compacted_at + _COMPACTION_INTERVAL_S
+        if self._settings.etcd_compaction and (has_grown or is_due):
+            self._compacted_at, self._lowest_etcd_ratio = time.monotonic(), ratio
+            previous, self._revision_to_compact = self._revision_to_compact, await self._etcd.revision()
+            # The revision is lower than before if etcd has been restored.
+            if revision := self._revision_to_compact if has_grown else min(previous, self._revision_to_compact):
+                await self._etcd.compact(revision)
+
+    async def measure_cache(self) -> None:
+        """Read what all processes have stored, and how late the next collection is."""
+        usage = await self._records.ledger.read(merge=self.lock.held.is_set())
+        self._budget.set_total(sum(usage.values(), Usage()))
+        total, limit = self._budget.total, self._budget.limit
+        self._metrics.budget_ratio.labels("bytes").set(total.bytes / limit.bytes)
+        self._metrics.budget_ratio.labels("chunks").set(total.chunks / limit.chunks)
+        self._metrics.collection_overdue.set(max(0.0, (await self._read_schedule())[0]))
+
+    async def refresh_ownership(self) -> None:
+        """Check the markers, and advance them if this process has published chunks."""
+        commits = self._publisher.commits
+        try:
+            await self._ownership.refresh(advance=commits != self._marked_commits)
+        except BucketNotOwnedError as error:
+            if self._budget.owns_bucket:
+                log.error("uploads and garbage collection have stopped", error=str(error))
+            self._budget.owns_bucket = False
+        else:
+            self._budget.owns_bucket, self._marked_commits = True, commits
+        self._metrics.bucket_unowned.set(not self._budget.owns_bucket)
+
+    async def discard_abandoned(self) -> None:
+        """Delete the objects that workers have uploaded in vain."""
+        if keys := frozenset(self._publisher.abandoned):
+            await self._collector.discard(keys)
+            self._publisher.abandoned -= keys
+
+    async def collect_if_due(self) -> None:
+        """Run the periodic collection if this process has the lock. Its schedule is in etcd, and survives restarts."""
+        if not (self.lock.held.is_set() and self._budget.owns_bucket) or time.monotonic() < self._collect_after:
+            return
+        overdue_s, cursor = await self._read_schedule()
+        if overdue_s < 0:
+            return
+        started = time.monotonic()
+        search = OrphanSearch(cursor, _LISTED_OBJECTS_PER_COLLECTION)
+        try:
+            totals = await self._collector.collect_unattended(search)
+        except BaseException:
+            self._collect_after = time.monotonic() + min(_COLLECTION_RETRY_S, self._settings.gc_interval_s)
+            raise
+        await self._write_schedule(search.cursor)
+        log.info(
+            "garbage collection finished",
+            seconds=round(time.monotonic() - started, 1),
+            chunks_examined=totals.chunks_examined,
+            chunks_removed=totals.chunks_removed,
+            objects_removed=totals.objects_removed,
+            bytes_removed=totals.bytes_removed,
+        )
+
+    async def _evict_while_exceeded(self) -> None:
+        """Evict as soon as the budget is exceeded. Return after a pass that frees nothing, to try again later."""
+        while True:
+            await self._budget.exceeded.wait()
+            await self.lock.held.wait()
+            self._budget.exceeded.clear()
+            if self._budget.ratio > 1 and not (self._budget.owns_bucket and await self._collector.evict()):
+                return
+
+    async def _read_schedule(self) -> tuple[float, str]:
+        """Return the seconds since the next collection was due, and the cursor of its search for orphans."""
+        interval_s = self._settings.gc_interval_s
+        if not interval_s:
+            return float("-inf"), ""
+        stored = await self._etcd.get(self._records.keys.last_collection)
+        if stored is None:
+            await self._write_schedule("")
+            return -interval_s, ""
+        last = json.loads(stored.value)
+        # A time in the future comes from a wrong clock, which must not suspend retention.
+        return abs(self._now_ms() - last["finished_ms"]) / 1e3 - interval_s, last["orphan_cursor"]
+
+    async def _write_schedule(self, cursor: str) -> None:
+        value = encode_json({"finished_ms": self._now_ms(), "orphan_cursor": cursor})
+        await self._etcd.transact(success=[Put(self._records.keys.last_collection, value)])
+
+
+async def _repeat(name: str, step: Callable[[], Awaitable[None]]) -> None:
+    """Call `step` every `TICK_S`, and log the first of each series of failures."""
+    is_failing = False
+    while True:
+        try:
+            with suppress(BucketNotOwnedError):  # `refresh_ownership` reports it.
+                await step()
+            is_failing = False
+        except (ServiceError, EtcdError, StoreError) as error:
+            if not is_failing:
+                log.warning("background work failed; retrying", work=name, error=str(error))
+            is_failing = True
+        await asyncio.sleep(TICK_S)
