@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
+from collections.abc import AsyncIterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
@@ -13,7 +15,7 @@ import typer
 from segue.continuation import tenancy
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_cli.cache import tables
-from segue_cli.cache.client import find_chunk, find_chunk_ids, follow_job, iter_chunks, read_chain, remote_model_names
+from segue_cli.cache.client import find_chunk, follow_job, iter_chunks, read_chain, remote_model_names
 from segue_cli.cache.inventory import OwnerSummary, chunk_to_json, fields_to_json, pending_to_json, removals_to_json
 from segue_cli.connection import Json, connect, console, fail, local_cluster, run
 from segue_cli.embedded.state import load_tenant_secret
@@ -30,7 +32,6 @@ _SECRET_VARIABLE = "SEGUE_TENANT_SECRET"  # noqa: S105 - the name of a variable
 Fingerprint = Annotated[str, typer.Option(metavar="HEX", help="Select the model with this fingerprint.")]
 Owner = Annotated[str, typer.Option(metavar="HEX", help="Select the tenant with this owner id.")]
 HashPrefix = Annotated[str, typer.Option("--hash", metavar="HEX", help="Select chunks whose hash has this prefix.")]
-Hashes = Annotated[list[str], typer.Argument(metavar="HASH...", help="Chunk hashes, or unique prefixes of them.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Report what would be done, and change nothing.")]
 
 
@@ -44,29 +45,25 @@ def list_cache(
     as_json: Json = False,
 ) -> None:
     """List the stored KV cache by model and owner."""
-    chunks: list[chunks_pb2.ListedChunk] = []
+    filters = {"fingerprint": fingerprint, "owner": owner, "hash_prefix": hash_prefix}
+    if per_chunk:
+        print_chunks = _print_chunks_as_json if as_json else tables.print_chunks
+        run(context.obj, lambda stub: print_chunks(iter_chunks(stub, **filters)))
+        return
     by_owner: dict[tuple[str, str], OwnerSummary] = {}
 
     async def command(stub: Any) -> None:
         with bar(as_json) as progress:
             task = progress.add_task("chunks", total=None, note="")
-            async for listed in iter_chunks(stub, fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix):
+            async for listed in iter_chunks(stub, **filters):
                 progress.advance(task)
                 key = (listed.fingerprint, listed.chunk.owner)
                 by_owner.setdefault(key, OwnerSummary(*key)).add(listed)
-                if per_chunk:
-                    chunks.append(listed)
 
     run(context.obj, command)
     summaries = [by_owner[key] for key in sorted(by_owner)]
-    if as_json and per_chunk:
-        print_json([chunk_to_json(listed) for listed in chunks])
-    elif as_json:
-        print_json([summary.to_json() for summary in summaries])
-    elif not summaries:
-        typer.echo("no chunks found")
-    elif per_chunk:
-        tables.print_chunks(chunks)
+    if as_json:
+        print_json([asdict(summary) for summary in summaries])
     else:
         tables.print_summaries(summaries)
 
@@ -78,7 +75,7 @@ def show(
     fingerprint: Fingerprint = "",
     as_json: Json = False,
 ) -> None:
-    """Show one chunk with its ancestors, objects, pin and usage."""
+    """Show one chunk with its ancestors, objects and last use."""
 
     async def command(stub: Any) -> tuple[chunks_pb2.ListedChunk, list[chunks_pb2.Chunk]]:
         listed = await find_chunk(stub, hash_prefix, fingerprint)
@@ -105,7 +102,7 @@ def verify(
     ] = None,
     s3_endpoint: Annotated[str, typer.Option(metavar="URL", help="Override the catalog's s3_endpoint.")] = "",
     repair: Annotated[
-        bool, typer.Option("--repair", help="Remove chunks with missing or corrupt objects, and their descendants.")
+        bool, typer.Option("--repair", help="Remove chunks with a lost parent or object, and their descendants.")
     ] = False,
     dry_run: DryRun = False,
     as_json: Json = False,
@@ -139,7 +136,7 @@ def verify(
             context.obj, lambda stub: follow_job(stub.Repair(request), maintenance_pb2.RepairResponse(), as_json)
         )
         missing = [fields_to_json(item) for item in repaired.missing]
-        document["repair"] = removals_to_json(repaired, dry_run) | {"pinned": repaired.pinned, "missing": missing}
+        document["repair"] = removals_to_json(repaired, dry_run) | {"missing": missing}
 
     if as_json:
         print_json(document)
@@ -148,64 +145,24 @@ def verify(
         typer.echo(f"{result.chunks} chunks, {tables.format_size(result.bytes)} read, {len(result.faults)} faults")
         if repaired is not None:
             tables.print_removals(repaired.collected, dry_run)
-            typer.echo(f"{len(repaired.missing)} objects are lost, affecting {repaired.pinned} pinned chunks")
+            typer.echo(f"{len(repaired.missing)} objects are lost")
     if has_remaining_faults(result, repaired, dry_run):
         raise typer.Exit(1)
 
 
 @app.command()
 def gc(context: typer.Context, dry_run: DryRun = False, as_json: Json = False) -> None:
-    """Remove expired chunks and unreferenced objects now."""
+    """Remove expired chunks, chunks beyond the budget and orphaned objects now."""
     request = maintenance_pb2.CollectGarbageRequest(dry_run=dry_run)
     result = run(
         context.obj,
         lambda stub: follow_job(stub.CollectGarbage(request), maintenance_pb2.CollectGarbageResponse(), as_json),
     )
-    if result.bucket_owner_mismatch:
-        console.print(
-            "Orphaned objects were kept because the bucket's ownership marker does not match etcd. "
-            "If no other cluster uses the bucket, run `segue cache rebuild` to adopt it."
-        )
     if as_json:
         print_json(removals_to_json(result, dry_run))
         return
     tables.print_removals(result.collected, dry_run)
     console.print(f"examined {result.totals.chunks_examined} chunks and {result.totals.objects_examined} objects")
-    if result.totals.objects_waiting:
-        console.print(f"{result.totals.objects_waiting} objects will be deleted after their grace period")
-
-
-@app.command()
-def pin(
-    context: typer.Context,
-    hashes: Hashes,
-    reason: Annotated[str, typer.Option(metavar="TEXT", help="The reason for keeping the chunks.")] = "",
-    pinned_by: Annotated[str, typer.Option("--by", metavar="NAME", envvar="USER", help="Your name.")] = "",
-    fingerprint: Fingerprint = "",
-    as_json: Json = False,
-) -> None:
-    """Protect chunks and their ancestors from garbage collection."""
-
-    async def command(stub: Any) -> list[chunks_pb2.ChunkId]:
-        chunks = await find_chunk_ids(stub, hashes, fingerprint)
-        response = await stub.Pin(chunks_pb2.PinRequest(chunks=chunks, pinned_by=pinned_by, reason=reason))
-        if response.unknown:
-            fail(f"pinned all chunks except these, which were just removed: {', '.join(response.unknown)}")
-        return chunks
-
-    _print_hashes("pinned", run(context.obj, command), as_json)
-
-
-@app.command()
-def unpin(context: typer.Context, hashes: Hashes, fingerprint: Fingerprint = "", as_json: Json = False) -> None:
-    """Remove the pins of chunks."""
-
-    async def command(stub: Any) -> list[chunks_pb2.ChunkId]:
-        chunks = await find_chunk_ids(stub, hashes, fingerprint)
-        await stub.Unpin(chunks_pb2.UnpinRequest(chunks=chunks))
-        return chunks
-
-    _print_hashes("unpinned", run(context.obj, command), as_json)
 
 
 @app.command("owner")
@@ -238,7 +195,6 @@ def purge(
     context: typer.Context,
     owner: Annotated[str, typer.Argument(metavar="OWNER", help="The id from `segue cache owner` or `ls`.")],
     dry_run: DryRun = False,
-    include_pinned: Annotated[bool, typer.Option("--include-pinned", help="Also delete pinned chunks.")] = False,
     wait_s: Annotated[
         int, typer.Option("--wait", metavar="SECONDS", min=0, max=600, help="How long to wait for running workers.")
     ] = 30,
@@ -247,64 +203,70 @@ def purge(
 ) -> None:
     """Delete one tenant's chunks and stored responses from all tiers, immediately.
 
-    Exit with code 3 if a worker or volume has not finished. --dry-run also shows
-    the progress of the tenant's latest purge.
+    Exit with code 3 if a worker or volume has not finished, or if the tenant kept
+    storing data. --dry-run also shows the progress of the tenant's latest purge.
     """
     if not (dry_run or yes):
         typer.confirm(f"Permanently delete all chunks and responses of owner {owner}?", abort=True, err=True)
-    request = maintenance_pb2.PurgeRequest(
-        owner=owner, dry_run=dry_run, include_pinned=include_pinned, wait_ms=wait_s * 1_000
-    )
+    request = maintenance_pb2.PurgeRequest(owner=owner, dry_run=dry_run, wait_ms=wait_s * 1_000)
     unreachable = run(context.obj, remote_model_names)
     result = run(context.obj, lambda stub: follow_job(stub.Purge(request), maintenance_pb2.PurgeResponse(), as_json))
     if as_json:
         pending = [pending_to_json(item) for item in result.pending]
-        kept = {"pinned": result.pinned, "pending": pending, "unreachable_models": unreachable}
+        kept = {"pending": pending, "data_left": result.data_left, "unreachable_models": unreachable}
         print_json(removals_to_json(result, dry_run) | kept)
     else:
         tables.print_purge(result, dry_run)
-        if result.pinned:
-            console.print(f"{result.pinned} chunks are kept because of pins; use --include-pinned to delete them")
         if unreachable:
             console.print(
                 f"purge cannot reach vLLM's own cache in the remote servers of {', '.join(unreachable)}; "
                 "restart those servers to clear it",
                 markup=False,
             )
-    if result.pending:
+    if result.pending or result.data_left:
         raise typer.Exit(_EXIT_PENDING)
 
 
 @app.command()
 def rebuild(
-    context: typer.Context, fingerprint: Fingerprint = "", dry_run: DryRun = False, as_json: Json = False
+    context: typer.Context,
+    adopt: Annotated[
+        bool, typer.Option("--adopt", help="Take the bucket over. Any other cluster that uses it stops storing chunks.")
+    ] = False,
+    dry_run: DryRun = False,
+    as_json: Json = False,
 ) -> None:
-    """Recreate chunk records from the bucket after etcd has lost its data."""
-    request = maintenance_pb2.RebuildRequest(fingerprint=fingerprint, dry_run=dry_run)
+    """Recreate the records of models and chunks from the bucket.
+
+    Exit with code 1 if an object could not be read. A second run continues where
+    the first one failed.
+    """
+    request = maintenance_pb2.RebuildRequest(adopt=adopt, dry_run=dry_run)
     result = run(
         context.obj, lambda stub: follow_job(stub.Rebuild(request), maintenance_pb2.RebuildResponse(), as_json)
     )
     if as_json:
-        print_json(
-            {
-                "dry_run": dry_run,
-                "objects": result.objects,
-                "read": result.read,
-                "published": result.published,
-                "already_present": result.already_present,
-                "unusable": [fields_to_json(item) for item in result.unusable],
-            }
-        )
-        return
-    for item in result.unusable:
-        tables.print_problem(f"{item.reason}  {item.key}", item.detail)
-    verb = "would be published" if dry_run else "published"
-    typer.echo(f"{result.objects} objects, {result.published} chunks {verb}, {result.already_present} already present")
-
-
-def _print_hashes(action: str, chunks: list[chunks_pb2.ChunkId], as_json: bool) -> None:
-    if as_json:
-        print_json({action: [chunk.hash for chunk in chunks]})
+        unusable = [fields_to_json(item) for item in result.unusable]
+        print_json(fields_to_json(result) | {"dry_run": dry_run, "unusable": unusable})
     else:
-        for chunk in chunks:
-            typer.echo(f"{action} {chunk.hash}")
+        for item in result.unusable:
+            tables.print_problem(f"{item.reason}  {item.key}", item.detail)
+        published = f"{result.published} chunks {'would be published' if dry_run else 'published'}"
+        typer.echo(f"{result.objects} objects, {published}, {result.already_present} already present")
+    problems = []
+    if unreadable := sum(item.reason == "unreadable" for item in result.unusable):
+        problems.append(f"{unreadable} objects could not be read")
+    if not (result.owns_bucket or dry_run):
+        problems.append("this cluster still does not own the bucket")
+    if problems:
+        fail(f"{', and '.join(problems)}: check the object store, and run the command again")
+
+
+async def _print_chunks_as_json(chunks: AsyncIterator[chunks_pb2.ListedChunk]) -> None:
+    """Print a JSON array without holding it in memory."""
+    separator = ""
+    typer.echo("[", nl=False)
+    async for listed in chunks:
+        typer.echo(f"{separator}\n  {json.dumps(chunk_to_json(listed))}", nl=False)
+        separator = ","
+    typer.echo("\n]")

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, TypeVar
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2, registration_pb2
@@ -22,18 +22,24 @@ JobMessage = TypeVar(
 )
 
 
-async def iter_chunks(
+async def iter_pages(
     stub: Any, *, fingerprint: str = "", owner: str = "", hash_prefix: str = ""
-) -> AsyncIterator[chunks_pb2.ListedChunk]:
-    """Yield all chunks that match the filters."""
+) -> AsyncIterator[Sequence[chunks_pb2.ListedChunk]]:
+    """Yield the chunks that match the filters, ordered by owner id and hash."""
     request = chunks_pb2.ListChunksRequest(fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix)
     while True:
         page = await stub.ListChunks(request)
-        for chunk in page.chunks:
-            yield chunk
+        yield page.chunks
         if not page.next_page_token:
             return
         request.page_token = page.next_page_token
+
+
+async def iter_chunks(stub: Any, **filters: str) -> AsyncIterator[chunks_pb2.ListedChunk]:
+    """Yield the chunks of `iter_pages` one by one."""
+    async for page in iter_pages(stub, **filters):
+        for chunk in page:
+            yield chunk
 
 
 async def find_chunk(stub: Any, hash_prefix: str, fingerprint: str) -> chunks_pb2.ListedChunk:
@@ -48,23 +54,20 @@ async def find_chunk(stub: Any, hash_prefix: str, fingerprint: str) -> chunks_pb
     return match
 
 
-async def find_chunk_ids(stub: Any, hash_prefixes: Iterable[str], fingerprint: str) -> list[chunks_pb2.ChunkId]:
-    """Resolve abbreviated hashes as `find_chunk` does."""
-    matches = [await find_chunk(stub, prefix, fingerprint) for prefix in hash_prefixes]
-    return [chunks_pb2.ChunkId(fingerprint=listed.fingerprint, hash=listed.chunk.hash) for listed in matches]
+async def read_chunk(stub: Any, owner: str, chunk_hash: str) -> chunks_pb2.ListedChunk | None:
+    """Return the chunk with this complete hash, if it is published."""
+    page = await stub.ListChunks(chunks_pb2.ListChunksRequest(owner=owner, hash_prefix=chunk_hash))
+    return next(iter(page.chunks), None)
 
 
 async def read_chain(stub: Any, listed: chunks_pb2.ListedChunk) -> list[chunks_pb2.Chunk]:
     """Return a chunk's ancestors, followed by the chunk itself. Warn and stop at a missing parent."""
     chain = [listed.chunk]
     while chain[0].start:
-        page = await stub.ListChunks(
-            chunks_pb2.ListChunksRequest(fingerprint=listed.fingerprint, hash_prefix=chain[0].parent)
-        )
-        if not page.chunks:
+        if (parent := await read_chunk(stub, listed.chunk.owner, chain[0].parent)) is None:
             console.print(f"parent {chain[0].parent} is missing: run `segue cache verify`")
             break
-        chain.insert(0, page.chunks[0].chunk)
+        chain.insert(0, parent.chunk)
     return chain
 
 
@@ -86,7 +89,7 @@ async def follow_job(stream: AsyncIterator[JobMessage], result: JobMessage, sile
             result.MergeFrom(message)
             if isinstance(result, maintenance_pb2.RebuildResponse):
                 note = f"{result.published} published, {len(result.unusable)} unusable"
-                progress.update(task, description=result.phase, completed=result.read, total=result.objects, note=note)
+                progress.update(task, description="reading", completed=result.read, total=result.objects, note=note)
             else:
                 note = f"examined {result.totals.chunks_examined} chunks, {result.totals.objects_examined} objects"
                 progress.update(task, description=result.phase, completed=len(result.collected), note=note)

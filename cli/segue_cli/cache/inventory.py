@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import datetime as dt
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Any
 
 from google.protobuf.message import Message
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
-
-
-def format_day(day: int) -> str:
-    """Format days since 1970-01-01 as an ISO date."""
-    return (dt.date(1970, 1, 1) + dt.timedelta(days=day)).isoformat()
 
 
 def stored_bytes(chunk: chunks_pb2.Chunk) -> int:
@@ -32,7 +26,7 @@ class OwnerSummary:
     Attributes:
         chunks: Number of full chunks.
         tails: Number of partial chunks.
-        use_days: Sum, over all chunks, of the number of days on which each was used.
+        used_ms: The latest use of any of them, in Unix milliseconds.
     """
 
     fingerprint: str
@@ -41,9 +35,7 @@ class OwnerSummary:
     tails: int = 0
     tokens: int = 0
     bytes: int = 0
-    pinned: int = 0
-    use_days: int = 0
-    last_use_day: int = 0
+    used_ms: int = 0
 
     def add(self, listed: chunks_pb2.ListedChunk) -> None:
         chunk = listed.chunk
@@ -51,14 +43,7 @@ class OwnerSummary:
         self.tails += chunk.tail
         self.tokens += chunk.end - chunk.start
         self.bytes += stored_bytes(chunk)
-        self.pinned += listed.HasField("pin")
-        self.use_days += listed.use_days
-        self.last_use_day = max(self.last_use_day, listed.last_use_day)
-
-    def to_json(self) -> dict[str, Any]:
-        document = asdict(self)
-        document["last_use"] = format_day(document.pop("last_use_day"))
-        return document
+        self.used_ms = max(self.used_ms, listed.used_ms)
 
 
 def fields_to_json(message: Message) -> dict[str, Any]:
@@ -67,8 +52,7 @@ def fields_to_json(message: Message) -> dict[str, Any]:
 
 
 def chunk_to_json(listed: chunks_pb2.ListedChunk) -> dict[str, Any]:
-    chunk, pin = listed.chunk, listed.pin
-    pin_fields = {"pinned_by": pin.pinned_by, "reason": pin.reason, "pinned_ms": pin.pinned_ms}
+    chunk = listed.chunk
     return {
         "fingerprint": listed.fingerprint,
         "hash": chunk.hash,
@@ -77,12 +61,9 @@ def chunk_to_json(listed: chunks_pb2.ListedChunk) -> dict[str, Any]:
         "end": chunk.end,
         "tail": chunk.tail,
         "owner": chunk.owner,
-        "tokens_sha256": chunk.tokens_sha256,
         "bytes": stored_bytes(chunk),
         "created_ms": chunk.created_ms,
-        "last_use": format_day(listed.last_use_day),
-        "use_days": listed.use_days,
-        "pin": pin_fields if listed.HasField("pin") else None,
+        "used_ms": listed.used_ms,
         "objects": [fields_to_json(receipt) for receipt in chunk.receipts],
     }
 

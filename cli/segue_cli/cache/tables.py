@@ -1,14 +1,15 @@
 """Terminal output of `segue cache`.
 
-Everything is laid out for 80 columns. Fingerprints and owner ids are printed in full, because other commands take them
+Everything is laid out for 80 columns. Totals give fingerprints and owner ids in full, because other commands take them
 as arguments. Chunk hashes are abbreviated, because commands accept any unique prefix of them.
 """
 
 from __future__ import annotations
 
 import textwrap
+import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING
 
@@ -17,12 +18,13 @@ from rich.console import Console
 from rich.table import Table
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
-from segue_cli.cache.inventory import OwnerSummary, format_day, reason_label, stored_bytes
+from segue_cli.cache.inventory import OwnerSummary, reason_label, stored_bytes
 
 if TYPE_CHECKING:
     from segue_cli.cache.verify import Fault
 
 _HASH_DIGITS = 16
+_CHUNK_ROW = "{:16}  {:8}  {:20}  {:>10}  {}"
 _PENDING_REASONS = {
     maintenance_pb2.PENDING_REASON_UNCONFIRMED: "The worker has not confirmed the purge.",
     maintenance_pb2.PENDING_REASON_IN_USE: "Requests or transfers of the tenant are still running.",
@@ -40,42 +42,32 @@ def format_size(size: float) -> str:
     return f"{size:.1f} TiB"
 
 
-def print_summaries(summaries: Iterable[OwnerSummary]) -> None:
+def print_summaries(summaries: Sequence[OwnerSummary]) -> None:
     """Print one table per model with a row per owner. The summaries must be sorted by model."""
+    if not summaries:
+        typer.echo("no chunks found")
     for index, (fingerprint, rows) in enumerate(groupby(summaries, key=lambda summary: summary.fingerprint)):
         if index:
             typer.echo()
         typer.echo(f"model {fingerprint}")
-        table = _table(["owner"], ["chunks", "size", "pins", "last use"])
+        table = _table(["owner"], ["chunks", "size", "last use (UTC)"])
         for row in rows:
-            table.add_row(
-                row.owner,
-                str(row.chunks + row.tails),
-                format_size(row.bytes),
-                str(row.pinned),
-                format_day(row.last_use_day),
-            )
+            table.add_row(row.owner, str(row.chunks + row.tails), format_size(row.bytes), _format_time(row.used_ms))
         _print(table)
 
 
-def print_chunks(chunks: Iterable[chunks_pb2.ListedChunk]) -> None:
-    """Print one table per model and owner with a row per chunk."""
-    ordered = sorted(chunks, key=lambda row: (row.fingerprint, row.chunk.owner, row.chunk.start, row.chunk.hash))
-    groups = groupby(ordered, key=lambda row: (row.fingerprint, row.chunk.owner))
-    for index, ((fingerprint, owner), rows) in enumerate(groups):
-        if index:
-            typer.echo()
-        typer.echo(f"model {fingerprint}\nowner {owner}")
-        table = _table(["hash", "tokens"], ["size", "pinned", "last use"])
-        for row in rows:
-            table.add_row(
-                row.chunk.hash[:_HASH_DIGITS],
-                _token_range(row.chunk),
-                format_size(stored_bytes(row.chunk)),
-                "yes" if row.HasField("pin") else "-",
-                format_day(row.last_use_day),
-            )
-        _print(table)
+async def print_chunks(chunks: AsyncIterator[chunks_pb2.ListedChunk]) -> None:
+    """Print one table per owner with a row per chunk. Its columns are fixed, so that no row has to be kept."""
+    owner = None
+    async for row in chunks:
+        chunk = row.chunk
+        if chunk.owner != owner:
+            owner = chunk.owner
+            typer.echo(f"owner {owner}\n{_CHUNK_ROW.format('hash', 'model', 'tokens', 'size', 'last use (UTC)')}")
+        size, used = format_size(stored_bytes(chunk)), _format_time(row.used_ms)
+        typer.echo(_CHUNK_ROW.format(chunk.hash[:_HASH_DIGITS], row.fingerprint[:8], _token_range(chunk), size, used))
+    if owner is None:
+        typer.echo("no chunks found")
 
 
 def print_chunk_details(listed: chunks_pb2.ListedChunk, chain: Sequence[chunks_pb2.Chunk]) -> None:
@@ -89,10 +81,7 @@ def print_chunk_details(listed: chunks_pb2.ListedChunk, chain: Sequence[chunks_p
     table.add_row("owner", chunk.owner)
     table.add_row("tokens", _token_range(chunk))
     table.add_row("size", format_size(stored_bytes(chunk)))
-    table.add_row("last use", format_day(listed.last_use_day))
-    table.add_row("days used", str(listed.use_days))
-    if listed.HasField("pin"):
-        table.add_row("pinned by", f"{listed.pin.pinned_by or '-'} ({listed.pin.reason or 'no reason given'})")
+    table.add_row("last use", f"{_format_time(listed.used_ms)} UTC")
     for receipt in chunk.receipts:
         table.add_row("object", f"{receipt.group}, {format_size(receipt.size)}\ns3://{receipt.bucket}/{receipt.key}")
     table.add_row("chain", " → ".join(link.hash[:8] for link in chain))
@@ -125,7 +114,9 @@ def print_purge(result: maintenance_pb2.PurgeResponse, dry_run: bool) -> None:
     for item in result.pending:
         volume = f", volume {item.volume_id}" if item.volume_id else ""
         print_problem(f"pending: worker {item.worker}{volume}", _PENDING_REASONS[item.reason])
-    if result.pending:
+    if result.data_left:
+        print_problem("pending: the bucket", "The tenant kept storing data. Revoke its API keys.")
+    if result.pending or result.data_left:
         typer.echo("the purge is not complete; repeat it until nothing is pending")
     elif not dry_run:
         typer.echo("all workers have deleted their copies")
@@ -150,6 +141,10 @@ def _kind(item: maintenance_pb2.Collected) -> str:
     return "object" if item.key else "chunk"
 
 
+def _format_time(unix_ms: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.gmtime(unix_ms // 1_000))
+
+
 def _token_range(chunk: chunks_pb2.Chunk) -> str:
     return f"{chunk.start}-{chunk.end}{' tail' if chunk.tail else ''}"
 
@@ -165,4 +160,4 @@ def _table(text_columns: Sequence[str], number_columns: Sequence[str] = ()) -> T
 
 
 def _print(table: Table) -> None:
-    Console(markup=False, emoji=False).print(table)  # Pins contain user-supplied text.
+    Console(markup=False, emoji=False).print(table)

@@ -1,7 +1,7 @@
 """Check the catalog's chunk records against each other and against the objects in the bucket.
 
 Nothing is changed here. With `--repair`, the catalog deletes the corrupt objects that were found here, and removes
-the chunks whose objects it then finds missing.
+the chunks whose objects or parents it then finds missing.
 """
 
 from __future__ import annotations
@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from segue.continuation.errors import IdentityError, ObjectError
-from segue.continuation.hashing import tokens_sha256
+from segue.continuation.errors import ObjectError
 from segue.continuation.keys import parse_key
 from segue.continuation.objects import open_by_key
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
@@ -21,9 +20,9 @@ from segue.s3.async_client import AsyncS3Client
 from segue.s3.errors import StoreError
 from segue.s3.settings import S3Config
 from segue.service.settings import SettingsError, load
-from segue_catalog.parallel import batched, gather
+from segue_catalog.parallel import gather
 from segue_catalog.settings import CatalogSettings
-from segue_cli.cache.client import iter_chunks
+from segue_cli.cache.client import iter_chunks, iter_pages, read_chunk
 from segue_cli.connection import Target, fail, local_cluster
 from segue_cli.output import bar
 
@@ -83,21 +82,46 @@ async def verify_chunks(
     stub: Any, bucket: S3Config | None, *, fingerprint: str, owner: str, hash_prefix: str, silent: bool
 ) -> Verification:
     """Check the parent of each matching chunk and, if `bucket` is given, download and check its objects."""
-    # The owner and hash filters are applied locally, because a selected chunk's parent may not match them.
-    listing = [listed async for listed in iter_chunks(stub, fingerprint=fingerprint)]
-    by_id = {(listed.fingerprint, listed.chunk.hash): listed.chunk for listed in listing}
-    selected = [
-        listed
-        for listed in listing
-        if listed.chunk.hash.startswith(hash_prefix) and listed.chunk.owner.startswith(owner)
-    ]
-    result = Verification(chunks=len(selected), bytes=0, faults=[])
-    for listed in selected:
-        parent = by_id.get((listed.fingerprint, listed.chunk.parent))
-        if listed.chunk.start and (problem := _parent_problem(listed.chunk, parent)):
-            result.faults.append(Fault(listed.fingerprint, listed.chunk.hash, *problem))
-    if bucket is not None:
-        await _verify_objects(bucket, selected, result, silent)
+    result = Verification(chunks=0, bytes=0, faults=[])
+    # Only a number is kept of each possible parent. A parent that is not among them is asked for.
+    parents = {
+        hash((listed.fingerprint, listed.chunk.hash, listed.chunk.end))
+        async for listed in iter_chunks(stub, fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix)
+        if not listed.chunk.tail
+    }
+    store = None if bucket is None else AsyncS3Client(bucket, threads=_CONCURRENT_CHUNKS, timeout_s=_READ_TIMEOUT_S)
+
+    async def check(listed: chunks_pb2.ListedChunk) -> list[Fault]:
+        chunk, faults = listed.chunk, []
+        if chunk.start and hash((listed.fingerprint, chunk.parent, chunk.start)) not in parents:
+            parent = await read_chunk(stub, chunk.owner, chunk.parent)
+            faults += [Fault(listed.fingerprint, chunk.hash, *problem) for problem in _parent_problems(chunk, parent)]
+        if store is not None:
+            for receipt in chunk.receipts:
+                body = await store.read(receipt.key)
+                result.bytes += len(body or b"")
+                for reason, detail in _object_problems(body, listed, receipt):
+                    faults.append(Fault(listed.fingerprint, chunk.hash, reason, detail, receipt.group, receipt.key))
+        return faults
+
+    suspects: list[tuple[str, str]] = []
+    try:
+        with bar(silent) as progress:
+            task = progress.add_task("checking", total=None, note="")
+            async for page in iter_pages(stub, fingerprint=fingerprint, owner=owner, hash_prefix=hash_prefix):
+                found = await gather((check(listed) for listed in page), limit=_CONCURRENT_CHUNKS)
+                suspects += [(row.chunk.owner, row.chunk.hash) for row, bad in zip(page, found, strict=True) if bad]
+                result.chunks += len(page)
+                progress.update(task, completed=result.chunks, note=f"{len(suspects)} faulty chunks")
+        # The first pass can take hours, in which chunks are evicted and workers replace corrupt objects.
+        for suspect in suspects:
+            if current := await read_chunk(stub, *suspect):
+                result.faults += await check(current)
+    except StoreError as error:
+        fail(str(error))
+    finally:
+        if store is not None:
+            await store.close()
     return result
 
 
@@ -113,44 +137,11 @@ def has_remaining_faults(
     return bool(faulty)
 
 
-def _parent_problem(chunk: chunks_pb2.Chunk, parent: chunks_pb2.Chunk | None) -> tuple[str, str] | None:
+def _parent_problems(chunk: chunks_pb2.Chunk, parent: chunks_pb2.ListedChunk | None) -> Iterator[tuple[str, str]]:
     if parent is None:
-        return "parent_missing", f"parent {chunk.parent} is not published"
-    if parent.tail or parent.end != chunk.start or parent.owner != chunk.owner:
-        return "parent_misplaced", f"parent {chunk.parent} is not a full chunk of this owner that ends at {chunk.start}"
-    return None
-
-
-async def _verify_objects(
-    bucket: S3Config, chunks: list[chunks_pb2.ListedChunk], result: Verification, silent: bool
-) -> None:
-    store = AsyncS3Client(bucket, threads=_CONCURRENT_CHUNKS, timeout_s=_READ_TIMEOUT_S)
-
-    async def check(listed: chunks_pb2.ListedChunk) -> list[Fault]:
-        faults = []
-        for receipt in listed.chunk.receipts:
-            body = await store.read(receipt.key)
-            result.bytes += len(body or b"")
-            for reason, detail in _object_problems(body, listed, receipt):
-                faults.append(Fault(listed.fingerprint, listed.chunk.hash, reason, detail, receipt.group, receipt.key))
-        return faults
-
-    try:
-        with bar(silent) as progress:
-            task = progress.add_task("reading", total=len(chunks), note="")
-            suspects: list[chunks_pb2.ListedChunk] = []
-            for batch in batched(chunks, _CONCURRENT_CHUNKS):
-                found = await gather(check(listed) for listed in batch)
-                suspects += [listed for listed, faults in zip(batch, found, strict=True) if faults]
-                progress.update(task, advance=len(batch), note=f"{len(suspects)} faulty chunks")
-        # The first pass can take hours, in which workers replace corrupt objects. A repair must not delete those.
-        for batch in batched(suspects, _CONCURRENT_CHUNKS):
-            for faults in await gather(check(listed) for listed in batch):
-                result.faults += faults
-    except StoreError as error:
-        fail(str(error))
-    finally:
-        await store.close()
+        yield "parent_missing", f"parent {chunk.parent} is not published"
+    elif parent.chunk.tail or parent.chunk.end != chunk.start:
+        yield "parent_misplaced", f"parent {chunk.parent} is not a full chunk that ends at {chunk.start}"
 
 
 def _object_problems(
@@ -164,21 +155,11 @@ def _object_problems(
     if len(body) != receipt.size:
         yield "size", f"the object has {len(body)} bytes, but the record states {receipt.size}"
     try:
-        key = parse_key(receipt.key)
-    except IdentityError as error:
-        yield "key", str(error)
-        return
-    expected = (listed.fingerprint, chunk.owner, chunk.hash, receipt.group, receipt.content_id)
-    if (key.fingerprint, key.owner, key.hash, key.group, key.content_id) != expected:
-        yield "key", "the object key does not match the record"
-    try:
-        with open_by_key(body, key) as view:
-            metadata, digest = view.metadata, tokens_sha256(view.token_ids())
+        with open_by_key(body, parse_key(receipt.key)) as view:
+            metadata = view.metadata
     except ObjectError as error:
         yield error.reason, str(error)
         return
     if (metadata.parent, metadata.start, metadata.end) != (chunk.parent, chunk.start, chunk.end):
         position = f"tokens {metadata.start}-{metadata.end} after parent {metadata.parent}"
         yield "fact_mismatch", f"the object holds {position}, which differs from the record"
-    if digest != chunk.tokens_sha256:
-        yield "fact_mismatch", f"the object's tokens have SHA-256 {digest}, but the record states {chunk.tokens_sha256}"

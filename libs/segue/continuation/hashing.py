@@ -8,7 +8,6 @@ and position determine the type. APIs, messages and keys write ids as lowercase 
 Frozen (stored caches depend on it): the context prefix, the domain names and the field encoding.
 """
 
-import hashlib
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Literal
@@ -120,11 +119,6 @@ def _pack_array(tokens: npt.NDArray[np.integer]) -> bytes:
     if tokens.size and not (int(tokens.min()) >= 0 and int(tokens.max()) <= MAX_TOKEN_ID):
         raise IdentityError(f"token ids span [{tokens.min()}, {tokens.max()}]: expected [0, {MAX_TOKEN_ID}]")
     return tokens.astype("<u4").tobytes()
-
-
-def tokens_sha256(tokens: Tokens) -> str:
-    """Return the hex SHA-256 of packed token ids. The catalog uses it as an independent check on chunk hashes."""
-    return hashlib.sha256(pack_tokens(tokens)).hexdigest()
 
 
 def content_id(*parts: "Buffer") -> str:

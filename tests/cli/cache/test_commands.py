@@ -5,17 +5,23 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 from segue.continuation import tenancy
-from segue.contracts.v1 import chunks_pb2, cleanup_pb2
+from segue.contracts.v1 import cleanup_pb2, maintenance_pb2
+from segue.s3.errors import StoreError
 from segue_catalog.etcd.transaction import Delete
+from segue_catalog.gc.ownership import MARKER_KEY
+from segue_catalog.gc.removal import Remover
 from segue_catalog.settings import CatalogSettings
+from segue_cli.cache import verify
+from segue_cli.cache.client import iter_pages
 from segue_cli.embedded.minio import MinioServer
 from tests.services.catalog.support.factories import FULL, OTHER_TOKENS, TOKENS, WINDOWED, Tenant, hashes
-from tests.services.catalog.support.server import TIMEOUT_S, VOLUME, RunningCatalog
+from tests.services.catalog.support.server import TIMEOUT_S, VOLUME, RunningCatalog, job_result
 from tests.support.processes import run_command
 
 pytestmark = pytest.mark.slow
@@ -52,6 +58,7 @@ async def test_ls_and_show_describe_the_stored_chunks(
     size = sum(map(len, tenant.bodies.values()))
     assert (row["chunks"], row["tails"], row["tokens"], row["bytes"]) == (3, 1, 3 * 256 + 32, size)
     assert row["owner"] == tenant.owner
+    assert row["used_ms"] == max(listed.used_ms for listed in (await catalog.chunks()).values())
     assert {row["hash"] for row in await segue.json("ls", "--chunks", "--owner", tenant.owner)} == set(hashes(chunks))
     assert tenant.owner in await segue("ls")
     assert chunks[2].hash[:16] in await segue("ls", "--chunks")
@@ -62,15 +69,11 @@ async def test_ls_and_show_describe_the_stored_chunks(
     assert "chain" in await segue("show", chunks[3].hash)
 
 
-async def test_purge_respects_pins_and_asks_for_confirmation(
+async def test_purge_asks_for_confirmation_and_waits_for_workers(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
 ) -> None:
-    pinned = (await catalog.checkpoint(tenant, TOKENS))[1].hash
-    assert await segue.json("pin", pinned[:12], "--by", "ann", "--reason", "demo") == {"pinned": [pinned]}
-    assert (await segue.json("show", pinned))["pin"]["pinned_by"] == "ann"
-    predicted = await segue.json("purge", tenant.owner, "--dry-run")
-    assert (predicted["totals"]["chunks_removed"], predicted["pinned"]) == (2, 2)
-    assert pinned in await segue("unpin", pinned)
+    await catalog.checkpoint(tenant, TOKENS)
+    assert (await segue.json("purge", tenant.owner, "--dry-run"))["totals"]["chunks_removed"] == 4
     await segue("purge", tenant.owner, exit_code=1)
     assert len(await catalog.chunks()) == 4
     result = await segue.json("purge", tenant.owner, "--yes", "--wait", "0", exit_code=3)
@@ -80,6 +83,22 @@ async def test_purge_respects_pins_and_asks_for_confirmation(
     await catalog.stub.ConfirmPurges(cleanup_pb2.ConfirmPurgesRequest(worker="w", volume_id=VOLUME, serial=2**63))
     assert "pending" not in await segue("purge", tenant.owner, "--dry-run")
     assert await segue("ls") == "no chunks found\n" and not await catalog.objects()
+
+
+async def test_purge_fails_while_the_tenant_keeps_storing_data(
+    catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await catalog.stub.ConfirmPurges(cleanup_pb2.ConfirmPurgesRequest(worker="w", volume_id=VOLUME, serial=2**63))
+    purge = Remover.purge
+
+    async def store_and_purge(remover: Remover, owner: str) -> AsyncIterator[None]:
+        await catalog.upload(tenant, tenant.chain(OTHER_TOKENS))
+        async for _ in purge(remover, owner):
+            yield
+
+    monkeypatch.setattr(Remover, "purge", store_and_purge)
+    result = await segue.json("purge", tenant.owner, "--yes", "--wait", "0", exit_code=3)
+    assert (result["pending"], result["data_left"]) == ([], True)
 
 
 async def test_owner_is_derived_from_the_tenants_name_and_the_secret(segue: CacheCommand) -> None:
@@ -102,6 +121,28 @@ async def test_rebuild_and_gc_report_their_results(
     assert "nothing to remove" in await segue("gc", "--dry-run")
 
 
+async def test_rebuild_fails_until_it_has_read_and_adopted_the_bucket(
+    catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chunks = tenant.chain(OTHER_TOKENS)
+    await catalog.upload(tenant, chunks)
+    await catalog.store.put(MARKER_KEY, b"another-cluster 1")
+    assert "segue cache rebuild --adopt" in await segue("gc", exit_code=1)
+    assert not (await segue.json("rebuild", "--dry-run"))["owns_bucket"]
+    read = catalog.store.read
+
+    async def fail_one_read(key: str, *span: int) -> bytes | None:
+        if key == chunks[1].receipts[0].key:
+            raise StoreError("the disk has failed", remedy="replace it")
+        return await read(key, *span)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(catalog.store, "read", fail_one_read)
+        result = await segue.json("rebuild", "--adopt", exit_code=1)
+    assert not result["owns_bucket"] and "unreadable" in {item["reason"] for item in result["unusable"]}
+    assert (await segue.json("rebuild", "--adopt"))["owns_bucket"]
+
+
 async def test_verify_reports_each_kind_of_fault(catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand) -> None:
     parent, child = await catalog.checkpoint(tenant, OTHER_TOKENS)
     chunks = await catalog.checkpoint(tenant, TOKENS)
@@ -115,9 +156,9 @@ async def test_verify_reports_each_kind_of_fault(catalog: RunningCatalog, tenant
     await catalog.store.put(windowed[0], tenant.bodies[windowed[0]][:-4])
     await catalog.store.put(full[1], tenant.bodies[full[2]])
     await catalog.store.remove(windowed[1])
-    chunks[2].tokens_sha256 = "0" * 64
-    await catalog.write_records(tenant, [chunks[2]])
-    await catalog.etcd.transact(success=[Delete(catalog.keys.chunk(tenant.fingerprint, parent.hash))])
+    chunks[3].end += 1
+    await catalog.write_records(tenant, [chunks[3]])
+    await catalog.etcd.transact(success=[Delete(catalog.keys.chunk(tenant.owner, parent.hash))])
 
     faults = (await segue.json("verify", exit_code=1))["faults"]
     assert {(fault["hash"], fault["group"], fault["reason"]) for fault in faults} == {
@@ -126,8 +167,8 @@ async def test_verify_reports_each_kind_of_fault(catalog: RunningCatalog, tenant
         (chunks[0].hash, WINDOWED, "truncated"),
         (chunks[1].hash, FULL, "swapped"),
         (chunks[1].hash, WINDOWED, "missing"),
-        (chunks[2].hash, FULL, "fact_mismatch"),
-        (chunks[2].hash, WINDOWED, "fact_mismatch"),
+        (chunks[3].hash, FULL, "fact_mismatch"),
+        (chunks[3].hash, WINDOWED, "fact_mismatch"),
         (child.hash, "", "parent_missing"),
     }
     output = await segue("verify", "--hash", chunks[1].hash[:10], exit_code=1)
@@ -137,9 +178,7 @@ async def test_verify_reports_each_kind_of_fault(catalog: RunningCatalog, tenant
 async def test_verify_repair_removes_chunks_with_missing_objects(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
 ) -> None:
-    await catalog.collect()  # This writes the ownership marker, which a repair requires.
     chunks = await catalog.checkpoint(tenant, TOKENS)
-    await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(chunks[2])))
     await catalog.store.remove(chunks[1].receipts[0].key)
     predicted = await segue.json("verify", "--facts-only", "--repair", "--dry-run", exit_code=1)
     assert (predicted["faults"], predicted["repair"]["dry_run"]) == ([], True)
@@ -147,16 +186,41 @@ async def test_verify_repair_removes_chunks_with_missing_objects(
     assert predicted["repair"]["totals"]["chunks_removed"] == 3 and len(await catalog.chunks()) == 4
     result = await segue.json("verify", "--repair")
     assert [fault["reason"] for fault in result["faults"]] == ["missing"]
-    assert result["repair"]["collected"] == predicted["repair"]["collected"] and result["repair"]["pinned"] == 1
+    assert result["repair"]["collected"] == predicted["repair"]["collected"]
     assert set(await catalog.chunks()) == {chunks[0].hash}
     output = await segue("verify", "--facts-only", "--repair")
     assert "0 faults" in output and "0 objects are lost" in output
 
 
+async def test_verify_repair_removes_chunks_without_a_parent(
+    catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
+) -> None:
+    chunks = await catalog.checkpoint(tenant, TOKENS)
+    await catalog.etcd.transact(success=[Delete(catalog.keys.chunk(tenant.owner, chunks[1].hash))])
+    faults = (await segue.json("verify", "--facts-only", "--repair"))["faults"]
+    assert [(fault["hash"], fault["reason"]) for fault in faults] == [(chunks[2].hash, "parent_missing")]
+    assert set(await catalog.chunks()) == {chunks[0].hash}
+
+
+async def test_verify_does_not_report_a_chunk_that_is_removed_meanwhile(
+    catalog: RunningCatalog, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await catalog.checkpoint(tenant, TOKENS)
+
+    async def purge_after_listing(stub: Any, **filters: str) -> AsyncIterator[Any]:
+        async for page in iter_pages(stub, **filters):
+            await job_result(stub.Purge(maintenance_pb2.PurgeRequest(owner=tenant.owner)))
+            yield page
+
+    monkeypatch.setattr(verify, "iter_pages", purge_after_listing)
+    bucket = catalog.settings.s3_config()
+    result = await verify.verify_chunks(catalog.stub, bucket, fingerprint="", owner="", hash_prefix="", silent=True)
+    assert result == verify.Verification(chunks=4, bytes=0, faults=[])
+
+
 async def test_verify_repair_deletes_corrupt_objects(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand
 ) -> None:
-    await catalog.collect()
     chunks = await catalog.checkpoint(tenant, TOKENS)
     key = chunks[1].receipts[0].key
     flipped = bytearray(tenant.bodies[key])

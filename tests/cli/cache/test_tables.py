@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+
 import pytest
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
@@ -21,8 +23,7 @@ def listed() -> chunks_pb2.ListedChunk:
     tenant = Tenant()
     chunk = tenant.chain(TOKENS)[-1]
     chunk.start, chunk.end, chunk.receipts[0].size = 1_048_320, 1_048_560, 1_000 << 20
-    pin = chunks_pb2.PinFact(pinned_by="ann", reason="[/not markup]")
-    return chunks_pb2.ListedChunk(fingerprint=tenant.fingerprint, chunk=chunk, pin=pin, last_use_day=20_000)
+    return chunks_pb2.ListedChunk(fingerprint=tenant.fingerprint, chunk=chunk, used_ms=1_728_003_660_000)
 
 
 def printed_lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
@@ -33,26 +34,30 @@ def printed_lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
 
 
 def test_summary_has_one_line_per_owner_with_complete_ids(capsys: pytest.CaptureFixture[str]) -> None:
-    summary = OwnerSummary(hex_id(), hex_id(16), chunks=9_999_999, bytes=1_000 << 30, pinned=999)
+    summary = OwnerSummary(hex_id(), hex_id(16), chunks=9_999_999, bytes=1_000 << 30)
     tables.print_summaries([summary])
     assert printed_lines(capsys) == [
         f"model {summary.fingerprint}",
-        "owner chunks size pins last use",
-        f"{summary.owner} 9999999 1000.0 GiB 999 1970-01-01",
+        "owner chunks size last use (UTC)",
+        f"{summary.owner} 9999999 1000.0 GiB 1970-01-01 00:00",
     ]
 
 
-def test_chunk_listing_has_one_line_per_chunk(
+async def test_chunk_listing_has_one_line_per_chunk(
     listed: chunks_pb2.ListedChunk, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    tables.print_chunks([listed])
-    assert printed_lines(capsys)[3:] == [f"{listed.chunk.hash[:16]} 1048320-1048560 tail 1000.0 MiB yes 2024-10-04"]
+    async def chunks() -> AsyncIterator[chunks_pb2.ListedChunk]:
+        yield listed
+
+    await tables.print_chunks(chunks())
+    row = f"{listed.chunk.hash[:16]} {listed.fingerprint[:8]} 1048320-1048560 tail 1000.0 MiB 2024-10-04 01:01"
+    assert printed_lines(capsys)[2:] == [row]
 
 
 def test_chunk_details_are_complete(listed: chunks_pb2.ListedChunk, capsys: pytest.CaptureFixture[str]) -> None:
     tables.print_chunk_details(listed, [listed.chunk] * 20)
     lines = printed_lines(capsys)
-    assert f"hash {listed.chunk.hash}" in lines and "pinned by ann ([/not markup])" in lines
+    assert f"hash {listed.chunk.hash}" in lines and "last use 2024-10-04 01:01 UTC" in lines
     assert listed.chunk.receipts[0].key in "".join(lines)
 
 

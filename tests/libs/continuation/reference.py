@@ -3,7 +3,6 @@
 It shares no code with `segue.continuation`. The tests compare it with the library and with golden.json.
 """
 
-import hashlib
 import json
 import struct
 
@@ -145,7 +144,6 @@ def vectors(inputs: dict) -> dict:
         "root": root.hex(),
         "chunks": [chunk.hex() for chunk in chunks],
         "tails": [tail.hex() for tail in tails],
-        "tokens_sha256": hashlib.sha256(packed(tokens)).hexdigest(),
         "objects": objects,
     }
 

@@ -61,7 +61,6 @@ def library_vectors(inputs: dict) -> dict:
         "root": root,
         "chunks": [node.hash for node in plan.chunks],
         "tails": [node.hash for node in plan.tails()],
-        "tokens_sha256": hashing.tokens_sha256(tokens),
         "objects": encoded,
     }
 

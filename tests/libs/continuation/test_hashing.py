@@ -1,6 +1,5 @@
 """The hash encodings are unambiguous and reject values that they cannot represent."""
 
-import hashlib
 from itertools import pairwise
 
 import numpy as np
@@ -10,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from segue.continuation.errors import IdentityError
-from segue.continuation.hashing import content_id, derive, pack_tokens, to_raw, tokens_sha256
+from segue.continuation.hashing import content_id, derive, pack_tokens, to_raw
 
 token_ids = st.integers(0, 2**31 - 1)
 
@@ -39,7 +38,6 @@ def test_tokens_pack_equally_from_every_container(tokens):
         assert pack_tokens(np.array(tokens, dtype=dtype)) == expected
     assert pack_tokens(np.array(tokens + tokens, dtype=np.int64)[: len(tokens)]) == expected
     assert np.frombuffer(pack_tokens(tokens), "<i4").tolist() == tokens
-    assert tokens_sha256(tokens) == hashlib.sha256(expected).hexdigest()
 
 
 @pytest.mark.parametrize(
