@@ -1,8 +1,7 @@
-"""Routing decisions on a real cluster can be explained beforehand, and listed and replayed afterwards."""
+"""Routing decisions on a real cluster can be explained beforehand, and listed afterwards."""
 
 from __future__ import annotations
 
-import asyncio
 import json
 from typing import Any
 
@@ -52,7 +51,7 @@ async def test_explain_shows_the_score_terms_and_the_stored_chain(deployment: De
     }
 
 
-async def test_decision_is_listed_shown_and_replayed(deployment: Deployment) -> None:
+async def test_decision_is_listed_and_shown(deployment: Deployment) -> None:
     served = (await deployment.api.complete(random_prompt(300, seed=4_711), 8)).served
     await recorded_attempts(deployment, served.request_id)
     (record,) = await decisions(deployment, "list", "--request", served.request_id, "--since", "10m")
@@ -63,13 +62,3 @@ async def test_decision_is_listed_shown_and_replayed(deployment: Deployment) -> 
     assert tenant.secret not in json.dumps(record) and tenant.salt not in json.dumps(record) and "tenant" not in record
 
     assert await decisions(deployment, "show", served.request_id) == [record]
-    assert await decisions(deployment, "replay", served.request_id) == {"replayed": 1, "skipped": {}, "different": []}
-
-
-async def test_replaying_all_decisions_gives_the_same_choices(deployment: Deployment) -> None:
-    """This also covers the decisions of any earlier tests on the shared cluster."""
-    prompts = [random_prompt(40 + 90 * n, seed=900 + n % 3) for n in range(8)]
-    for answer in await asyncio.gather(*(deployment.api.complete(prompt, 8) for prompt in prompts)):
-        await recorded_attempts(deployment, answer.served.request_id)
-    summary = await decisions(deployment, "replay", "--all")
-    assert summary["replayed"] >= len(prompts) and not summary["different"] and not summary["skipped"]

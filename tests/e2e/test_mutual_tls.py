@@ -184,11 +184,11 @@ async def test_segue_commands_work_with_a_certificate(secured: Secured) -> None:
         "cache gc",
         "cache rebuild",
         f"cache purge {chunk.owner} --yes",
-        "decisions replay --all",
+        "decisions list",
     ):
         result = await run_segue(secured.deployment, *command.split())
         assert result.code == 0, result.output
-    for command in ("top --json", "top --tunnels --json", "decisions list --json", "decisions replay --all --json"):
+    for command in ("top --json", "top --tunnels --json", "decisions list --json"):
         result = await run_segue(secured.deployment, *command.split(), role=Role.VIEWER)
         assert result.code == 0 and json.loads(result.stdout), result.output
 

@@ -109,7 +109,7 @@ async def test_router_survives_a_catalog_crash(
                 await eventually(lambda: decisions["appended"] == 4, "decisions appended")
                 stored = await stub.ListDecisions(decisions_pb2.ListDecisionsRequest())
                 assert len(stored.records) == 4 == len({record.request_id for record in stored.records})
-                assert all(record.worker == "w0" and record.terms for record in stored.records)
+                assert all(record.worker == "w0" and record.ranked for record in stored.records)
                 assert "writing decision records failed" in caplog.text and decisions["dropped"] == 0
             finally:
                 await shut_down(service)

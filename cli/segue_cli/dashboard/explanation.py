@@ -54,6 +54,6 @@ def _reason(record: decisions_pb2.DecisionRecord, chosen: common_pb2.Candidate) 
         return f"{worker} was chosen because {rival.worker} had just failed this request ({times})."
     if record.ranked[0].worker != worker:
         return f"{worker} was chosen because {record.ranked[0].worker} could no longer take the offer ({times})."
-    if record.band_ms or record.draw_tokens:
+    if record.spread:
         return f"{worker} was chosen to spread a burst of requests that share a prefix ({times})."
     return f"{worker} won a tie ({times}). Ties go to the longest prefix on the device, then by a hash."

@@ -1,5 +1,4 @@
-"""`segue decisions`: inspect and replay the routing decisions that the catalog has stored.
+"""`segue decisions`: inspect the routing decisions that the catalog has stored.
 
-`app` defines the commands, `records` parses filters and builds JSON, `tables` renders text, and `replay` runs the
-current routing code on a stored decision.
+`app` defines the commands, `records` parses filters and builds JSON, and `tables` renders text.
 """

@@ -1,11 +1,9 @@
-"""The commands `segue decisions list`, `show` and `replay`, which read decision records from the catalog."""
+"""The commands `segue decisions list` and `show`, which read decision records from the catalog."""
 
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
 from typing import Annotated, Any
 
 import typer
@@ -14,13 +12,12 @@ from segue.contracts.v1 import decisions_pb2
 from segue_cli.connection import Json, Target, connect, fail, run
 from segue_cli.decisions import tables
 from segue_cli.decisions.records import parse_reason, parse_time, to_json
-from segue_cli.decisions.replay import NotReplayableError, ReplayResult, replay
 from segue_cli.output import bar, print_json
 
 app = typer.Typer(
     no_args_is_help=True,
     pretty_exceptions_enable=False,
-    help="Inspect and replay recorded routing decisions.",
+    help="Inspect recorded routing decisions.",
 )
 
 _PAGE_SIZE = 200
@@ -36,34 +33,6 @@ Model = Annotated[str, typer.Option(metavar="NAME", help="Only this served model
 Plan = Annotated[int, typer.Option(min=0, metavar="N", help="Only this plan of the request.", show_default="all")]
 
 app.callback()(connect)
-
-
-@dataclass(frozen=True)
-class _Filter:
-    request_id: str
-    since: str
-    until: str
-    worker: str
-    reason: str
-    model: str
-
-    def to_query(self) -> decisions_pb2.ListDecisionsRequest:
-        """Build the catalog request, or exit with an error if a filter cannot be parsed."""
-        now_ms = round(time.time() * 1_000)
-        try:
-            outcome, decline = parse_reason(self.reason)
-            return decisions_pb2.ListDecisionsRequest(
-                request_id=self.request_id,
-                from_ms=parse_time(self.since, now_ms),
-                until_ms=parse_time(self.until, now_ms),
-                worker=self.worker,
-                outcome=outcome,  # type: ignore[arg-type]
-                decline=decline,  # type: ignore[arg-type]
-                model=self.model,
-                page_size=_PAGE_SIZE,
-            )
-        except ValueError as error:
-            fail(str(error))
 
 
 async def _list_records(
@@ -92,8 +61,21 @@ def list_decisions(
     as_json: Json = False,
 ) -> None:
     """List routing decisions, newest first."""
-    query = _Filter(request, since, until, worker, reason, model).to_query()
-    query.page_size = min(limit, _PAGE_SIZE)
+    now_ms = round(time.time() * 1_000)
+    try:
+        outcome, decline = parse_reason(reason)
+        query = decisions_pb2.ListDecisionsRequest(
+            request_id=request,
+            from_ms=parse_time(since, now_ms),
+            until_ms=parse_time(until, now_ms),
+            worker=worker,
+            outcome=outcome,  # type: ignore[arg-type]
+            decline=decline,  # type: ignore[arg-type]
+            model=model,
+            page_size=min(limit, _PAGE_SIZE),
+        )
+    except ValueError as error:
+        fail(str(error))
 
     async def command(stub: Any) -> list[decisions_pb2.DecisionRecord]:
         records: list[decisions_pb2.DecisionRecord] = []
@@ -129,63 +111,6 @@ def show(
         tables.print_decision(record)
 
 
-@app.command("replay")
-def replay_decisions(
-    context: typer.Context,
-    request: Annotated[str, typer.Argument(metavar="REQUEST", help="The request's id.", show_default=False)] = "",
-    replay_all: Annotated[bool, typer.Option("--all", help="Replay all decisions that match the filters.")] = False,
-    plan: Plan = 0,
-    since: Since = "",
-    until: Until = "",
-    worker: Worker = "",
-    reason: Reason = "",
-    model: Model = "",
-    as_json: Json = False,
-) -> None:
-    """Score and rank recorded candidates again. Exit with status 1 if the result differs."""
-    filters = _Filter("", since, until, worker, reason, model)
-    if replay_all == bool(request):
-        raise typer.BadParameter("pass either a request id or --all")
-    if replay_all and plan:
-        raise typer.BadParameter("--plan requires a request id")
-    if not replay_all and filters != _Filter("", "", "", "", "", ""):
-        raise typer.BadParameter("filters require --all")
-    total = 0
-    different: list[ReplayResult] = []
-    skipped: Counter[str] = Counter()
-
-    def replay_record(record: decisions_pb2.DecisionRecord) -> None:
-        nonlocal total
-        try:
-            result = replay(record)
-        except NotReplayableError as error:
-            skipped[str(error)] += 1
-            return
-        total += 1
-        if result.differences:
-            different.append(result)
-
-    async def command(stub: Any) -> None:
-        query = filters.to_query()
-        with bar(as_json) as progress:
-            task = progress.add_task("replaying", total=None, note="")
-            async for record in _list_records(stub, query):
-                replay_record(record)
-                progress.update(task, advance=1, note=f"{len(different)} different")
-
-    if replay_all:
-        run(context.obj, command)
-    else:
-        for record in _request_records(context.obj, request, plan):
-            replay_record(record)
-    if as_json:
-        print_json(_replay_to_json(total, different, skipped))
-    else:
-        tables.print_replay(total, different, skipped)
-    if different or (request and skipped):
-        raise typer.Exit(1)
-
-
 def _request_records(target: Target, request: str, plan: int) -> list[decisions_pb2.DecisionRecord]:
     """Fetch a request's records, oldest first, or exit with an error if there are none."""
 
@@ -196,24 +121,3 @@ def _request_records(target: Target, request: str, plan: int) -> list[decisions_
     if not records:
         fail(f"request {request} has no plan {plan}: `segue decisions show {request}` lists them all")
     return records
-
-
-def _replay_to_json(total: int, different: list[ReplayResult], skipped: Counter[str]) -> dict[str, Any]:
-    return {
-        "replayed": total,
-        "skipped": dict(skipped),
-        "different": [
-            {
-                "request_id": result.request_id,
-                "plan_id": result.plan_id,
-                "router": result.router,
-                "chosen": result.chosen,
-                "would_choose": result.order[0],
-                "order": list(result.order),
-                "differences": [
-                    {"kind": difference.kind.value, "detail": difference.detail} for difference in result.differences
-                ],
-            }
-            for result in different
-        ],
-    }

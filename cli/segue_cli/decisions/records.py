@@ -83,7 +83,7 @@ def format_time(unix_ms: int) -> str:
 
 
 def to_json(record: decisions_pb2.DecisionRecord) -> dict[str, Any]:
-    """Return a record as JSON-compatible values, with score terms in full precision."""
+    """Return a record as JSON-compatible values."""
     return {
         "request_id": record.request_id,
         "plan_id": record.plan_id,
@@ -96,13 +96,10 @@ def to_json(record: decisions_pb2.DecisionRecord) -> dict[str, Any]:
         "resumed_at": record.resumed_at,
         "facts_revision": record.facts_revision,
         "avoid": list(record.avoid),
-        "tiebreak_key": record.drawn_by,
-        "tiebreak_offset": record.seat,
-        "tiebreak_window_ms": record.band_ms,
-        "tiebreak_min_cached_tokens": record.draw_tokens,
+        "spread": record.spread,
         "held_ms": record.held_ms,
         "attempts": [_attempt_to_json(attempt) for attempt in record.attempts],
-        "ranked": [_candidate_to_json(record, index) for index in range(len(record.ranked))],
+        "ranked": [_candidate_to_json(candidate) for candidate in record.ranked],
         "pruned": {pruned.reason: pruned.count for pruned in record.pruned},
     }
 
@@ -128,11 +125,6 @@ def _attempt_to_json(attempt: decisions_pb2.DecisionAttempt) -> dict[str, Any]:
     }
 
 
-def _candidate_to_json(record: decisions_pb2.DecisionRecord, index: int) -> dict[str, Any]:
-    candidate = record.ranked[index]
+def _candidate_to_json(candidate: common_pb2.Candidate) -> dict[str, Any]:
     row = {field.name: getattr(candidate, field.name) for field in candidate.DESCRIPTOR.fields}
-    row["tier"] = tier_name(candidate)
-    if index < len(record.terms):
-        terms = record.terms[index]
-        row |= {field.name: getattr(terms, field.name) for field in terms.DESCRIPTOR.fields}
-    return row
+    return row | {"tier": tier_name(candidate)}

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 from rich.console import Console
 from rich.table import Table
 
 from segue.contracts.v1 import decisions_pb2
 from segue_cli.decisions.records import decline_name, format_time, outcome_name, tier_name
-from segue_cli.decisions.replay import ReplayResult
 from segue_cli.output import tier_label
 
 
@@ -44,18 +43,6 @@ def print_decision(record: decisions_pb2.DecisionRecord) -> None:
         penalties = ", ".join(str(candidate.penalty_ms) for candidate in record.ranked)
         console.print(f"Penalties for recomputing a prefix, added to each TTFT above: {penalties}")
     console.print()
-
-
-def print_replay(replayed: int, different: Sequence[ReplayResult], skipped: Mapping[str, int]) -> None:
-    """Print each difference, then the totals."""
-    console = _console()
-    for result in different:
-        console.print(f"{format_time(result.decided_ms)}  {result.request_id}, plan {result.plan_id}")
-        for difference in result.differences:
-            console.print(f"  {difference.kind.value}: {difference.detail}")
-    console.print(f"{replayed} replayed, {len(different)} different")
-    for reason, count in sorted(skipped.items()):
-        console.print(f"{count} skipped: {reason}")
 
 
 def _summary(record: decisions_pb2.DecisionRecord) -> Table:

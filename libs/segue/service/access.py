@@ -107,7 +107,6 @@ HIDDEN_FROM_VIEWERS = frozenset(
         "segue.v1.Heartbeat.gone",
         "segue.v1.Heartbeat.held",
         "segue.v1.Candidate.prefix_hash",
-        "segue.v1.DecisionRecord.drawn_by",
         # Even a hash would let a viewer follow one tenant's activity.
         "segue.v1.Load.dominant_tenant",
         # An error message can quote the request.

@@ -101,7 +101,7 @@ class RouterSettings(ServiceSettings):
         )
 
     def routing_knobs(self) -> RoutingKnobs:
-        """Return the routing parameters. None may affect ranking, because decisions are replayed without settings."""
+        """Return the routing parameters."""
         return RoutingKnobs(prefix_copies=self.prefix_copies)
 
     def discovery_knobs(self) -> DiscoveryKnobs:

@@ -25,7 +25,7 @@ def decision(ttfts_ms: list[float], choice: int = 0, **fields: Any) -> decisions
         (decision([50], pruned=[{"reason": "not-preferred", "count": 1}]), "w0 had just computed this input"),
         (decision([900, 50], avoid=["w1"]), "w0 was chosen because w1 had just failed this request"),
         (decision([50, 900], choice=1), "w1 was chosen because w0 could no longer take the offer"),
-        (decision([90, 50], band_ms=100), "w0 was chosen to spread a burst"),
+        (decision([90, 50], spread=True), "w0 was chosen to spread a burst"),
     ],
 )
 def test_reason(record: decisions_pb2.DecisionRecord, reason: str) -> None:

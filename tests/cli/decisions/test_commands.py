@@ -78,8 +78,8 @@ async def test_list_filters_by_request_time_worker_and_reason(
 
 async def test_show_prints_every_term_of_every_candidate(cli: Cli, records: list[decisions_pb2.DecisionRecord]) -> None:
     (document,) = await cli.json("show r0")
-    for row, terms in zip(document["ranked"], records[0].terms, strict=True):
-        assert all(row[field.name] == getattr(terms, field.name) for field in terms.DESCRIPTOR.fields)
+    for row, candidate in zip(document["ranked"], records[0].ranked, strict=True):
+        assert all(row[field.name] == value for field, value in candidate.ListFields() if field.name != "tier")
     assert [attempt["measured_ttft_ms"] for attempt in document["attempts"]] == [None, 11.0]
     text = await cli.text("show r0")
     assert "→1" in text and "→2" in text and "revision 5" in text
@@ -87,30 +87,8 @@ async def test_show_prints_every_term_of_every_candidate(cli: Cli, records: list
     assert "no plan 7" in await cli.text("show r0 --plan 7", exit_code=1)
 
 
-@pytest.mark.usefixtures("records")
-async def test_replay_reports_differences_and_skipped_records(cli: Cli, catalog: RunningCatalog) -> None:
-    assert "1 replayed, 0 different" in await cli.text("replay r0")
-    assert await cli.json("replay --all") == {"replayed": 12, "skipped": {}, "different": []}
-    assert (await cli.json(f"replay --all --since {BEFORE_NEWEST_THREE}"))["replayed"] == 3
-
-    reordered, incomplete = random_record(20), random_record(21)
-    reordered.decided_ms = incomplete.decided_ms = NOW_MS
-    reordered.ranked.reverse()
-    reordered.terms.reverse()
-    incomplete.ClearField("terms")
-    await catalog.stub.AppendDecisions(decisions_pb2.AppendDecisionsRequest(records=[reordered, incomplete]))
-    assert "would choose" in await cli.text("replay r20", exit_code=1)
-    assert "full precision" in await cli.text("replay r21", exit_code=1)
-    document = await cli.json("replay --all", exit_code=1)
-    assert (document["replayed"], sum(document["skipped"].values())) == (13, 1)
-    (different,) = document["different"]
-    assert (different["request_id"], different["would_choose"]) == ("r20", len(reordered.ranked) - 1)
-
-
 async def test_usage_and_connection_errors_are_explained() -> None:
     cli = Cli("127.0.0.1:1")
-    for arguments in ("replay", "replay r0 --all", "replay r0 --since 1h", "replay --all --plan 1"):
-        await cli.text(arguments, exit_code=2)
     assert "one of completed, declined" in await cli.text("list --reason nonsense", exit_code=1)
     assert "is not a time" in await cli.text("list --since nonsense", exit_code=1)
     assert "127.0.0.1:1" in await cli.text("list", exit_code=1)

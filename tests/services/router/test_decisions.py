@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import grpc
 import pytest
@@ -15,6 +16,7 @@ from hypothesis import strategies as st
 from segue.contracts.v1 import decisions_pb2
 from segue.controller.protocol import Candidate, DeclineReason, RankedCandidate, Tier, Timings, Usage
 from segue.controller.router.effects import AttemptRecord, Decision, Outcome
+from segue.controller.routing.plan import TieBreak
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
 from segue_router.clock import now_ms
@@ -70,17 +72,16 @@ async def test_a_decision_is_stored_completely_and_without_tenant_data() -> None
         assert (record.request_id, record.model, record.prompt_tokens) == (generation.request_id, "m", 300)
         assert before - 1 <= record.decided_ms <= time.time() * 1_000 + 1
         assert f"{record.router}/w0" == harness.worker.routers[0] and record.facts_revision == harness.catalog.revision
-        assert {candidate.worker for candidate in record.ranked} == {"w0", "w1"} and len(record.terms) == len(
-            record.ranked
-        )
+        assert {candidate.worker for candidate in record.ranked} == {"w0", "w1"}
         outcomes = [(a.outcome, a.decline) for a in record.attempts]
         assert outcomes[-1] == (decisions_pb2.ATTEMPT_OUTCOME_COMPLETED, 0) and record.worker == "w1"
         last = record.attempts[-1]
-        assert last.measured_ttft_ms > 0 and last.predicted_ttft_ms == pytest.approx(record.terms[last.choice].ttft_ms)
+        assert last.measured_ttft_ms > 0 and last.predicted_ttft_ms == pytest.approx(record.ranked[last.choice].ttft_ms)
         assert (last.usage.generated_tokens, last.timings.ttft_ms) == (4, 3.0)
         kept = harness.decisions[-1]
-        for terms, option in zip(record.terms, kept.ranked, strict=True):
-            assert terms.queue_ms == option.candidate.queue_ms and terms.ttft_ms == option.candidate.ttft_ms
+        for stored, option in zip(record.ranked, kept.ranked, strict=True):
+            expected = option.candidate.queue_ms, option.candidate.ttft_ms
+            assert (stored.queue_ms, stored.ttft_ms) == pytest.approx(expected)
         # The record must not reveal the tenant or its salt.
         assert kept.tenant == "acme" and "acme" not in str(record) and SALT[:16] not in str(record)
         assert harness.metric("decisions_total", result="appended") == 1
@@ -215,9 +216,11 @@ def test_any_plan_converts_to_a_complete_record(seed: int) -> None:
         generation.request_id, 3, "t", "m", 5, 1, 0.0, plan.ranked, plan.pruned, (attempt,), ("w1",), 12
     )
     record = to_record(declined, "r", 1_000)
-    assert [terms.ttft_ms for terms in record.terms] == [option.candidate.ttft_ms for option in plan.ranked]
+    expected_ms = [option.candidate.ttft_ms for option in plan.ranked]
+    assert [candidate.ttft_ms for candidate in record.ranked] == pytest.approx(expected_ms)
     assert {entry.reason: entry.count for entry in record.pruned} == {
         entry.reason: entry.count for entry in plan.pruned
     }
     assert not record.attempts[0].HasField("measured_ttft_ms") and len(record.attempts[0].detail) == 500
     assert (list(record.avoid), record.facts_revision, record.resumed_at) == (["w1"], 12, 1)
+    assert not record.spread and to_record(replace(declined, tiebreak=TieBreak(window_ms=50.0)), "r", 1_000).spread

@@ -63,26 +63,8 @@ class PrunedCandidates(_message.Message):
     count: int
     def __init__(self, reason: _Optional[str] = ..., count: _Optional[int] = ...) -> None: ...
 
-class ScoreTerms(_message.Message):
-    __slots__ = ("queue_ms", "load_ms", "restore_ms", "prefill_ms_per_token", "first_token_ms", "ttft_ms", "uncorrected_queue_ms")
-    QUEUE_MS_FIELD_NUMBER: _ClassVar[int]
-    LOAD_MS_FIELD_NUMBER: _ClassVar[int]
-    RESTORE_MS_FIELD_NUMBER: _ClassVar[int]
-    PREFILL_MS_PER_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    FIRST_TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
-    TTFT_MS_FIELD_NUMBER: _ClassVar[int]
-    UNCORRECTED_QUEUE_MS_FIELD_NUMBER: _ClassVar[int]
-    queue_ms: float
-    load_ms: float
-    restore_ms: float
-    prefill_ms_per_token: float
-    first_token_ms: float
-    ttft_ms: float
-    uncorrected_queue_ms: float
-    def __init__(self, queue_ms: _Optional[float] = ..., load_ms: _Optional[float] = ..., restore_ms: _Optional[float] = ..., prefill_ms_per_token: _Optional[float] = ..., first_token_ms: _Optional[float] = ..., ttft_ms: _Optional[float] = ..., uncorrected_queue_ms: _Optional[float] = ...) -> None: ...
-
 class DecisionRecord(_message.Message):
-    __slots__ = ("request_id", "plan_id", "decided_ms", "router", "model", "fingerprint", "worker", "prompt_tokens", "resumed_at", "ranked", "pruned", "attempts", "facts_revision", "avoid", "terms", "drawn_by", "seat", "band_ms", "held_ms", "draw_tokens")
+    __slots__ = ("request_id", "plan_id", "decided_ms", "router", "model", "fingerprint", "worker", "prompt_tokens", "resumed_at", "ranked", "pruned", "attempts", "facts_revision", "avoid", "spread", "held_ms")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     PLAN_ID_FIELD_NUMBER: _ClassVar[int]
     DECIDED_MS_FIELD_NUMBER: _ClassVar[int]
@@ -97,12 +79,8 @@ class DecisionRecord(_message.Message):
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     FACTS_REVISION_FIELD_NUMBER: _ClassVar[int]
     AVOID_FIELD_NUMBER: _ClassVar[int]
-    TERMS_FIELD_NUMBER: _ClassVar[int]
-    DRAWN_BY_FIELD_NUMBER: _ClassVar[int]
-    SEAT_FIELD_NUMBER: _ClassVar[int]
-    BAND_MS_FIELD_NUMBER: _ClassVar[int]
+    SPREAD_FIELD_NUMBER: _ClassVar[int]
     HELD_MS_FIELD_NUMBER: _ClassVar[int]
-    DRAW_TOKENS_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     plan_id: int
     decided_ms: int
@@ -117,13 +95,9 @@ class DecisionRecord(_message.Message):
     attempts: _containers.RepeatedCompositeFieldContainer[DecisionAttempt]
     facts_revision: int
     avoid: _containers.RepeatedScalarFieldContainer[str]
-    terms: _containers.RepeatedCompositeFieldContainer[ScoreTerms]
-    drawn_by: str
-    seat: int
-    band_ms: float
+    spread: bool
     held_ms: float
-    draw_tokens: int
-    def __init__(self, request_id: _Optional[str] = ..., plan_id: _Optional[int] = ..., decided_ms: _Optional[int] = ..., router: _Optional[str] = ..., model: _Optional[str] = ..., fingerprint: _Optional[str] = ..., worker: _Optional[str] = ..., prompt_tokens: _Optional[int] = ..., resumed_at: _Optional[int] = ..., ranked: _Optional[_Iterable[_Union[_common_pb2.Candidate, _Mapping]]] = ..., pruned: _Optional[_Iterable[_Union[PrunedCandidates, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[DecisionAttempt, _Mapping]]] = ..., facts_revision: _Optional[int] = ..., avoid: _Optional[_Iterable[str]] = ..., terms: _Optional[_Iterable[_Union[ScoreTerms, _Mapping]]] = ..., drawn_by: _Optional[str] = ..., seat: _Optional[int] = ..., band_ms: _Optional[float] = ..., held_ms: _Optional[float] = ..., draw_tokens: _Optional[int] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[str] = ..., plan_id: _Optional[int] = ..., decided_ms: _Optional[int] = ..., router: _Optional[str] = ..., model: _Optional[str] = ..., fingerprint: _Optional[str] = ..., worker: _Optional[str] = ..., prompt_tokens: _Optional[int] = ..., resumed_at: _Optional[int] = ..., ranked: _Optional[_Iterable[_Union[_common_pb2.Candidate, _Mapping]]] = ..., pruned: _Optional[_Iterable[_Union[PrunedCandidates, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[DecisionAttempt, _Mapping]]] = ..., facts_revision: _Optional[int] = ..., avoid: _Optional[_Iterable[str]] = ..., spread: _Optional[bool] = ..., held_ms: _Optional[float] = ...) -> None: ...
 
 class AppendDecisionsRequest(_message.Message):
     __slots__ = ("records",)

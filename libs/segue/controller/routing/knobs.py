@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class RoutingKnobs:
-    """Parameters of routing. None affects how scored candidates are ordered, so decision replay needs no settings.
+    """Parameters of routing.
 
     Attributes:
         shortlist_size: Workers per model variant that are scored exactly.

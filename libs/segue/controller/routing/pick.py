@@ -2,7 +2,7 @@
 
 Predictions are not exact, so candidates close to the best count as tied. A tie goes to the worker with the longest
 prefix in GPU pages, then to a rendezvous hash of request and worker. The hash keeps routers with the same view from all
-choosing one worker, and unlike a random choice it lets `segue decisions replay` reproduce the order.
+choosing one worker, and unlike a random choice it is reproducible.
 """
 
 from __future__ import annotations

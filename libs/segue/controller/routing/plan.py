@@ -45,7 +45,7 @@ class Obstacle:
 
 @dataclass(frozen=True, slots=True)
 class TieBreak:
-    """How candidates with nearly equal scores are ordered. It is recorded so that a decision can be replayed.
+    """How candidates with nearly equal scores are ordered.
 
     Attributes:
         key: Hashed with each worker id to order the tied workers. Empty means the request id.

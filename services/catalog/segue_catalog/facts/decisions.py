@@ -226,8 +226,6 @@ def _check_record(record: decisions_pb2.DecisionRecord) -> None:
         raise InvalidRequestError("request_id", record.request_id, "expected a request id in every record")
     if not 0 < record.decided_ms < 10**_TIMESTAMP_DIGITS:
         raise InvalidRequestError("decided_ms", record.decided_ms, "expected a Unix time in milliseconds")
-    if len(record.terms) not in (0, candidates):
-        raise InvalidRequestError("terms", len(record.terms), f"expected 0 or one per ranked candidate ({candidates})")
     for attempt in record.attempts:
         if attempt.choice >= candidates:
             raise InvalidRequestError("choice", attempt.choice, f"expected an index into {candidates} candidates")

@@ -1,6 +1,6 @@
 """Convert a routing decision to the `DecisionRecord` message that the catalog stores.
 
-A record has everything needed to replay the ranking. It never contains tokens, the tenant's name or the tenant's salt.
+A record never contains tokens, the tenant's name or the tenant's salt.
 """
 
 from __future__ import annotations
@@ -40,26 +40,13 @@ def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2
         resumed_at=decision.resumed_at,
         facts_revision=decision.revision,
         avoid=decision.avoid,
-        drawn_by=decision.tiebreak.key,
-        seat=decision.tiebreak.offset,
-        band_ms=decision.tiebreak.window_ms,
-        draw_tokens=decision.tiebreak.min_cached_tokens,
+        spread=bool(decision.tiebreak.window_ms or decision.tiebreak.min_cached_tokens),
         held_ms=decision.held_ms,
     )
     for option in decision.ranked:
-        candidate = option.candidate
-        message = to_proto(candidate)
+        message = to_proto(option.candidate)
         assert isinstance(message, common_pb2.Candidate)
         record.ranked.append(message)
-        record.terms.add(
-            queue_ms=candidate.queue_ms,
-            load_ms=candidate.load_ms,
-            restore_ms=candidate.restore_ms,
-            prefill_ms_per_token=candidate.prefill_ms_per_token,
-            first_token_ms=candidate.first_token_ms,
-            ttft_ms=candidate.ttft_ms,
-            uncorrected_queue_ms=candidate.queue_ms,
-        )
     for pruned in decision.pruned:
         record.pruned.add(reason=pruned.reason, count=pruned.count)
     for attempt in decision.attempts:

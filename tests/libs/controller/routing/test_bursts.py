@@ -146,7 +146,7 @@ def test_late_requests_follow_the_prefix_at_first_and_are_then_spread() -> None:
 
 
 @pytest.mark.parametrize(("workers", "max_share"), [(8, 13), (40, 8)])
-def test_spread_decisions_are_balanced_and_replayable(workers: int, max_share: int) -> None:
+def test_spread_decisions_are_balanced_and_reproducible(workers: int, max_share: int) -> None:
     fleet = idle_fleet(workers)
     served = Counter([finish_leader(fleet)])
     for index in range(1, 80):

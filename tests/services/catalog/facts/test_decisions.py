@@ -101,12 +101,10 @@ async def test_listing_applies_every_filter(catalog: RunningCatalog) -> None:
 
 
 async def test_invalid_request_names_the_field(catalog: RunningCatalog) -> None:
-    wrong_choice, extra_terms = decision("r", 1), decision("r", 1)
+    wrong_choice = decision("r", 1)
     wrong_choice.attempts[0].choice = 4
-    extra_terms.terms.extend([decisions_pb2.ScoreTerms()] * 2)
     assert await invalid_field(append(catalog)) == "records"
     assert await invalid_field(append(catalog, wrong_choice)) == "choice"
-    assert await invalid_field(append(catalog, extra_terms)) == "terms"
     assert await invalid_field(append(catalog, decision("", 1))) == "request_id"
     assert await invalid_field(append(catalog, decision("r", 0))) == "decided_ms"
     assert await invalid_field(listed_ids(catalog, page_token="wrong")) == "page_token"
