@@ -1,7 +1,7 @@
 """Keep the bundles that workers publish (`segue.models.bundle`) in the bucket, as `models/<digest>`.
 
-The catalog checks a bundle's size and digest, and never parses it. The objects need no record in etcd, and garbage
-collection leaves them alone, so a model can be tokenized when no worker is left.
+The catalog checks a bundle's size and digest, and never parses it. A bundle stays while a served name refers to it, so
+a model can be tokenized when no worker is left. `gc/models.py` marks the others in etcd, and deletes them later.
 """
 
 from __future__ import annotations
@@ -14,11 +14,16 @@ from segue.models.bundle import MAX_BUNDLE_BYTES, digest_of, pieces_of
 from segue.s3.async_client import AsyncS3Client
 from segue.service.logs import get_logger
 from segue_catalog.errors import CatalogUnavailableError, InvalidRequestError, UnknownBundleError
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.transaction import Delete, Unchanged
+from segue_catalog.facts.schema import Keys
 from segue_catalog.facts.validation import check_at_most, check_hex
 
 log = get_logger(__name__)
 
 BUNDLES_PREFIX = "models/"
+DELETING = b"deleting"
+"""The mark of an unused bundle while its object is being deleted."""
 _CONCURRENT_DOWNLOADS = 2  # Each holds its whole bundle in memory. An upload holds it twice, and runs alone.
 _UPLOAD_TIMEOUT_S = 60.0
 
@@ -26,7 +31,9 @@ _UPLOAD_TIMEOUT_S = 60.0
 class BundleStore:
     """Implements PutBundle and GetBundle. Both can raise `InvalidRequestError` or `StoreError`."""
 
-    def __init__(self, store: AsyncS3Client) -> None:
+    def __init__(self, etcd: EtcdClient, keys: Keys, store: AsyncS3Client) -> None:
+        self._etcd = etcd
+        self._keys = keys
         self._store = store
         self._uploads = asyncio.Lock()
         self._downloads = asyncio.Semaphore(_CONCURRENT_DOWNLOADS)
@@ -38,6 +45,7 @@ class BundleStore:
         messages = aiter(requests)
         first = await anext(messages, registration_pb2.PutBundleRequest())
         key = _object_key(first.digest)
+        await self._remove_mark(first.digest)
         if not first.data:
             return registration_pb2.PutBundleResponse(stored=await self._store.stat(key) is not None)
         try:
@@ -54,6 +62,15 @@ class BundleStore:
         except TimeoutError:
             raise CatalogUnavailableError(f"the upload took more than {_UPLOAD_TIMEOUT_S:g} s", 1.0) from None
         return registration_pb2.PutBundleResponse(stored=True)
+
+    async def _remove_mark(self, digest: str) -> None:
+        """Keep garbage collection from deleting a bundle that a worker is about to use, or raise `EtcdError`."""
+        key = self._keys.unused_bundle(digest)
+        while mark := await self._etcd.get(key):
+            if mark.value == DELETING:
+                raise CatalogUnavailableError(f"an unused copy of the bundle {digest} is being deleted", 1.0)
+            if (await self._etcd.transact(compare=[Unchanged.since_read(key, mark)], success=[Delete(key)])).succeeded:
+                return
 
     async def get(self, digest: str) -> AsyncGenerator[registration_pb2.GetBundleResponse]:
         """Yield a bundle in pieces, or raise `UnknownBundleError`. The caller's deadline bounds the wait."""

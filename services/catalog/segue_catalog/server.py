@@ -88,7 +88,7 @@ def create_servicer(
         workers=WorkerRegistrar(etcd, keys, lease_ttl_s=settings.lease_ttl_s, now_ms=now_ms),
         endpoint_watcher=endpoint_watcher,
         models=models,
-        bundles=BundleStore(store),
+        bundles=BundleStore(etcd, keys, store),
         records=records,
         lookup=PrefixLookup(records, models, metrics),
         publisher=publisher,
@@ -102,7 +102,14 @@ def create_servicer(
             holders, JournalStore(store), responses, settings.background_lease_s, now_ms=now_ms
         ),
         crashes=CrashLog(etcd, keys, now_ms=now_ms),
-        decisions=DecisionLog(etcd, keys, store, now_ms=now_ms),
+        decisions=DecisionLog(
+            etcd,
+            keys,
+            store,
+            etcd_quota_bytes=settings.etcd_quota_bytes,
+            max_object_bytes=settings.decision_bytes,
+            now_ms=now_ms,
+        ),
     )
 
 

@@ -89,6 +89,11 @@ class CatalogSettings(ServiceSettings):
         0, ge=0, le=876_000, description="Hours after which a chunk is deleted even if it is in use. 0 means no limit."
     )
     decision_days: Annotated[int, GC] = Field(7, ge=1, le=36_500, description="Days that routing decisions are kept.")
+    decision_bytes: Annotated[ByteSize, GC] = Field(
+        ByteSize(2 << 30),
+        ge=1,
+        description="Space for routing decisions in the bucket. Beyond it, the oldest go first.",
+    )
     response_days: Annotated[float, GC] = Field(
         30.0, ge=0, le=36_500, description="Days that a response of /v1/responses is kept. With 0, none is stored."
     )

@@ -9,12 +9,13 @@ from segue_router.decisions.records import to_record
 from tests.libs.controller.routing.support import random_case
 
 
-def random_record(seed: int, workers: int = 20) -> decisions_pb2.DecisionRecord:
+def random_record(seed: int, workers: int = 20, avoid: tuple[str, ...] = ()) -> decisions_pb2.DecisionRecord:
     """Record a decision in which the first candidate declined and the second completed."""
     case = random_case(seed, workers)
     attempts = (
         AttemptRecord(1, 0, Outcome.DECLINED, DeclineReason.QUEUE_FULL, "", 10.0, None, Usage(), Timings()),
         AttemptRecord(2, 1, Outcome.COMPLETED, DeclineReason.UNSPECIFIED, "", 10.0, 11.0, Usage(), Timings()),
     )
-    decision = Decision(case.request.request_id, 1, "acme", "m", 100, 0, 0.0, case.plan().ranked, (), attempts, (), 5)
+    ranked = case.plan(avoid=avoid).ranked
+    decision = Decision(case.request.request_id, 1, "acme", "m", 100, 0, 0.0, ranked, (), attempts, avoid, 5)
     return to_record(decision, "router", 1_000)

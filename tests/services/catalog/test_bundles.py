@@ -40,8 +40,8 @@ async def test_a_large_bundle_survives_collection_and_the_loss_of_etcd(catalog: 
 
     await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.prefix.encode())])
     await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest()))
-    for _ in range(2):  # An orphan is recorded by one collection and deleted by the next.
-        catalog.clock.advance(1_000 * DAY_MS)
+    for days in (1_000, 6):  # However old the object is, its name has a week to return.
+        catalog.clock.advance(days * DAY_MS)
         await catalog.collect()
 
     assert await put(catalog, bundle.digest)

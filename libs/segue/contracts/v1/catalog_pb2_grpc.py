@@ -431,7 +431,7 @@ class CatalogServicer:
     def AppendDecisions(self, request, context):
         """Routing decisions (decisions.proto)
 
-        AppendDecisions stores a batch of routing decisions as one object and indexes it in etcd.
+        AppendDecisions stores a batch of routing decisions as one object, and deletes the oldest to make room.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from cachetools import LRUCache
 
@@ -71,13 +71,19 @@ def model_value(model: registration_pb2.Model, stored: KeyValue | None) -> bytes
     return encode_proto(model)
 
 
-def name_value(name: str, fingerprints: Sequence[str], stored: KeyValue | None) -> bytes:
-    """Return the etcd value of a served name after appending the fingerprints that it does not list yet."""
+def name_value(name: str, fingerprints: Sequence[str], stored: KeyValue | None, in_use: Collection[str]) -> bytes:
+    """Return the etcd value of a served name after appending the fingerprints that it does not list yet.
+
+    A full list loses its first fingerprints that are not `in_use` by a worker.
+    """
     listed = json.loads(stored.value) if stored else []
     merged = list(dict.fromkeys([*listed, *fingerprints]))
+    unused = [fingerprint for fingerprint in listed if fingerprint not in in_use and fingerprint not in fingerprints]
+    for fingerprint in unused[: max(0, len(merged) - MAX_MODELS_PER_NAME)]:
+        merged.remove(fingerprint)
     if len(merged) > MAX_MODELS_PER_NAME:
         raise InvalidRequestError(
-            "name", name, f"expected at most {MAX_MODELS_PER_NAME} models per name; remove some with SetName"
+            "name", name, f"expected at most {MAX_MODELS_PER_NAME} models with workers per name; use another name"
         )
     return encode_json(merged)
 
@@ -156,10 +162,11 @@ class ModelRegistry:
             check_hex("fingerprint", fingerprint)
         model_keys = [self._keys.model(fingerprint) for fingerprint in fingerprints]
         name_key = self._keys.name(request.name)
+        update = [Put(name_key, encode_json(fingerprints)), Put(self._keys.names_version, b"")]
         deletion = [Delete(name_key), Delete(self._keys.bundle(request.name))]
         result = await self._etcd.transact(
             compare=[Exists(key) for key in model_keys],
-            success=[Put(name_key, encode_json(fingerprints))] if fingerprints else deletion,
+            success=update if fingerprints else deletion,
             failure=[Get(key) for key in model_keys],
         )
         if not result.succeeded:

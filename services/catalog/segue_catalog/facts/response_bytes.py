@@ -12,8 +12,9 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections import defaultdict
 from dataclasses import asdict, dataclass, field
+
+from cachetools import LRUCache
 
 from segue.service.logs import get_logger
 from segue.supervision import run_to_completion
@@ -25,6 +26,8 @@ from segue_catalog.facts.schema import Keys, encode_json
 log = get_logger(__name__)
 
 _MAX_ATTEMPTS = 16
+# An account is dropped with any changes that an outage kept from etcd. The next collection corrects the count.
+_MAX_ACCOUNTS = 10_000
 # Without a pause after a failure, every response would wait for etcd's timeout.
 _OUTAGE_PAUSE_S = 10.0
 # This exceeds the time that a deletion can take.
@@ -78,12 +81,12 @@ class ResponseBytes:
     def __init__(self, etcd: EtcdClient, keys: Keys) -> None:
         self._etcd = etcd
         self._keys = keys
-        self._accounts: dict[str, _Account] = defaultdict(_Account)
+        self._accounts: LRUCache[str, _Account] = LRUCache(_MAX_ACCOUNTS)
         self._paused_until = 0.0
 
     async def add(self, owner: str, size: int) -> int:
         """Add `size` bytes, which may be 0 or negative, and return the count before this change."""
-        account = self._accounts[owner]
+        account = self._accounts.setdefault(owner, _Account())
         own_before = account.own
         account.own += size
         account.calls += 1

@@ -1,9 +1,11 @@
 """The catalog's keys and value encodings in etcd. This is a stored format, so changes must stay compatible.
 
     Key under the prefix                       Value                                      Lifetime
-    models/<fingerprint>                       protobuf Model                             permanent
-    names/<served name>                        JSON list of fingerprints                  permanent
+    models/<fingerprint>                       protobuf Model                             while used, see gc/models
+    names/<served name>                        JSON list of fingerprints                  until SetName deletes it
+    names-version                              empty, written whenever a name changes     permanent
     bundles/<served name>                      part of the newest worker's Endpoint       as the name
+    unused-bundles/<digest>                    Unix ms when found unused, or "deleting"   until used or deleted
     workers/<id>/epoch                         decimal number                             7 days from registration,
                                                                                           or while registered
     workers/<id>/endpoint                      protobuf Endpoint                          lease
@@ -22,7 +24,8 @@
     background/journals/<holder>               the key of its journal in the bucket       until all is claimed
     background/held/<holder>/<id>              protobuf RunningResponse                   until it ends or is claimed
     background/responses/<owner>/<id>          the same, or empty after a deletion        until it ends, or lease
-    decisions/<day>/<batch>                    JSON summary of a batch in the bucket      decision_days
+    decisions/<day>/<batch>                    BatchSummary of a batch in the bucket      decision_days at most
+    decisions-size                             their total Size                           permanent
     crashes/<worker>/<epoch>/<router>          protobuf StoredCrashReport                 lease
     last-collection                            JSON {finished_ms, orphan_cursor}          permanent
     locks/collection                           the process that evicts and collects       lease
@@ -69,6 +72,17 @@ class Keys:
     @property
     def bundles(self) -> bytes:
         return self._join("bundles", "")
+
+    @property
+    def names_version(self) -> bytes:
+        return self._join("names-version")
+
+    def unused_bundle(self, digest: str) -> bytes:
+        return self._join("unused-bundles", digest)
+
+    @property
+    def unused_bundles(self) -> bytes:
+        return self._join("unused-bundles", "")
 
     def epoch(self, worker: str) -> bytes:
         return self._join("workers", worker, "epoch")
@@ -166,6 +180,10 @@ class Keys:
     @property
     def decisions(self) -> bytes:
         return self._join("decisions", "")
+
+    @property
+    def decisions_size(self) -> bytes:
+        return self._join("decisions-size")
 
     def crash(self, worker: str, epoch: int, router: str) -> bytes:
         return self._join("crashes", worker, str(epoch), router)

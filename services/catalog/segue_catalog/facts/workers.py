@@ -10,6 +10,7 @@ An expired lease removes only the endpoint. The process can register again under
 from __future__ import annotations
 
 import ipaddress
+import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -22,7 +23,7 @@ from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.etcd.transaction import Delete, Get, Put, Unchanged
 from segue_catalog.facts.access import retry_on_conflict
-from segue_catalog.facts.models import bundle_value, check_model, model_value, name_value
+from segue_catalog.facts.models import MAX_MODELS_PER_NAME, bundle_value, check_model, model_value, name_value
 from segue_catalog.facts.schema import Keys, encode_json, encode_proto, last_part
 from segue_catalog.facts.validation import check_at_most, check_hex, check_served_name, check_volume_id, check_worker_id
 
@@ -81,9 +82,13 @@ class WorkerRegistrar:
             values[key] = model_value(model, stored.get(key))
         for name, added in fingerprints_by_name.items():
             key = keys.name(name)
-            values[key] = name_value(name, added, stored.get(key))
+            may_overflow = key in stored and len({*json.loads(stored[key].value), *added}) > MAX_MODELS_PER_NAME
+            others = await read_endpoints(self._etcd, keys) if may_overflow else []
+            values[key] = name_value(name, added, stored.get(key), {used for other in others for used in other.models})
         # Rewriting unchanged values would make workers of the same model conflict with each other.
         writes = [Put(key, value) for key, value in values.items() if key not in stored or stored[key].value != value]
+        if any(write.key.startswith(keys.names) for write in writes):
+            writes.append(Put(keys.names_version, b""))
 
         endpoint = registration_pb2.Endpoint()
         endpoint.CopyFrom(request.endpoint)
@@ -131,16 +136,14 @@ class WorkerRegistrar:
             if endpoint is None or endpoint.epoch != request.epoch:
                 return registration_pb2.DeregisterResponse()
             # The workers that stay may crash, and their names must not then fall back to a bundle that was replaced.
-            staying = [other for other in await self._read_endpoints() if other.worker != request.worker]
+            staying = [
+                other for other in await read_endpoints(self._etcd, self._keys) if other.worker != request.worker
+            ]
             writes: list[Put | Delete] = [Delete(key), *self._keep_bundles(endpoint, staying)]
             result = await self._etcd.transact(compare=[Unchanged.since_read(key, stored)], success=writes)
             return registration_pb2.DeregisterResponse() if result.succeeded else None
 
         return await retry_on_conflict(f"deregistration of {request.worker}", try_deregister)
-
-    async def _read_endpoints(self) -> list[registration_pb2.Endpoint]:
-        stored = [kv async for page in self._etcd.scan(self._keys.workers) for kv in page]
-        return [registration_pb2.Endpoint.FromString(kv.value) for kv in stored if last_part(kv.key) == "endpoint"]
 
     def _keep_bundles(
         self, endpoint: registration_pb2.Endpoint, preferred: Sequence[registration_pb2.Endpoint] = ()
@@ -155,6 +158,12 @@ class WorkerRegistrar:
             if (source := max(serving, key=lambda other: other.epoch, default=endpoint)).bundle:
                 writes.append(Put(self._keys.bundle(name), bundle_value(source)))
         return writes
+
+
+async def read_endpoints(etcd: EtcdClient, keys: Keys) -> list[registration_pb2.Endpoint]:
+    """Return the endpoints of all registered workers."""
+    stored = [kv async for page in etcd.scan(keys.workers) for kv in page if last_part(kv.key) == "endpoint"]
+    return [registration_pb2.Endpoint.FromString(kv.value) for kv in stored]
 
 
 def _check_process(worker: str, epoch: int) -> None:

@@ -19,9 +19,10 @@ from segue_catalog.facts.retention import RetentionLimits, Retentions, new_clean
 from segue_catalog.facts.schema import MS_PER_HOUR
 from segue_catalog.facts.validation import check_at_most, check_filters, check_owner
 from segue_catalog.gc.confirmations import remove_old_confirmations
-from segue_catalog.gc.decisions import remove_expired_decisions, remove_unindexed_decisions
+from segue_catalog.gc.decisions import remove_expired_decisions
 from segue_catalog.gc.epochs import remove_old_epochs
 from segue_catalog.gc.eviction import Evictor
+from segue_catalog.gc.models import remove_unused_bundles, remove_unused_models
 from segue_catalog.gc.orphans import OrphanSearch, abort_stale_uploads, purge_orphans
 from segue_catalog.gc.ownership import BucketOwnership
 from segue_catalog.gc.ranking import ChunkForest, Ids
@@ -109,7 +110,8 @@ class Collector:
         if evictor is not None:
             yield "eviction", evictor.evict(run)
         yield "decisions", remove_expired_decisions(run)
-        yield "decisions", remove_unindexed_decisions(run)
+        yield "models", remove_unused_bundles(run)
+        yield "models", remove_unused_models(run)
         yield "responses", remove_responses(run)
         yield "responses", remove_unused_journals(run)
         yield "confirmations", remove_old_confirmations(run)

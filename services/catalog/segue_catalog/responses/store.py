@@ -8,6 +8,7 @@ A background response is written twice, when it is accepted and when it has ende
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Callable
 
@@ -38,7 +39,8 @@ _HASH_BYTES = 32
 class ResponseStore:
     """Implements PutResponse, GetResponse, DeleteResponse and GetResponseUsage.
 
-    Every method can raise `InvalidRequestError` or `StoreError`.
+    Every method can raise `InvalidRequestError` or `StoreError`. Responses of up to 24 MiB are copied and hashed in
+    threads, so that lookups are served in between.
 
     Args:
         store: The bucket.
@@ -65,7 +67,7 @@ class ResponseStore:
 
     async def put(self, request: responses_pb2.PutResponseRequest) -> responses_pb2.PutResponseResponse:
         """Store a response, or raise `QuotaExceededError`. The response that crosses the quota is still stored."""
-        key, data = self._encode(request)
+        key, data = await self._encode(request)
         if not self._retention_ms:
             return responses_pb2.PutResponseResponse(stored=False)
         # Counting comes first, so that concurrent calls cannot all claim the same free space.
@@ -85,7 +87,7 @@ class ResponseStore:
         If this overlaps a deletion or a repetition of itself, the count can be off by the difference between the two
         sizes until the next collection.
         """
-        key, data = self._encode(request)
+        key, data = await self._encode(request)
         if previous := await self._store.stat(key):
             await self._store.put(key, data)
             await self._bytes.add(request.owner, len(data) - previous.size)
@@ -94,9 +96,9 @@ class ResponseStore:
         """Return a response's body, or raise `UnknownResponseError`."""
         key = _object_key(request.owner, request.id)
         data = await self._store.read(key)
-        if data is None or (stored := self._decode(key, data)) is None:
+        if data is None or (stored := await self._decode(key, data)) is None:
             raise UnknownResponseError(request.id)
-        return responses_pb2.GetResponseResponse(body=stored.body, job=stored.job)
+        return await asyncio.to_thread(lambda: responses_pb2.GetResponseResponse(body=stored.body, job=stored.job))
 
     async def delete(self, request: responses_pb2.DeleteResponseRequest) -> responses_pb2.DeleteResponseResponse:
         """Delete a response, even an expired or corrupt one. For a background response, this can raise `EtcdError`."""
@@ -104,7 +106,7 @@ class ResponseStore:
         data = await self._store.read(key)
         if data is None:
             return responses_pb2.DeleteResponseResponse(removed=False)
-        stored = self._decode(key, data)
+        stored = await self._decode(key, data)
         if stored and stored.job:
             await self._holders.mark_deleted(request.owner, request.id)
             async for spills in self._store.list(spill_prefix(request.owner, request.id)):
@@ -120,22 +122,30 @@ class ResponseStore:
         used_bytes = await self._bytes.add(request.owner, 0) if self._retention_ms else 0
         return responses_pb2.GetResponseUsageResponse(used_bytes=used_bytes)
 
-    def _encode(self, request: responses_pb2.PutResponseRequest) -> tuple[str, bytes]:
+    async def _encode(self, request: responses_pb2.PutResponseRequest) -> tuple[str, bytes]:
         """Return the key and the content of a response's object."""
-        key, body, job = _object_key(request.owner, request.id), request.body, request.job
-        check_at_most("size of body", len(body), MAX_BODY_BYTES)
-        check_at_most("size of job", len(job), _MAX_JOB_BYTES)
-        stored = responses_pb2.StoredResponse(key=key, stored_ms=self._now_ms(), body=body, job=job)
-        return key, seal(stored.SerializeToString())
+        key = _object_key(request.owner, request.id)
+        return key, await asyncio.to_thread(_encode_response, request, key, self._now_ms())
 
-    def _decode(self, key: str, data: bytes) -> responses_pb2.StoredResponse | None:
+    async def _decode(self, key: str, data: bytes) -> responses_pb2.StoredResponse | None:
         """Return the response in the object `key`, unless it is corrupt or expired."""
-        record = unseal(data)
-        stored = None if record is None else responses_pb2.StoredResponse.FromString(record)
+        stored = await asyncio.to_thread(_decode_response, data)
         if stored is None or stored.key != key:
             log.warning("a stored response is corrupt and counts as missing", key=key)
             return None
         return stored if self._now_ms() < stored.stored_ms + self._retention_ms else None
+
+
+def _encode_response(request: responses_pb2.PutResponseRequest, key: str, stored_ms: int) -> bytes:
+    body, job = request.body, request.job
+    check_at_most("size of body", len(body), MAX_BODY_BYTES)
+    check_at_most("size of job", len(job), _MAX_JOB_BYTES)
+    return seal(responses_pb2.StoredResponse(key=key, stored_ms=stored_ms, body=body, job=job).SerializeToString())
+
+
+def _decode_response(data: bytes) -> responses_pb2.StoredResponse | None:
+    record = unseal(data)
+    return None if record is None else responses_pb2.StoredResponse.FromString(record)
 
 
 def seal(content: bytes) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 from unittest.mock import patch
 
@@ -10,8 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from segue.contracts.v1 import common_pb2, decisions_pb2
-from segue_catalog.facts.decisions import batch_may_match, encode_batch, record_matches
+from segue_catalog.errors import UnknownDecisionError
+from segue_catalog.facts.decision_index import DecisionIndex
+from segue_catalog.facts.decisions import DecisionLog, batch_may_match, batch_object_key, encode_batch, record_matches
 from segue_catalog.parallel import batched
+from tests.services.catalog.support.memory_catalog import MemoryCatalog
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field
 
 WORKERS = ("w0", "w1", "w2")
@@ -55,10 +59,9 @@ async def listed_ids(catalog: RunningCatalog, **filters: Any) -> list[str]:
 
 async def test_record_is_returned_unchanged(catalog: RunningCatalog) -> None:
     record = decision("request", 1_000, declined_by="w1")
-    (key,) = await append(catalog, record)
+    await append(catalog, record)
     response = await catalog.stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id="request"))
     assert list(response.records) == [record]
-    assert (await catalog.store.read(key)).count(b"\n") == 1
     await expect_error(catalog.stub.GetDecision(decisions_pb2.GetDecisionRequest(request_id="unknown")), "NOT_FOUND")
 
 
@@ -100,6 +103,21 @@ async def test_listing_applies_every_filter(catalog: RunningCatalog) -> None:
     assert await listed_ids(catalog, worker="w1", from_ms=1_004) == []
 
 
+@pytest.mark.parametrize("summaries_per_read", [3, 1_000])
+async def test_filtered_listing_continues_past_full_reads_and_full_pages(summaries_per_read: int) -> None:
+    cluster = MemoryCatalog()
+    decisions = cluster.process().decisions
+    for index in range(80):
+        await decisions.append([decision(f"r{index}", cluster.now_ms + index, WORKERS[index % 2])])
+    query, found, pages = decisions_pb2.ListDecisionsRequest(worker="w0", from_ms=cluster.now_ms + 4), [], 0
+    with patch("segue_catalog.facts.decisions._SUMMARIES_PER_READ", summaries_per_read):
+        while not pages or query.page_token:
+            page = await decisions.list_page(query)
+            found += [record.request_id for record in page.records]
+            query.page_token, pages = page.next_page_token, pages + 1
+    assert found == [f"r{index}" for index in range(78, 3, -2)] and pages > 1
+
+
 async def test_invalid_request_names_the_field(catalog: RunningCatalog) -> None:
     wrong_choice = decision("r", 1)
     wrong_choice.attempts[0].choice = 4
@@ -116,9 +134,44 @@ async def test_corrupt_batch_is_skipped_until_it_is_appended_again(catalog: Runn
     await catalog.store.put(key, b'{"request_id":"forged"}\n')
     with patch("segue_catalog.facts.decisions.log") as log:
         assert await listed_ids(catalog) == ["intact"]
-    log.error.assert_called_once_with("decision batch is missing or corrupt", key=key)
+    log.warning.assert_called_once_with("decision batch is missing or corrupt", key=key)
     assert not await append(catalog, decision("corrupt", 2_000))
     assert await listed_ids(catalog) == ["corrupt", "intact"]
+
+
+@pytest.mark.parametrize("limited", ["etcd", "bucket"])
+async def test_oldest_batches_make_room_without_a_collection(limited: str) -> None:
+    cluster = MemoryCatalog()
+    process = cluster.process()
+    quota, max_bytes = (1 << 20, 1 << 30) if limited == "etcd" else (1 << 30, 16 << 10)
+
+    async def take_turns() -> None:
+        await asyncio.sleep(0)
+
+    replicas = [
+        DecisionLog(
+            replica.etcd,
+            replica.keys,
+            replica.store,
+            etcd_quota_bytes=quota,
+            max_object_bytes=max_bytes,
+            now_ms=lambda: cluster.now_ms,
+        )
+        for replica in (cluster.process(take_turns), cluster.process(take_turns))
+    ]
+    for step in range(60):
+        batch = [decision(f"r{step}-{n}", cluster.now_ms + step, f"w{n}") for n in range(50)]
+        await asyncio.gather(*(replica.append(batch) for replica in replicas))  # The second is a router's retry.
+
+    entries = cluster.etcd.under(cluster.keys.decisions)
+    assert {batch_object_key(cluster.keys, entry.key) for entry in entries} == set(cluster.objects)
+    total = await DecisionIndex(process.etcd, process.keys).total()
+    assert total.object_bytes == sum(len(stored.body) for stored in cluster.objects.values())
+    assert total.index_bytes >= sum(len(entry.key) + len(entry.value) for entry in entries)
+    assert 12 << 10 < (total.index_bytes if limited == "etcd" else total.object_bytes) <= 16 << 10
+    assert (await process.decisions.get("r59-0")).records
+    with pytest.raises(UnknownDecisionError):
+        await process.decisions.get("r0-0")
 
 
 OPTIONAL_WORKER = st.sampled_from(("", *WORKERS))

@@ -25,6 +25,7 @@ async def test_stored_keys_and_values_are_stable() -> None:
     garbage = collected.receipts[0]
     expected = {
         "names/gemma": f'["{FINGERPRINT}"]',
+        "names-version": "",
         "workers/w/epoch": str(now_ms),
         f"retentions/{tenant.owner}": '{"idle_days":1,"max_age_days":0}',
         f"uses/{kept_id}": '{"day":20000,"days":1}',

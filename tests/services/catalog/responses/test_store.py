@@ -13,8 +13,10 @@ from segue.s3.errors import StoreUnavailableError
 from segue_catalog.etcd.errors import EtcdUnavailableError
 from segue_catalog.etcd.transaction import DeletePrefix
 from segue_catalog.facts import response_bytes
+from segue_catalog.facts.response_bytes import ResponseBytes
 from segue_catalog.responses.store import MAX_BODY_BYTES
 from tests.services.catalog.support.factories import DAY_MS, TOKENS, Tenant
+from tests.services.catalog.support.memory_catalog import MemoryCatalog
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field, job_result
 
 OWNER, OTHER_OWNER = "a" * 32, "b" * 32
@@ -205,3 +207,13 @@ async def test_a_quota_holds_while_etcd_is_down(catalog: RunningCatalog, monkeyp
         assert [await fill(catalog, number) for number in range(1, 7)] == 4 * [True] + 2 * [False]
     async with catalog.second_instance() as second:
         assert await usage(catalog) == await usage(second) == await bucket_bytes(catalog)
+
+
+async def test_counts_in_memory_are_bounded_and_a_dropped_one_is_read_again() -> None:
+    process = MemoryCatalog().process()
+    with patch("segue_catalog.facts.response_bytes._MAX_ACCOUNTS", 2):
+        counts = ResponseBytes(process.etcd, process.keys)
+    for owner in "abc":
+        await counts.add(owner, 10)
+    assert set(counts._accounts) == {"b", "c"}
+    assert await counts.add("a", 0) == 10

@@ -1,0 +1,92 @@
+"""The index of routing decisions in etcd: one summary for each batch in the bucket, and the total of their sizes.
+
+Every transaction that adds or removes summaries is conditional on the total and rewrites it, so the total is exact.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.transaction import MAX_OPERATIONS, Delete, Get, GetRange, KeyValue, Put, Unchanged
+from segue_catalog.facts.access import retry_on_conflict
+from segue_catalog.facts.schema import Keys
+
+_HEADER = struct.Struct("<QQII")
+_SIZE = struct.Struct("<qq")
+_ENTRY_OVERHEAD_BYTES = 160  # The key, and what etcd stores with it.
+
+
+class Size(NamedTuple):
+    """The space that some batches take in etcd and in the bucket."""
+
+    index_bytes: int
+    object_bytes: int
+
+    def plus(self, other: Size, sign: int = 1) -> Size:
+        return Size(self.index_bytes + sign * other.index_bytes, self.object_bytes + sign * other.object_bytes)
+
+    def exceeds(self, limit: Size, share: float = 1.0) -> bool:
+        return self.index_bytes > share * limit.index_bytes or self.object_bytes > share * limit.object_bytes
+
+
+class BatchSummary(NamedTuple):
+    """The index entry of one batch. `tags` has a 4-byte hash of each value in the batch that a query can select."""
+
+    first_ms: int
+    last_ms: int
+    records: int
+    object_bytes: int
+    tags: bytes
+
+    @classmethod
+    def decode(cls, value: bytes) -> BatchSummary:
+        return cls._make((*_HEADER.unpack_from(value), value[_HEADER.size :]))
+
+    def encode(self) -> bytes:
+        return _HEADER.pack(*self[:-1]) + self.tags
+
+    @property
+    def size(self) -> Size:
+        return Size(_ENTRY_OVERHEAD_BYTES + _HEADER.size + len(self.tags), self.object_bytes)
+
+
+class DecisionIndex:
+    """Adds and removes summaries. Every method can raise `EtcdError`."""
+
+    def __init__(self, etcd: EtcdClient, keys: Keys) -> None:
+        self._etcd = etcd
+        self._keys = keys
+
+    async def total(self) -> Size:
+        return _decode_size(await self._etcd.get(self._keys.decisions_size))
+
+    async def oldest(self, end: bytes) -> Sequence[KeyValue]:
+        """Return as many of the first entries before the key `end` as one call of `remove` accepts."""
+        return (await self._etcd.read([GetRange(self._keys.decisions, end, MAX_OPERATIONS - 1)])).reads[0]
+
+    async def add(self, key: bytes, summary: BatchSummary) -> None:
+        await self._write([Put(key, summary.encode())], summary.size)
+
+    async def remove(self, entries: Sequence[KeyValue]) -> None:
+        await self._write([Delete(entry.key) for entry in entries], Size(0, 0))
+
+    async def _write(self, writes: Sequence[Put | Delete], added: Size) -> None:
+        size_key = self._keys.decisions_size
+
+        async def attempt() -> bool | None:
+            stored = (await self._etcd.read([Get(size_key), *(Get(write.key) for write in writes)])).by_key()
+            unchanged = Unchanged.since_read(size_key, stored.get(size_key))
+            total = _decode_size(stored.pop(size_key, None)).plus(added)
+            for replaced in stored.values():
+                total = total.plus(BatchSummary.decode(replaced.value).size, -1)
+            new_total = Put(size_key, _SIZE.pack(*total))
+            return (await self._etcd.transact(compare=[unchanged], success=[*writes, new_total])).succeeded or None
+
+        await retry_on_conflict("the index of routing decisions", attempt)
+
+
+def _decode_size(stored: KeyValue | None) -> Size:
+    return Size._make(_SIZE.unpack(stored.value)) if stored else Size(0, 0)
