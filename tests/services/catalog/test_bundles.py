@@ -11,6 +11,7 @@ from segue.contracts.v1 import maintenance_pb2, registration_pb2
 from segue.models.bundle import Bundle, pack, pieces_of
 from segue_catalog import bundles
 from segue_catalog.etcd.transaction import DeletePrefix
+from segue_catalog.gc.ownership import BucketOwnership
 from tests.services.catalog.support.factories import DAY_MS, make_model, registration
 from tests.services.catalog.support.server import RunningCatalog, expect_error, job_result
 
@@ -37,11 +38,15 @@ async def test_a_large_bundle_survives_collection_and_the_loss_of_etcd(catalog: 
     bundle = pack({"tokenizer.json": os.urandom(35 << 20)})
     assert not await put(catalog, bundle.digest)
     assert await put(catalog, bundle.digest, pieces_of(bundle.data))
+    request = registration("w", make_model("ab" * 32), bundle=bundle.digest, tokenizer=bundle.digest)
+    epoch = (await catalog.stub.Register(request)).epoch
+    await catalog.stub.Deregister(registration_pb2.DeregisterRequest(worker="w", epoch=epoch))
+    await BucketOwnership(catalog.etcd, catalog.keys, catalog.store).refresh(advance=False)
 
     await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.prefix.encode())])
-    await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest()))
-    for days in (1_000, 6):  # However old the object is, its name has a week to return.
-        catalog.clock.advance(days * DAY_MS)
+    await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest(adopt=True)))
+    for _ in range(2):  # An unused bundle is marked by one collection and deleted by the next.
+        catalog.clock.advance(1_000 * DAY_MS)
         await catalog.collect()
 
     assert await put(catalog, bundle.digest)
