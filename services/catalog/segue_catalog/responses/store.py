@@ -11,6 +11,8 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
 
 from blake3 import blake3
 
@@ -25,6 +27,8 @@ from segue_catalog.facts.validation import check_at_most, check_owner
 
 log = get_logger(__name__)
 
+T = TypeVar("T")
+
 RESPONSES_PREFIX = "responses/"
 RESPONSE_KEY = re.compile(
     rf"{RESPONSES_PREFIX}(?P<owner>[0-9a-f]{{32}})/(?P<id>resp_[0-9a-f]{{32}})(?P<spill>\.[0-9a-f]+)?"
@@ -34,13 +38,13 @@ MAX_BODY_BYTES = 8 << 20
 _MAX_JOB_BYTES = 16 << 20
 _RESPONSE_ID = re.compile(r"resp_[0-9a-f]{32}")
 _HASH_BYTES = 32
+_MAX_INLINE_BYTES = 1 << 20  # Copying and hashing this much takes about 2 ms.
 
 
 class ResponseStore:
     """Implements PutResponse, GetResponse, DeleteResponse and GetResponseUsage.
 
-    Every method can raise `InvalidRequestError` or `StoreError`. Responses of up to 24 MiB are copied and hashed in
-    threads, so that lookups are served in between.
+    Every method can raise `InvalidRequestError` or `StoreError`.
 
     Args:
         store: The bucket.
@@ -98,7 +102,7 @@ class ResponseStore:
         data = await self._store.read(key)
         if data is None or (stored := await self._decode(key, data)) is None:
             raise UnknownResponseError(request.id)
-        return await asyncio.to_thread(lambda: responses_pb2.GetResponseResponse(body=stored.body, job=stored.job))
+        return await _run(len(data), lambda: responses_pb2.GetResponseResponse(body=stored.body, job=stored.job))
 
     async def delete(self, request: responses_pb2.DeleteResponseRequest) -> responses_pb2.DeleteResponseResponse:
         """Delete a response, even an expired or corrupt one. For a background response, this can raise `EtcdError`."""
@@ -124,28 +128,27 @@ class ResponseStore:
 
     async def _encode(self, request: responses_pb2.PutResponseRequest) -> tuple[str, bytes]:
         """Return the key and the content of a response's object."""
-        key = _object_key(request.owner, request.id)
-        return key, await asyncio.to_thread(_encode_response, request, key, self._now_ms())
+        key, body, job = _object_key(request.owner, request.id), request.body, request.job
+        check_at_most("size of body", len(body), MAX_BODY_BYTES)
+        check_at_most("size of job", len(job), _MAX_JOB_BYTES)
+        stored = partial(responses_pb2.StoredResponse, key=key, stored_ms=self._now_ms(), body=body, job=job)
+        return key, await _run(len(body) + len(job), lambda: seal(stored().SerializeToString()))
 
     async def _decode(self, key: str, data: bytes) -> responses_pb2.StoredResponse | None:
         """Return the response in the object `key`, unless it is corrupt or expired."""
-        stored = await asyncio.to_thread(_decode_response, data)
+        record = await _run(len(data), partial(unseal, data))
+        stored = (
+            None if record is None else await _run(len(data), partial(responses_pb2.StoredResponse.FromString, record))
+        )
         if stored is None or stored.key != key:
             log.warning("a stored response is corrupt and counts as missing", key=key)
             return None
         return stored if self._now_ms() < stored.stored_ms + self._retention_ms else None
 
 
-def _encode_response(request: responses_pb2.PutResponseRequest, key: str, stored_ms: int) -> bytes:
-    body, job = request.body, request.job
-    check_at_most("size of body", len(body), MAX_BODY_BYTES)
-    check_at_most("size of job", len(job), _MAX_JOB_BYTES)
-    return seal(responses_pb2.StoredResponse(key=key, stored_ms=stored_ms, body=body, job=job).SerializeToString())
-
-
-def _decode_response(data: bytes) -> responses_pb2.StoredResponse | None:
-    record = unseal(data)
-    return None if record is None else responses_pb2.StoredResponse.FromString(record)
+async def _run(size: int, work: Callable[[], T]) -> T:
+    """Run `work` on `size` bytes, in a thread if they are many, so that lookups are served between its copies."""
+    return await asyncio.to_thread(work) if size > _MAX_INLINE_BYTES else work()
 
 
 def seal(content: bytes) -> bytes:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from segue.contracts.v1 import common_pb2, decisions_pb2
 from segue_catalog.errors import UnknownDecisionError
 from segue_catalog.facts.decision_index import DecisionIndex
-from segue_catalog.facts.decisions import DecisionLog, batch_may_match, batch_object_key, encode_batch, record_matches
+from segue_catalog.facts.decisions import batch_may_match, batch_object_key, encode_batch, record_matches
 from segue_catalog.parallel import batched
 from tests.services.catalog.support.memory_catalog import MemoryCatalog
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field
@@ -141,24 +141,10 @@ async def test_corrupt_batch_is_skipped_until_it_is_appended_again(catalog: Runn
 
 @pytest.mark.parametrize("limited", ["etcd", "bucket"])
 async def test_oldest_batches_make_room_without_a_collection(limited: str) -> None:
-    cluster = MemoryCatalog()
+    cluster = MemoryCatalog(claimed=False)
     process = cluster.process()
-    quota, max_bytes = (1 << 20, 1 << 30) if limited == "etcd" else (1 << 30, 16 << 10)
-
-    async def take_turns() -> None:
-        await asyncio.sleep(0)
-
-    replicas = [
-        DecisionLog(
-            replica.etcd,
-            replica.keys,
-            replica.store,
-            etcd_quota_bytes=quota,
-            max_object_bytes=max_bytes,
-            now_ms=lambda: cluster.now_ms,
-        )
-        for replica in (cluster.process(take_turns), cluster.process(take_turns))
-    ]
+    settings = {"etcd_quota_bytes": 1 << 20} if limited == "etcd" else {"decision_bytes": 16 << 10}
+    replicas = [cluster.process(lambda: asyncio.sleep(0), **settings).decisions for _ in range(2)]
     for step in range(60):
         batch = [decision(f"r{step}-{n}", cluster.now_ms + step, f"w{n}") for n in range(50)]
         await asyncio.gather(*(replica.append(batch) for replica in replicas))  # The second is a router's retry.
