@@ -217,3 +217,13 @@ async def test_counts_in_memory_are_bounded_and_a_dropped_one_is_read_again() ->
         await counts.add(owner, 10)
     assert set(counts._accounts) == {"b", "c"}
     assert await counts.add("a", 0) == 10
+
+
+async def test_a_large_response_is_copied_in_threads_and_returned_unchanged() -> None:
+    responses, body = MemoryCatalog().process().responses, bytes(range(256)) * 8_192
+    ids = {"owner": "ab" * 16, "id": "resp_" + "cd" * 16}
+    with patch("asyncio.to_thread", wraps=asyncio.to_thread) as to_thread:
+        await responses.put(responses_pb2.PutResponseRequest(body=body, **ids))
+        assert to_thread.call_count == 1
+        is_equal = (await responses.get(responses_pb2.GetResponseRequest(**ids))).body == body
+    assert is_equal and to_thread.call_count > 1
