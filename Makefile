@@ -18,7 +18,7 @@ REFERENCES := --no-deps trl==1.20.0 renderers==0.1.12 prime-pydantic-config==0.4
 include services/worker/vllm.mk benchmarks/benchmarks.mk k8s/k8s.mk
 
 .DEFAULT_GOAL := help
-.PHONY: help setup up demo test test-slow test-long test-full test-newest test-clients test-agents $(addprefix test-,$(SERVICES)) lint format protos docs lock clean
+.PHONY: help setup up demo test test-slow test-long test-full test-newest test-seaweedfs test-clients test-agents $(addprefix test-,$(SERVICES)) lint format protos docs lock clean
 
 help:  ## List the targets.
 	@grep -hE '^[a-z0-9%-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | awk -F'\t' '{printf "  %-12s %s\n", $$1, $$2}'
@@ -60,6 +60,14 @@ test-long: setup  ## Run only those of them that CI leaves out.
 
 test-full: setup  ## Run all of these (ARGS=--soak for their full sizes).
 	@$(PYTEST) -m "not vllm" $(ARGS)
+
+STORAGE_TESTS := tests/libs/s3/test_clients.py tests/libs/chunks/tiers/test_object_store.py \
+	tests/libs/chunks/tiers/test_conformance.py tests/services/catalog tests/services/worker/kv_transfer
+
+# SeaweedFS is installed first, so that its download does not count against a test's timeout.
+test-seaweedfs: setup  ## Run the storage tests on SeaweedFS instead of MinIO.
+	@$(BIN)/python -m tests.support.seaweedfs
+	@$(PYTEST) --seaweedfs -m "not vllm" $(ARGS) $(STORAGE_TESTS)
 
 # Without its stamp, the environment returns to the lock the next time.
 test-newest: setup  ## Run CI's tests on the newest dependencies, apart from torch and aetcd.

@@ -42,6 +42,7 @@ pytest.register_assert_rewrite(
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--soak", action="store_true", help="Run randomized and repeated tests at their full size.")
     parser.addoption("--stall", action="store_true", help="Stall event loops and threads at random, to expose races.")
+    parser.addoption("--seaweedfs", action="store_true", help="Use SeaweedFS instead of MinIO as the shared S3 server.")
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -122,11 +123,16 @@ def etcd_server(background_servers: BackgroundSupervisor, tmp_path_factory: pyte
 
 
 @pytest.fixture(scope="session")
-def s3_server(background_servers: BackgroundSupervisor, tmp_path_factory: pytest.TempPathFactory) -> MinioServer:
-    """The shared MinIO server. Its bucket already exists."""
+def s3_server(
+    background_servers: BackgroundSupervisor, tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config
+) -> MinioServer:
+    """The shared S3 server, which is MinIO unless `--seaweedfs` is given. Its bucket already exists."""
     from segue_cli.embedded.minio import MinioServer
+    from tests.support.seaweedfs import SeaweedServer
 
-    server = MinioServer.in_dir(tmp_path_factory.mktemp("s3"))
+    server = (SeaweedServer if pytestconfig.getoption("--seaweedfs") else MinioServer).in_dir(
+        tmp_path_factory.mktemp("s3")
+    )
     background_servers.start(server.spec())
     return server
 

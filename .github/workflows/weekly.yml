@@ -1,4 +1,4 @@
-# A failure here means that Segue needs work before it can support the newest release of vLLM or of a dependency.
+# A failure here means that Segue needs work before it can support the newest release of vLLM, SeaweedFS or a dependency.
 name: Weekly
 
 on:
@@ -19,6 +19,7 @@ jobs:
         include:
           - {target: test-vllm-newest, python: "3.11"}
           - {target: test-newest, python: "3.14"}
+          - {target: test-seaweedfs, python: "3.11"}
     container:
       image: python:${{ matrix.python }}-bookworm
       # The tests kill process trees, whose orphans need an init process. vLLM needs more than the default shared memory.
