@@ -8,11 +8,11 @@ import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
-from segue.backoff import Backoff
-from segue.s3.client import LIST_PAGE_SIZE, ListedObject, ObjectStat, S3Client, Upload
+from segue.s3.client import LIST_PAGE_SIZE, MAX_ATTEMPTS, RETRY_BACKOFF, ListedObject, ObjectStat, S3Client, Upload
 from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreError, StoreResponseError
 from segue.s3.settings import S3Config
 
@@ -21,10 +21,7 @@ T = TypeVar("T")
 RequestObserver = Callable[[str, float, bool], None]
 """Receives each attempt's operation name, its duration in seconds, and whether the store responded."""
 
-MAX_ATTEMPTS = 6
-"""If 5 % of attempts fail, one call in 64 million does."""
-
-_BACKOFF = Backoff(initial_s=0.04, max_s=0.4)
+_WRITE_BYTES_PER_S = 16 << 20
 _REMOVAL_BATCH_KEYS = 1_000
 _REMOVAL_S_PER_KEY = 0.06
 _CONCURRENT_REMOVALS = 4
@@ -33,8 +30,9 @@ _CONCURRENT_REMOVALS = 4
 class AsyncS3Client:
     """Runs S3 requests on a thread pool, and retries those that fail from overload or an outage.
 
-    Every method may raise `StoreError`: after about a second if the store is down, and after about twice `timeout_s` if
-    it hangs. All requests are idempotent, so it does no harm if an attempt succeeded and only its response was lost.
+    Every method may raise `StoreError`: after about a second if the store is down, and after 1.5 times `timeout_s` if
+    it hangs. Listings, batches and large writes wait longer. All requests are idempotent, so they can be repeated after
+    a lost response. As with any S3 client, an attempt that has timed out may still take effect later.
 
     Args:
         config: The bucket and its credentials.
@@ -48,6 +46,7 @@ class AsyncS3Client:
     ) -> None:
         self.config = config
         self._observe, self._timeout_s = observe, timeout_s
+        self._uploads_seen_ms: dict[str, int] = {}
         self._removals = asyncio.Semaphore(_CONCURRENT_REMOVALS)
         self._executor = ThreadPoolExecutor(threads, thread_name_prefix="s3")
         self._client = S3Client(config, connections=threads, timeout_s=timeout_s)
@@ -74,11 +73,11 @@ class AsyncS3Client:
 
     async def put(self, key: str, body: bytes) -> None:
         """Write an object, replacing any existing one."""
-        await self._run("put", lambda: self._client.put(key, body, overwrite=True))
+        await self._run("put", lambda: self._client.put(key, body, overwrite=True), len(body) / _WRITE_BYTES_PER_S)
 
     async def put_if_absent(self, key: str, body: bytes) -> None:
         """Write an object unless the key exists."""
-        await self._run("put", lambda: self._client.put(key, body, overwrite=False))
+        await self._run("put", lambda: self._client.put(key, body, overwrite=False), len(body) / _WRITE_BYTES_PER_S)
 
     async def remove(self, key: str) -> None:
         """Delete an object if it exists."""
@@ -96,7 +95,7 @@ class AsyncS3Client:
 
     async def list(self, prefix: str, after: str | None = None) -> AsyncGenerator[tuple[ListedObject, ...]]:
         """Yield the objects under `prefix` in key order and in non-empty pages, starting after the key `after`."""
-        while page := await self._run("list", partial(self._client.list_objects, prefix, after)):
+        while page := await self._run("list", partial(self._client.list_objects, prefix, after), self._timeout_s):
             yield page
             if len(page) < LIST_PAGE_SIZE:
                 return
@@ -104,24 +103,31 @@ class AsyncS3Client:
 
     async def folders(self, prefix: str) -> tuple[str, ...]:
         """Return the distinct key prefixes that continue `prefix` up to the next "/", inclusive."""
-        return await self._run("list", partial(self._client.list_folders, prefix))
+        return await self._run("list", partial(self._client.list_folders, prefix), self._timeout_s)
 
     async def uploads(self, prefix: str) -> AsyncGenerator[tuple[Upload, ...]]:
         """Yield the unfinished multipart uploads under `prefix`, in non-empty pages.
 
         MinIO treats a prefix as an exact key, and without a prefix it also lists other buckets' uploads. This method
         therefore lists everything and confirms each match by its key, which works on S3 as well.
+
+        SeaweedFS does not say when an upload began, so the time when this client first listed it stands in.
         """
         after: Upload | None = None
+        seen_ms: dict[str, int] = {}
         while True:
-            page, has_more = await self._run("uploads", partial(self._client.list_uploads, "", after))
+            page, has_more = await self._run("uploads", partial(self._client.list_uploads, "", after), self._timeout_s)
+            for upload in page:
+                seen_ms[upload.upload_id] = self._uploads_seen_ms.get(upload.upload_id, int(time.time() * 1_000))
             confirmed_ids: set[str] = set()
             for key in {upload.key for upload in page if upload.key.startswith(prefix)}:
                 uploads_of_key, _ = await self._run("uploads", partial(self._client.list_uploads, key))
                 confirmed_ids.update(upload.upload_id for upload in uploads_of_key)
-            if matching := tuple(upload for upload in page if upload.upload_id in confirmed_ids):
+            dated = (replace(upload, initiated_ms=upload.initiated_ms or seen_ms[upload.upload_id]) for upload in page)
+            if matching := tuple(upload for upload in dated if upload.upload_id in confirmed_ids):
                 yield matching
             if not has_more or not page or page[-1] == after:
+                self._uploads_seen_ms = seen_ms
                 return
             after = page[-1]
 
@@ -138,8 +144,8 @@ class AsyncS3Client:
         """Make a request with retries. `extra_s` is added to the timeout, for work that takes the store long."""
         started, failures = time.monotonic(), 0
         while True:
-            # A stalled connection is replaced early, and later attempts leave a slow store the whole timeout.
-            timeout_s = min(self._timeout_s, self._timeout_s / 3 + time.monotonic() - started)
+            # Two stalled connections are replaced early. The third attempt leaves a slow store the whole timeout.
+            timeout_s = self._timeout_s / (4 if time.monotonic() - started < self._timeout_s / 2 else 1)
             try:
                 return await self._attempt(operation, request, timeout_s + extra_s)
             except StoreError as error:
@@ -148,7 +154,7 @@ class AsyncS3Client:
                 seems_hung = overdue and not isinstance(error, StoreResponseError)
                 if not error.is_outage or seems_hung or failures == MAX_ATTEMPTS:
                     raise
-            await asyncio.sleep(_BACKOFF.delay_s(failures, random.random()))  # noqa: S311
+            await asyncio.sleep(RETRY_BACKOFF.delay_s(failures, random.random()))  # noqa: S311
 
     async def _attempt(self, operation: str, request: Callable[[], T], timeout_s: float) -> T:
         def send() -> T:

@@ -18,6 +18,7 @@ import urllib3
 from minio.deleteobjects import DeleteObject
 from minio.error import InvalidResponseError, S3Error, ServerError
 
+from segue.backoff import Backoff
 from segue.s3 import minio_private
 from segue.s3.connections import DeadlinePool
 from segue.s3.credentials import AwsCredentialChain
@@ -35,6 +36,12 @@ T = TypeVar("T")
 
 LIST_PAGE_SIZE = 1_000
 """The number of entries that S3 returns per listing request."""
+
+MAX_ATTEMPTS = 6
+"""How often callers try a request. If 5 % of attempts fail, one call in 64 million does."""
+
+RETRY_BACKOFF = Backoff(initial_s=0.04, max_s=0.4)
+"""The delays add up to at most a second, after which a caller learns that the store is down."""
 
 _NOT_FOUND_CODES = ("NoSuchKey", "NoSuchObject", "ResourceNotFound")
 _KEY_EXISTS_CODE = "PreconditionFailed"

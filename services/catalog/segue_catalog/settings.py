@@ -70,7 +70,10 @@ class CatalogSettings(ServiceSettings):
     )
     s3_create_bucket: Annotated[bool, STORE] = Field(True, description="Create the bucket at startup if it is missing.")
     s3_timeout_s: Annotated[float, STORE] = Field(
-        3.0, ge=0.05, le=60, description="Connect and read timeout of S3 requests, in seconds."
+        3.0,
+        ge=0.05,
+        le=60,
+        description="Connect and read timeout of S3 requests, in seconds. Early attempts get a quarter.",
     )
 
     cache_budget_bytes: Annotated[ByteSize, GC] = Field(

@@ -4,21 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import ANY, Mock, call
+from typing import Any
+from unittest.mock import ANY, Mock, call, patch
 
 import pytest
 from minio import Minio
 from minio.deleteobjects import DeleteError
 
-from segue.s3.async_client import MAX_ATTEMPTS, AsyncS3Client
-from segue.s3.client import ObjectStat, S3Client, Upload
-from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreResponseError, StoreUnavailableError
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.client import MAX_ATTEMPTS, ObjectStat, S3Client, Upload
+from segue.s3.connections import DeadlinePool
+from segue.s3.errors import (
+    BucketMissingError,
+    StoreDeniedError,
+    StoreResponseError,
+    StoreTimeoutError,
+    StoreUnavailableError,
+)
 from segue.s3.settings import S3Config
-from tests.support.fault_proxy import FaultProxy
+from tests.support.fault_proxy import FaultProxy, SlowDownProxy
 
 
 @pytest.fixture
@@ -121,6 +129,9 @@ async def test_upload_listing_is_paginated(async_client: AsyncS3Client, monkeypa
     pages = [page async for page in async_client.uploads("v1/")]
     assert [(upload.key, upload.upload_id) for page in pages for upload in page] == uploads
     assert [len(page) for page in pages] == [3, 3, 3, 2]
+    # Without a time from the store, an upload ages from its first listing.
+    await asyncio.sleep(0.002)
+    assert pages[0][0].initiated_ms and [page async for page in async_client.uploads("v1/")] == pages
 
 
 def test_connection_is_reused_after_a_complete_download(client: S3Client) -> None:
@@ -177,3 +188,48 @@ async def test_request_survives_the_loss_of_a_kept_alive_connection(
         assert await proxied.read("key") == (b"new" if method == "PUT" else b"old")
         assert proxy.accepted == 2
         await proxied.close()
+
+
+async def test_every_request_survives_slow_down(config: S3Config, client: S3Client) -> None:
+    host, port = config.endpoint.split(":")
+    async with SlowDownProxy(host, int(port), share=0) as proxy:
+        proxied = AsyncS3Client(replace(config, endpoint=proxy.address), timeout_s=60)
+
+        async def refused_once(request: Awaitable[Any]) -> Any:
+            proxy.refuse_next, before = 1, proxy.slowed.total()
+            result = await request
+            assert proxy.slowed.total() == before + 1
+            return result
+
+        await refused_once(proxied.ensure_bucket(create=False))
+        await refused_once(proxied.put("a/1", b"old"))
+        await refused_once(proxied.put_if_absent("a/2", b"new"))
+        assert (await refused_once(proxied.stat("a/1"))).size == 3
+        assert await refused_once(proxied.read("a/2")) == b"new"
+        assert await refused_once(proxied.folders("")) == ("a/",)
+        assert len(await refused_once(anext(proxied.list("")))) == 2
+        assert await refused_once(anext(proxied.uploads(""), None)) is None
+        await refused_once(proxied.remove("a/1"))
+        await refused_once(proxied.remove_many(["a/2"]))
+        await proxied.close()
+    assert not client.list_objects("")
+
+
+async def test_a_hung_store_gets_two_short_attempts_and_a_full_one(config: S3Config) -> None:
+    now_s, timeouts = 0.0, []
+
+    def hang(pool: DeadlinePool, *_: Any, **__: Any) -> None:
+        nonlocal now_s
+        timeouts.append(pool.remaining_s())
+        now_s += timeouts[-1] + 0.01
+        raise TimeoutError
+
+    client = AsyncS3Client(config, timeout_s=4)
+    with (
+        patch("segue.s3.async_client.time", SimpleNamespace(monotonic=lambda: now_s)),
+        patch.object(DeadlinePool, "urlopen", hang),
+        pytest.raises(StoreTimeoutError),
+    ):
+        await client.read("key")
+    await client.close()
+    assert timeouts == [1, 1, 4]
