@@ -1268,7 +1268,7 @@ spec:
             - {name: SEGUE_WORKER_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
             - {name: SEGUE_WORKER_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
             - {name: SEGUE_WORKER_TLS_KEY_FILE, value: "/etc/segue/tls/tls.key"}
-            - {name: SEGUE_WORKER_UPLOAD_CONCURRENCY, value: "12"}
+            - {name: SEGUE_WORKER_UPLOAD_CONCURRENCY, value: "24"}
             - {name: TRITON_CACHE_DIR, value: "/data/triton"}
             - {name: VLLM_CACHE_ROOT, value: "/data/vllm"}
           resources:

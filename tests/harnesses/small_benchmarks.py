@@ -134,6 +134,9 @@ RUNS = {
             "benchmarks.support.fleets.SegueFleet.running_requests": _always_busy,
         },
     ),
+    "drain_uploads": SmallRun(
+        "--workloads one-state --mb-per-s 5000 --rounds 1", ("one-state", "default", "seconds", "median")
+    ),
     "kv_data_path": SmallRun(
         "--engines native --no-lmcache --chunks 1 --rounds 1", ("native", "peer_restore", "gb_per_s", "median")
     ),

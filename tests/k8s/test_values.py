@@ -64,7 +64,7 @@ def test_settings_and_arguments_arrive_unchanged() -> None:
     worker, router = rendering.pod("worker").settings(), rendering.pod("router").settings()
     assert vllm_arguments(worker) == tuple(map(str, arguments))
     assert worker.model_dump(mode="json", include=set(settings)) == settings
-    assert (worker.model_name, worker.upload_concurrency, worker.fetch_concurrency) == ("Qwen/Qwen3-8B", 12, None)
+    assert (worker.model_name, worker.upload_concurrency, worker.fetch_concurrency) == ("Qwen/Qwen3-8B", 24, None)
     assert rendering.pod("worker").spec["terminationGracePeriodSeconds"] == 95
     assert (router.log_level, router.pool.serve_partial, router.pool.max_connections) == ("debug", False, 2_000_000)
 

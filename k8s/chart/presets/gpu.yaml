@@ -13,7 +13,7 @@ worker:
   disk: {modelGiB: 40, ssdTierGiB: 120}
   scaling: {targetRequests: 32}
   # For a network of 25 Gbit/s.
-  settings: {upload_concurrency: 12, fetch_concurrency: 10}
+  settings: {upload_concurrency: 24, fetch_concurrency: 10}
 
 ingress:
   # Room for about 200 prompts of 100,000 tokens on each replica.

@@ -14,7 +14,7 @@ worker:
   disk: {modelGiB: 40, ssdTierGiB: 120}
   scaling: {targetRequests: 32}
   # For a network of 25 Gbit/s.
-  settings: {upload_concurrency: 12, fetch_concurrency: 10}
+  settings: {upload_concurrency: 24, fetch_concurrency: 10}
   # Spot nodes are often reclaimed together, and a worker whose eviction is held back cannot drain.
   disruptionBudget: 50%
 

@@ -193,7 +193,7 @@ class WorkerSettings(ServiceSettings):
         ge=1,
         le=128,
         description="Maximum chunks being uploaded to the object store at once; "
-        "unset: half the cores, from 4 to 16, and fewer for very large chunks",
+        "unset: half the cores, from 4 to 16, for each 16 MiB of a chunk, and fewer for very large chunks",
     )
     upload_bytes_per_s: Annotated[ByteSize, TRANSFER] = Field(
         ByteSize(0), ge=0, description="Maximum average bytes uploaded per second, except during a drain; 0: no limit"

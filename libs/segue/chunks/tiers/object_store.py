@@ -1,7 +1,8 @@
 """The durable tier: KV cache chunks in an S3 bucket that all workers share.
 
-Large objects are read as parallel ranges and written as parallel parts. Reads and writes use separate thread pools, so
-that checkpoints cannot starve restores. Failed requests are retried with backoff within the call's timeout.
+Objects are read as parallel ranges. Each is written with one PUT, since stores bill every request, unless it is so
+large that one connection would hold up a drain. Reads and writes use separate thread pools, so that checkpoints cannot
+starve restores. Failed requests are retried with backoff within the call's timeout.
 
 Writes are conditional on the key being absent. Some stores keep an empty object when a writer dies, so an existing
 object of the wrong size is overwritten. That is safe because a key contains its content hash: concurrent writers send
@@ -27,7 +28,6 @@ from typing import TypeVar
 from blake3 import blake3
 from cachetools import LRUCache
 
-from segue.backoff import Backoff
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.chunks.errors import (
     AbortedError,
@@ -45,7 +45,7 @@ from segue.chunks.tiers.base import Parts, StoredObject, TierKind, Transfer
 from segue.chunks.tiers.metrics import TierCounts
 from segue.continuation.errors import ObjectError
 from segue.continuation.keys import ObjectKey
-from segue.s3.client import Download, S3Client
+from segue.s3.client import MAX_ATTEMPTS, RETRY_BACKOFF, Download, S3Client
 from segue.s3.errors import BucketMissingError, StoreDeniedError, StoreError, StoreResponseError, StoreTimeoutError
 from segue.s3.settings import S3Config
 
@@ -56,8 +56,10 @@ T = TypeVar("T")
 MAX_RANGES = 5
 """Maximum ranges per read. Every request has a fixed cost, so a larger object gets larger ranges."""
 
+MAX_PUT_BYTES = 128 << 20
+"""Larger objects, such as recurrent states, are written as parallel parts. At 50 MB/s, this much takes 2.7 s."""
+
 _INITIAL_COST = ReadCost(latency_ms=10.0, bytes_per_ms=100_000)
-_BACKOFF = Backoff(initial_s=0.1, max_s=2.0, jitter=1.0)
 _READ_BLOCK_BYTES = 1 << 20
 _ABORT_UPLOAD_TIMEOUT_S = 2.0
 _MIN_STAT_TIMEOUT_S = 1.0
@@ -123,8 +125,8 @@ class ObjectStoreTier:
         connections: Concurrent range reads, besides the one that each caller runs itself.
         part_threads: The same for the parts of uploads.
         range_bytes: Approximate size of each range of a parallel read, up to `MAX_RANGES` of them.
-        part_bytes: Larger objects are written in parts of this size. S3 requires at least 5 MiB.
-        max_attempts: Maximum attempts per request.
+        max_put_bytes: Larger objects are written in parts.
+        part_bytes: Size of those parts. S3 requires at least 5 MiB.
         stall_timeout_s: Maximum time that a read may receive no bytes.
     """
 
@@ -137,14 +139,15 @@ class ObjectStoreTier:
         connections: int = 8,
         part_threads: int = 4,
         range_bytes: int = 4 << 20,
-        part_bytes: int = 16 << 20,
-        max_attempts: int = 3,
+        max_put_bytes: int = MAX_PUT_BYTES,
+        part_bytes: int = 32 << 20,
         stall_timeout_s: float = 2.0,
     ) -> None:
         self.bucket = config.bucket
         self.meter = CostMeter(_INITIAL_COST)
         self.counts = TierCounts()
-        self._range_bytes, self._part_bytes, self._max_attempts = range_bytes, part_bytes, max_attempts
+        self._range_bytes, self._max_put_bytes, self._part_bytes = range_bytes, max_put_bytes, part_bytes
+        self._check_timeout_s = 2 * stall_timeout_s
         # The pool also keeps the connections of the callers' own threads.
         self._client = S3Client(config, connections=2 * (connections + part_threads), timeout_s=stall_timeout_s)
         self._readers = ThreadPoolExecutor(connections, thread_name_prefix="s3-range")
@@ -159,11 +162,12 @@ class ObjectStoreTier:
         Raises:
             TierError: If a setting is wrong.
         """
+        operation = _Operation("check of the bucket", self._check_timeout_s)
         try:
-            self._client.ensure_bucket(create=False)
-        except StoreError as error:
-            if not error.is_outage:
-                raise _tier_error_type(error)(error.message, remedy=error.remedy) from error
+            self._request(operation, lambda: self._client.ensure_bucket(create=False))
+        except TierError as error:
+            if isinstance(error.__cause__, StoreError) and not error.__cause__.is_outage:
+                raise
             _LOG.warning("continuing without the object store until it responds: %s", error)
             return False
         return True
@@ -308,7 +312,7 @@ class ObjectStoreTier:
 
     def _write(self, key: str, body: memoryview, operation: _Operation, *, overwrite: bool) -> str | None:
         """Return the new object's ETag, or None if the key exists and `overwrite` is false."""
-        if len(body) <= self._part_bytes:
+        if len(body) <= self._max_put_bytes:
             return self._request(operation, lambda: self._client.put(key, body, overwrite=overwrite))
         # S3 tests the condition only after all parts are sent, so check first to avoid sending them in vain.
         if not overwrite and self._stat(key, operation.remaining_s) is not None:
@@ -344,8 +348,8 @@ class ObjectStoreTier:
             except TierError as error:
                 self._check_open()
                 failures += 1
-                delay_s = _BACKOFF.delay_s(failures, random.random())  # noqa: S311
-                if not error.retryable or failures >= self._max_attempts or delay_s >= operation.remaining_s:
+                delay_s = RETRY_BACKOFF.delay_s(failures, random.random())  # noqa: S311
+                if not error.retryable or failures >= MAX_ATTEMPTS or delay_s >= operation.remaining_s:
                     self.counts.errors["timeout" if isinstance(error, TierTimeoutError) else "failed"] += 1
                     raise
                 self.counts.errors["retried"] += 1

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from segue.chunks.tiers.extents import aligned
+from segue.chunks.tiers.object_store import MAX_PUT_BYTES
 from segue.continuation.layout import Group, Layout
 from segue.s3.settings import S3Config, to_s3_config
 from segue.service import machine
@@ -19,6 +20,9 @@ _MIN_BUFFER_BYTES = 128 << 20
 _MAX_THREADS = 16
 _BYTES_PER_THREAD_POOL = 1 << 30
 """Fewer threads are used for chunks so large that they would hold more than this."""
+_BYTES_PER_UPLOAD = 16 << 20
+_MAX_UPLOADS_PER_THREAD = 5
+"""An upload has one slow connection, so a chunk of n times `_BYTES_PER_UPLOAD` gets n times the uploads, up to this."""
 _MACHINE_SHARE = 16
 """Without a memory limit, one worker per GPU of an eight-GPU machine together take half of its memory."""
 
@@ -75,6 +79,7 @@ class CheckpointSettings:
         max_pending: Maximum chunks that wait for their capture, and maximum captured chunks that are not yet durable.
         timeout_s: A chunk that was not reused is dropped if it waits this long for its upload, or for its publication.
         upload_concurrency: Chunks uploaded concurrently.
+        state_uploads: How many of these uploads may be recurrent states, which take far more memory.
         upload_bytes_per_s: Maximum average upload rate, or 0 for no limit.
         put_timeout_s: Time limit for one attempt to upload an object. Above 16 MiB it grows with the size.
     """
@@ -83,6 +88,7 @@ class CheckpointSettings:
     max_pending: int = 4_096
     timeout_s: float = 60.0
     upload_concurrency: int = 4
+    state_uploads: int = 4
     upload_bytes_per_s: int = 0
     put_timeout_s: float = 10.0
 
@@ -113,8 +119,11 @@ class StorageSettings:
 
     def host_memory_bytes(self, layout: Layout) -> int:
         """Return the size of the engine's host memory: the RAM tier, and room for all transfers in progress."""
-        threads = self.checkpoint.capture_threads + self.checkpoint.upload_concurrency + self.restore.max_hedges
+        uploads = self.checkpoint.upload_concurrency
+        states = min(uploads, self.checkpoint.state_uploads)
+        threads = self.checkpoint.capture_threads + states + self.restore.max_hedges
         transfers = self.restore.fetch_bytes + self.write_buffer_bytes + threads * max_checkpoint_bytes(layout)
+        transfers += (uploads - states) * max_chunk_bytes(layout, layout.state_groups)
         return aligned(self.ram_bytes + transfers)
 
 
@@ -144,7 +153,7 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
     cores = machine.usable_cores()
     chunk_bytes = max_chunk_bytes(layout, layout.state_groups)
     state_bytes = max_chunk_bytes(layout) - chunk_bytes
-    # A restore reads one recurrent state, but all checkpoints in progress may be states.
+    # A restore reads one recurrent state, but all captures in progress may be states.
     checkpoint_bytes = max_checkpoint_bytes(layout)
 
     def threads(wanted: int, size: int) -> int:
@@ -157,9 +166,12 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
         min_hedge_delay_ms=settings.min_hedge_delay_ms,
     )
     fetch_bytes = (restore.read_threads + restore.concurrent_loads) * chunk_bytes + state_bytes
+    scale = min(max(1, chunk_bytes / _BYTES_PER_UPLOAD), _MAX_UPLOADS_PER_THREAD) if chunk_bytes <= MAX_PUT_BYTES else 1
+    uploads = settings.upload_concurrency or round(scale * threads(max(4, cores // 2), chunk_bytes))
     checkpoint = CheckpointSettings(
         capture_threads=threads(max(4, cores // 2), checkpoint_bytes),
-        upload_concurrency=settings.upload_concurrency or threads(max(4, cores // 2), checkpoint_bytes),
+        upload_concurrency=uploads,
+        state_uploads=threads(uploads, checkpoint_bytes),
         upload_bytes_per_s=int(settings.upload_bytes_per_s),
     )
     ssd = None

@@ -28,11 +28,12 @@ from segue.chunks.errors import (
     UnreachableError,
 )
 from segue.chunks.tiers.base import Transfer
-from segue.chunks.tiers.object_store import MAX_RANGES, ObjectStoreTier
+from segue.chunks.tiers.object_store import MAX_PUT_BYTES, MAX_RANGES, ObjectStoreTier
 from segue.continuation.errors import ContentMismatchError, ObjectError
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import LayerGroup
-from segue.s3.client import Download, S3Client
+from segue.s3.client import MAX_ATTEMPTS, Download, S3Client
+from segue.s3.errors import StoreResponseError
 from segue.s3.settings import S3Config
 from tests.libs.chunks.background import NEVER_S, TIMEOUT_S, FaultyLink, wait_until
 from tests.libs.chunks.memory import delivers, read
@@ -193,8 +194,8 @@ def test_abort_ends_calls_to_a_frozen_store(bucket: S3Config, large, huge, call:
     """Like a stopped process, the server has an open port but reads nothing, so a large upload blocks in `send`."""
     with socket.create_server(("127.0.0.1", 0)) as frozen, ThreadPoolExecutor(1) as caller:
         config = replace(bucket, endpoint=f"127.0.0.1:{frozen.getsockname()[1]}")
-        part_bytes = 5 << 20 if call == "multipart" else 16 << 20
-        with closing(ObjectStoreTier(config, part_bytes=part_bytes, stall_timeout_s=NEVER_S)) as store:
+        max_put_bytes = 5 << 20 if call == "multipart" else MAX_PUT_BYTES
+        with closing(ObjectStoreTier(config, max_put_bytes=max_put_bytes, stall_timeout_s=NEVER_S)) as store:
             if call == "read":
                 result = caller.submit(read, store, large[1], NEVER_S)
             else:
@@ -227,7 +228,7 @@ def test_stalled_read_fails_before_the_deadline(link: FaultyLink, bucket: S3Conf
     store = ObjectStoreTier(replace(bucket, endpoint=link.proxy.address), stall_timeout_s=0.1)
     with closing(store), pytest.raises(TierTimeoutError):
         read(store, large[1], timeout_s=NEVER_S)
-    assert (store.counts.errors["retried"], store.counts.errors["timeout"]) == (2, 1)
+    assert (store.counts.errors["retried"], store.counts.errors["timeout"]) == (MAX_ATTEMPTS - 1, 1)
 
 
 def test_wrong_secret(bucket: S3Config, large) -> None:
@@ -240,6 +241,19 @@ def test_wrong_secret(bucket: S3Config, large) -> None:
         with pytest.raises(AccessRefusedError, match="secret key"):
             work()
     store.close()
+
+
+def test_the_check_of_the_bucket_is_retried(store: ObjectStoreTier) -> None:
+    slow_down = StoreResponseError("store", "SlowDown", status=503)
+    with patch.object(S3Client, "ensure_bucket", side_effect=[slow_down, None]):
+        assert store.check()
+
+
+def test_a_chunk_of_a_70b_model_is_one_request(store: ObjectStoreTier) -> None:
+    key, body = sample(time.monotonic_ns())[0].key, memoryview(bytes((80 << 20) + 6_000))
+    with patch.object(store, "_client") as client:
+        assert store.put(key, [body], timeout_s=TIMEOUT_S).created
+    assert [name for name, _, _ in client.method_calls if name != "deadline"] == ["put"]
 
 
 def test_missing_bucket(bucket: S3Config) -> None:
@@ -310,7 +324,7 @@ def huge():
 def multipart(link: FaultyLink, bucket: S3Config) -> Iterator[ObjectStoreTier]:
     """A tier behind the proxy that writes in parts of 5 MiB."""
     instance = ObjectStoreTier(
-        replace(bucket, endpoint=link.proxy.address), part_bytes=5 << 20, stall_timeout_s=NEVER_S
+        replace(bucket, endpoint=link.proxy.address), max_put_bytes=5 << 20, part_bytes=5 << 20, stall_timeout_s=NEVER_S
     )
     yield instance
     instance.close()

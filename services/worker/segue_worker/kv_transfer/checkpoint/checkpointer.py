@@ -28,7 +28,7 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar
@@ -109,6 +109,7 @@ class ChunkCheckpointer:
         self._tracer = CheckpointTracer()
         self._capture_executor = background_executor(settings.capture_threads, "capture")
         self._upload_executor = background_executor(settings.upload_concurrency, "upload")
+        self._state_uploads = asyncio.Semaphore(settings.state_uploads)
         self._pacer = UploadPacer(settings.upload_bytes_per_s)
         self._copying: list[Checkpoint] = []  # Captures and uploads in progress.
         self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()  # By checkpoint key.
@@ -344,7 +345,8 @@ class ChunkCheckpointer:
         self._counts.uploading += 1
         with self._copy_of(checkpoint) as held:
             try:
-                await self._upload(checkpoint, held)
+                async with self._state_uploads if checkpoint.is_state else nullcontext():
+                    await self._upload(checkpoint, held)
             except TierError as error:
                 if not self._uploads_failing:
                     log.warning("checkpoint upload failed; retrying", error=str(error))
