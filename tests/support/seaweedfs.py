@@ -6,6 +6,7 @@ import asyncio
 import io
 import json
 import secrets
+from dataclasses import replace
 from pathlib import Path
 
 from minio import Minio
@@ -27,11 +28,12 @@ class SeaweedServer(MinioServer):
         return cls(find(WEED), data_dir, bucket, Credentials("segue", secrets.token_hex(16)), free_ports(1)[0])
 
     async def ready(self) -> bool:
-        """Write an object, because the gateway answers before the volume server has joined."""
-        await super().ready()
-        client = Minio(self.endpoint, self.access_key, self.secret_key, secure=False, region="us-east-1")
-        await asyncio.to_thread(client.put_object, self.bucket, "ready", io.BytesIO(b"x"), 1)
-        await asyncio.to_thread(client.remove_object, self.bucket, "ready")
+        """Write to two buckets. For its first 20 s, the server holds back a write that needs a second volume."""
+        for bucket in ("warm-up", self.bucket):
+            await MinioServer.ready(replace(self, bucket=bucket))
+            client = Minio(self.endpoint, self.access_key, self.secret_key, secure=False, region="us-east-1")
+            await asyncio.to_thread(client.put_object, bucket, "ready", io.BytesIO(b"x"), 1)
+            await asyncio.to_thread(client.remove_object, bucket, "ready")
         return True
 
     def spec(self, *, name: str = "s3", restart: bool = True) -> ChildSpec:
@@ -64,6 +66,7 @@ class SeaweedServer(MinioServer):
             probe=self.ready,
             probe_interval_s=0.2,
             ready_timeout_s=100,
+            stop_timeout_s=1,  # Its data is not needed again.
             restart=restart,
         )
 

@@ -15,11 +15,13 @@ from segue.controller.protocol import Candidate, GenerationRequest, Offer, Tier
 from segue.controller.worker.events import RestoreFailed
 from segue_catalog.etcd.transaction import DeletePrefix
 from segue_cli.cache.verify import verify_chunks
+from segue_cli.embedded.polling import poll
 from segue_worker.engines.base import CheckpointRange, Reservation
 from segue_worker.kv_transfer.restore.manager import RestoreManager
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from tests.services.catalog.support.server import job_result
 from tests.services.worker.kv_transfer.support.fake_engine import Model, random_tokens
+from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, TIMEOUT_S, StorageWorker
 
 FULL, STATE = OpaqueGroup(None, 400, 4_000), OpaqueGroup(STATE_WINDOW, 400, 30_000)
@@ -166,3 +168,21 @@ async def test_tails_of_whole_pages_are_restored_and_then_superseded(start, cata
     collected = await catalog.collect()
     superseded = maintenance_pb2.COLLECT_REASON_SUPERSEDED
     assert [item.hash for item in collected.collected if item.reason == superseded] == [entries[1].chunk.hash]
+
+
+async def test_fewer_states_than_chunks_are_uploaded_at_once(start):
+    worker = await start("origin", checkpoint=CheckpointSettings(upload_concurrency=8, state_uploads=1))
+    puts: list[None] = []
+
+    def is_state(key, _parts) -> bool:
+        if key.group == STATE.name:
+            puts.append(None)
+        return key.group == STATE.name
+
+    with stalled(worker.store, "put", when=is_state):
+        worker.enqueue(computed(worker, 400, 800, 1_200))
+        async for _ in poll("all chunks are stored, and only the states are left"):
+            if puts and len(await worker.lookup(TOKENS)) >= 4 and worker.checkpointer._counts.uploading == 3:
+                break
+        assert len(puts) == 1
+    assert await worker.drain() == 0 and await stored_states(worker) == [400, 800, 1_200]
