@@ -56,7 +56,7 @@ class AsyncS3Client:
         await self._run("bucket", lambda: self._client.ensure_bucket(create))
 
     async def stat(self, key: str) -> ObjectStat | None:
-        """Return an object's size and ETag, or None if it does not exist."""
+        """Return an object's size, or None if it does not exist."""
         return await self._run("stat", lambda: self._client.stat(key))
 
     async def read(self, key: str, offset: int = 0, length: int = 0) -> bytes | None:

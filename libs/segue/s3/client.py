@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from itertools import islice
 from typing import TypeVar
 
@@ -60,10 +61,9 @@ _DENIED_CODES = (
 
 @dataclass(frozen=True, slots=True)
 class ObjectStat:
-    """An object's size in bytes and its ETag, which is opaque: with encryption or parts, it is not an MD5."""
+    """An object's size in bytes."""
 
     size: int
-    etag: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,9 +171,9 @@ class S3Client:
         self._request(lambda: self._minio.make_bucket(self._bucket), "BucketAlreadyOwnedByYou", "BucketAlreadyExists")
 
     def stat(self, key: str) -> ObjectStat | None:
-        """Return an object's size and ETag, or None if it does not exist."""
+        """Return an object's size, or None if it does not exist."""
         head = self._request(lambda: self._minio.stat_object(self._bucket, key), *_NOT_FOUND_CODES)
-        return None if head is None else ObjectStat(head.size or 0, (head.etag or "").strip('"'))
+        return None if head is None else ObjectStat(head.size or 0)
 
     def download(self, key: str, offset: int = 0, length: int = 0) -> Download | None:
         """Start reading an object, or return None if it does not exist. A `length` of 0 reads to the end."""
@@ -182,17 +182,13 @@ class S3Client:
         )
         return None if response is None else Download(response, self._endpoint)
 
-    def put(self, key: str, body: bytes | memoryview, *, overwrite: bool) -> str | None:
-        """Write an object. Return its ETag, or None if the key exists and `overwrite` is false.
+    def put(self, key: str, body: bytes | memoryview, *, overwrite: bool) -> bool:
+        """Write an object. Return False if the key exists and `overwrite` is false.
 
         A memoryview is sent without a checksum, here and in `upload_part`, so its readers must verify it.
         """
-        return self._request(
-            lambda: minio_private.put_object(
-                self._minio, self._bucket, key, body, self._write_headers, overwrite=overwrite
-            ),
-            _KEY_EXISTS_CODE,
-        )
+        write = partial(minio_private.put_object, self._minio, self._bucket, key, body, self._write_headers)
+        return self._write(write, overwrite)
 
     def remove(self, key: str) -> None:
         """Delete an object if it exists."""
@@ -238,14 +234,12 @@ class S3Client:
         with _typed_errors(self._endpoint):
             return minio_private.upload_part(self._minio, self._bucket, upload.key, upload.upload_id, number, body)
 
-    def complete_upload(self, upload: Upload, part_etags: Sequence[str], *, overwrite: bool) -> str | None:
-        """Make the object visible atomically. Return its ETag, or None if the key exists and `overwrite` is false."""
-        return self._request(
-            lambda: minio_private.complete_upload(
-                self._minio, self._bucket, upload.key, upload.upload_id, part_etags, overwrite=overwrite
-            ),
-            _KEY_EXISTS_CODE,
+    def complete_upload(self, upload: Upload, part_etags: Sequence[str], *, overwrite: bool) -> bool:
+        """Make the object visible atomically. Return False if the key exists and `overwrite` is false."""
+        write = partial(
+            minio_private.complete_upload, self._minio, self._bucket, upload.key, upload.upload_id, part_etags
         )
+        return self._write(write, overwrite)
 
     def abort_upload(self, upload: Upload) -> None:
         """Delete an unfinished upload if it still exists."""
@@ -270,6 +264,11 @@ class S3Client:
     def close(self) -> None:
         """Close the idle connections."""
         self._http.clear()
+
+    def _write(self, send: Callable[[dict[str, str]], object], overwrite: bool) -> bool:
+        """Call `send` with the headers of a write's condition, and return whether that held."""
+        condition = {} if overwrite else {"If-None-Match": "*"}
+        return self._request(lambda: send(condition), _KEY_EXISTS_CODE) is not None
 
     def _request(self, send: Callable[[], T], *expected_codes: str) -> T | None:
         """Make a request. Return None if the store responds with one of the expected error codes."""

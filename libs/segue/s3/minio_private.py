@@ -14,7 +14,7 @@ from xml.etree import ElementTree
 from minio import Minio
 from minio.datatypes import ListMultipartUploadsResult
 from minio.error import InvalidResponseError
-from minio.helpers import md5sum_hash
+from minio.helpers import ObjectWriteResult, md5sum_hash
 from minio.xml import Element, SubElement, findtext, getbytes
 
 
@@ -38,11 +38,16 @@ def status_of(error: InvalidResponseError) -> int:
 
 
 def put_object(
-    client: Minio, bucket: str, key: str, body: bytes | memoryview, headers: Mapping[str, str], *, overwrite: bool
-) -> str:
-    """Write an object and return its ETag. Without `overwrite`, an existing key fails with HTTP 412."""
+    client: Minio,
+    bucket: str,
+    key: str,
+    body: bytes | memoryview,
+    headers: Mapping[str, str],
+    condition: Mapping[str, str],
+) -> ObjectWriteResult:
+    """Write an object. If the headers in `condition` do not hold, this fails with HTTP 412."""
     # minio annotates bodies as bytes but accepts any buffer, which saves a copy.
-    return str(client._put_object(bucket, key, cast("bytes", body), {**headers, **_precondition(overwrite)}).etag)
+    return client._put_object(bucket, key, cast("bytes", body), {**headers, **condition})
 
 
 def create_upload(client: Minio, bucket: str, key: str, headers: Mapping[str, str]) -> str:
@@ -56,23 +61,22 @@ def upload_part(client: Minio, bucket: str, key: str, upload_id: str, number: in
 
 
 def complete_upload(
-    client: Minio, bucket: str, key: str, upload_id: str, part_etags: Sequence[str], *, overwrite: bool
+    client: Minio, bucket: str, key: str, upload_id: str, part_etags: Sequence[str], condition: Mapping[str, str]
 ) -> str:
-    """Join the parts and return the object's ETag. Without `overwrite`, an existing key fails with HTTP 412."""
+    """Join the parts and return the object's ETag. `condition` works as in `put_object`."""
     document = Element("CompleteMultipartUpload")
     for number, part_etag in enumerate(part_etags, start=1):
         part = SubElement(document, "Part")
         SubElement(part, "PartNumber", str(number))
         SubElement(part, "ETag", f'"{part_etag}"')
     body = getbytes(document)
-    headers = _precondition(overwrite)
-    headers |= {"Content-Type": "application/xml", "Content-MD5": md5sum_hash(body)}
+    headers: dict[str, Any] = {**condition, "Content-Type": "application/xml", "Content-MD5": md5sum_hash(body)}
     response = client._execute("POST", bucket, key, body=body, headers=headers, query_params={"uploadId": upload_id})
     # S3 sends the status line before it joins the parts, so the body of a 200 response can still be an error.
     etag = findtext(ElementTree.fromstring(response.data), "ETag")  # noqa: S314 - the store is trusted
     if not etag:
         raise InvalidResponseError(response.status, "application/xml", response.data.decode())
-    return etag.strip('"')
+    return etag
 
 
 def abort_upload(client: Minio, bucket: str, key: str, upload_id: str) -> None:
@@ -88,7 +92,3 @@ def list_uploads(
     return client._list_multipart_uploads(
         bucket, prefix=prefix, key_marker=key, upload_id_marker=upload_id, max_uploads=limit
     )
-
-
-def _precondition(overwrite: bool) -> dict[str, Any]:
-    return {} if overwrite else {"If-None-Match": "*"}

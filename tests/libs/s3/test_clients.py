@@ -79,13 +79,13 @@ async def test_only_failed_removals_are_retried(async_client: AsyncS3Client, mon
 
 
 def test_multipart_upload_is_conditional(client: S3Client) -> None:
-    original_etag = client.put("key", b"old", overwrite=False)
+    assert client.put("key", b"old", overwrite=False)
     upload = client.create_upload("key")
     part_etags = [client.upload_part(upload, 1, memoryview(b"newer"))]
-    assert client.complete_upload(upload, part_etags, overwrite=False) is None
-    assert client.stat("key") == ObjectStat(3, original_etag)
-    etag = client.complete_upload(upload, part_etags, overwrite=True)
-    assert client.stat("key") == ObjectStat(5, etag)
+    assert client.complete_upload(upload, part_etags, overwrite=False) is False
+    assert client.stat("key") == ObjectStat(3)
+    assert client.complete_upload(upload, part_etags, overwrite=True)
+    assert client.stat("key") == ObjectStat(5)
 
 
 def test_error_inside_a_200_response_is_raised(client: S3Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,10 +163,10 @@ async def test_failures_are_typed_and_observed(config: S3Config, changes: dict, 
 
 
 def test_request_after_a_refused_conditional_write_succeeds(client: S3Client) -> None:
-    etag = client.put("key", b"data", overwrite=False)
+    assert client.put("key", b"data", overwrite=False)
     for _ in range(100):
-        assert client.put("key", b"data", overwrite=False) is None
-        assert client.stat("key") == ObjectStat(4, etag)
+        assert client.put("key", b"data", overwrite=False) is False
+        assert client.stat("key") == ObjectStat(4)
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])

@@ -155,7 +155,7 @@ def test_both_write_paths_encrypt(store: S3Config, sse: Encryption | None, key_i
     single, multipart = f"single/{sse}{key_id}", f"multipart/{sse}{key_id}"
     with connect(store, sse=sse, sse_kms_key_id=key_id) as writer:
         assert writer.put(single, b"KV cache", overwrite=False)
-        assert writer.put(single, b"other", overwrite=False) is None
+        assert writer.put(single, b"other", overwrite=False) is False
         upload = writer.create_upload(multipart)
         assert writer.complete_upload(upload, [writer.upload_part(upload, 1, memoryview(b"KV cache"))], overwrite=False)
     with connect(store) as reader, urllib3.PoolManager(ca_certs=store.ca_file) as http:

@@ -52,12 +52,10 @@ class StoredObject:
 
     Attributes:
         size: Size in bytes.
-        etag: The S3 ETag, or empty in other tiers.
         created: Whether this call wrote the object.
     """
 
     size: int
-    etag: str = ""
     created: bool = False
 
 

@@ -198,7 +198,7 @@ class ObjectStoreTier:
         return key
 
     def stat(self, key: ObjectKey, *, timeout_s: float) -> StoredObject | None:
-        """Return the object's size and ETag, or None if it does not exist."""
+        """Return the object's size, or None if it does not exist."""
         return self._stat(key.text, timeout_s)
 
     def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
@@ -292,13 +292,12 @@ class ObjectStoreTier:
 
     def _stat(self, key: str, timeout_s: float) -> StoredObject | None:
         stat = self._request(_Operation(f"stat of {key}", timeout_s), lambda: self._client.stat(key))
-        return None if stat is None else StoredObject(stat.size, stat.etag)
+        return None if stat is None else StoredObject(stat.size)
 
     def _put(self, key: str, body: memoryview, timeout_s: float) -> StoredObject:
         operation = _Operation(f"write of {key}", timeout_s)
-        etag = self._write(key, body, operation, overwrite=False)
-        if etag is not None:
-            return StoredObject(len(body), etag, created=True)
+        if self._write(key, body, operation, overwrite=False):
+            return StoredObject(len(body), created=True)
         existing = self._stat(key, max(_MIN_STAT_TIMEOUT_S, operation.remaining_s))
         if existing is not None and existing.size != len(body):
             self._write(key, body, operation, overwrite=True)
@@ -310,31 +309,31 @@ class ObjectStoreTier:
             )
         return existing
 
-    def _write(self, key: str, body: memoryview, operation: _Operation, *, overwrite: bool) -> str | None:
-        """Return the new object's ETag, or None if the key exists and `overwrite` is false."""
+    def _write(self, key: str, body: memoryview, operation: _Operation, *, overwrite: bool) -> bool:
+        """Write an object. Return False if the key exists and `overwrite` is false."""
         if len(body) <= self._max_put_bytes:
             return self._request(operation, lambda: self._client.put(key, body, overwrite=overwrite))
         # S3 tests the condition only after all parts are sent, so check first to avoid sending them in vain.
         if not overwrite and self._stat(key, operation.remaining_s) is not None:
-            return None
+            return False
         upload = self._request(operation, lambda: self._client.create_upload(key))
 
         def send_part(number: int, start: int) -> str:
             part = body[start : start + self._part_bytes]
             return self._request(operation, lambda: self._client.upload_part(upload, number, part))
 
-        etag = None
+        done = False
         try:
             starts = range(0, len(body), self._part_bytes)
             jobs = [partial(send_part, number, start) for number, start in enumerate(starts, start=1)]
             etags = operation.run_parallel(self._writers, jobs)
-            etag = self._request(operation, lambda: self._client.complete_upload(upload, etags, overwrite=overwrite))
+            done = self._request(operation, lambda: self._client.complete_upload(upload, etags, overwrite=overwrite))
         finally:
-            if etag is None:
+            if not done:
                 cleanup = _Operation(f"abort of the upload of {key}", _ABORT_UPLOAD_TIMEOUT_S)
                 with suppress(TierError):  # The catalog's garbage collector removes abandoned uploads later.
                     self._request(cleanup, lambda: self._client.abort_upload(upload))
-        return etag
+        return done
 
     def _request(self, operation: _Operation, send: Callable[[], T]) -> T:
         """Make a request, retrying until it succeeds or the attempts or the time run out."""

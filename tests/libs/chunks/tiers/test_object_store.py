@@ -283,7 +283,7 @@ def test_put_overwrites_a_wrong_sized_object(store: ObjectStoreTier, raw_client,
     assert not stored.created and stored.size == encoded.size
     assert delivers(store, encoded, expected)
     with patch.object(store._client, "put", wraps=store._client.put) as put:
-        assert store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S).etag == stored.etag
+        assert store.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S) == stored
     assert [call.kwargs["overwrite"] for call in put.call_args_list] == [False]
 
 
@@ -298,7 +298,7 @@ def test_put_is_idempotent_after_a_lost_response(
     link.apply(lambda proxy: proxy.heal())
     link.apply(lambda proxy: proxy.reset())
     again = proxied.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
-    assert not again.created and again.size == encoded.size and again.etag
+    assert not again.created and again.size == encoded.size
 
 
 @pytest.mark.parametrize("size", [1, 4095, 256 << 10, (256 << 10) + 1, 1_000_003])
@@ -338,9 +338,10 @@ def unfinished_uploads(bucket: S3Config, key: ObjectKey) -> int:
 def test_multipart_put_is_skipped_if_the_object_exists(multipart: ObjectStoreTier, raw_client, bucket, huge) -> None:
     encoded, expected = huge
     multipart.remove(encoded.key, timeout_s=TIMEOUT_S)
-    first = multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
-    again = multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
-    assert first.created and first.etag.endswith("-3") and not again.created and again.etag == first.etag
+    with patch.object(S3Client, "upload_part", autospec=True, side_effect=S3Client.upload_part) as upload_part:
+        first = multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+        again = multipart.put(encoded.key, encoded.parts, timeout_s=TIMEOUT_S)
+    assert first.created and not again.created and upload_part.call_count == 3
     assert delivers(multipart, encoded, expected)
     assert unfinished_uploads(bucket, encoded.key) == 0
 

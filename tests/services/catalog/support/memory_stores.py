@@ -164,7 +164,7 @@ class MemoryStore:
 
     async def stat(self, key: str) -> ObjectStat | None:
         await self.hook()
-        return ObjectStat(len(self.objects[key].body), "etag") if key in self.objects else None
+        return ObjectStat(len(self.objects[key].body)) if key in self.objects else None
 
     async def read(self, key: str, offset: int = 0, length: int = 0) -> bytes | None:
         await self.hook()
