@@ -43,7 +43,7 @@ def constant_kv(engine, chunk_hash, group_name, tokens) -> bytes:
     ("layers", "options", "concurrency"),
     [
         pytest.param(1, {"upload_concurrency": 9, "fetch_concurrency": 9}, 9, id="configured"),
-        pytest.param(32, {}, 8, id="8B defaults", marks=pytest.mark.slow),
+        pytest.param(32, {}, 4, id="8B defaults", marks=pytest.mark.slow),
         pytest.param(80, {}, 4, id="70B defaults", marks=pytest.mark.slow),
     ],
 )
