@@ -1,14 +1,18 @@
-"""Measure a catalog process's lookup latency, publish rate and memory against local etcd and MinIO.
+"""Measure a catalog process with a large cache against local etcd and MinIO: lookups, publishing, collection, eviction.
 
-Pass `--records 1000000` to measure them with a large cache behind the catalog.
+All records belong to one tenant, which is the worst case for memory. Only those that are evicted have objects.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import math
+import os
+import re
 import tempfile
 import time
+import urllib.request
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -16,18 +20,19 @@ from typing import Any
 import grpc
 
 from benchmarks.support.cpu import cpu_seconds
-from benchmarks.support.report import spread, write_report
-from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2
-from segue_catalog.etcd.transaction import MAX_OPERATIONS, Put
-from segue_catalog.facts.schema import encode_proto
+from benchmarks.support.report import progress, spread, write_report
+from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, maintenance_pb2
+from segue_catalog.chunks.budget import Usage
+from segue_catalog.chunks.records import RECORDS_PER_TRANSACTION, Record
+from segue_catalog.gc.eviction import PLAN_FRACTION, TARGET_RATIO
 from segue_catalog.parallel import batched, gather
 from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
+from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import ServiceAddress, service_spec
-from tests.services.catalog.support.factories import FULL, TOKENS, Tenant, hex_id, make_tokens
-from tests.services.catalog.support.server import RunningCatalog, catalog_settings, running_catalog
-from tests.support.processes import resident_bytes
+from tests.services.catalog.support.factories import FULL, HOUR_MS, Tenant, hex_id, make_tokens
+from tests.services.catalog.support.server import RunningCatalog, catalog_settings, job_result, running_catalog
 
 LOOKUP_CHUNKS = 128
 LOOKUPS_PER_ROUND = 10
@@ -35,13 +40,35 @@ WORKERS = 8
 CHUNKS_PER_WORKER = 48
 CHUNKS_PER_CALL = (1, 16)
 """A worker sends the chunks that are ready, up to 16, so its calls grow when the catalog falls behind."""
+CHUNKS_PER_CONVERSATION = 250
+GROUP, OBJECT_BYTES = "full-kv8-d128-bfloat16", 33_560_912
+"""Those of an 8B model."""
+OWNER = hex_id(16)
+BATCH_KEYS = 1_000
 
 
-async def fill(setup: RunningCatalog, fingerprint: str, records: int) -> None:
-    """Write unrelated chunk records of a realistic size."""
-    template = encode_proto(Tenant(fingerprint).chain(TOKENS)[0])
-    for batch in batched(range(records), MAX_OPERATIONS):
-        await setup.etcd.transact(success=[Put(setup.keys.chunk(fingerprint, hex_id()), template) for _ in batch])
+async def fill(setup: RunningCatalog, fingerprint: str, count: int, used_ms: int, *, with_objects: bool) -> None:
+    """Write the records of conversations with `count` chunks in all, and optionally a one-byte object for each."""
+    for positions in batched(range(count), CHUNKS_PER_CONVERSATION):
+        records, parent = [], os.urandom(32)
+        for index in range(len(positions)):
+            chunk = chunks_pb2.StoredChunk(
+                fingerprint=bytes.fromhex(fingerprint), parent=parent, start=index * 256, end=index * 256 + 256
+            )
+            chunk.created_ms = chunk.used_ms = used_ms + positions[index]
+            chunk.objects.add(group=GROUP, content_id=os.urandom(32), size=OBJECT_BYTES)
+            parent = os.urandom(32)
+            records.append(Record(setup.keys.chunk(OWNER, parent.hex()), chunk))
+        if with_objects:
+            await gather(setup.store.put(record.object_key(record.chunk.objects[0]), b"x") for record in records)
+        await gather(
+            setup.servicer.records.commit(batch, {OWNER: Usage(len(batch) * OBJECT_BYTES, len(batch))})
+            for batch in batched(records, RECORDS_PER_TRANSACTION)
+        )
+
+
+def peak_mib(pid: int | None) -> int:
+    return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) >> 10
 
 
 async def lookup_ms(setup: RunningCatalog, stub: Any, fingerprint: str) -> float:
@@ -68,7 +95,11 @@ async def publish_round(
 
     def requests(tokens: Sequence[int], batch: Sequence[chunks_pb2.Chunk]) -> tuple[object, object]:
         lookup = chunks_pb2.LookupRequest(
-            fingerprint=fingerprint, after=batch[0].parent, start=batch[0].start, verify_objects=True
+            fingerprint=fingerprint,
+            owner=tenant.owner,
+            after=batch[0].parent,
+            start=batch[0].start,
+            verify_objects=True,
         )
         lookup.tokens.extend(tokens[batch[0].start : batch[-1].end])
         return lookup, chunks_pb2.PublishRequest(fingerprint=fingerprint, chunks=batch)
@@ -90,12 +121,60 @@ async def publish_round(
     }
 
 
+async def collection_round(stub: Any, pids: Mapping[str, int | None], records: int) -> dict[str, float]:
+    """Time a collection that reads every record and finds nothing due."""
+    before, started = {name: cpu_seconds(pid) for name, pid in pids.items()}, time.perf_counter()
+    totals = (await job_result(stub.CollectGarbage(maintenance_pb2.CollectGarbageRequest()))).totals
+    assert totals.chunks_examined >= records and not totals.chunks_removed
+    cpu_s = {f"{name}_cpu_s": cpu_seconds(pid) - before[name] for name, pid in pids.items()}
+    return {"seconds": time.perf_counter() - started, "total_cpu_s": sum(cpu_s.values()), **cpu_s}
+
+
+async def count_chunks(setup: RunningCatalog) -> int:
+    return sum(usage.chunks for usage in (await setup.servicer.records.ledger.read()).values())
+
+
+async def time_eviction(address: ServiceAddress, setup: RunningCatalog, remaining: int) -> dict[str, float]:
+    """Time a catalog that has just started over its budget. It scans, and then evicts all but `remaining` chunks.
+
+    One scan serves for evicting a quarter of the chunks, which is the share of it that the sustained rate includes.
+    """
+    started, count = time.perf_counter(), await count_chunks(setup) - remaining
+
+    def has_evicted() -> bool:
+        with urllib.request.urlopen(address.metrics_url, timeout=30) as reply:
+            return b'reason="evicted"' in reply.read()
+
+    async for _ in poll("eviction begins", timeout_s=600, interval_s=0.1):
+        if await asyncio.to_thread(has_evicted):
+            break
+    scanned = time.perf_counter()
+    async for _ in poll("eviction ends", timeout_s=600, interval_s=0.1):
+        if await count_chunks(setup) <= remaining:
+            break
+    scan_s, s_per_chunk = scanned - started, (time.perf_counter() - scanned) / count
+    return {"scan_s": scan_s, "sustained_per_s": 1 / (s_per_chunk + scan_s / (remaining * PLAN_FRACTION))}
+
+
+async def store_batch_rate(setup: RunningCatalog, count: int) -> float:
+    """Return the objects per second that the store deletes in batches, with keys as deep as those of chunks."""
+    keys = [f"bare/{hex_id()}/{GROUP}/{hex_id()}" for _ in range(count)]
+    await gather((setup.store.put(key, b"x") for key in keys), limit=16)
+    started = time.perf_counter()
+    await setup.store.remove_many(keys)
+    return count / (time.perf_counter() - started)
+
+
+def spreads(samples: Sequence[Mapping[str, float]]) -> dict[str, object]:
+    return {name: spread(sample[name] for sample in samples) for name in samples[0]}
+
+
 async def measure(folder: Path, records: int, rounds: int) -> dict[str, object]:
     etcd, s3 = EtcdServer.in_dir(folder / "etcd"), MinioServer.in_dir(folder / "s3")
     address = ServiceAddress.allocate()
     async with Supervisor() as supervisor:
         etcd_process, s3_process = await gather(supervisor.start(server.spec()) for server in (etcd, s3))
-        settings = {"etcd_endpoint": etcd.endpoint, **s3.service_settings}
+        settings = {"etcd_endpoint": etcd.endpoint, "cache_budget_bytes": "1PiB", **s3.service_settings}
         process = await supervisor.start(service_spec("catalog", address, settings))
         # A second catalog inside this process prepares the data. Only the child process is measured.
         async with (
@@ -104,30 +183,48 @@ async def measure(folder: Path, records: int, rounds: int) -> dict[str, object]:
         ):
             stub = catalog_pb2_grpc.CatalogStub(channel)
             fingerprint = (await setup.register_tenant()).fingerprint
-            await fill(setup, fingerprint, records)
-            pids = {"catalog": process.pid, "etcd": etcd_process.pid, "minio": s3_process.pid}
+            await fill(setup, fingerprint, records, setup.clock() - HOUR_MS, with_objects=False)
+            progress("the records are written")
+            etcd_bytes = await setup.etcd.used_bytes() or 0
+            pids = {"catalog": process.pid, "etcd": etcd_process.pid}
+            collections = [await collection_round(stub, pids, records) for _ in range(rounds)]
             latencies: list[float] = []
             publishes: dict[int, list[dict[str, float]]] = {size: [] for size in CHUNKS_PER_CALL}
             for _ in range(rounds):
                 latencies += [await lookup_ms(setup, stub, fingerprint) for _ in range(LOOKUPS_PER_ROUND)]
                 for size, samples in publishes.items():
-                    samples.append(await publish_round(setup, stub, fingerprint, size, pids))
+                    samples.append(
+                        await publish_round(setup, stub, fingerprint, size, pids | {"minio": s3_process.pid})
+                    )
+            peaks, evictions = [peak_mib(process.pid)], []
+            remaining = await count_chunks(setup)
+            budget = math.ceil(remaining / TARGET_RATIO)
+            evicted = budget - remaining + min(records, BATCH_KEYS)
+            for _ in range(rounds):
+                progress("measuring eviction")
+                await supervisor.stop(process)
+                await fill(setup, fingerprint, evicted, setup.clock() - 2 * HOUR_MS, with_objects=True)
+                bare_rate = await store_batch_rate(setup, min(evicted, 3 * BATCH_KEYS))
+                spec = service_spec("catalog", address, settings | {"cache_budget_chunks": str(budget)})
+                process = await supervisor.start(spec)
+                evictions.append(await time_eviction(address, setup, remaining) | {"store_alone_per_s": bare_rate})
+                peaks.append(peak_mib(process.pid))
         return {
-            "background_records": records,
+            "records": records,
+            "etcd_bytes_per_chunk": etcd_bytes // records,
+            "etcd_peak_mib": peak_mib(etcd_process.pid),
+            "catalog_peak_mib": max(peaks),
+            "collection": spreads(collections),
+            "eviction": spreads(evictions),
             f"lookup_{LOOKUP_CHUNKS}_chunks_ms": spread(latencies),
-            **{
-                f"{size}_per_call": {name: spread(sample[name] for sample in samples) for name in samples[0]}
-                for size, samples in publishes.items()
-            },
-            "catalog_memory_mib": resident_bytes(process.pid) >> 20,
-            "etcd_database_mib": (etcd.data_dir / "member/snap/db").stat().st_size >> 20,
+            **{f"{size}_per_call": spreads(samples) for size, samples in publishes.items()},
         }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--records", type=int, default=20_000, help="Unrelated chunk records to write first.")
-    parser.add_argument("--rounds", type=int, default=5, help="Alternating rounds of lookups and publishing.")
+    parser.add_argument("--records", type=int, default=1_000_000, help="Chunk records to write first.")
+    parser.add_argument("--rounds", type=int, default=3, help="Rounds of each measurement.")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="segue-bench-") as folder:
         write_report("catalog", asyncio.run(measure(Path(folder), arguments.records, arguments.rounds)))

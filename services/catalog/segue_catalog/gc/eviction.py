@@ -20,7 +20,7 @@ TARGET_RATIO = 0.99
 """Eviction goes a little below the budget, so that it works in batches."""
 
 # A plan covers this part of a tenant's chunks. States that are superseded meanwhile wait for the next plan.
-_PLAN_FRACTION = 1 / 4
+PLAN_FRACTION = 1 / 4
 # Fewer superseded states than this part of a tenant's bytes are not worth a scan of their own.
 _MIN_STATES_FRACTION = 0.02
 _PLAN_TTL_S = 3_600
@@ -71,7 +71,7 @@ class Evictor:
                 if excess == excess_at_scan or (run.dry_run and plan is not None):
                     return  # Everything else is in use, or a dry run would report the same chunks again.
                 await remover.flush()
-                share = max(_PLAN_FRACTION, excess.bytes / max(1, used.bytes), excess.chunks / max(1, used.chunks))
+                share = max(PLAN_FRACTION, excess.bytes / max(1, used.bytes), excess.chunks / max(1, used.chunks))
                 # Removing a state frees no record.
                 min_state_bytes = used.bytes * _MIN_STATES_FRACTION if excess.bytes > 0 else float("inf")
                 revision, (reason, ids) = await remover.scan(owner, partial(_choose, share, min_state_bytes))

@@ -16,11 +16,12 @@ from segue_catalog.chunks.records import HASH_BYTES, Record, has_object, remove_
 from segue_catalog.etcd.transaction import MAX_OPERATIONS
 from segue_catalog.gc.ranking import ID_BYTES, ChunkForest, Ids, chunk_id, states_of
 from segue_catalog.gc.run import Phase, Run
-from segue_catalog.parallel import batched
+from segue_catalog.parallel import batched, gather
 
 T = TypeVar("T")
 
 _RECORDS_PER_DELETION = 1_000
+_CONCURRENT_DELETIONS = 4  # The store takes seconds for each.
 _RECORDS_PER_STEP = 200
 # A chunk's use does not protect it from these reasons.
 _UNCONDITIONAL = frozenset({maintenance_pb2.COLLECT_REASON_AGE, maintenance_pb2.COLLECT_REASON_OBJECT_MISSING})
@@ -131,14 +132,19 @@ class Remover:
     async def flush(self) -> None:
         """Delete the condemned objects, and erase them from their records."""
         keys, self._condemned = list(self._condemned), {}
-        for batch in () if self._run.dry_run else batched(keys, _RECORDS_PER_DELETION):
-            # They are read again, because another run may have finished the work, and a worker published them anew.
-            records = [record for part in batched(batch, MAX_OPERATIONS) for record in await self._records.read(part)]
-            deleted = {record.key: record.chunk.condemned for record in records if record.chunk.condemned}
-            await self._run.delete(
-                [record.object_key(stored) for record in records for stored in record.chunk.condemned]
-            )
-            await self._records.update(list(deleted), partial(_erase, deleted))
+        if not self._run.dry_run:
+            await gather(map(self._delete, batched(keys, _RECORDS_PER_DELETION)), limit=_CONCURRENT_DELETIONS)
+
+    async def _delete(self, keys: Sequence[bytes]) -> None:
+        # The records are read again, because another run may have finished the work, and a worker published them anew.
+        deleted, object_keys = {}, list[str]()
+        for batch in batched(keys, MAX_OPERATIONS):
+            for record in await self._records.read(batch):
+                if condemned := record.chunk.condemned:
+                    deleted[record.key] = condemned
+                    object_keys += map(record.object_key, condemned)
+        await self._run.delete(object_keys)
+        await self._records.update(list(deleted), partial(_erase, deleted))
 
     def _condemn(self, plan: Plan, record: Record) -> list[chunks_pb2.StoredObject] | None:
         if not record.published:
@@ -167,7 +173,7 @@ class Remover:
         *,
         whole_chunks: bool = True,
     ) -> Usage:
-        """Report what was condemned, delete it if it fills a batch, and return the usage that it frees."""
+        """Report what was condemned, delete it once there is enough, and return the usage that it frees."""
         run, freed = self._run, Usage()
         for record, objects in written:
             size, is_chunk = sum(stored.size for stored in objects), whole_chunks and not record.published
@@ -186,7 +192,7 @@ class Remover:
                 run.report(item(key=record.object_key(stored), bytes=stored.size))
         run.totals.chunks_removed += freed.chunks
         run.totals.bytes_removed += freed.bytes
-        if len(self._condemned) >= _RECORDS_PER_DELETION:
+        if len(self._condemned) >= _CONCURRENT_DELETIONS * _RECORDS_PER_DELETION:
             await self.flush()
         return freed
 
