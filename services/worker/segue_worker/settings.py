@@ -188,6 +188,13 @@ class WorkerSettings(ServiceSettings):
         "", description="KMS key for aws:kms, in place of the store's default key"
     )
 
+    upload: Annotated[Literal["always", "drain"], TRANSFER] = Field(
+        "always", description="When chunks go to the object store. With drain, a crash loses those of a worker's RAM."
+    )
+    # A PUT is billed like 2.6 ms of an H100, and fewer than one stored tail in twenty is ever read from the bucket.
+    min_tail_prefill_ms: Annotated[float, TRANSFER] = Field(
+        50.0, ge=0, description="A tail that is computed faster than this is not uploaded, except during a drain"
+    )
     upload_concurrency: Annotated[int | None, TRANSFER] = Field(
         None,
         ge=1,

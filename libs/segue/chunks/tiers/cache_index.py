@@ -7,7 +7,7 @@ bytes count against the capacity until the last reader releases it.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from segue.chunks.tiers.eviction import EvictionOrder
@@ -81,6 +81,13 @@ class CacheIndex:
         self.used += size
         self._order.add(key, size, time.monotonic() - idle_s)
         return entry
+
+    def touch(self, chunk_hashes: Iterable[str]) -> None:
+        """Set the last use of some chunks' objects to now. That postpones their expiry, but not their eviction."""
+        now = time.time()
+        for chunk_hash in chunk_hashes:
+            for key in self._keys_by_chunk.get(chunk_hash, ()):
+                self._entries[key].used_at = now
 
     def borrow(self, entry: Entry, *, is_use: bool = True) -> None:
         """Protect an entry from eviction until `release`. Entries with more uses stay longer."""

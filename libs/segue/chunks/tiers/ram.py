@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Self
@@ -100,6 +100,11 @@ class RamTier:
         """Return the keys stored for one layer group of a chunk, with any content id."""
         with self._lock:
             return self._index.find(fingerprint, owner, chunk_hash, group)
+
+    def touch(self, chunk_hashes: Sequence[str]) -> None:
+        """Note that chunks were used without being read from this tier."""
+        with self._lock:
+            self._index.touch(chunk_hashes)
 
     def borrow(self, key: ObjectKey, *, is_use: bool = True) -> BorrowedObject | None:
         """Return an object, or None if it is not stored. A copy to another tier does not count as a use."""

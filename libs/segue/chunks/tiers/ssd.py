@@ -19,7 +19,7 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -150,6 +150,11 @@ class SsdTier:
         """Return the readable keys for one layer group of a chunk, with any content id. This never blocks."""
         with self._lock:
             return () if self.stalled else self._index.find(fingerprint, owner, chunk_hash, group)
+
+    def touch(self, chunk_hashes: Sequence[str]) -> None:
+        """Note that chunks were used without being read from this tier."""
+        with self._lock:
+            self._index.touch(chunk_hashes)
 
     def _index_existing_files(self, files: list[ScannedFile]) -> None:
         files.sort(key=lambda file: file.used_at, reverse=True)

@@ -78,6 +78,9 @@ class PrefixLookup:
             if self._matches(tail, record):
                 record.describe(self._records.bucket, response.tail.chunk)
                 break
+        if request.verify_objects and start and not response.entries:
+            (previous,) = await self._records.read([self._records.keys.chunk(owner, parent)])
+            response.parent_missing = not previous.published
         return response
 
     async def _read(

@@ -314,10 +314,11 @@ class Interpreter:
         self._admitted[assignment] = _Admitted(offer, reservation, trace)
         request = offer.request
         self.on_reserved(request)
-        # Otherwise every long answer would count as a reused prefix, and compete with those in a drain.
-        if not (request.resumed or request.interrupted or request.choice_index):
+        # If a continuation were a reuse, every long answer would compete with the reused prefixes in a drain.
+        continues = request.resumed or request.interrupted
+        if continues or not request.choice_index:
             self._checkpointer.note_prompt(
-                offer.fingerprint, request.tenant_salt, request.tokens, reservation.chunk_hashes
+                offer.fingerprint, request.tenant_salt, request.tokens, reservation.chunk_hashes, is_reuse=not continues
             )
         return ReservationMade(assignment, reservation.cached_tokens, queue_ms, self._page_counts())
 

@@ -101,10 +101,12 @@ class Restorer(Protocol):
 
 
 class Outcome(enum.Enum):
-    """How a checkpoint ended. All but the first two mean that the chunk was dropped."""
+    """How a checkpoint ended. All but the first three mean that the chunk was dropped."""
 
     PUBLISHED = "published"
     ALREADY_DURABLE = "already durable"
+    LOCAL_ONLY = "local only"
+    """The settings keep the chunk in RAM and on the SSD, unless a drain uploads it."""
     EVICTED = "evicted"
     """The engine evicted the chunk while it waited for capture."""
     NOT_RESIDENT = "not resident"
@@ -133,8 +135,10 @@ class Checkpointer(Protocol):
         """Queue a range. Exactly one `KVConnector.settle_checkpoint` call follows, at once if the queue is full."""
         ...
 
-    def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: TokenIds, chunk_hashes: Sequence[str]) -> None:
-        """Report an admitted prompt and its chunk hashes. Its unsaved chunks are saved first, even if dropped."""
+    def note_prompt(
+        self, fingerprint: str, tenant_salt: str, tokens: TokenIds, chunk_hashes: Sequence[str], *, is_reuse: bool
+    ) -> None:
+        """Count an admitted prompt as a use of its chunks. With `is_reuse`, its unsaved chunks are saved first."""
         ...
 
     def begin_drain(self) -> None:

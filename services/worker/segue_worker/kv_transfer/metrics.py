@@ -10,7 +10,9 @@ from segue_worker.kv_transfer.base import Outcome, RestoreEnd
 
 _RESTORE_OUTCOMES = ("skipped", "too_slow", "failed", *(end.name.lower() for end in RestoreEnd))
 _DURABLE_OUTCOMES = [outcome.name.lower() for outcome in Outcome if outcome.durable]
-_DROP_REASONS = [outcome.name.lower() for outcome in Outcome if not outcome.durable]
+_DROP_REASONS = [
+    outcome.name.lower() for outcome in Outcome if not outcome.durable and outcome is not Outcome.LOCAL_ONLY
+]
 
 
 @dataclass
@@ -28,11 +30,12 @@ class RestoreCounts:
 
 @dataclass
 class CheckpointCounts:
-    """Metrics of saving KV cache. Every enqueued chunk ends up in either `durable` or `dropped`."""
+    """Metrics of saving KV cache. Every enqueued chunk ends up in `durable`, `local_only` or `dropped`."""
 
     enqueued: int = counter("Chunks enqueued for checkpointing, including retries")
     pending: int = gauge("Distinct chunks in the checkpoint queue")
     durable: dict[str, int] = counter_by("outcome", _DURABLE_OUTCOMES, "Chunks that are in the object store")
+    local_only: int = counter("Chunks that the settings keep out of the object store")
     dropped: dict[str, int] = counter_by("reason", _DROP_REASONS, "Chunks that were not saved")
     retries: dict[str, int] = counter_by("cause", ("reuse", "restore", "backfill", "drain"), "Chunks enqueued again")
     errors: dict[str, int] = counter_by("target", ("store", "catalog"), "Calls that failed and will be repeated")

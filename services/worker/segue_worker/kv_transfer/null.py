@@ -59,7 +59,9 @@ class _NullCheckpointer:
     def enqueue(self, token_range: CheckpointRange) -> None:
         self._engine.settle_checkpoint(token_range, durable=False)
 
-    def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: TokenIds, chunk_hashes: Sequence[str]) -> None:
+    def note_prompt(
+        self, fingerprint: str, tenant_salt: str, tokens: TokenIds, chunk_hashes: Sequence[str], *, is_reuse: bool
+    ) -> None:
         pass
 
     def begin_drain(self) -> None:

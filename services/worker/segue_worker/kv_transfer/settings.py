@@ -81,6 +81,8 @@ class CheckpointSettings:
         upload_concurrency: Chunks uploaded concurrently.
         state_uploads: How many of these uploads may be recurrent states, which take far more memory.
         upload_bytes_per_s: Maximum average upload rate, or 0 for no limit.
+        upload_only_in_drain: Whether chunks stay in RAM and on the SSD until a drain.
+        min_tail_prefill_ms: A tail that is computed faster than this is not uploaded, except during a drain.
         put_timeout_s: Time limit for one attempt to upload an object. Above 16 MiB it grows with the size.
     """
 
@@ -90,6 +92,8 @@ class CheckpointSettings:
     upload_concurrency: int = 4
     state_uploads: int = 4
     upload_bytes_per_s: int = 0
+    upload_only_in_drain: bool = False
+    min_tail_prefill_ms: float = 0.0
     put_timeout_s: float = 10.0
 
 
@@ -173,6 +177,8 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
         upload_concurrency=uploads,
         state_uploads=threads(uploads, checkpoint_bytes),
         upload_bytes_per_s=int(settings.upload_bytes_per_s),
+        upload_only_in_drain=settings.upload == "drain",
+        min_tail_prefill_ms=settings.min_tail_prefill_ms,
     )
     ssd = None
     if settings.chunk_dir is not None:

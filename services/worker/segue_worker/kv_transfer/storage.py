@@ -60,7 +60,7 @@ class Storage:
         self._costs = RestoreCosts(layout, tiers.meters(), engine.load_meter, prefill)
         self._reads = ReadPool(tiers.local.ram, settings.restore, counts.restore)
         self.checkpointer = ChunkCheckpointer(
-            engine, layout, tiers, self._reads, catalog, settings.checkpoint, counts.checkpoint
+            engine, layout, tiers, self._reads, catalog, self.usage, prefill, settings.checkpoint, counts.checkpoint
         )
         self.restorer = ChunkRestorer(engine, layout, tiers, self._reads, self._costs, self._on_restored)
         ssd_path = None if settings.ssd is None else settings.ssd.path
@@ -109,7 +109,7 @@ class Storage:
         await self.tiers.aclose()
         with suppress(TimeoutError):
             async with asyncio.timeout(_FINAL_FLUSH_TIMEOUT_S):
-                await self.usage.flush()
+                await asyncio.gather(self.checkpointer.report_abandoned(), self.usage.flush())
 
 
 async def open_storage(

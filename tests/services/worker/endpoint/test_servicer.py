@@ -119,9 +119,11 @@ async def test_the_checkpointer_learns_of_prompts_and_of_a_drain_while_requests_
         checkpointer = worker.storage.checkpointer
         checkpointer.note_prompt, checkpointer.begin_drain = Mock(), Mock()
         await router.offer(PROMPT)
-        for continuation in ({"output_start": 30}, {"interrupted": True}, {"choice_index": 1}):  # These are no reuse.
+        for continuation in ({"output_start": 30}, {"interrupted": True}, {"choice_index": 1}):
             assert (await router.offer(PROMPT, **continuation)).reply.accepted
-        checkpointer.note_prompt.assert_called_once_with(worker.engine.describe().model.fingerprint, ANY, PROMPT, ANY)
+        calls = checkpointer.note_prompt.call_args_list
+        assert [call.args for call in calls] == [(worker.engine.describe().model.fingerprint, ANY, PROMPT, ANY)] * 3
+        assert [call.kwargs["is_reuse"] for call in calls] == [True, False, False]
         drain = worker.stub.Drain(worker_pb2.DrainRequest())
         await until(lambda: worker.machine.draining)
         checkpointer.begin_drain.assert_called_once()

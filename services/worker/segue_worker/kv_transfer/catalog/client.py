@@ -35,23 +35,20 @@ _PERMANENT_CODES = frozenset(
 
 
 class CatalogError(Exception):
-    """A catalog call failed."""
+    """A catalog call failed. `reason` is the catalog's error code, such as MISSING_PARENT."""
+
+    def __init__(self, message: str, retry_after_s: float | None = None, reason: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason
+        self.retry_after_s = retry_after_s
 
 
 class CatalogUnavailableError(CatalogError):
     """The call may succeed later. `retry_after_s` is the delay that the catalog suggested, if any."""
 
-    def __init__(self, message: str, retry_after_s: float | None) -> None:
-        super().__init__(message)
-        self.retry_after_s = retry_after_s
-
 
 class CatalogRefusedError(CatalogError):
-    """Repeating the call would fail again. `reason` is the catalog's error code, such as MISSING_PARENT."""
-
-    def __init__(self, message: str, reason: str) -> None:
-        super().__init__(message)
-        self.reason = reason
+    """Repeating the call would fail again."""
 
 
 class CatalogClient:
@@ -61,8 +58,8 @@ class CatalogClient:
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._timeout_s = timeout_s
 
-    async def stored_groups(self, chain: Sequence[CheckpointRange]) -> dict[str, frozenset[str]]:
-        """Look up consecutive chunks, and return the layer groups present in S3 by hash. Unknown chunks are omitted."""
+    async def stored_groups(self, chain: Sequence[CheckpointRange]) -> dict[str, frozenset[str]] | None:
+        """Return the layer groups in S3 by hash, for the known ones of consecutive chunks. None: the parent is gone."""
         first = chain[0]
         # Continuing from the parent's hash makes the tenant's salt, which checkpoints do not carry, unnecessary.
         request = chunks_pb2.LookupRequest(
@@ -71,6 +68,8 @@ class CatalogClient:
         for token_range in chain:
             request.tokens.extend(token_range.tokens)
         reply: chunks_pb2.LookupResponse = await self._call(self._stub.Lookup, request)
+        if reply.parent_missing:
+            return None
         entries = [*reply.entries, reply.tail] if reply.HasField("tail") else reply.entries
         return {entry.chunk.hash: frozenset(receipt.group for receipt in entry.chunk.receipts) for entry in entries}
 
@@ -78,6 +77,10 @@ class CatalogClient:
         """Record a model variant's uploaded chunks, parents first, so that routers find them in S3."""
         messages = [cast(chunks_pb2.Chunk, to_proto(chunk)) for chunk in chunks]
         await self._call(self._stub.Publish, chunks_pb2.PublishRequest(fingerprint=fingerprint, chunks=messages))
+
+    async def abandon(self, fingerprint: str, keys: Sequence[str]) -> None:
+        """Have uploaded objects deleted, unless a chunk refers to them."""
+        await self._call(self._stub.Publish, chunks_pb2.PublishRequest(fingerprint=fingerprint, abandoned_keys=keys))
 
     async def record_use(self, uses: Sequence[chunks_pb2.Use]) -> None:
         """Mark the stored prefixes of prompts as recently used, which protects them from eviction and expiry."""
@@ -110,8 +113,8 @@ def _classified_errors() -> Iterator[None]:
         details = read_error(error)
         # The model becomes known as soon as this worker's registration succeeds.
         if details.code in _PERMANENT_CODES and details.reason != "UNKNOWN_MODEL":
-            raise CatalogRefusedError(details.message, details.reason) from error
-        raise CatalogUnavailableError(details.message, details.retry_after_s) from error
+            raise CatalogRefusedError(details.message, reason=details.reason) from error
+        raise CatalogUnavailableError(details.message, details.retry_after_s, details.reason) from error
 
 
 def _log_disconnect(watch: str, reason: str) -> None:

@@ -15,6 +15,8 @@ evicted before its capture. A chunk that is not durable has four more chances:
 - *Backfill:* when a gap in a stored prefix is found, the engine enqueues the sequence again from its start.
 - *Drain:* before shutdown, recently dropped chunks are retried, since no other worker may have them.
 
+No upload starts while publications fail, and the catalog deletes the objects of chunks that were uploaded in vain.
+
 A range `with_state` becomes two checkpoints, one for the chunk and one for its recurrent state. If the chunk is pending
 or durable already, only the state is added.
 
@@ -36,16 +38,18 @@ from typing import TypeVar
 from segue.chunks.errors import TierError
 from segue.chunks.tiers.ram import BorrowedObject
 from segue.continuation.chain import Chain, root
+from segue.continuation.keys import ObjectKey, parse_key
 from segue.continuation.layout import Group, Layout
 from segue.continuation.tenancy import owner
 from segue.controller.catalog_facts import Chunk, Receipt
-from segue.controller.protocol import AssignmentId
+from segue.controller.protocol import AssignmentId, PrefillCost, prefill_ms_per_token
 from segue.service.logs import get_logger
 from segue.supervision import run_to_completion, spawn
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import CheckpointRange, ChunkLoad, KVConnector
 from segue_worker.kv_transfer.base import Outcome, RestorePlan
-from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError, CatalogUnavailableError
+from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError, CatalogRefusedError
+from segue_worker.kv_transfer.catalog.usage import UsageReporter
 from segue_worker.kv_transfer.checkpoint.capture import capture, object_metadata
 from segue_worker.kv_transfer.checkpoint.pacer import UploadPacer
 from segue_worker.kv_transfer.checkpoint.queue import (
@@ -56,6 +60,7 @@ from segue_worker.kv_transfer.checkpoint.queue import (
     Stage,
     checkpoint_key,
 )
+from segue_worker.kv_transfer.checkpoint.recent import RecentChunks
 from segue_worker.kv_transfer.checkpoint.tracing import CheckpointTracer
 from segue_worker.kv_transfer.metrics import CheckpointCounts
 from segue_worker.kv_transfer.retry import RetryDelay
@@ -73,6 +78,11 @@ _BATCH_SIZE = 16
 _EXPIRY_INTERVAL_S = 0.5
 _PUT_TIMEOUT_BYTES = 16 << 20
 _MAX_RETRYABLE = 4_096
+_MAX_UNPUBLISHED = 10_000  # Any others are left to the catalog's search for orphans.
+_ABANDON_INTERVAL_S = 1.0
+_ABANDON_BATCH_SIZE = 500
+_MAX_LOST_UPLOADS = 6
+_CACHE_FULL_WAIT_S = 10.0  # A drain waits this long for eviction. The other causes need an operator.
 _NO_SEQUENCE = -1
 """The sequence id of a range that the engine has not announced, and therefore ignores."""
 _RETRYABLE = frozenset({Outcome.TIMED_OUT, Outcome.ORPHAN, Outcome.QUEUE_FULL, Outcome.FAILED})
@@ -92,6 +102,8 @@ class ChunkCheckpointer:
         tiers: TierSet,
         reads: ReadPool,
         catalog: CatalogClient,
+        usage: UsageReporter,
+        prefill: Callable[[], Sequence[PrefillCost]],
         settings: CheckpointSettings,
         counts: CheckpointCounts,
     ) -> None:
@@ -100,6 +112,8 @@ class ChunkCheckpointer:
         self._tiers = tiers
         self._reads = reads
         self._catalog = catalog
+        self._usage = usage
+        self._prefill = prefill
         self._settings = settings
         self._counts = counts
         self._queue = CheckpointQueue(
@@ -113,6 +127,10 @@ class ChunkCheckpointer:
         self._pacer = UploadPacer(settings.upload_bytes_per_s)
         self._copying: list[Checkpoint] = []  # Captures and uploads in progress.
         self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()  # By checkpoint key.
+        self._recent = RecentChunks()
+        self._unpublished: OrderedDict[ObjectKey, str] = OrderedDict()  # Each uploaded object's checkpoint key.
+        self._can_publish = asyncio.Event()  # Cleared while publications fail.
+        self._catalog_failure: tuple[str, float] | None = None  # The reason of a series of failures, and its start.
         self._dropped_during_drain: set[str] | None = None
         self._changed = asyncio.Event()
         self._closed = False
@@ -123,11 +141,14 @@ class ChunkCheckpointer:
             *(spawn(self._upload_loop(), name="checkpoint upload") for _ in range(settings.upload_concurrency)),
             spawn(self._publish_loop(), name="checkpoint publish"),
             spawn(self._expiry_loop(), name="checkpoint expiry"),
+            spawn(self._abandon_loop(), name="abandoned uploads"),
         }
 
     def enqueue(self, token_range: CheckpointRange) -> None:
         """Queue a chunk without blocking. The engine learns the result through `settle_checkpoint`."""
         settlements: list[Settlement] = []
+        if self._waits_for_drain:  # The other half of the queue is for the requests that run during the drain.
+            self._recent.add(token_range, self._settings.max_pending // 2)
         for is_state in (False, True) if token_range.with_state else (False,):
             self._counts.enqueued += 1
             self._tracer.start(token_range, is_state=is_state)
@@ -137,15 +158,26 @@ class ChunkCheckpointer:
                 settlements += self._queue.enqueue(token_range, time.monotonic(), is_state=is_state)
         self._apply(settlements)
 
-    def note_prompt(self, fingerprint: str, tenant_salt: str, tokens: TokenIds, chunk_hashes: Sequence[str]) -> None:
-        """Prefer the unsaved chunks that an admitted request reuses, and queue dropped ones again."""
-        if self._queue.all_durable:
-            return
+    @property
+    def _waits_for_drain(self) -> bool:
+        return self._settings.upload_only_in_drain and not self._queue.draining
+
+    def note_prompt(
+        self, fingerprint: str, tenant_salt: str, tokens: TokenIds, chunk_hashes: Sequence[str], *, is_reuse: bool
+    ) -> None:
+        """Record the use of a prompt's chunks. With `is_reuse`, prefer unsaved ones and queue dropped ones again."""
         chunking, size = self._layout.chunking, self._layout.chunking.chunk_tokens
         hashes, full_end = [root(fingerprint, tenant_salt, chunking), *chunk_hashes], len(chunk_hashes) * size
         if tail := Chain(hashes[-1], full_end, chunking=chunking).extend(tokens[full_end:]).tail:
             hashes.append(tail.hash)
-        dropped = self._queue.mark_reused(hashes[1:])
+        self._usage.record(owner(tenant_salt), hashes[1:])
+        for tier in self._tiers.local.tiers:
+            tier.touch(hashes)
+        for key in filter(self._recent.__contains__, hashes):
+            self._recent.move_to_end(key)
+            if is_reuse:
+                self._queue.needs_saving(key)
+        dropped = self._queue.mark_reused(hashes[1:]) if is_reuse and not self._queue.all_durable else []
         indices = {digest: index for index, digest in enumerate(hashes[1:])} if dropped else {}
         for key in dropped:
             if key in self._retryable:
@@ -188,11 +220,16 @@ class ChunkCheckpointer:
     def begin_drain(self) -> None:
         """Lift the bandwidth limit for good, put reused chunks first, and give the backlog a new timeout."""
         self._pacer = UploadPacer(0)
-        self._queue.draining = True
+        self._queue.draining, self._catalog_failure = True, None
         for checkpoint in self._queue.pending():
             checkpoint.waiting_since = time.monotonic()
         for key in sorted(filter(self._queue.was_reused, self._retryable), key=lambda key: self._retryable[key].start):
             self._retry(key, "drain")
+        for token_range in self._recent.take_prefixes():
+            if self._queue.was_reused(token_range.parent):  # The last turn goes with the rest of its conversation.
+                for is_state in (False, True):
+                    self._queue.needs_saving(checkpoint_key(token_range.hash, is_state))
+            self._enqueue_again(token_range, "drain")
         self._changed.set()
 
     @property
@@ -211,8 +248,9 @@ class ChunkCheckpointer:
         for checkpoint in sorted(self._queue.pending(), key=lambda other: (-other.range.start, not other.is_state)):
             if checkpoint.range.owner == owner_id:
                 self._settle(checkpoint, Outcome.PURGED)
-        for key in [key for key, token_range in self._retryable.items() if token_range.owner == owner_id]:
-            del self._retryable[key]
+        for ranges in (self._retryable, self._recent):
+            for key in [key for key, token_range in ranges.items() if token_range.owner == owner_id]:
+                del ranges[key]
         self._queue.forget_history()
         dropped = {checkpoint for checkpoint in self._copying if checkpoint.range.owner == owner_id}
         while not dropped.isdisjoint(self._copying):
@@ -262,6 +300,8 @@ class ChunkCheckpointer:
             with self._copy_of(checkpoint) as held, suppress(TierError):
                 for cached in await self._gather(checkpoint, self._groups_of(checkpoint), self._capture_executor, held):
                     self._tiers.local.write_behind(cached)
+            if self._waits_for_drain:
+                self._settle(checkpoint, Outcome.LOCAL_ONLY)
             self._apply(self._queue.finish_capture(checkpoint))
             await asyncio.sleep(0)  # Chunks that are in RAM already involve no wait, and there may be hundreds.
 
@@ -311,26 +351,50 @@ class ChunkCheckpointer:
                 await self._wait_for_change()
                 continue
             ranges = {checkpoint.range.hash: checkpoint.range for checkpoint in chain}  # A state repeats its chunk.
+            parent_was_pending = chain[0].parent_key in self._queue
             try:
                 stored = await self._catalog.stored_groups(list(ranges.values()))
-            except CatalogUnavailableError as error:
-                self._counts.errors["catalog"] += 1
-                self._queue.retry(chain)
-                await retry.wait(error.retry_after_s)
-                continue
             except CatalogRefusedError:
                 # The lookup only saves work. Publishing will reveal a real problem.
                 stored = {}
+            except CatalogError as error:
+                await self._retry_later(chain, error, retry)
+                continue
             retry.reset()
+            if self._can_publish.is_set():
+                self._catalog_failure = None
+            if stored is None and not parent_was_pending and chain[0].parent_key not in self._queue:
+                self._queue.forget_durable(chain[0].range.hash)
+                self._settle(chain[0], Outcome.MISSING_PARENT)
             for checkpoint in chain:
-                self._apply(self._queue.finish_lookup(checkpoint, stored.get(checkpoint.range.hash, ())))
+                self._apply(self._queue.finish_lookup(checkpoint, (stored or {}).get(checkpoint.range.hash, ())))
+                # A cheap tail is looked up all the same, so that a short turn also finds an evicted prefix.
+                if not self._queue.draining and self._is_cheap_tail(checkpoint.range):
+                    self._settle(checkpoint, Outcome.LOCAL_ONLY)
+
+    def _is_cheap_tail(self, token_range: CheckpointRange) -> bool:
+        if not token_range.tail or not (costs := self._prefill()):
+            return False
+        prefill_ms = len(token_range.tokens) * prefill_ms_per_token(costs, token_range.end)
+        return prefill_ms < self._settings.min_tail_prefill_ms
+
+    async def _retry_later(self, batch: Sequence[Checkpoint], error: CatalogError, retry: RetryDelay) -> None:
+        if self._catalog_failure is None or self._catalog_failure[0] != error.reason:
+            log.warning("the catalog takes no checkpoints; retrying", reason=error.reason, error=str(error))
+            self._catalog_failure = (error.reason, time.monotonic())
+        self._counts.errors["catalog"] += 1
+        self._queue.retry(batch)
+        self._changed.set()
+        await retry.wait(error.retry_after_s)
 
     # --- Step 3: upload ---
 
     async def _upload_loop(self) -> None:
         retry = RetryDelay()
         while True:
-            if delay_s := self._pacer.delay_s(time.monotonic()):
+            if not self._can_publish.is_set():
+                await self._can_publish.wait()
+            elif delay_s := self._pacer.delay_s(time.monotonic()):
                 await asyncio.sleep(min(delay_s, _EXPIRY_INTERVAL_S))  # A drain may lift the limit meanwhile.
             elif (checkpoint := self._queue.start_upload()) is None:
                 await self._wait_for_change()
@@ -380,6 +444,10 @@ class ChunkCheckpointer:
             self._settle(checkpoint, Outcome.ALREADY_DURABLE if nothing_to_add else Outcome.NOT_RESIDENT)
             return
         self._pacer.refund(sum(sizes[group] for group in missing))
+        # Even a PUT that fails may have stored its object.
+        self._unpublished.update((cached.key, checkpoint.key) for cached in objects)
+        while len(self._unpublished) > _MAX_UNPUBLISHED:
+            self._unpublished.popitem(last=False)
         record = await _run_on(self._upload_executor, partial(self._put, checkpoint.range, objects))
         self._uploads_failing = False
         self._queue.finish_upload(checkpoint, record, time.monotonic())
@@ -409,15 +477,16 @@ class ChunkCheckpointer:
         while True:
             batch = self._queue.start_publish(_BATCH_SIZE)
             if not batch:
+                self._can_publish.set()  # If the failing batch has been dropped, only another upload can probe.
                 await self._wait_for_change()
                 continue
             try:
                 await self._publish(batch)
-            except CatalogUnavailableError as error:
-                self._counts.errors["catalog"] += 1
-                self._queue.retry(batch)
-                await retry.wait(error.retry_after_s)
+            except CatalogError as error:
+                self._can_publish.clear()
+                await self._retry_later(batch, error, retry)
             else:
+                self._can_publish.set()
                 retry.reset()
 
     async def _publish(self, batch: Sequence[Checkpoint]) -> None:
@@ -427,20 +496,42 @@ class ChunkCheckpointer:
         except CatalogRefusedError as error:
             await self._handle_refusal(batch, error)
             return
+        self._catalog_failure = None
+        for record in records:
+            for receipt in record.receipts:
+                self._unpublished.pop(parse_key(receipt.key), None)
         for checkpoint in batch:
             self._settle(checkpoint, Outcome.PUBLISHED)
 
     async def _handle_refusal(self, batch: Sequence[Checkpoint], error: CatalogRefusedError) -> None:
-        if len(batch) == 1:
-            log.warning(
-                "the catalog refused a checkpoint", chunk=batch[0].range.hash, reason=error.reason, error=str(error)
-            )
-            self._settle(batch[0], Outcome.MISSING_PARENT if error.reason == "MISSING_PARENT" else Outcome.REFUSED)
-            return
-        # One bad chunk fails the whole call, so publish them separately to save the others.
-        for checkpoint in batch:
-            if not checkpoint.settled:
-                await self._publish([checkpoint])
+        """Drop or repeat the refused chunk. Raise the error, which pauses uploads, unless a backfill will help."""
+        if len(batch) > 1:  # One bad chunk fails the whole call, so publish them separately to save the others.
+            for checkpoint in batch:
+                if not checkpoint.settled:
+                    await self._publish([checkpoint])
+        elif error.reason == "MISSING_PARENT":
+            self._settle(batch[0], Outcome.MISSING_PARENT)
+        elif error.reason in ("NOT_DURABLE", "BEING_COLLECTED") and batch[0].lost_uploads < _MAX_LOST_UPLOADS:
+            self._queue.upload_again(batch[0])  # The same bytes have just been evicted or abandoned.
+            raise error
+        else:
+            self._settle(batch[0], Outcome.REFUSED)
+            raise error
+
+    async def _abandon_loop(self) -> None:
+        while True:
+            await asyncio.sleep(_ABANDON_INTERVAL_S)
+            await self.report_abandoned()
+
+    async def report_abandoned(self) -> None:
+        """Have the catalog delete uploads that no checkpoint will publish. After a failure, the next call does it."""
+        copying = {checkpoint.key for checkpoint in self._copying}
+        unwanted = [key for key, user in self._unpublished.items() if user not in self._queue and user not in copying]
+        if keys := unwanted[:_ABANDON_BATCH_SIZE]:
+            with suppress(CatalogError):
+                await self._catalog.abandon(keys[0].fingerprint, [key.text for key in keys])
+                for key in keys:
+                    self._unpublished.pop(key, None)
 
     # --- Settling: a checkpoint ends as durable or dropped ---
 
@@ -487,12 +578,14 @@ class ChunkCheckpointer:
         self._changed.set()
 
     def _count(self, outcome: Outcome) -> None:
-        counts = self._counts.durable if outcome.durable else self._counts.dropped
-        counts[outcome.name.lower()] += 1
+        if outcome is Outcome.LOCAL_ONLY:
+            self._counts.local_only += 1
+        else:
+            (self._counts.durable if outcome.durable else self._counts.dropped)[outcome.name.lower()] += 1
 
     def _track_for_retry(self, settlement: Settlement) -> None:
         key, outcome = settlement.key, settlement.outcome
-        if outcome.durable:
+        if outcome.durable or outcome is Outcome.LOCAL_ONLY:
             self._retryable.pop(key, None)
         elif outcome in _RETRYABLE:
             self._retryable[key] = settlement.range
@@ -511,6 +604,9 @@ class ChunkCheckpointer:
 
     async def _wait_until_empty(self) -> None:
         while self._queue:
+            reason, since = self._catalog_failure or ("", 0.0)
+            if reason == "CACHE_FULL" and time.monotonic() - since >= _CACHE_FULL_WAIT_S:
+                raise TimeoutError
             await self._wait_for_change()
 
 

@@ -98,6 +98,7 @@ class Checkpoint:
         stored_groups: Those of its layer groups that the lookup found in S3 already.
         size: Total bytes of the objects that were copied from the device.
         upload_failed: Whether an attempt to upload it has failed.
+        lost_uploads: How often garbage collection has taken its objects before their publication.
         record: The catalog record to publish. Set after the upload.
         children: Captured chunks that directly follow this one, and its state.
     """
@@ -110,6 +111,7 @@ class Checkpoint:
     stored_groups: frozenset[str] = frozenset()
     size: int = 0
     upload_failed: bool = False
+    lost_uploads: int = 0
     record: Chunk | None = None
     children: dict[Checkpoint, None] = field(default_factory=dict)
 
@@ -205,6 +207,9 @@ class CheckpointQueue:
 
     def __len__(self) -> int:
         return len(self._pending)
+
+    def __contains__(self, key: str) -> bool:
+        return key in self._pending
 
     def pending(self) -> list[Checkpoint]:
         """Return all unsettled checkpoints."""
@@ -325,6 +330,8 @@ class CheckpointQueue:
         checkpoint.stored_groups = self.groups_of(checkpoint).intersection(stored_groups)
         if checkpoint.stored_groups == self.groups_of(checkpoint):
             return self.settle(checkpoint, Outcome.ALREADY_DURABLE)
+        if not stored_groups:  # The catalog may have evicted it.
+            self._durable_hashes.pop(checkpoint.key, None)
         self._move(checkpoint, Stage.AWAITING_UPLOAD)
         return []
 
@@ -365,9 +372,15 @@ class CheckpointQueue:
     def retry(self, checkpoints: Iterable[Checkpoint]) -> None:
         """Undo the start of a lookup, an upload or a publication that failed."""
         for checkpoint in checkpoints:
-            if not checkpoint.settled:
+            if checkpoint.stage in _RETRY_STAGE:
                 checkpoint.upload_failed |= checkpoint.stage is Stage.UPLOADING
                 self._move(checkpoint, _RETRY_STAGE[checkpoint.stage])
+
+    def upload_again(self, checkpoint: Checkpoint) -> None:
+        """Start over with a checkpoint whose uploaded objects are gone. Its descendants wait for it."""
+        checkpoint.lost_uploads += 1
+        if not checkpoint.settled:
+            self._move(checkpoint, Stage.AWAITING_LOOKUP)
 
     def overdue(self, now: float, timeout_s: float) -> list[Checkpoint]:
         """Return the checkpoints that have timed out, except those that a thread is copying."""
@@ -405,7 +418,7 @@ class CheckpointQueue:
             if outcome.durable:
                 self._durable_hashes[checkpoint.key] = None
             # Dropping a repeated range of a durable chunk must not orphan its descendants.
-            elif checkpoint.key not in self._durable_hashes:
+            elif checkpoint.key not in self._durable_hashes and outcome is not Outcome.LOCAL_ONLY:
                 self._dropped_hashes[checkpoint.key] = None
                 stack += ((child, Outcome.ORPHAN) for child in checkpoint.children)
             checkpoint.children = {}

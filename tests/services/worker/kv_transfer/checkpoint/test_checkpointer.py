@@ -177,7 +177,7 @@ async def test_checkpoints_wait_until_the_model_is_registered(start_worker):
 
 
 async def test_a_refused_lookup_does_not_prevent_the_upload(start_worker, monkeypatch):
-    lookup = AsyncMock(side_effect=CatalogRefusedError("refused", ""))
+    lookup = AsyncMock(side_effect=CatalogRefusedError("refused"))
     monkeypatch.setattr(CatalogClient, "stored_groups", lookup)
     worker = await start_worker()
     await worker.save()

@@ -81,9 +81,11 @@ class StorageWorker:
         for token_range in ranges:
             self.checkpointer.enqueue(token_range)
 
-    def note_prompt(self, tokens: Sequence[int] = PROMPT) -> None:
+    def note_prompt(self, tokens: Sequence[int] = PROMPT, *, is_reuse: bool = True) -> None:
         hashes = [token_range.hash for token_range in self.model.ranges(tokens) if not token_range.tail]
-        self.checkpointer.note_prompt(self.model.fingerprint, self.model.salt, TokenIds(tokens), hashes)
+        self.checkpointer.note_prompt(
+            self.model.fingerprint, self.model.salt, TokenIds(tokens), hashes, is_reuse=is_reuse
+        )
 
     def prefill(self, tokens: Sequence[int] = PROMPT) -> list[CheckpointRange]:
         """Compute a prompt and enqueue its chunks, without waiting for the checkpoints."""
