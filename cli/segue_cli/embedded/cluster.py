@@ -315,6 +315,7 @@ class Cluster:
             "served_model_name": model,
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
+            "min_tail_prefill_ms": os.environ.get("SEGUE_WORKER_MIN_TAIL_PREFILL_MS") or "0",  # MinIO bills no PUT.
             "ram_bytes": os.environ.get("SEGUE_WORKER_RAM_BYTES") or str(self._ram_bytes),
             **self.s3_server.service_settings,
             **self._model_settings[model],

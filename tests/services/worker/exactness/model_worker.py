@@ -222,7 +222,8 @@ async def serve(
         if stores:
             registration = Registration(channel, settings.catalog, worker_id)
             storage = await open_storage(
-                storage_settings(settings, description.layout, worker_id),
+                # Which tails are stored must not depend on the machine's speed.
+                storage_settings(settings.model_copy(update={"min_tail_prefill_ms": 0}), description.layout, worker_id),
                 engine=engine,
                 fingerprint=description.model.fingerprint,
                 layout=description.layout,

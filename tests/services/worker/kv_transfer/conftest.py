@@ -20,7 +20,8 @@ from tests.support.fault_proxy import FaultProxy
 
 @pytest.fixture
 def s3(s3_server) -> S3Config:
-    return S3Config(s3_server.endpoint, s3_server.bucket, s3_server.access_key, s3_server.secret_key)
+    """A bucket for this test alone, which the `catalog` fixture creates."""
+    return S3Config(s3_server.endpoint, f"storage-{secrets.token_hex(6)}", s3_server.access_key, s3_server.secret_key)
 
 
 @pytest.fixture
@@ -29,10 +30,12 @@ def bucket(s3) -> RawBucket:
 
 
 @pytest.fixture
-async def catalog(etcd_server, s3_server):
+async def catalog(etcd_server, s3_server, s3):
     """An empty catalog that runs on the test's event loop."""
-    settings = catalog_settings(etcd_server.endpoint, s3_server, f"storage-{secrets.token_hex(6)}/")
+    settings = catalog_settings(etcd_server.endpoint, s3_server, f"{s3.bucket}/", s3_bucket=s3.bucket)
     async with running_catalog(settings) as running:
+        await running.store.ensure_bucket(create=True)
+        await running.servicer.upkeep.refresh_ownership()
         yield running
 
 

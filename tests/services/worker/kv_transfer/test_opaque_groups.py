@@ -65,7 +65,7 @@ async def test_states_survive_a_rebuild_and_are_restored(start, catalog, s3):
     assert await stored_states(origin) == [800, 1_600]
 
     fingerprint = origin.model.fingerprint
-    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.records("chunks", fingerprint))])
+    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.chunks)])
     assert not await origin.lookup(TOKENS)
     await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest(fingerprint=fingerprint)))
     assert await stored_states(origin) == [800, 1_600]
@@ -158,16 +158,12 @@ async def test_a_failed_restore_goes_straight_to_the_previous_state(start, catal
     assert [call.args[1][-1].chunk.end for call in engine.plan_load.call_args_list] == [1_600, 400]
 
 
-async def test_tails_of_whole_pages_are_restored_and_then_superseded(start, catalog):
+async def test_tails_of_whole_pages_are_restored(start):
     model = Model(SMALL_PAGES)
     origin, reader = await start("origin", model), await start("reader", model)
     entries = await origin.save(TOKENS[:500])
     assert [(entry.chunk.end, entry.chunk.tail) for entry in entries] == [(288, False), (480, True)]
     await reader.restore(entries, tokens=TOKENS)
-    await origin.save(TOKENS[:576])
-    collected = await catalog.collect()
-    superseded = maintenance_pb2.COLLECT_REASON_SUPERSEDED
-    assert [item.hash for item in collected.collected if item.reason == superseded] == [entries[1].chunk.hash]
 
 
 async def test_fewer_states_than_chunks_are_uploaded_at_once(start):

@@ -1,31 +1,36 @@
-"""The catalog learns which chunks were restored."""
+"""The catalog and the local tiers learn which prompts were admitted."""
 
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock
+
+import pytest
 
 from segue_worker.kv_transfer.catalog import usage
 from segue_worker.kv_transfer.catalog.client import CatalogUnavailableError
-
-UNAVAILABLE = CatalogUnavailableError("unavailable", None)
-
-
-async def test_restored_chunks_are_reported_as_used(start_worker, stored):
-    worker = await start_worker()
-    await worker.restore(stored)
-    client = worker.storage.usage._catalog
-    with patch.object(client, "record_use", wraps=client.record_use) as record_use:
-        for _ in range(2):  # A second call would mean that the catalog had not accepted the first.
-            await worker.storage.usage.flush()
-    (call,) = record_use.call_args_list
-    assert {chunk_hash for _, chunk_hash in call.args[0]} == {entry.chunk.hash for entry in stored}
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES
 
 
-async def test_chunk_uses_are_bounded_and_survive_a_catalog_outage(monkeypatch):
+@pytest.mark.parametrize("is_reuse", [True, False])
+async def test_a_prompt_counts_as_a_use_although_nothing_is_restored(start_worker, catalog, is_reuse):
+    worker = await start_worker(ram_bytes=RAM_BYTES)
+    tail = (await worker.save())[-1].chunk
+    entries = [*worker.ram.entries(), *worker.ssd.entries()]
+    for entry in entries:
+        entry.used_at = 0.0
+    catalog.clock.advance(3_600_000)
+    worker.note_prompt(is_reuse=is_reuse)
+    await worker.storage.usage.flush()
+    assert (await catalog.chunks())[tail.hash].used_ms == catalog.clock()
+    assert len(entries) == 20 and all(entry.used_at for entry in entries)
+
+
+async def test_uses_are_bounded_and_survive_a_catalog_outage(monkeypatch):
     monkeypatch.setattr(usage, "_MAX_PENDING", 2)
     client = AsyncMock()
-    client.record_use.side_effect = [UNAVAILABLE, None]
+    client.record_use.side_effect = [CatalogUnavailableError("unavailable"), None]
     reporter = usage.UsageReporter(client)
-    for chunk_hash in "abac":
-        reporter.record("model", chunk_hash)
+    for digit in "abbc":
+        reporter.record("owner", [digit * 64])
     for _ in range(3):
         await reporter.flush()
-    assert [set(call.args[0]) for call in client.record_use.call_args_list] == [{("model", "a"), ("model", "b")}] * 2
+    sent = [[use.short_hashes.hex() for use in call.args[0]] for call in client.record_use.call_args_list]
+    assert sent == [["b" * 16, "c" * 16]] * 2

@@ -9,8 +9,8 @@ import pytest
 
 from segue.continuation.object_format import TOKENS_TENSOR
 from segue.contracts.v1 import maintenance_pb2
-from segue.controller.protocol import AssignmentId, GenerationRequest
-from segue_catalog.gc.ownership import BucketOwnership
+from segue.controller.protocol import AssignmentId, GenerationRequest, Tier
+from segue_catalog.chunks.budget import Usage
 from segue_worker.engines.base import JobEnded, RangeCompleted
 from segue_worker.engines.echo.engine import EchoEngine
 from segue_worker.engines.echo.model import LAYOUT
@@ -21,7 +21,13 @@ from segue_worker.settings import WorkerSettings
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import Model, random_tokens
 from tests.services.worker.kv_transfer.support.faults import corrupt, stalled
-from tests.services.worker.kv_transfer.support.harness import expire_all, failing_uploads, fix_latency
+from tests.services.worker.kv_transfer.support.harness import (
+    RAM_BYTES,
+    chunk_objects,
+    expire_all,
+    failing_uploads,
+    fix_latency,
+)
 
 PAGES = 256
 CHAT = random_tokens(1_600, seed=1)
@@ -78,7 +84,7 @@ async def wait_idle(worker) -> None:
     """Wait for all checkpoints to end. Unlike a drain, this retries nothing."""
     counts = worker.counts.checkpoint
     await worker.wait_idle()
-    assert counts.enqueued == sum(counts.durable.values()) + sum(counts.dropped.values())
+    assert counts.enqueued == sum(counts.durable.values()) + counts.local_only + sum(counts.dropped.values())
 
 
 async def assert_durable(worker, bucket, tokens) -> None:
@@ -149,15 +155,13 @@ async def test_a_dropped_prompt_is_stored_when_it_is_repeated_without_computing_
 
 
 @pytest.mark.parametrize("repair", [False, True])
-async def test_a_resident_conversation_is_durable_again_after_bucket_loss(start, bucket, repair, monkeypatch):
+async def test_a_resident_conversation_is_durable_again_after_bucket_loss(start, bucket, repair):
     worker = await start()
     counts = worker.counts.checkpoint
     await serve(worker, CHAT[:1_000])
     await wait_idle(worker)
     lose_objects(bucket, await worker.lookup(CHAT[:1_000]))
     if repair:
-        # The bucket is shared with other tests, so this catalog cannot claim it.
-        monkeypatch.setattr(BucketOwnership, "is_verified", AsyncMock(return_value=True))
         async for _ in worker.catalog.Repair(maintenance_pb2.RepairRequest(fingerprint=worker.model.fingerprint)):
             pass
         assert not await worker.lookup(CHAT)
@@ -246,3 +250,100 @@ async def test_a_purged_tenant_is_neither_captured_nor_uploaded_nor_retried(star
     await dropping
     assert await worker.drain() == 0
     assert (worker.counts.checkpoint.enqueued, worker.store.counts.transfers["write"]) == (3, 0)
+
+
+# --- Eviction from the bucket ---
+
+
+async def evict_to(catalog, chunks: int) -> None:
+    """Have the catalog evict all but about `chunks` chunks, and then give it room again."""
+    budget = catalog.servicer.records.budget
+    limit, budget.limit = budget.limit, Usage(budget.limit.bytes, chunks)
+    await catalog.collect()
+    budget.limit = limit
+
+
+@pytest.mark.parametrize("next_turn", [1_020, 1_600], ids=["only a cheap tail", "new chunks"])
+async def test_an_evicted_prefix_is_stored_again_at_the_next_turn_without_a_wasted_upload(start, catalog, next_turn):
+    worker = await start(checkpoint=CheckpointSettings(min_tail_prefill_ms=50), prefill_ms_per_token=0.01)
+    await serve(worker, CHAT[:1_000])
+    await wait_idle(worker)
+    await evict_to(catalog, 2)
+    assert len(await worker.lookup(CHAT)) == 1
+    writes = worker.store.counts.transfers["write"]
+    assert await serve(worker, CHAT[:next_turn]) == 1_000
+    await wait_idle(worker)
+    assert len(await worker.lookup(CHAT)) == next_turn // 256
+    assert worker.store.counts.transfers["write"] - writes == (next_turn // 256 - 1) * len(LAYOUT.groups)
+
+
+@pytest.mark.parametrize("tiers", [{"ram_bytes": RAM_BYTES}, {"ssd_bytes": 1 << 30}], ids=["ram", "ssd"])
+async def test_an_evicted_prefix_is_stored_again_from_a_local_tier(start, catalog, bucket, tiers):
+    worker = await start(**tiers)
+    await serve(worker, CHAT[:1_024])
+    await wait_idle(worker)
+    await evict_to(catalog, 1)
+    assert not await worker.lookup(CHAT)
+    capture = worker.engine.capture
+    worker.engine.capture = lambda source, targets: capture(source, targets) if source.start >= 1_024 else None
+    await serve(worker, CHAT)
+    await assert_durable(worker, bucket, CHAT)
+
+
+async def test_a_conversation_that_exceeds_the_budget_causes_no_upload_loop(start, catalog):
+    worker = await start(checkpoint=CheckpointSettings(upload_concurrency=1))
+    client = worker.checkpointer._catalog
+    publish = client.publish
+
+    async def publish_and_evict(*arguments):
+        await publish(*arguments)
+        await evict_to(catalog, 3)
+
+    with patch.object(client, "publish", publish_and_evict):
+        for length in (1_024, 1_280, 1_536):
+            writes = worker.store.counts.transfers["write"]
+            await serve(worker, CHAT[:length])
+            await wait_idle(worker)
+            # Each turn has its own chunks and one backfill.
+            assert worker.store.counts.transfers["write"] - writes <= 2 * (length // 256) * len(LAYOUT.groups)
+    assert worker.counts.checkpoint.dropped["missing_parent"] >= 2
+    await worker.checkpointer.report_abandoned()
+    await catalog.servicer.upkeep.discard_abandoned()
+    assert len(await chunk_objects(catalog)) == 2 * len(LAYOUT.groups)
+
+
+# --- Uploading only during a drain ---
+
+
+@pytest.mark.parametrize("tiers", [{}, {"ram_bytes": RAM_BYTES}, {"ssd_bytes": 1 << 30}], ids=["device", "ram", "ssd"])
+async def test_a_worker_can_upload_only_during_its_drain(start, catalog, tiers):
+    # Without a local tier, this write buffer keeps nothing.
+    settings = CheckpointSettings(upload_only_in_drain=True, upload_concurrency=1, capture_threads=1)
+    worker = await start(checkpoint=settings, write_buffer_bytes=RAM_BYTES if tiers else 1, **tiers)
+    counts, once = worker.counts.checkpoint, random_tokens(512, seed=2)
+    for prompt in (CHAT[:600], CHAT, once):
+        await serve(worker, prompt)
+        await wait_idle(worker)
+    assert counts.local_only == counts.enqueued == 10 and not await chunk_objects(catalog)
+    if tiers:
+        worker.engine.capture = Mock(return_value=None)
+
+    with patch.object(worker.store, "put", wraps=worker.store.put) as put:
+        assert await worker.drain() == 0
+    uploaded = list(dict.fromkeys(call.args[0].hash for call in put.call_args_list))
+    expected = [token_range.hash for tokens in (CHAT, once) for token_range in worker.model.ranges(tokens)]
+    # A chunk that only the device has goes to the back of the queue, until the engine has announced it again.
+    assert uploaded == expected if tiers else set(uploaded) == set(expected)
+    assert bool(counts.retries["backfill"]) != bool(tiers)
+    other = await start()
+    with patch.object(other.engine, "load", AsyncMock()):
+        outcome, loaded = await other.run(other.plan(await other.lookup(CHAT), CHAT))
+    assert outcome.boundary == len(CHAT) and loaded[-1].tier is Tier.OBJECT
+
+
+async def test_a_drain_does_not_upload_the_recent_chunks_of_a_purged_tenant(start):
+    worker = await start(checkpoint=CheckpointSettings(upload_only_in_drain=True))
+    await serve(worker, CHAT)
+    await wait_idle(worker)
+    await worker.checkpointer.drop_owner(worker.model.owner)
+    assert await worker.drain() == 0 and not await worker.lookup(CHAT)

@@ -255,3 +255,8 @@ async def expire_all(worker: StorageWorker) -> None:
 
 def failing_uploads(worker: StorageWorker) -> AbstractContextManager[object]:
     return patch.object(worker.store, "put", side_effect=UnreachableError("connection refused"))
+
+
+async def chunk_objects(catalog) -> set[str]:
+    """Return the keys of the KV cache objects in the bucket."""
+    return {key for key in await catalog.objects() if key.startswith("v1/")}

@@ -1,0 +1,128 @@
+"""A worker uploads only what is worth storing and can be published, and leaves no orphans."""
+
+from unittest.mock import patch
+
+import pytest
+
+from segue.chunks.errors import UnreachableError
+from segue_worker.kv_transfer.catalog.client import CatalogUnavailableError
+from segue_worker.kv_transfer.checkpoint import checkpointer
+from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue, Stage
+from segue_worker.kv_transfer.settings import CheckpointSettings
+from tests.services.catalog.support.server import until
+from tests.services.worker.kv_transfer.support.fake_engine import PROMPT
+from tests.services.worker.kv_transfer.support.faults import stalled
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, chunk_objects, expire_all
+
+ONE_UPLOAD = CheckpointSettings(upload_concurrency=1, capture_threads=1)
+
+
+def stages(worker) -> list[Stage]:
+    return [checkpoint.stage for checkpoint in worker.checkpointer._queue.pending()]
+
+
+async def assert_abandoned(worker, catalog, objects: int) -> None:
+    assert len(await chunk_objects(catalog)) == objects
+    await worker.checkpointer.report_abandoned()
+    await catalog.servicer.upkeep.discard_abandoned()
+    assert not await chunk_objects(catalog)
+
+
+@pytest.mark.parametrize("cause", ["full", "outage"])
+async def test_no_upload_starts_while_publications_fail(start_worker, catalog, caplog, cause):
+    worker = await start_worker(checkpoint=ONE_UPLOAD)
+    errors = worker.counts.checkpoint.errors
+    failure = {
+        "full": patch.object(catalog.servicer.records.budget, "etcd_ratio", 1.0),
+        "outage": patch.object(worker.checkpointer._catalog, "publish", side_effect=CatalogUnavailableError("down")),
+    }[cause]
+    with stalled(worker.store, "put", when=lambda *_: worker.store.counts.transfers["write"] >= 2):
+        with stalled(worker.store, "put"):
+            ranges = worker.prefill()
+            await until(lambda: stages(worker).count(Stage.AWAITING_UPLOAD) == 4)
+            failure.start()
+        await until(lambda: errors["catalog"])
+    await until(lambda: errors["catalog"] >= 3 and not worker.counts.checkpoint.uploading)
+    assert stages(worker).count(Stage.AWAITING_UPLOAD) >= 3
+    await until(lambda: len(worker.files()) == 10)
+    assert caplog.text.count("takes no checkpoints") == 1
+    failure.stop()
+    await worker.wait_idle()
+    assert all(worker.engine.outcomes(ranges))
+
+
+async def test_a_drain_gives_up_on_a_catalog_that_stays_full(start_worker, catalog, monkeypatch):
+    monkeypatch.setattr(checkpointer, "_CACHE_FULL_WAIT_S", 0)
+    catalog.servicer.records.budget.owns_bucket = False
+    worker = await start_worker()
+    worker.prefill()
+    assert await worker.checkpointer.drain(3_600) == 5
+    assert not await chunk_objects(catalog)
+
+
+@pytest.mark.parametrize("end", ["timeout", "close"])
+async def test_uploads_that_are_never_published_are_deleted(start_worker, catalog, end):
+    worker = await start_worker()
+    with patch.object(CheckpointQueue, "start_publish", return_value=[]):
+        worker.prefill()
+        await until(lambda: stages(worker) == [Stage.UPLOADED] * 5)
+        await worker.checkpointer.report_abandoned()
+        assert not catalog.servicer.publisher.abandoned
+        await (expire_all(worker) if end == "timeout" else worker.aclose())
+    await until(lambda: len(catalog.servicer.publisher.abandoned) == 10)
+    await assert_abandoned(worker, catalog, 10)
+
+
+async def test_the_first_object_is_deleted_if_the_second_cannot_be_uploaded(start_worker, catalog):
+    worker = await start_worker()
+    put = worker.store.put
+
+    def put_once(*arguments, **options):
+        if worker.store.counts.transfers["write"]:
+            raise UnreachableError("connection refused")
+        put(*arguments, **options)
+
+    with patch.object(worker.store, "put", put_once):
+        worker.prefill(PROMPT[:256])
+        await until(lambda: worker.counts.checkpoint.errors["store"])
+        await expire_all(worker)
+    await assert_abandoned(worker, catalog, 1)
+
+
+async def test_a_chunk_that_is_dropped_during_its_upload_is_deleted_afterwards(start_worker, catalog):
+    worker = await start_worker()
+    with stalled(worker.store, "put") as uploading:
+        worker.prefill(PROMPT[:256])
+        await until(uploading.is_set)
+        (checkpoint,) = worker.checkpointer._queue.pending()
+        worker.checkpointer._settle(checkpoint, checkpointer.Outcome.ORPHAN)
+        await worker.checkpointer.report_abandoned()
+        assert not catalog.servicer.publisher.abandoned
+    await until(lambda: not worker.counts.checkpoint.uploading)
+    await assert_abandoned(worker, catalog, 2)
+
+
+async def test_a_chunk_whose_objects_are_collected_before_its_publication_is_uploaded_again(start_worker, catalog):
+    worker = await start_worker()
+    with patch.object(CheckpointQueue, "start_publish", return_value=[]):
+        ranges = worker.prefill(PROMPT[:512])
+        await until(lambda: stages(worker) == [Stage.UPLOADED] * 2)
+        await catalog.store.remove(next(key for key in await chunk_objects(catalog) if ranges[0].hash in key))
+    ranges += worker.prefill(PROMPT[:256])
+    await worker.wait_idle()
+    assert all(worker.engine.outcomes(ranges)) and worker.counts.checkpoint.errors["catalog"] == 1
+    await catalog.assert_consistent()
+
+
+@pytest.mark.parametrize(("ms_per_token", "in_drain", "stored"), [(1.0, False, 5), (0.1, False, 4), (0.1, True, 5)])
+async def test_a_tail_that_is_cheap_to_compute_stays_local(start_worker, ms_per_token, in_drain, stored):
+    settings = CheckpointSettings(min_tail_prefill_ms=50)
+    worker = await start_worker(checkpoint=settings, prefill_ms_per_token=ms_per_token, ram_bytes=RAM_BYTES)
+    if in_drain:
+        worker.checkpointer.begin_drain()
+    worker.prefill()
+    await worker.wait_idle()
+    assert await worker.drain() == 0
+    assert len(await worker.lookup()) == stored
+    assert len(worker.files()) == len(worker.ram.objects()) == 10
+    assert worker.counts.checkpoint.local_only == 5 - stored and not any(worker.counts.checkpoint.dropped.values())
