@@ -183,8 +183,8 @@ async def test_collection_counts_unknown_responses_and_those_that_its_listing_mi
     assert await usage(catalog) == 0
     list_objects = catalog.store.list
 
-    async def list_then_store(prefix: str):
-        async for page in list_objects(prefix):
+    async def list_then_store(prefix: str, after: str | None = None):
+        async for page in list_objects(prefix, after):
             yield page
         if prefix == "responses/":
             await fill(catalog, 0)

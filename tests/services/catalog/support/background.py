@@ -124,7 +124,4 @@ class Calls:
 
 
 async def new_cluster() -> Calls:
-    """Return the calls for a catalog that owns its bucket, so that garbage collection deletes objects."""
-    catalog = MemoryCatalog()
-    assert not (await catalog.collect()).bucket_owner_mismatch
-    return Calls(catalog)
+    return Calls(MemoryCatalog())

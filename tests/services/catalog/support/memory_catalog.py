@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import struct
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import cache
+from typing import Any
 
 from prometheus_client import CollectorRegistry
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue.service.errors import ServiceError
 from segue_catalog.api.servicer import CatalogServicer
+from segue_catalog.chunks.budget import Usage
+from segue_catalog.chunks.records import Record
 from segue_catalog.etcd.transaction import Put
-from segue_catalog.facts.schema import ChunkRecordKind, Keys, encode_proto, last_part
+from segue_catalog.facts.schema import Keys, encode_proto
+from segue_catalog.gc.ownership import MARKER_KEY
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.server import create_servicer
 from segue_catalog.settings import CatalogSettings
@@ -26,10 +32,9 @@ SEQUENCES = {
     "main": make_tokens([7, 1, 1], extra=32),
     "early_fork": make_tokens([7, 2, 2]),
     "late_fork": make_tokens([7, 1, 3]),
-    # The third chunk of "main" supersedes this sequence's tail.
     "short": make_tokens([7, 1]) + [1] * 48,
 }
-_SETTINGS = CatalogSettings(gc_idle_days=3, decision_days=2)
+_SETTINGS = CatalogSettings(gc_idle_hours=72, decision_days=2)
 _METRICS = CatalogMetrics(CollectorRegistry())
 
 
@@ -67,26 +72,31 @@ class BeforeRequest:
 
 @dataclass
 class MemoryCatalog:
-    """A cluster with one model. Chunks expire after 3 idle days, and objects an hour later.
+    """A cluster with one model. Chunks expire after 3 idle days, and orphans after an hour.
 
     Attributes:
-        unchecked: Kinds of keys whose comparisons etcd skips, which lets a test show that they are necessary.
+        unchecked: The safeguards that `MemoryEtcd` skips, which lets a test show that they are necessary.
+        claimed: Whether the cluster starts as the owner of its bucket.
     """
 
     now_ms: int = 20_000 * DAY_MS
     etcd: EtcdState = field(default_factory=EtcdState)
     objects: dict[str, MemoryObject] = field(default_factory=dict)
     unchecked: Collection[str] = ()
+    claimed: bool = True
     keys = Keys(_SETTINGS.etcd_prefix)
 
     def __post_init__(self) -> None:
         self.etcd.transact((), [Put(self.keys.model(FINGERPRINT), encode_proto(make_model(FINGERPRINT)))], ())
+        if self.claimed:
+            self.etcd.transact((), [Put(self.keys.marker(MemoryStore.config.bucket), b"cluster 0")], ())
+            self.objects[MARKER_KEY] = MemoryObject(b"cluster 0", self.now_ms)
 
-    def process(self, hook: Hook = no_hook) -> CatalogServicer:
+    def process(self, hook: Hook = no_hook, **settings: Any) -> CatalogServicer:
         """Return a fresh catalog instance that awaits `hook` before each storage request."""
         store = MemoryStore(self.objects, lambda: self.now_ms, hook)
         etcd = MemoryEtcd(self.etcd, hook, self.unchecked)
-        return create_servicer(_SETTINGS, etcd, store, _METRICS, store.now_ms)
+        return create_servicer(_SETTINGS.model_copy(update=settings), etcd, store, _METRICS, store.now_ms)
 
     def upload(self, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         for tenant in TENANTS:
@@ -107,47 +117,77 @@ class MemoryCatalog:
         self.upload(chunks)
         assert await self.publish(chunks)
 
-    async def collect(self, hook: Hook = no_hook, *, dry_run: bool = False) -> maintenance_pb2.CollectGarbageResponse:
-        return await job_result(
-            self.process(hook).collector.collect(maintenance_pb2.CollectGarbageRequest(dry_run=dry_run))
-        )
+    async def collect(
+        self, hook: Hook = no_hook, *, dry_run: bool = False, **settings: Any
+    ) -> maintenance_pb2.CollectGarbageResponse:
+        request = maintenance_pb2.CollectGarbageRequest(dry_run=dry_run)
+        return await job_result(self.process(hook, **settings).collector.collect(request))
 
-    async def purge(
-        self, tenant: int, include_pinned: bool = False, hook: Hook = no_hook
-    ) -> maintenance_pb2.PurgeResponse:
-        request = maintenance_pb2.PurgeRequest(owner=TENANTS[tenant].owner, include_pinned=include_pinned)
+    async def evict(self, hook: Hook = no_hook, *, keep: int) -> bool:
+        """Evict until `keep` chunks are left, if there are at least two more. The budget is one above that target."""
+        return await self.process(hook, cache_budget_chunks=keep + 1).collector.evict()
+
+    async def purge(self, tenant: int, hook: Hook = no_hook) -> maintenance_pb2.PurgeResponse:
+        request = maintenance_pb2.PurgeRequest(owner=TENANTS[tenant].owner)
         return await job_result(self.process(hook).collector.purge(request))
 
-    async def pin(self, chunk: chunks_pb2.Chunk) -> None:
-        await self.process().pins.pin(chunks_pb2.PinRequest(chunks=TENANTS[0].ids(chunk)))
+    async def repair(self, hook: Hook = no_hook) -> maintenance_pb2.RepairResponse:
+        return await job_result(self.process(hook).collector.repair(maintenance_pb2.RepairRequest()))
 
-    async def unpin(self, chunk: chunks_pb2.Chunk) -> None:
-        await self.process().pins.unpin(chunks_pb2.UnpinRequest(chunks=TENANTS[0].ids(chunk)))
+    async def rebuild(self, hook: Hook = no_hook, **options: bool) -> maintenance_pb2.RebuildResponse:
+        return await job_result(self.process(hook).collector.rebuild(maintenance_pb2.RebuildRequest(**options)))
 
-    async def use(self, chunk: chunks_pb2.Chunk) -> None:
-        await self.process().usage.record(chunks_pb2.RecordUseRequest(chunks=TENANTS[0].ids(chunk)))
+    async def set_retention(self, tenant: int, **limits: int) -> None:
+        retention = maintenance_pb2.Retention(owner=TENANTS[tenant].owner, **limits)
+        await self.process().retentions.set(maintenance_pb2.SetRetentionRequest(retention=retention))
+
+    async def use(self, prompt: Sequence[chunks_pb2.Chunk], hook: Hook = no_hook) -> None:
+        """Report a prompt that consists of these chunks."""
+        (tenant,) = (tenant for tenant in TENANTS if tenant.owner == prompt[0].owner)
+        await self.process(hook).usage.record(tenant.use(prompt))
+
+    def records(self) -> dict[str, Record]:
+        """Return all records by hash, including those that have only condemned objects."""
+        records = (Record.decode(kv.key, kv) for kv in self.etcd.under(self.keys.chunks))
+        return {record.hash: record for record in records}
 
     def chunks(self) -> dict[str, chunks_pb2.Chunk]:
-        return {
-            last_part(kv.key): chunks_pb2.Chunk.FromString(kv.value)
-            for kv in self.etcd.under(self.keys.records("chunks"))
-        }
+        """Return the published chunks by hash."""
+        chunks: dict[str, chunks_pb2.Chunk] = {}
+        for name, record in self.records().items():
+            if record.published:
+                record.describe(MemoryStore.config.bucket, chunks.setdefault(name, chunks_pb2.Chunk()))
+        return chunks
 
-    def hashes_with(self, kind: ChunkRecordKind) -> set[str]:
-        """Return the chunk hashes that have a record of this kind."""
-        return {self.keys.split(kv.key)[2] for kv in self.etcd.under(self.keys.records(kind))}
+    def ledger(self) -> dict[str, Usage]:
+        """Return the usage by owner id, according to the ledger."""
+        usage: dict[str, Usage] = defaultdict(Usage)
+        for kv in self.etcd.under(self.keys.ledger()):
+            usage[self.keys.split(kv.key)[2]] += Usage(*struct.unpack("<qq", kv.value))
+        return {owner: used for owner, used in usage.items() if used}
 
     def orphans(self) -> set[str]:
         """Return the keys of the chunk objects that no chunk refers to."""
         return {key for key in self.objects if key.startswith("v1/")} - object_keys(self.chunks().values())
 
-    def assert_consistent(self) -> None:
-        """Assert the invariants that must hold between any two storage requests."""
+    def assert_consistent(self, *, parents: bool = True) -> None:
+        """Assert the invariants that must hold between any two storage requests.
+
+        Args:
+            parents: Whether every chunk must have its parent. A purge, rebuild, repair or maximum age suspends that.
+        """
         chunks = self.chunks()
         assert object_keys(chunks.values()) <= set(self.objects), "inconsistent: a chunk has lost an object"
         for chunk in chunks.values():
-            if chunk.start:
+            if chunk.start and parents:
                 assert chunk.parent in chunks, "inconsistent: a chunk has lost its parent"
                 assert chunks[chunk.parent].end == chunk.start and not chunks[chunk.parent].tail
-        for kind in ("pins", "uses"):
-            assert self.hashes_with(kind) <= set(chunks), f"inconsistent: {kind} have outlived their chunk"
+        counted: dict[str, Usage] = defaultdict(Usage)
+        for record in self.records().values():
+            counted[record.owner] += record.usage
+        assert self.ledger() == counted, "inconsistent: the ledger differs from the records"
+
+    def assert_clean(self) -> None:
+        """Assert that no removal is unfinished, and that the bucket has no orphan."""
+        self.assert_consistent()
+        assert not self.orphans() and not any(record.chunk.condemned for record in self.records().values())

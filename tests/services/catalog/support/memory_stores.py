@@ -22,6 +22,7 @@ from segue_catalog.etcd.transaction import (
     GetPrefix,
     GetRange,
     KeyValue,
+    NoneWrittenAfter,
     Operation,
     Put,
     Read,
@@ -40,11 +41,10 @@ async def no_hook() -> None:
 
 @dataclass
 class EtcdState:
-    """The data that all clients of one etcd share. `history` holds the keys at each earlier revision."""
+    """The data that all clients of one etcd share."""
 
     keys: dict[bytes, KeyValue] = field(default_factory=dict)
     revision: int = 1
-    history: dict[int, dict[bytes, KeyValue]] = field(default_factory=dict)
     leases: set[int] = field(default_factory=set)
     last_lease: int = 0
 
@@ -84,7 +84,6 @@ class EtcdState:
 
     def _commit(self, changes: dict[bytes, KeyValue | None]) -> None:
         if changes:
-            self.history[self.revision] = self.keys
             self.keys = {key: kv for key, kv in (self.keys | changes).items() if kv is not None}
             self.revision += 1
 
@@ -94,6 +93,8 @@ class EtcdState:
                 return (self.keys[key].mod_revision if key in self.keys else 0) == revision
             case Exists(key):
                 return key in self.keys
+            case NoneWrittenAfter(prefix, revision):
+                return all(kv.mod_revision <= revision for kv in self.under(prefix))
 
     def _read(self, read: Read) -> tuple[KeyValue, ...]:
         match read:
@@ -101,14 +102,17 @@ class EtcdState:
                 return (self.keys[key],) if key in self.keys else ()
             case GetPrefix(prefix):
                 return self.under(prefix)
-            case GetRange(start, end, limit, descending, at_revision):
-                keys = self.history.get(at_revision, self.keys)
-                found = sorted((key for key in keys if start <= key < end), reverse=descending)
-                return tuple(keys[key] for key in found[:limit])
+            case GetRange(start, end, limit, descending):
+                found = sorted((key for key in self.keys if start <= key < end), reverse=descending)
+                return tuple(self.keys[key] for key in found[:limit])
 
 
 class MemoryEtcd(EtcdClient):
-    """An etcd client without a connection. It skips comparisons on the kinds of keys in `unchecked`, such as "pins"."""
+    """An etcd client without a connection.
+
+    It skips the comparisons on the kinds of keys in `unchecked`: "chunks", "rounds" or "ledger". With "rewrites", it
+    skips the writes that leave a chunk's record as it is.
+    """
 
     def __init__(self, state: EtcdState, hook: Hook = no_hook, unchecked: Collection[str] = ()) -> None:
         self._state = state
@@ -123,11 +127,13 @@ class MemoryEtcd(EtcdClient):
         failure: Sequence[Operation] = (),
     ) -> TxnResult:
         await self._hook()
-        checked = [comparison for comparison in compare if _key_kind(comparison) not in self._unchecked]
+        checked = [comparison for comparison in compare if _kind(comparison) not in self._unchecked]
+        if "rewrites" in self._unchecked:
+            success = [operation for operation in success if not self._is_rewrite(operation)]
         return self._state.transact(checked, success, failure)
 
-    def scan(self, prefix: bytes, *, at_revision: int = 0) -> AsyncGenerator[tuple[KeyValue, ...]]:
-        return super().scan(prefix, at_revision=at_revision, page_size=_PAGE_SIZE)
+    def scan(self, prefix: bytes, *, page_size: int = _PAGE_SIZE) -> AsyncGenerator[tuple[KeyValue, ...]]:
+        return super().scan(prefix, page_size=page_size)
 
     async def grant_lease(self, ttl_s: int) -> tuple[int, int]:
         await self._hook()
@@ -142,9 +148,16 @@ class MemoryEtcd(EtcdClient):
         await self._hook()
         self._state.revoke(lease)
 
+    def _is_rewrite(self, operation: Operation) -> bool:
+        if not isinstance(operation, Put) or _kind(operation) != "chunks":
+            return False
+        stored = self._state.keys.get(operation.key)
+        return stored is not None and stored.value == operation.value
 
-def _key_kind(comparison: Comparison) -> str:
-    return comparison.key.decode().split("/")[1]
+
+def _kind(item: Comparison | Put) -> str:
+    key = item.prefix if isinstance(item, NoneWrittenAfter) else item.key
+    return key.partition(b"/cache/")[2].partition(b"/")[0].decode()
 
 
 @dataclass(frozen=True)
@@ -172,8 +185,8 @@ class MemoryStore:
             return None
         return self.objects[key].body[offset : offset + length if length else None]
 
-    async def list(self, prefix: str) -> AsyncGenerator[tuple[ListedObject, ...]]:
-        after = ""
+    async def list(self, prefix: str, after: str | None = None) -> AsyncGenerator[tuple[ListedObject, ...]]:
+        after = after or ""
         while True:
             await self.hook()
             keys = sorted(key for key in self.objects if key.startswith(prefix) and key > after)[:_PAGE_SIZE]
@@ -194,6 +207,10 @@ class MemoryStore:
     async def remove(self, key: str) -> None:
         await self.hook()
         self.objects.pop(key, None)
+
+    async def remove_many(self, keys: Sequence[str]) -> None:
+        for key in keys:  # A batch is not atomic.
+            await self.remove(key)
 
     async def put(self, key: str, body: bytes) -> None:
         await self.hook()
