@@ -21,6 +21,19 @@ def prefix() -> str:
 
 
 @pytest.fixture
+def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a few chunks span several pages, ranges, transactions and deletions."""
+    for name, size in (
+        ("chunks.records._SCAN_PAGE_SIZE", 3),
+        ("chunks.records.RECORDS_PER_TRANSACTION", 2),
+        ("chunks.publish.RECORDS_PER_TRANSACTION", 2),
+        ("gc.removal._RECORDS_PER_STEP", 3),
+        ("gc.removal._RECORDS_PER_DELETION", 4),
+    ):
+        monkeypatch.setattr(f"segue_catalog.{name}", size)
+
+
+@pytest.fixture
 async def etcd(etcd_server: EtcdServer) -> AsyncIterator[EtcdClient]:
     async with etcd_client(etcd_server.endpoint) as client:
         yield client

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 from google.protobuf.message import Message
 
+from segue.backoff import Backoff
 from segue.contracts.v1 import chunks_pb2, cleanup_pb2, decisions_pb2, maintenance_pb2, registration_pb2
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from tests.services.catalog.support.etcd_servers import disposable_etcd
-from tests.services.catalog.support.factories import TOKENS, Tenant, registration
+from tests.services.catalog.support.factories import DAY_MS, TOKENS, Tenant, registration
 from tests.services.catalog.support.server import (
     TIMEOUT_S,
     RunningCatalog,
@@ -60,13 +62,9 @@ def valid_requests() -> list[Message]:
         chunks_pb2.PublishRequest(fingerprint=tenant.fingerprint, chunks=chunks),
         cleanup_pb2.GetCleanupRulesRequest(),
         cleanup_pb2.ConfirmPurgesRequest(worker="w"),
-        cleanup_pb2.ListPinnedChunksRequest(),
-        cleanup_pb2.ListCollectedChunksRequest(),
-        chunks_pb2.PinRequest(chunks=tenant.ids(*chunks)),
-        chunks_pb2.UnpinRequest(chunks=tenant.ids(*chunks)),
-        chunks_pb2.RecordUseRequest(chunks=tenant.ids(*chunks)),
+        tenant.use(chunks),
         chunks_pb2.ListChunksRequest(),
-        maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=tenant.owner, idle_days=1)),
+        maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=tenant.owner, idle_hours=1)),
         maintenance_pb2.ListRetentionsRequest(),
         maintenance_pb2.CollectGarbageRequest(dry_run=True),
         maintenance_pb2.PurgeRequest(owner=tenant.owner),
@@ -80,13 +78,16 @@ def valid_requests() -> list[Message]:
 
 @pytest.mark.parametrize("fault", ["refused", "unresponsive"])
 async def test_every_call_fails_with_a_retry_hint_until_etcd_returns(
-    proxied: RunningCatalog, etcd_proxy: FaultProxy, fault: str
+    proxied: RunningCatalog, etcd_proxy: FaultProxy, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("segue_catalog.etcd.client._RETRY_BACKOFF", Backoff(initial_s=0.001, max_s=0.001))
+    jobs_client = proxied.servicer.collector._records.etcd
+    jobs_client._retries = 1
     if fault == "refused":
         refuse_connections(etcd_proxy)
     else:
         etcd_proxy.blackhole()
-        proxied.etcd.timeout_s = 0.02
+        proxied.etcd.timeout_s = jobs_client.timeout_s = 0.02
     for request in valid_requests():
         method = type(request).__name__.removesuffix("Request")
         # This deadline is below the default etcd timeout, so a refused call must fail without waiting for that.
@@ -99,13 +100,18 @@ async def test_every_call_fails_with_a_retry_hint_until_etcd_returns(
     await retry_unavailable(proxied.stub.ListModels, registration_pb2.ListModelsRequest())
 
 
-async def test_rebuilding_one_model_fails_with_a_retry_hint(
+async def test_collection_outlasts_a_short_outage_of_etcd(
     catalog: RunningCatalog, tenant: Tenant, proxied: RunningCatalog, etcd_proxy: FaultProxy
 ) -> None:
-    await catalog.checkpoint(tenant, TOKENS)  # Without objects, there would be nothing to write to etcd.
+    await catalog.checkpoint(tenant, TOKENS)
+    proxied.clock.advance(40 * DAY_MS)
     refuse_connections(etcd_proxy)
-    call = proxied.stub.Rebuild(maintenance_pb2.RebuildRequest(fingerprint=tenant.fingerprint), timeout=TIMEOUT_S)
-    assert (await expect_error(job_result(call), "UNAVAILABLE")).retry_after_s > 0
+    collection = asyncio.create_task(proxied.collect())
+    await until(
+        lambda: proxied.metric("segue_catalog_etcd_seconds_count", operation="transaction", answered="false") > 1
+    )
+    etcd_proxy.heal()
+    assert (await collection).totals.chunks_removed == 4 and not await catalog.objects()
 
 
 async def test_endpoint_streams_keep_the_last_map_and_then_catch_up(

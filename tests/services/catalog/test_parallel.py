@@ -21,6 +21,28 @@ async def test_results_keep_the_order_of_the_coroutines() -> None:
     assert await gather(finish_after(3 - i, i) for i in range(3)) == [0, 1, 2]
 
 
+@pytest.mark.parametrize(("limit", "expected"), [(0, 9), (1, 1), (3, 3)])
+async def test_limit_bounds_the_coroutines_that_run_at_once(limit: int, expected: int) -> None:
+    running: set[int] = set()
+    counts = []
+
+    async def work(number: int) -> int:
+        running.add(number)
+        counts.append(len(running))
+        running.remove(await finish_after(10 + number % 4 * 5, number))
+        return number
+
+    assert await gather(map(work, range(9)), limit=limit) == list(range(9))
+    assert max(counts) == expected
+
+
+async def test_failure_under_a_limit_starts_no_more_work() -> None:
+    results = iter([1, KeyError("x"), 3, 4])
+    with pytest.raises(KeyError):
+        await gather((finish_after(2, result) for result in results), limit=1)
+    assert list(results) == [3, 4]
+
+
 async def test_first_failure_is_raised_directly_and_cancels_the_others() -> None:
     ended = asyncio.Event()
 

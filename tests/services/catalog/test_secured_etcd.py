@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 
@@ -94,6 +93,7 @@ async def test_two_catalogs_share_their_state_with_permissions_on_the_prefix_onl
     settings = restricted_settings(secured, s3_server, "segue/")
     async with running_catalog(settings) as first, running_catalog(settings) as second:
         await first.store.ensure_bucket(create=True)
+        await first.servicer.upkeep.refresh_ownership()
         tenant = await first.register_tenant()
         chunks = tenant.chain(TOKENS)
         await first.upload(tenant, chunks)
@@ -113,9 +113,10 @@ async def test_two_catalogs_share_their_state_with_permissions_on_the_prefix_onl
         error = await expect_error(first.stub.Register(registration("w", epoch=old.epoch)), "FAILED_PRECONDITION")
         assert error.reason == "DUPLICATE_WORKER"
 
-        outcomes = await asyncio.gather(*(catalog.collect() for catalog in (first, second) * 2), return_exceptions=True)
-        failures = [outcome.code().name for outcome in outcomes if isinstance(outcome, Exception)]
-        assert len(failures) < len(outcomes) and set(failures) <= {"ABORTED"}
+        await gather(catalog.collect() for catalog in (first, second) * 2)
+        upkeep = first.servicer.upkeep
+        for step in (upkeep.lock.renew, upkeep.measure_etcd, upkeep.measure_cache, upkeep.lock.release):
+            await step()
 
         purged = await job_result(second.stub.Purge(maintenance_pb2.PurgeRequest(owner=tenant.owner)))
         assert purged.totals.chunks_removed == len(chunks)

@@ -24,7 +24,8 @@ from segue.service.lifecycle import Service
 from segue.service.settings import SettingsError, load
 from segue.service.transport import Transport
 from segue_catalog.etcd.errors import EtcdUnavailableError
-from segue_catalog.gc.ownership import MARKER_KEY, BucketOwnership
+from segue_catalog.gc.ownership import MARKER_KEY, REGISTRY_KEY, BucketOwnership
+from segue_catalog.gc.upkeep import Upkeep
 from segue_catalog.server import build
 from segue_catalog.settings import CatalogSettings
 from segue_cli.embedded.children import Supervisor
@@ -39,7 +40,8 @@ from tests.support.processes import run_command
 @pytest.fixture
 def base_settings(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) -> dict[str, str]:
     timeouts = {"etcd_timeout_s": "60", "s3_timeout_s": "60"}
-    return {"etcd_endpoint": etcd_server.endpoint, "etcd_prefix": prefix, **timeouts, **s3_server.service_settings}
+    etcd = {"etcd_endpoint": etcd_server.endpoint, "etcd_prefix": prefix, "etcd_compaction": "false"}
+    return {**etcd, **timeouts, **s3_server.service_settings}
 
 
 @pytest.mark.slow
@@ -73,10 +75,11 @@ async def test_process_creates_its_bucket_serves_and_stops_cleanly(base_settings
 async def test_start_outlasts_an_outage_after_its_first_probes(
     base_settings: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    claim = AsyncMock(side_effect=[EtcdUnavailableError("etcd:2379", "frozen"), True])
-    monkeypatch.setattr(BucketOwnership, "claim", claim)
+    refresh = AsyncMock(side_effect=[EtcdUnavailableError("etcd:2379", "frozen"), None])
+    monkeypatch.setattr(BucketOwnership, "refresh", refresh)
+    monkeypatch.setattr(Upkeep, "run", lambda _upkeep: asyncio.Event().wait())
     await run_catalog(base_settings, AsyncMock())
-    assert claim.await_count == 2
+    assert refresh.await_count == 2
 
 
 async def test_start_waits_for_the_stores_user_and_bucket(
@@ -84,7 +87,7 @@ async def test_start_waits_for_the_stores_user_and_bucket(
 ) -> None:
     errors = [StoreDeniedError("minio:9000", "InvalidAccessKeyId"), BucketMissingError("minio:9000", "segue")]
     monkeypatch.setattr(AsyncS3Client, "ensure_bucket", AsyncMock(side_effect=[*errors, None]))
-    monkeypatch.setattr(BucketOwnership, "claim", AsyncMock())
+    monkeypatch.setattr(BucketOwnership, "refresh", AsyncMock())
     with patch("segue.service.startup.log") as log:
         await run_catalog(base_settings | {"startup_wait_s": "86400"}, AsyncMock())
     assert ("waiting for the object store",) in [call.args for call in log.warning.call_args_list]
@@ -117,13 +120,16 @@ async def test_vanished_bucket_is_reported_until_it_returns(
     base_settings: dict[str, str], s3_server: MinioServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("segue_catalog.server._BUCKET_CHECK_INTERVAL_S", 0.01)
+    # The upkeep would write the marker again before the bucket is removed.
+    monkeypatch.setattr(Upkeep, "run", lambda _upkeep: asyncio.Event().wait())
     bucket = f"new-{hex_id(4)}"
     admin = Minio(s3_server.endpoint, s3_server.access_key, s3_server.secret_key, secure=False, region="us-east-1")
 
     async def delete_and_create(service: Service) -> None:
         missing = partial(service.metrics.registry.get_sample_value, "segue_catalog_bucket_missing")
         assert missing() == 0
-        admin.remove_object(bucket, MARKER_KEY)
+        for key in (MARKER_KEY, REGISTRY_KEY):
+            admin.remove_object(bucket, key)
         admin.remove_bucket(bucket)
         await until(lambda: missing() == 1)
         admin.make_bucket(bucket)

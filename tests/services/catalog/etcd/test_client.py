@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
 from aetcd import rpc
 from aetcd.rpc import rpc_pb2_grpc
 
+from segue.backoff import Backoff
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.errors import EtcdCompactedError, EtcdLeaseError, EtcdUnavailableError
+from segue_catalog.etcd.errors import EtcdDeniedError, EtcdLeaseError, EtcdUnavailableError
 from segue_catalog.etcd.transaction import (
     MAX_OPERATIONS,
     Exists,
     Get,
     GetPrefix,
+    NoneWrittenAfter,
     Put,
     Unchanged,
     prefix_end,
@@ -57,18 +61,47 @@ def test_prefix_end_increments_the_last_byte_that_can_grow() -> None:
         prefix_end(b"\xff")
 
 
-async def test_scan_reads_one_snapshot_until_it_is_compacted(etcd: EtcdClient, prefix: str) -> None:
+async def test_prefix_comparison_sees_only_later_writes_under_its_prefix(etcd: EtcdClient, prefix: str) -> None:
+    folder = f"{prefix}a/".encode()
+    assert (await etcd.transact(compare=[NoneWrittenAfter(folder, 0)])).succeeded
+    await etcd.transact(success=[Put(folder + b"1", b"")])
+    revision = (await etcd.transact(success=[Put(folder + b"2", b"")])).revision
+    await etcd.transact(success=[Put(prefix_end(folder), b"")])
+    assert (await etcd.transact(compare=[NoneWrittenAfter(folder, revision)])).succeeded
+    assert not (await etcd.transact(compare=[NoneWrittenAfter(folder, revision - 1)])).succeeded
+
+
+async def test_scan_reads_each_page_at_the_latest_revision_and_outlasts_compaction(
+    etcd: EtcdClient, prefix: str
+) -> None:
     keys = [f"{prefix}{index:03d}".encode() for index in range(25)]
-    revision = (await etcd.transact(success=[Put(key, b"old") for key in keys])).revision
+    await etcd.transact(success=[Put(key, b"0") for key in keys])
     pages = []
-    async for page in etcd.scan(prefix.encode(), at_revision=revision, page_size=10):
+    async for page in etcd.scan(prefix.encode(), page_size=10):
+        assert {int(kv.value) for kv in page} == {len(pages)}
         pages.append([kv.key for kv in page])
-        assert {kv.value for kv in page} == {b"old"}
-        await etcd.transact(success=[Put(key, b"new") for key in keys])
+        revision = (await etcd.transact(success=[Put(key, b"%d" % len(pages)) for key in keys])).revision
+        await etcd.compact(revision)
     assert pages == [keys[:10], keys[10:20], keys[20:]]
-    await etcd._kv.Compact(rpc.CompactionRequest(revision=await etcd.revision()))
-    with pytest.raises(EtcdCompactedError):
-        await anext(etcd.scan(prefix.encode(), at_revision=revision))
+    await etcd.compact(revision - 1)  # Another process may have compacted further.
+    assert await etcd.used_bytes() > 0
+
+
+async def test_retrying_client_repeats_only_unavailable_requests_and_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue_catalog.etcd.client._RETRY_BACKOFF", Backoff(initial_s=0.001, max_s=0.001))
+    down, denied = EtcdUnavailableError("etcd:1", "no leader"), EtcdDeniedError("etcd:1", "no role")
+    async with etcd_client("127.0.0.1:1") as plain:
+        for client, outcomes in (
+            (plain.retrying(), [down] * 6 + [rpc.TxnResponse()]),
+            (plain.retrying(), [down] * 7),
+            (plain.retrying(), [down, denied]),
+            (plain, [down]),
+        ):
+            call = AsyncMock(side_effect=outcomes)
+            monkeypatch.setattr(EtcdClient, "_call_once", call)
+            with pytest.raises(type(outcomes[-1])) if isinstance(outcomes[-1], Exception) else nullcontext():
+                await client.revision()
+            assert call.await_count == len(outcomes)
 
 
 async def test_lease_is_usable_until_it_is_revoked(etcd: EtcdClient) -> None:

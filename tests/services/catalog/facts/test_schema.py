@@ -2,37 +2,39 @@
 
 from __future__ import annotations
 
-from segue.contracts.v1 import chunks_pb2, maintenance_pb2
-from tests.services.catalog.support.factories import DAY_MS, FULL, OTHER_TOKENS, make_model, registration
+import struct
+
+from tests.services.catalog.support.factories import FULL, OTHER_TOKENS, make_model, registration
 from tests.services.catalog.support.memory_catalog import FINGERPRINT, TENANTS, MemoryCatalog
 
 
 async def test_stored_keys_and_values_are_stable() -> None:
     cluster = MemoryCatalog()
     servicer, tenant, now_ms = cluster.process(), TENANTS[0], cluster.now_ms
-    kept, collected = tenant.chain(OTHER_TOKENS, groups=[FULL])
+    (chunk,) = tenant.chain(OTHER_TOKENS[:256], groups=[FULL])
     await servicer.workers.register(registration("w", make_model(FINGERPRINT), volume_id="v"))
-    await cluster.checkpoint([kept, collected])
-    await cluster.use(kept)
-    await servicer.pins.pin(chunks_pb2.PinRequest(chunks=tenant.ids(kept), pinned_by="ann", reason="demo"))
-    await servicer.retentions.set(
-        maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=tenant.owner, idle_days=1))
-    )
-    cluster.now_ms += DAY_MS
+    await cluster.checkpoint([chunk])
+    await cluster.set_retention(0, idle_hours=1)
     await cluster.collect()
+    await servicer.upkeep.measure_cache()
 
-    kept_id, collected_id = f"{FINGERPRINT}/{kept.hash}", f"{FINGERPRINT}/{collected.hash}"
-    garbage = collected.receipts[0]
+    stored = {key.removeprefix(b"segue/"): kv.value for key, kv in cluster.etcd.keys.items()}
+    (receipt,) = chunk.receipts
+    (entry,) = (key for key in stored if key.startswith(f"cache/ledger/{tenant.owner}/".encode()))
+    assert stored.pop(entry) == struct.pack("<qq", receipt.size, 1)
+    time = "8080cea6a532"  # 20,000 days in milliseconds.
+    assert stored.pop(b"cache/chunks/" + bytes.fromhex(tenant.owner + chunk.hash)).hex() == (
+        f"0a20{FINGERPRINT}1220{chunk.parent}20800230{time}38{time}423a"
+        f"0a13{FULL.encode().hex()}1220{receipt.content_id}18{receipt.size % 128 + 128:02x}{receipt.size // 128:02x}"
+    )
     expected = {
         "names/gemma": f'["{FINGERPRINT}"]',
         "names-version": "",
         "workers/w/epoch": str(now_ms),
-        f"retentions/{tenant.owner}": '{"idle_days":1,"max_age_days":0}',
-        f"uses/{kept_id}": '{"day":20000,"days":1}',
-        f"pins/{kept_id}": f'{{"pinned_ms":{now_ms},"who":"ann","why":"demo"}}',
-        f"garbage/{collected_id}": f'{{"{garbage.key}":{{"since_ms":{cluster.now_ms},"size":{garbage.size}}}}}',
-        "buckets/segue": cluster.objects["segue-owner"].body.decode(),
+        f"retentions/{tenant.owner}": '{"idle_hours":1,"max_age_hours":0}',
+        f"cache/rounds/{tenant.owner[:2]}": "",
+        "cache/markers/segue": cluster.objects["segue-owner"].body.decode(),
+        "last-collection": f'{{"finished_ms":{now_ms},"orphan_cursor":""}}',
     }
-    stored = {key.decode().removeprefix("segue/"): kv.value for key, kv in cluster.etcd.keys.items()}
-    assert {key: stored.pop(key).decode() for key in expected} == expected
-    assert set(stored) == {f"models/{FINGERPRINT}", "workers/w/endpoint", "cleanup-version", f"chunks/{kept_id}"}
+    assert {key: stored.pop(key.encode()).decode() for key in expected} == expected
+    assert set(map(bytes.decode, stored)) == {f"models/{FINGERPRINT}", "workers/w/endpoint", "cleanup-version"}

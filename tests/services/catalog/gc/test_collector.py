@@ -1,22 +1,17 @@
-"""Garbage collection and purge against real etcd and MinIO, including killed processes and the periodic loop."""
+"""Garbage collection and purge against real etcd and MinIO, including a killed process."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from unittest.mock import Mock
 
 import pytest
 
-from segue.contracts.v1 import chunks_pb2, decisions_pb2, maintenance_pb2
+from segue.contracts.v1 import decisions_pb2, maintenance_pb2
 from segue.s3.client import Upload
-from segue.s3.errors import StoreDeniedError, StoreUnavailableError
-from segue_catalog.errors import CollectionInterruptedError, CollectionRunningError
-from segue_catalog.etcd.errors import EtcdUnavailableError
-from segue_catalog.gc.collector import collect_periodically
-from segue_catalog.gc.run import Step
+from segue.s3.errors import StoreDeniedError
 from segue_catalog.server import unix_ms
-from tests.services.catalog.support.crashing_collector import crashing_collector
+from tests.services.catalog.support.crashing_collector import collect_until_killed
 from tests.services.catalog.support.factories import (
     DAY_MS,
     FULL,
@@ -29,7 +24,7 @@ from tests.services.catalog.support.factories import (
     make_tokens,
     object_keys,
 )
-from tests.services.catalog.support.server import RunningCatalog, job_result
+from tests.services.catalog.support.server import RunningCatalog, expect_error, job_result
 
 
 async def start_upload(catalog: RunningCatalog, key: str) -> Upload:
@@ -45,7 +40,7 @@ async def unfinished_uploads(catalog: RunningCatalog, prefix: str = "") -> list[
 
 
 async def test_dry_run_reports_what_the_real_run_removes(catalog: RunningCatalog, tenant: Tenant) -> None:
-    chunks = await catalog.checkpoint(tenant, TOKENS)
+    await catalog.checkpoint(tenant, TOKENS)
     await catalog.upload(tenant, tenant.chain(make_tokens([4])))
     await catalog.store.put("v1/not-a-chunk", b"x")
     catalog.clock.advance(40 * DAY_MS)
@@ -54,13 +49,8 @@ async def test_dry_run_reports_what_the_real_run_removes(catalog: RunningCatalog
     actual = await catalog.collect()
     assert sorted(predicted.collected, key=str) == sorted(actual.collected, key=str) and len(actual.collected) == 6
     totals = actual.totals
-    assert (totals.chunks_removed, totals.objects_removed, totals.objects_waiting, totals.foreign_objects) == (
-        4,
-        2,
-        8,
-        1,
-    )
-    assert not await catalog.chunks() and await catalog.objects() == object_keys(chunks) | {"v1/not-a-chunk"}
+    assert (totals.chunks_removed, totals.objects_removed, totals.foreign_objects) == (4, 10, 1)
+    assert not await catalog.chunks() and await catalog.objects() == {"v1/not-a-chunk"}
     assert catalog.metric("segue_catalog_collected_total", reason="idle") == 4
     assert catalog.metric("segue_catalog_collected_total", reason="orphaned") == 2
 
@@ -121,30 +111,26 @@ async def test_collection_succeeds_without_the_permission_to_list_uploads(
 
 
 @pytest.mark.slow
-async def test_sigkill_at_every_step_leaves_a_consistent_cache(catalog: RunningCatalog, tenant: Tenant) -> None:
-    # Every phase gets work: expired and pinned chunks, orphans, an upload and a decision.
-    await catalog.checkpoint(tenant, TOKENS)
-    pinned = await catalog.checkpoint(tenant, OTHER_TOKENS)
-    await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(pinned[1])))
+async def test_next_collection_finishes_the_work_of_a_killed_process(catalog: RunningCatalog, tenant: Tenant) -> None:
+    # Every phase gets work: expired and used chunks, orphans, an upload and a decision.
+    expired = await catalog.checkpoint(tenant, TOKENS)
+    used = await catalog.checkpoint(tenant, OTHER_TOKENS)
     await catalog.upload(tenant, tenant.chain(make_tokens([4])) + tenant.chain(TOKENS[:256], seed=1))
     await start_upload(catalog, tenant.chain(make_tokens([5]))[0].receipts[0].key)
     record = decisions_pb2.DecisionRecord(request_id="r", decided_ms=unix_ms())
     await catalog.stub.AppendDecisions(decisions_pb2.AppendDecisionsRequest(records=[record]))
 
     catalog.clock.advance(40 * DAY_MS)
-    async with crashing_collector(catalog) as collector:
-        for step in Step:
-            if step is Step.TOMBSTONE_DROPPED:
-                catalog.clock.advance(2 * HOUR_MS)
-            await collector.crash_at(step)
-            await catalog.assert_consistent()
-    assert set(await catalog.chunks()) == set(hashes(pinned))
+    await catalog.stub.RecordUse(tenant.use(used))
+    await collect_until_killed(catalog)
+    await catalog.assert_consistent()
+    assert set(await catalog.chunks()) == set(hashes(used)) and len(object_keys(expired) - await catalog.objects()) == 1
+    assert (await expect_error(catalog.publish(tenant, expired), "FAILED_PRECONDITION")).reason == "BEING_COLLECTED"
 
-    for _ in range(2):
-        catalog.clock.advance(9 * DAY_MS)
-        await catalog.collect()
-        await catalog.assert_consistent()
-    assert await catalog.objects() == object_keys(pinned)
+    await catalog.collect()
+    await catalog.assert_consistent()
+    assert await catalog.objects() == object_keys(used) and not await unfinished_uploads(catalog)
+    await catalog.checkpoint(tenant, TOKENS)
     assert not (await catalog.stub.ListDecisions(decisions_pb2.ListDecisionsRequest())).records
 
 
@@ -153,6 +139,7 @@ async def test_lookups_are_served_while_many_chunks_are_collected(catalog: Runni
     tenants, tokens = [Tenant(tenant.fingerprint) for _ in range(85)], make_tokens([1] * 120)
     for other in tenants:
         await catalog.write_records(other, other.chain(tokens, groups=[FULL]))
+    catalog.clock.advance(40 * DAY_MS)
     collection, lookups = asyncio.create_task(catalog.collect(dry_run=True)), 0
     while not collection.done():
         assert len((await catalog.stub.Lookup(tenants[0].lookup(tokens[:512]))).entries) == 2
@@ -160,28 +147,3 @@ async def test_lookups_are_served_while_many_chunks_are_collected(catalog: Runni
     totals = collection.result().totals
     assert totals.chunks_examined == totals.chunks_removed == 85 * 120
     assert lookups > 3
-
-
-async def test_periodic_collection_survives_outages_but_not_bugs() -> None:
-    outcomes = [
-        CollectionRunningError("other-host"),
-        EtcdUnavailableError("etcd:1", "connection refused"),
-        StoreUnavailableError("s3:1", "connection refused"),
-        CollectionInterruptedError("the lease expired"),
-        maintenance_pb2.CollectGarbageResponse(done=True),
-        maintenance_pb2.CollectGarbageResponse(done=True, bucket_owner_mismatch=True),
-        KeyError("a bug"),
-    ]
-
-    async def collect(
-        request: maintenance_pb2.CollectGarbageRequest,
-    ) -> AsyncIterator[maintenance_pb2.CollectGarbageResponse]:
-        assert not request.dry_run
-        yield maintenance_pb2.CollectGarbageResponse()
-        outcome = outcomes.pop(0)
-        if isinstance(outcome, Exception):
-            raise outcome
-        yield outcome
-
-    with pytest.raises(KeyError, match="a bug"):
-        await collect_periodically(Mock(collect=collect), interval_s=0.001)

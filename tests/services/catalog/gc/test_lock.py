@@ -1,34 +1,37 @@
-"""The collection lock's local deadline follows its lease."""
+"""One catalog process holds the collection lock, and another takes over when it stops or stalls."""
 
 from __future__ import annotations
 
-from unittest.mock import AsyncMock
-
 import pytest
 
-from segue_catalog.errors import CollectionInterruptedError
-from segue_catalog.etcd.errors import EtcdLeaseError, EtcdUnavailableError
+from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.facts.schema import Keys
-from segue_catalog.gc.lock import collection_lock
-from tests.services.catalog.support.memory_stores import EtcdState, MemoryEtcd
-from tests.services.catalog.support.server import until
+from segue_catalog.gc.lock import CollectionLock
+from tests.services.catalog.support.memory_catalog import BeforeRequest, MemoryCatalog
 
 
-@pytest.mark.parametrize("expiry", [0, EtcdLeaseError("not found")])
-async def test_deadline_moves_with_each_renewal_and_ends_with_the_lease(expiry: int | Exception) -> None:
-    etcd = MemoryEtcd(EtcdState())
-    etcd.grant_lease = AsyncMock(return_value=(1, 0.02))
-    etcd.extend_lease = AsyncMock(side_effect=EtcdUnavailableError("etcd:1", "connection refused"))
-    async with collection_lock(etcd, Keys("segue/"), "test") as lock:
-        await until(lambda: etcd.extend_lease.await_count > 5)
-        with pytest.raises(CollectionInterruptedError):
-            lock.check()
+async def test_lock_passes_on_after_its_release_and_after_its_lease_ends(etcd: EtcdClient, prefix: str) -> None:
+    keys = Keys(prefix)
+    first, second = CollectionLock(etcd, keys), CollectionLock(etcd, keys)
 
-        etcd.extend_lease = AsyncMock(return_value=600)
-        await until(lambda: etcd.extend_lease.await_count)
-        lock.check()
+    async def holders(*order: CollectionLock) -> list[CollectionLock]:
+        for lock in order:
+            await lock.renew()
+        return [lock for lock in (first, second) if lock.held.is_set()]
 
-        etcd.extend_lease = AsyncMock(side_effect=[expiry])
-        await until(lambda: etcd.extend_lease.await_count)
-        with pytest.raises(CollectionInterruptedError):
-            lock.check()
+    assert await holders(first, second, first) == [first]
+    await second.release()
+    assert await holders(second) == [first]
+    await first.release()
+    assert await holders(second, first) == [second]
+    await etcd.revoke_lease((await etcd.get(keys.collection_lock)).lease)
+    assert await holders(first, second) == [first]
+
+
+@pytest.mark.parametrize("request_number", range(1, 4))
+async def test_concurrent_attempts_have_one_winner(request_number: int) -> None:
+    cluster = MemoryCatalog()
+    winner = cluster.process().upkeep.lock
+    loser = cluster.process(BeforeRequest(request_number, winner.renew)).upkeep.lock
+    await loser.renew()
+    assert winner.held.is_set() and not loser.held.is_set()

@@ -1,4 +1,4 @@
-"""Random sequences of publishing, pinning, collection and purging, with races and crashes inside them."""
+"""Random sequences of publishing, use, eviction, collection and purging, with races and crashes inside them."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from segue.contracts.v1 import chunks_pb2
-from segue_catalog.errors import CollectionRunningError
-from tests.services.catalog.support.factories import DAY_MS, HOUR_MS
-from tests.services.catalog.support.memory_catalog import SEQUENCES, MemoryCatalog, SimulatedCrash, chain_of
+from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, object_keys
+from tests.services.catalog.support.memory_catalog import SEQUENCES, TENANTS, MemoryCatalog, SimulatedCrash, chain_of
 from tests.services.catalog.support.memory_stores import Hook
 
 TENANT = st.integers(0, 1)
@@ -25,7 +24,7 @@ CHAIN_PREFIX = st.builds(lambda chunks, length: chunks[:length], CHAIN, st.integ
 Interruption = tuple[int, str, Sequence[chunks_pb2.Chunk]]
 """The number of the storage request before which another operation runs, that operation's name and its chunks."""
 INTERRUPTIONS = st.lists(
-    st.tuples(st.integers(0, 60), st.sampled_from(["publish", "pin", "use", "collect"]), CHAIN), max_size=3
+    st.tuples(st.integers(1, 30), st.sampled_from(["publish", "use", "collect", "evict", "merge"]), CHAIN), max_size=3
 )
 
 
@@ -35,6 +34,7 @@ class CatalogMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.cluster = MemoryCatalog()
+        self.has_parents = True
         self.loop = asyncio.new_event_loop()
         self.run = self.loop.run_until_complete
 
@@ -51,9 +51,9 @@ class CatalogMachine(RuleBasedStateMachine):
     def publish_without_uploading(self, chunks: Sequence[chunks_pb2.Chunk], interruptions: list[Interruption]) -> None:
         self.run(self.cluster.publish(chunks, hook=self._hook(interruptions)))
 
-    @rule(chunks=CHAIN_PREFIX, operation=st.sampled_from(["pin", "unpin", "use"]))
-    def pin_unpin_or_use(self, chunks: Sequence[chunks_pb2.Chunk], operation: str) -> None:
-        self.run(getattr(self.cluster, operation)(chunks[-1]))
+    @rule(chunks=CHAIN_PREFIX, interruptions=INTERRUPTIONS)
+    def use(self, chunks: Sequence[chunks_pb2.Chunk], interruptions: list[Interruption]) -> None:
+        self.run(self.cluster.use(chunks, self._hook(interruptions)))
 
     @rule(duration_ms=st.sampled_from([60_000, HOUR_MS, DAY_MS, 4 * DAY_MS, 9 * DAY_MS]))
     def advance_clock(self, duration_ms: int) -> None:
@@ -63,16 +63,23 @@ class CatalogMachine(RuleBasedStateMachine):
     def collect(self, interruptions: list[Interruption]) -> None:
         self.run(self.cluster.collect(self._hook(interruptions)))
 
-    @rule(crash_at=st.integers(1, 90), interruptions=INTERRUPTIONS)
+    @rule(crash_at=st.integers(1, 60), interruptions=INTERRUPTIONS)
     def collect_and_crash(self, crash_at: int, interruptions: list[Interruption]) -> None:
-        try:
+        with suppress(SimulatedCrash):
             self.run(self.cluster.collect(self._hook(interruptions, crash_at)))
-        except SimulatedCrash:
-            self.cluster.etcd.expire_leases()
 
-    @rule(tenant=TENANT, include_pinned=st.booleans(), interruptions=INTERRUPTIONS)
-    def purge(self, tenant: int, include_pinned: bool, interruptions: list[Interruption]) -> None:
-        self.run(self.cluster.purge(tenant, include_pinned, self._hook(interruptions)))
+    @rule(keep=st.integers(0, 6), crash_at=st.none() | st.integers(1, 40), interruptions=INTERRUPTIONS)
+    def evict(self, keep: int, crash_at: int | None, interruptions: list[Interruption]) -> None:
+        with suppress(SimulatedCrash):
+            self.run(self.cluster.evict(self._hook(interruptions, crash_at), keep=keep))
+
+    @rule(tenant=TENANT, interruptions=INTERRUPTIONS)
+    def purge(self, tenant: int, interruptions: list[Interruption]) -> None:
+        self.has_parents = False
+        self.run(self.cluster.purge(tenant, self._hook(interruptions)))
+        self.run(self.cluster.purge(tenant))  # An interruption may have followed the last pass.
+        assert not any(TENANTS[tenant].owner in key for key in self.cluster.objects)
+        self.has_parents = True
 
     @rule()
     def dry_run_predicts_the_real_run(self) -> None:
@@ -86,26 +93,18 @@ class CatalogMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         try:
-            self.run(self._assert_only_pinned_chains_survive())
+            self.run(self._assert_nothing_survives())
         finally:
             self.loop.close()
 
-    async def _assert_only_pinned_chains_survive(self) -> None:
-        cluster = self.cluster
-        for _ in range(4):
-            cluster.now_ms += 9 * DAY_MS
-            await cluster.collect()
-            cluster.assert_consistent()
-        chunks, protected = cluster.chunks(), set()
-        for chunk_hash in cluster.hashes_with("pins"):
-            while chunk_hash in chunks:
-                protected.add(chunk_hash)
-                chunk_hash = chunks[chunk_hash].parent
-        assert set(chunks) == protected
-        assert not cluster.orphans() and not cluster.hashes_with("garbage")
+    async def _assert_nothing_survives(self) -> None:
+        self.cluster.now_ms += 9 * DAY_MS
+        await self.cluster.collect()
+        self.cluster.assert_clean()
+        assert not self.cluster.records()
 
     def _hook(self, interruptions: list[Interruption], crash_at: int | None = None) -> Hook:
-        requests = itertools.count(1)
+        requests, overtaken = itertools.count(1), set[str]()
 
         async def hook() -> None:
             current = next(requests)
@@ -113,23 +112,35 @@ class CatalogMachine(RuleBasedStateMachine):
                 raise SimulatedCrash
             for request, operation, chunks in interruptions:
                 if request == current:
-                    await self._interrupt(operation, chunks)
-                    self.cluster.assert_consistent()
+                    before = self._condemned_keys()
+                    await self._interrupt(operation, chunks, overtaken)
+                    overtaken.update(before - self._condemned_keys())
+                    self.cluster.assert_consistent(parents=self.has_parents)
 
         return hook
 
-    async def _interrupt(self, operation: str, chunks: Sequence[chunks_pb2.Chunk]) -> None:
-        if operation == "publish":
+    def _condemned_keys(self) -> set[str]:
+        records = self.cluster.records().values()
+        return {record.object_key(stored) for record in records for stored in record.chunk.condemned}
+
+    async def _interrupt(self, operation: str, chunks: Sequence[chunks_pb2.Chunk], overtaken: set[str]) -> None:
+        # If a second run has finished the deletions of a stalled one, the stalled DELETE can hit a new upload. That is
+        # a known limit of the design, and costs a recomputation.
+        if operation == "publish" and overtaken.isdisjoint(object_keys(chunks)):
             self.cluster.upload(chunks)
             await self.cluster.publish(chunks)
         elif operation == "collect":
-            with suppress(CollectionRunningError):
-                await self.cluster.collect()
-        else:
-            await getattr(self.cluster, operation)(chunks[-1])
+            await self.cluster.collect()
+        elif operation == "evict":
+            await self.cluster.evict(keep=1)
+        elif operation == "merge":
+            await self.cluster.process().records.ledger.read(merge=True)
+        elif operation == "use":
+            await self.cluster.use(chunks)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("small_batches")
 def test_invariants_hold_and_all_garbage_is_collected(soak: bool) -> None:
     limits = settings(
         max_examples=2_000 if soak else 80, stateful_step_count=16, suppress_health_check=list(HealthCheck)

@@ -2,15 +2,29 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
+from unittest.mock import patch
 
 import pytest
-from segue_catalog.facts.garbage import GarbageObject, garbage_write
 
 from segue.contracts.v1 import maintenance_pb2
+from segue.s3.errors import StoreUnavailableError
 from segue_catalog.etcd.transaction import DeletePrefix
+from segue_catalog.gc.rebuild import Rebuild
 from segue_catalog.server import unix_ms
-from tests.services.catalog.support.factories import OTHER_TOKENS, TOKENS, Tenant, hashes, hex_id, object_keys
+from tests.services.catalog.support.factories import (
+    DAY_MS,
+    OTHER_TOKENS,
+    TOKENS,
+    Tenant,
+    hashes,
+    hex_id,
+    make_tokens,
+    object_keys,
+)
+from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog, SimulatedCrash, chain_of
+from tests.services.catalog.support.memory_stores import MemoryStore
 from tests.services.catalog.support.server import RunningCatalog, job_result
 
 
@@ -31,13 +45,17 @@ async def test_rebuild_restores_identical_records_and_is_idempotent(
     await catalog.checkpoint(tenant, TOKENS)
     await catalog.checkpoint(tenant, OTHER_TOKENS)
     before = await catalog.chunks()
-    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.records("chunks"))])
+    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.chunks), DeletePrefix(catalog.keys.ledger())])
     assert (await rebuild(catalog, dry_run=True)).published == 6 and not await catalog.chunks()
     result = await rebuild(catalog)
     assert (result.published, result.already_present, rejections(result)) == (6, 0, {})
+    modified_ms = {listed.key: listed.modified_ms async for page in catalog.store.list("v1/") for listed in page}
+    for listed in before.values():
+        listed.chunk.created_ms = modified_ms[listed.chunk.receipts[0].key]
     assert await catalog.chunks() == before
-    result = await rebuild(catalog, fingerprint=tenant.fingerprint)
-    assert (result.published, result.already_present) == (0, 6)
+    await catalog.assert_consistent()
+    result = await rebuild(catalog)
+    assert (result.published, result.already_present, result.read) == (0, 6, 0)
 
 
 async def test_damaged_objects_are_reported_and_skipped(catalog: RunningCatalog, tenant: Tenant) -> None:
@@ -59,29 +77,60 @@ async def test_damaged_objects_are_reported_and_skipped(catalog: RunningCatalog,
     await catalog.store.remove(full[3])
 
     result = await rebuild(catalog)
-    consequences = {windowed[1]: "incomplete", full[2]: "missing_parent"}
+    consequences = {windowed[1]: "incomplete"}
     assert rejections(result) == {key: reason for key, (_, reason) in damage.items()} | consequences
+    assert result.published == 4
+    repair = await job_result(catalog.stub.Repair(maintenance_pb2.RepairRequest()))
+    assert hashes(repair.collected) == [damaged[2].hash], "it has no parent"
     chunks = await catalog.chunks()
-    assert set(chunks) == {damaged[0].hash, *hashes(intact)} and result.published == 3
+    assert set(chunks) == {damaged[0].hash, *hashes(intact)}
     assert object_keys([chunks[damaged[0].hash].chunk]) == {full[0]}
     await catalog.assert_consistent()
 
 
-async def test_collected_chunks_are_not_restored(catalog: RunningCatalog, tenant: Tenant) -> None:
-    kept, collected = chunks = tenant.chain(OTHER_TOKENS)
-    await catalog.upload(tenant, chunks)
-    garbage = {receipt.key: GarbageObject(since_ms=1, size=receipt.size) for receipt in collected.receipts}
-    await catalog.etcd.transact(
-        success=[garbage_write(catalog.keys.garbage(tenant.fingerprint, collected.hash), garbage)]
-    )
-    assert rejections(await rebuild(catalog)) == dict.fromkeys(garbage, "pending_delete")
-    assert set(await catalog.chunks()) == {kept.hash}
+async def test_condemned_objects_are_not_restored() -> None:
+    cluster = MemoryCatalog()
+    await cluster.checkpoint(chain_of("main"))
+    cluster.now_ms += 4 * DAY_MS
+    with patch.object(MemoryStore, "remove_many", side_effect=SimulatedCrash), suppress(SimulatedCrash):
+        await cluster.collect()
+    assert (await cluster.rebuild()).objects == 8 and not cluster.chunks()
 
 
-async def test_chunks_of_an_unregistered_model_are_reported(catalog: RunningCatalog) -> None:
+async def test_chunks_of_an_unregistered_model_are_kept(catalog: RunningCatalog) -> None:
     tenant = Tenant(valid_objects=True)
-    chunks = tenant.chain(OTHER_TOKENS)
-    await catalog.upload(tenant, chunks)
+    await catalog.upload(tenant, tenant.chain(OTHER_TOKENS))
     result = await rebuild(catalog)
-    assert result.published == 0
-    assert rejections(result) == {chunk.receipts[0].key: "unknown_model" for chunk in chunks}
+    assert (result.published, rejections(result)) == (2, {})
+
+
+async def test_unreadable_object_prevents_adoption_and_is_all_that_the_next_rebuild_reads() -> None:
+    original, chunks = MemoryCatalog(), chain_of("main")
+    await original.checkpoint(chunks)
+    cluster, unreadable = MemoryCatalog(objects=original.objects, claimed=False), chunks[1].receipts[1].key
+    read, read_keys, failing = MemoryStore.read, list[str](), {unreadable}
+
+    async def read_or_fail(store: MemoryStore, key: str, *span: int) -> bytes | None:
+        read_keys.append(key)
+        if key in failing:
+            raise StoreUnavailableError("store:1", "InternalError")
+        return await read(store, key, *span)
+
+    with patch.object(MemoryStore, "read", read_or_fail):
+        result = await cluster.rebuild(adopt=True)
+        assert rejections(result) == {unreadable: "unreadable"} and not result.owns_bucket
+        await original.collect()  # It still owns the bucket.
+        failing.clear()
+        read_keys.clear()
+        assert (await cluster.rebuild(adopt=True)).owns_bucket
+    assert set(read_keys) & object_keys(chunks) == {unreadable}
+    assert cluster.chunks() == original.chunks()
+    cluster.assert_clean()
+
+
+async def test_rebuild_gives_up_when_no_object_can_be_read() -> None:
+    cluster = MemoryCatalog()
+    cluster.upload(TENANTS[0].chain(make_tokens(range(15))))
+    failure = StoreUnavailableError("store:1", "InternalError")
+    with patch.object(Rebuild, "_read_header", side_effect=failure), pytest.raises(StoreUnavailableError):
+        await cluster.rebuild()

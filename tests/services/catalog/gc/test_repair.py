@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+from contextlib import suppress
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -10,16 +12,25 @@ import pytest
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue.s3.client import ObjectStat
 from segue.s3.errors import StoreUnavailableError
-from segue_catalog.gc.ownership import MARKER_KEY, BucketOwnership
-from segue_catalog.gc.run import Step
-from tests.services.catalog.support.crashing_collector import crashing_collector
-from tests.services.catalog.support.factories import OTHER_TOKENS, TOKENS, Tenant, hashes, make_tokens, object_keys
+from segue_catalog.gc.ownership import MARKER_KEY
+from tests.services.catalog.support.factories import (
+    FULL,
+    OTHER_TOKENS,
+    TOKENS,
+    Tenant,
+    hashes,
+    make_tokens,
+    object_keys,
+)
+from tests.services.catalog.support.memory_catalog import (
+    TENANTS,
+    BeforeRequest,
+    MemoryCatalog,
+    SimulatedCrash,
+    chain_of,
+    crash,
+)
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field, job_result
-
-
-@pytest.fixture(autouse=True)
-async def claim_bucket(catalog: RunningCatalog) -> None:
-    assert await BucketOwnership(catalog.etcd, catalog.keys, catalog.store).claim()
 
 
 async def repair(catalog: RunningCatalog, **options: Any) -> maintenance_pb2.RepairResponse:
@@ -33,24 +44,22 @@ async def test_intact_cache_is_not_changed(catalog: RunningCatalog, tenant: Tena
     assert len(await catalog.chunks()) == 4
 
 
-async def test_chunk_with_a_missing_object_is_removed_with_its_descendants_and_pins(
+async def test_chunk_with_a_missing_object_is_removed_with_its_descendants(
     catalog: RunningCatalog, tenant: Tenant
 ) -> None:
     chunks = await catalog.checkpoint(tenant, TOKENS)
     unrelated = await catalog.checkpoint(tenant, OTHER_TOKENS)
-    await catalog.stub.Pin(chunks_pb2.PinRequest(chunks=tenant.ids(chunks[2])))
     lost_key = chunks[1].receipts[1].key
     await catalog.store.remove(lost_key)
 
     for dry_run in (True, False):
         assert len(await catalog.chunks()) == 6
         result = await repair(catalog, dry_run=dry_run)
-        assert [item.key for item in result.missing] == [lost_key] and result.pinned == 1
+        assert [item.key for item in result.missing] == [lost_key]
         assert hashes(result.collected) == hashes(reversed(chunks[1:]))
     assert set(await catalog.chunks()) == {chunks[0].hash, *hashes(unrelated)}
     await catalog.assert_consistent()
     assert catalog.metric("segue_catalog_collected_total", reason="object_missing") == 3
-    assert not list(await catalog.servicer.cleanup.collected()), "workers must keep their copies"
 
     await catalog.checkpoint(tenant, TOKENS)
     assert len(await catalog.chunks()) == 6 and not (await repair(catalog)).collected
@@ -100,13 +109,10 @@ async def test_bucket_that_disappears_during_the_search_removes_nothing(
 async def test_object_that_reappears_is_not_lost(
     catalog: RunningCatalog, chain: list[chunks_pb2.Chunk], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stats = [
-        ObjectStat(receipt.size, "etag")
-        for chunk in sorted(chain, key=lambda chunk: chunk.hash)
-        for receipt in chunk.receipts
-    ]
+    sizes = {receipt.key: receipt.size for chunk in chain for receipt in chunk.receipts}
+    stats = {key: [None, ObjectStat(size, "etag")] for key, size in sizes.items()}
     count = len(stats)
-    monkeypatch.setattr(catalog.store, "stat", AsyncMock(side_effect=[None] * count + stats))
+    monkeypatch.setattr(catalog.store, "stat", AsyncMock(side_effect=lambda key: stats[key].pop(0)))
     result = await repair(catalog)
     assert len(result.missing) == count and not result.collected
 
@@ -119,16 +125,27 @@ async def test_unavailable_store_ends_the_repair(
     assert len(await catalog.chunks()) == len(chain)
 
 
-@pytest.mark.slow
-async def test_sigkill_during_a_repair_leaves_a_prefix_of_the_chain(catalog: RunningCatalog, tenant: Tenant) -> None:
-    chunks = await catalog.checkpoint(tenant, make_tokens(range(70)))
-    await catalog.store.remove(chunks[2].receipts[0].key)
-    # Each transaction removes 15 chunks.
-    crashes = [(Step.LOCKED, 1, 70), (Step.MARKED, 1, 70), (Step.CHUNKS_REMOVED, 1, 55), (Step.CHUNKS_REMOVED, 2, 25)]
-    async with crashing_collector(catalog) as collector:
-        for step, occurrence, remaining in crashes:
-            await collector.crash_at(step, occurrence, repair=True)
-            assert set(await catalog.chunks()) == set(hashes(chunks[:remaining]))
-    await repair(catalog)
-    assert set(await catalog.chunks()) == set(hashes(chunks[:2]))
-    await catalog.assert_consistent()
+async def test_chunks_without_a_parent_are_removed() -> None:
+    cluster, chunks = MemoryCatalog(), chain_of("main")
+    cluster.upload(chunks[:1] + chunks[2:])
+    await cluster.rebuild()
+    assert hashes((await cluster.repair()).collected) == hashes(reversed(chunks[2:]))
+    cluster.assert_clean()
+
+
+@pytest.mark.usefixtures("small_batches")
+async def test_crash_at_any_request_of_a_repair_leaves_a_prefix_of_the_chain() -> None:
+    chunks, lengths = TENANTS[0].chain(make_tokens(range(7)), groups=[FULL]), set()
+    for request in itertools.count(1):
+        cluster = MemoryCatalog()
+        await cluster.checkpoint(chunks)
+        del cluster.objects[chunks[2].receipts[0].key]
+        with suppress(SimulatedCrash):
+            await cluster.repair(BeforeRequest(request, crash))
+            break
+        lengths.add(length := len(cluster.chunks()))
+        assert set(cluster.chunks()) == set(hashes(chunks[:length]))
+        await cluster.repair()
+        assert set(cluster.chunks()) == set(hashes(chunks[:2]))
+        cluster.assert_clean()
+    assert lengths == {7, 5, 4, 2}

@@ -24,7 +24,7 @@ from segue_catalog.server import create_servicer
 from segue_catalog.settings import CatalogSettings
 from tests.services.catalog.support.factories import DAY_MS, Tenant, make_model, make_tokens, object_keys
 from tests.services.catalog.support.memory_stores import EtcdState, Hook, MemoryEtcd, MemoryObject, MemoryStore, no_hook
-from tests.services.catalog.support.server import job_result
+from tests.services.catalog.support.server import job_result, write_records
 
 FINGERPRINT = "ab" * 32
 TENANTS = [Tenant(FINGERPRINT, salt * 32, valid_objects=True) for salt in ("11", "22")]
@@ -116,6 +116,11 @@ class MemoryCatalog:
         """Upload and publish the chunks, which must succeed."""
         self.upload(chunks)
         assert await self.publish(chunks)
+
+    async def write_records(self, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk]) -> None:
+        """Store any tenant's chunks and their objects, without validation."""
+        self.objects |= {key: MemoryObject(tenant.bodies[key], self.now_ms) for key in object_keys(chunks)}
+        await write_records(self.process().records, tenant, chunks, self.now_ms)
 
     async def collect(
         self, hook: Hook = no_hook, *, dry_run: bool = False, **settings: Any

@@ -20,7 +20,7 @@ from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
 from segue_catalog.api.servicer import CatalogServicer
 from segue_catalog.chunks.budget import Usage
-from segue_catalog.chunks.records import Record
+from segue_catalog.chunks.records import ChunkRecords, Record
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.facts.schema import Keys
 from segue_catalog.gc.ownership import MARKER_KEY, REGISTRY_KEY
@@ -100,13 +100,7 @@ class RunningCatalog:
 
     async def write_records(self, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         """Write chunk records straight to etcd, without validation and without objects."""
-        by_key = {self.keys.chunk(chunk.owner, chunk.hash): chunk for chunk in chunks}
-
-        def write(record: Record) -> bool:
-            record.chunk = stored_form(tenant.fingerprint, by_key[record.key], self.clock())
-            return True
-
-        await self.servicer.records.update(list(by_key), write)
+        await write_records(self.servicer.records, tenant, chunks, self.clock())
 
     async def upload(self, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk]) -> None:
         await gather(self.store.put(key, tenant.bodies[key]) for key in object_keys(chunks))
@@ -148,6 +142,16 @@ class RunningCatalog:
         records = [Record.decode(kv.key, kv) async for page in self.etcd.scan(self.keys.chunks) for kv in page]
         in_ledger = sum((await self.servicer.records.ledger.read()).values(), Usage())
         assert in_ledger == sum((record.usage for record in records), Usage()), "the ledger is wrong"
+
+
+async def write_records(records: ChunkRecords, tenant: Tenant, chunks: Sequence[chunks_pb2.Chunk], now_ms: int) -> None:
+    by_key = {records.keys.chunk(chunk.owner, chunk.hash): chunk for chunk in chunks}
+
+    def write(record: Record) -> bool:
+        record.chunk = stored_form(tenant.fingerprint, by_key[record.key], now_ms)
+        return True
+
+    await records.update(list(by_key), write)
 
 
 def catalog_settings(etcd: str, s3: MinioServer, prefix: str, **overrides: Any) -> CatalogSettings:

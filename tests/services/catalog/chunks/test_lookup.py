@@ -28,12 +28,17 @@ async def test_prefixes_around_the_read_batch_sizes_are_found_exactly(catalog: R
         assert not response.HasField("tail") and response.revision > 0
 
 
-async def test_known_hash_replaces_the_salt(
+async def test_known_hash_and_owner_replace_the_salt(
     catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]
 ) -> None:
     async def lookup(after: str, start: int = 0, salt: str = "") -> list[str]:
         request = chunks_pb2.LookupRequest(
-            fingerprint=tenant.fingerprint, tenant_salt=salt, after=after, start=start, tokens=TOKENS[start:]
+            fingerprint=tenant.fingerprint,
+            tenant_salt=salt,
+            owner=tenant.owner,
+            after=after,
+            start=start,
+            tokens=TOKENS[start:],
         )
         return found_hashes(await catalog.stub.Lookup(request))
 
@@ -96,10 +101,7 @@ async def test_other_tenants_and_models_find_nothing(
         assert not found_hashes(await catalog.stub.Lookup(other.lookup(TOKENS)))
 
 
-@pytest.mark.parametrize(
-    ("field", "value"),
-    [("tokens_sha256", "00" * 32), ("parent", "11" * 32), ("start", 512), ("end", 300), ("tail", True)],
-)
+@pytest.mark.parametrize(("field", "value"), [("parent", "11" * 32), ("start", 512), ("end", 300)])
 async def test_mismatching_record_ends_the_prefix_and_counts_as_a_conflict(
     catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk], field: str, value: object
 ) -> None:
@@ -129,6 +131,7 @@ async def test_long_prefix_takes_two_round_trips() -> None:
         ({"tenant_salt": ""}, "tenant_salt"),
         ({"after": "zz"}, "after"),
         ({"after": "ab" * 32}, "after"),
+        ({"after": "ab" * 32, "tenant_salt": ""}, "owner"),
         ({"start": 256}, "after"),
         ({"start": 3}, "start"),
         ({"tokens": [1 << 31]}, "tokens"),

@@ -18,6 +18,7 @@ from tests.services.catalog.support.factories import (
     make_tokens,
     object_keys,
 )
+from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog, chain_of
 from tests.services.catalog.support.server import RunningCatalog, expect_error, found_hashes, invalid_field
 
 ONE_CHUNK = TOKENS[:256]
@@ -42,7 +43,7 @@ async def test_publishing_is_idempotent_and_visible_to_lookups(catalog: RunningC
     await catalog.upload(tenant, chunks)
     assert created(await catalog.publish(tenant, chunks)) == [True] * 4
     recorded = await catalog.chunks()
-    assert all(receipt.etag for listed in recorded.values() for receipt in listed.chunk.receipts)
+    assert object_keys(listed.chunk for listed in recorded.values()) == object_keys(chunks)
     assert created(await catalog.publish(tenant, chunks)) == [False] * 4
     assert await catalog.chunks() == recorded
     response = await catalog.stub.Lookup(tenant.lookup(TOKENS))
@@ -84,10 +85,11 @@ async def test_parent_removed_between_validation_and_write_is_detected(
     parent, child = tenant.chain(TOKENS[:512])
     await catalog.upload(tenant, [parent, child])
     await catalog.publish(tenant, [parent])
+    await catalog.servicer.records.begin_round(tenant.owner)
     stat = catalog.store.stat
 
     async def remove_parent_and_stat(key: str) -> ObjectStat | None:
-        await catalog.etcd.transact(success=[Delete(catalog.keys.chunk(tenant.fingerprint, parent.hash))])
+        await catalog.etcd.transact(success=[Delete(catalog.keys.chunk(tenant.owner, parent.hash))])
         return await stat(key)
 
     monkeypatch.setattr(catalog.store, "stat", remove_parent_and_stat)
@@ -113,9 +115,9 @@ async def test_lost_object_is_hidden_blocks_children_and_can_be_replaced(
     await catalog.assert_consistent()
 
 
-async def test_different_tokens_under_a_published_hash_are_a_conflict(catalog: RunningCatalog, tenant: Tenant) -> None:
+async def test_different_parent_under_a_published_hash_are_a_conflict(catalog: RunningCatalog, tenant: Tenant) -> None:
     chunks = await catalog.checkpoint(tenant, ONE_CHUNK)
-    chunks[0].tokens_sha256 = "00" * 32
+    chunks[0].parent = "00" * 32
     assert await rejection(catalog, tenant, chunks, "ALREADY_EXISTS") == "CHUNK_CONFLICT"
     assert catalog.metric("segue_catalog_conflicts_total", where="publish") == 1
 
@@ -123,7 +125,7 @@ async def test_different_tokens_under_a_published_hash_are_a_conflict(catalog: R
 async def test_conflict_within_one_call_writes_nothing(catalog: RunningCatalog, tenant: Tenant) -> None:
     chunks = tenant.chain(ONE_CHUNK) + tenant.chain(ONE_CHUNK)
     await catalog.upload(tenant, chunks)
-    chunks[1].tokens_sha256 = "00" * 32
+    chunks[1].parent = "00" * 32
     assert await rejection(catalog, tenant, chunks, "ALREADY_EXISTS") == "CHUNK_CONFLICT"
 
 
@@ -166,14 +168,46 @@ async def test_concurrent_publishers_on_two_instances_agree_on_one_winner(
 async def test_long_chain_can_be_published_and_published_again_after_its_collection(
     catalog: RunningCatalog, tenant: Tenant
 ) -> None:
-    """The second call also updates garbage records, so it needs more writes per chunk."""
     chunks = tenant.chain(make_tokens(range(120)), groups=[FULL])
-    await catalog.upload(tenant, chunks)
     for _ in range(2):
+        await catalog.upload(tenant, chunks)
         assert all(created(await catalog.publish(tenant, chunks)))
         assert len(await catalog.chunks()) == 120
         catalog.clock.advance(40 * DAY_MS)
         assert (await catalog.collect()).totals.chunks_removed == 120
+
+
+async def test_new_child_rewrites_its_parent_once_in_each_round() -> None:
+    cluster, parent = MemoryCatalog(), chain_of("main")[0]
+    await cluster.checkpoint([parent])
+    rewritten = []
+    for number in range(4):
+        if number % 2 == 0:
+            await cluster.process().records.begin_round(parent.owner)
+        before = cluster.records()[parent.hash]
+        await cluster.checkpoint(TENANTS[0].chain(make_tokens([7, number]))[1:])
+        after = cluster.records()[parent.hash]
+        rewritten.append(after.revision > before.revision)
+        assert after.chunk == before.chunk
+    assert rewritten == [True, False, True, False]
+
+
+async def test_abandoned_and_duplicate_objects_are_deleted_unless_they_are_published(
+    catalog: RunningCatalog, tenant: Tenant
+) -> None:
+    published = await catalog.checkpoint(tenant, ONE_CHUNK)
+    duplicates, abandoned, in_flight = (tenant.chain(make_tokens([token]), seed=1) for token in (0, 4, 5))
+    await catalog.upload(tenant, duplicates + abandoned + in_flight)
+    assert created(await catalog.publish(tenant, duplicates)) == [False]
+    request = chunks_pb2.PublishRequest(
+        fingerprint=tenant.fingerprint, abandoned_keys=object_keys(abandoned + published)
+    )
+    await catalog.stub.Publish(request)
+    await catalog.servicer.upkeep.discard_abandoned()
+    assert await catalog.objects() == object_keys(published + in_flight) and not catalog.servicer.publisher.abandoned
+    await catalog.assert_consistent()
+    request.abandoned_keys.append("segue-owner")
+    assert await invalid_field(catalog.stub.Publish(request)) == "abandoned_keys"
 
 
 async def test_unregistered_model_is_rejected(catalog: RunningCatalog) -> None:
@@ -191,7 +225,6 @@ async def test_unregistered_model_is_rejected(catalog: RunningCatalog) -> None:
         ("hash", {"hash": "abc"}),
         ("parent", {"parent": ""}),
         ("owner", {"owner": "ab"}),
-        ("tokens_sha256", {"tokens_sha256": "AB" * 32}),
     ],
 )
 async def test_invalid_chunk_names_the_field(

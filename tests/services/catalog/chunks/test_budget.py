@@ -1,0 +1,100 @@
+"""The ledger adds up to the records, and the catalog refuses chunks for which it has no room."""
+
+from __future__ import annotations
+
+from functools import partial
+from unittest.mock import AsyncMock
+
+import pytest
+
+from segue_catalog.chunks.budget import Ledger, Usage
+from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.etcd.transaction import Delete
+from segue_catalog.facts.schema import Keys
+from tests.services.catalog.support.factories import OTHER_TOKENS, TOKENS, Tenant, registration
+from tests.services.catalog.support.memory_catalog import BeforeRequest, MemoryCatalog, chain_of
+from tests.services.catalog.support.server import RunningCatalog, expect_error, found_hashes
+
+FIRST, SECOND = "11" * 16, "22" * 16
+
+
+async def test_merging_keeps_the_totals_and_forgets_empty_tenants(etcd: EtcdClient, prefix: str) -> None:
+    keys = Keys(prefix)
+    ledger = Ledger(etcd, keys)
+    for change in (Usage(7, 2), Usage(7, 2), Usage(-3, -1)):  # More entries than fit into one transaction.
+        await etcd.transact(success=[write for _ in range(50) for write in ledger.writes({FIRST: change})])
+    for change in (Usage(5, 1), Usage(-5, -1)):
+        await etcd.transact(success=ledger.writes({SECOND: change}))
+    for merge, entries in ((False, 152), (True, 2), (True, 1), (True, 1)):
+        assert await ledger.read(merge=merge) == {FIRST: Usage(550, 150)}
+        assert sum([len(page) async for page in etcd.scan(keys.ledger())]) == entries
+
+
+@pytest.mark.parametrize("safeguarded", [True, False])
+async def test_concurrent_merges_count_each_entry_once(safeguarded: bool) -> None:
+    cluster = MemoryCatalog(unchecked=() if safeguarded else ["ledger"])
+    for sequence in ("main", "early_fork"):
+        await cluster.checkpoint(chain_of(sequence))
+    before = cluster.ledger()
+    hook = BeforeRequest(2, partial(cluster.process().records.ledger.read, merge=True))
+    await cluster.process(hook).records.ledger.read(merge=True)
+    assert hook.fired and (cluster.ledger() == before) == safeguarded
+
+
+@pytest.mark.parametrize("kept", [0, 3])
+async def test_collection_corrects_the_ledger_after_records_were_deleted_by_hand(kept: int) -> None:
+    cluster, chunks = MemoryCatalog(), chain_of("main")
+    await cluster.checkpoint(chunks)
+    cluster.etcd.transact((), [Delete(cluster.keys.chunk(chunk.owner, chunk.hash)) for chunk in chunks[kept:]], ())
+    await cluster.collect(dry_run=True)
+    assert cluster.ledger()[chunks[0].owner].chunks == 4
+    await cluster.collect()
+    cluster.assert_consistent()
+
+
+async def assert_uploads_are_refused(catalog: RunningCatalog, tenant: Tenant, cause: str) -> None:
+    """Also assert that what is stored stays usable, and that workers can still register."""
+    lookup = tenant.lookup(TOKENS)
+    assert len(found_hashes(await catalog.stub.Lookup(lookup))) == 4
+    lookup.verify_objects = True
+    for call in (partial(catalog.stub.Lookup, lookup), partial(catalog.checkpoint, tenant, OTHER_TOKENS)):
+        error = await expect_error(call(), "RESOURCE_EXHAUSTED")
+        assert error.reason == "CACHE_FULL" and cause in error.message and error.retry_after_s
+    await catalog.stub.Register(registration("another"))
+
+
+@pytest.mark.parametrize("resource", ["bytes", "chunks"])
+async def test_uploads_are_refused_above_105_percent_of_either_budget(
+    catalog: RunningCatalog, tenant: Tenant, resource: str
+) -> None:
+    await catalog.checkpoint(tenant, TOKENS)
+    records, limit = catalog.servicer.records, 1_000_000
+    async with catalog.second_instance(**{f"cache_budget_{resource}": limit}) as other:
+        padding = Usage(**{resource: 1_050_000 - getattr(records.budget.total, resource)})
+        await catalog.etcd.transact(success=records.ledger.writes({FIRST: padding}))
+        await other.servicer.upkeep.measure_cache()
+        assert other.metric("segue_catalog_budget_ratio", resource=resource) == 1.05
+        await other.checkpoint(tenant, OTHER_TOKENS[:256])  # A process counts its own chunks at once.
+        await assert_uploads_are_refused(other, tenant, "% of its budget")
+
+        await catalog.etcd.transact(success=records.ledger.writes({FIRST: Usage() - padding}))
+        await other.servicer.upkeep.measure_cache()
+        await other.checkpoint(tenant, OTHER_TOKENS)
+
+
+async def test_uploads_are_refused_above_70_percent_of_etcds_quota(
+    catalog: RunningCatalog, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threshold = int(catalog.settings.etcd_quota_bytes * 0.7)
+    monkeypatch.setattr(catalog.etcd, "used_bytes", AsyncMock(side_effect=[threshold, threshold + 1, None, threshold]))
+    await catalog.servicer.upkeep.measure_etcd()
+    await catalog.checkpoint(tenant, TOKENS)
+    for cause in ("etcd takes 70%", "etcd takes 100%"):
+        await catalog.servicer.upkeep.measure_etcd()
+        await assert_uploads_are_refused(catalog, tenant, cause)
+    await catalog.servicer.upkeep.measure_etcd()
+    await catalog.checkpoint(tenant, OTHER_TOKENS)
+
+
+def test_small_etcd_lowers_the_budget_in_chunks() -> None:
+    assert MemoryCatalog().process(etcd_quota_bytes=8 << 20).records.budget.limit.chunks == 8_192

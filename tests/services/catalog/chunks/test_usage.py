@@ -1,0 +1,60 @@
+"""RecordUse marks the last stored chunk of each prompt, and no other."""
+
+from __future__ import annotations
+
+import pytest
+
+from segue.contracts.v1 import chunks_pb2
+from tests.services.catalog.support.factories import FULL, Tenant, make_tokens
+from tests.services.catalog.support.memory_catalog import TENANTS, BeforeRequest, MemoryCatalog, chain_of
+from tests.services.catalog.support.memory_stores import no_hook
+from tests.services.catalog.support.server import RunningCatalog, invalid_field
+
+
+def just_used(cluster: MemoryCatalog) -> set[str]:
+    return {name for name, record in cluster.records().items() if record.chunk.used_ms == cluster.now_ms}
+
+
+async def test_search_finds_the_end_of_a_stored_prefix_of_any_length() -> None:
+    cluster, tenant = MemoryCatalog(), TENANTS[0]
+    prompt = tenant.chain(make_tokens(range(16), extra=32), groups=[FULL])
+    for stored in range(len(prompt) + 1):
+        await cluster.write_records(tenant, prompt[:stored][-1:])
+        cluster.now_ms += 1
+        counter = BeforeRequest(0, no_hook)
+        await cluster.use(prompt, counter)
+        assert just_used(cluster) == {chunk.hash for chunk in prompt[:stored][-1:]}
+        assert len(cluster.records()) == stored and counter.requests <= 8
+    assert counter.requests == 3, "a stored prompt takes one probe, one read and one write"
+    cluster.assert_consistent()
+
+
+async def test_one_call_serves_several_tenants_and_repeated_prompts() -> None:
+    cluster, main, other = MemoryCatalog(), chain_of("main"), chain_of("main", tenant=1)
+    await cluster.checkpoint(main + other)
+    cluster.now_ms += 1
+    request = TENANTS[1].use(other[:1])
+    for prompt in (main, main, chain_of("late_fork"), other, ()):  # `other` is not this tenant's.
+        request.MergeFrom(TENANTS[0].use(prompt))
+    await cluster.process().usage.record(request)
+    assert just_used(cluster) == {other[0].hash, main[-1].hash, main[1].hash}
+
+
+async def test_time_of_use_only_moves_forward(
+    catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]
+) -> None:
+    latest_ms = catalog.clock() + 1_000
+    for catalog.clock.fixed_ms in (latest_ms, latest_ms - 500):
+        await catalog.stub.RecordUse(tenant.use(chain))
+        assert (await catalog.chunks())[chain[-1].hash].used_ms == latest_ms
+
+
+@pytest.mark.parametrize(
+    ("field", "overrides", "count"),
+    [("owner", {"owner": "ab"}, 1), ("short_hashes", {"short_hashes": bytes(9)}, 1), ("uses", {}, 101)],
+)
+async def test_invalid_request_names_the_field(
+    catalog: RunningCatalog, field: str, overrides: dict[str, object], count: int
+) -> None:
+    use = chunks_pb2.Use(**{"owner": Tenant().owner, "short_hashes": bytes(8)} | overrides)
+    assert await invalid_field(catalog.stub.RecordUse(chunks_pb2.RecordUseRequest(uses=[use] * count))) == field

@@ -1,0 +1,130 @@
+"""Eviction keeps both budgets, takes from the largest tenants, and removes what is least useful."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from segue.contracts.v1 import chunks_pb2, maintenance_pb2
+from segue.s3.errors import StoreUnavailableError
+from segue_catalog.bundles import BUNDLES_PREFIX
+from segue_catalog.chunks.records import ChunkRecords
+from segue_catalog.gc.eviction import fair_cuts
+from tests.services.catalog.support.background import Calls
+from tests.services.catalog.support.factories import FULL, Tenant, hashes, make_tokens, object_keys
+from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog, chain_of
+from tests.services.catalog.support.memory_stores import MemoryObject, MemoryStore
+
+STATE = "state-raw-p256-b1"
+
+
+@settings(max_examples=60)
+@given(amounts=st.dictionaries(st.sampled_from("abcde"), st.integers(1, 30)), limit=st.integers(0, 80))
+def test_cuts_lower_the_largest_amounts_to_the_highest_level_that_fits(amounts: dict[str, int], limit: int) -> None:
+    level = max(level for level in range(31) if sum(min(amount, level) for amount in amounts.values()) <= limit)
+    assert fair_cuts(amounts, limit) == {owner: amount - level for owner, amount in amounts.items() if amount > level}
+
+
+async def store_prompts(
+    cluster: MemoryCatalog, tenant: Tenant, count: int, length: int = 1
+) -> list[list[chunks_pb2.Chunk]]:
+    """Store unrelated chains, oldest first."""
+    prompts = [tenant.chain(make_tokens([number] * length), groups=[FULL]) for number in range(count)]
+    for chunks in prompts:
+        await cluster.write_records(tenant, chunks)
+        cluster.now_ms += 1
+    return prompts
+
+
+@pytest.mark.parametrize("resource", ["bytes", "chunks"])
+async def test_either_budget_is_kept_at_the_expense_of_the_largest_tenants(resource: str) -> None:
+    cluster, tenants = MemoryCatalog(), [Tenant() for _ in range(3)]
+    stored = [await store_prompts(cluster, tenant, count) for tenant, count in zip(tenants, (2, 7, 11), strict=True)]
+    unit = stored[0][0][0].receipts[0].size if resource == "bytes" else 1
+
+    assert not await cluster.process(**{f"cache_budget_{resource}": 20 * unit}).collector.evict()
+    assert await cluster.process(**{f"cache_budget_{resource}": 13 * unit}).collector.evict()
+    assert set(cluster.chunks()) == {chunk.hash for prompts in stored for (chunk,) in prompts[-5:]}
+    cluster.assert_clean()
+
+
+async def test_least_recently_used_leaves_go_first() -> None:
+    cluster = MemoryCatalog()
+    used, unused, newest = await store_prompts(cluster, TENANTS[0], 3, length=3)
+    await cluster.use(used[:2])
+    predicted, actual = [await cluster.collect(dry_run=dry_run, cache_budget_chunks=5) for dry_run in (True, False)]
+    assert hashes(actual.collected) == hashes([used[2], *reversed(unused), newest[2]])
+    assert {item.reason for item in actual.collected} == {maintenance_pb2.COLLECT_REASON_EVICTED}
+    assert predicted.collected == actual.collected
+    cluster.assert_clean()
+
+
+async def test_one_scan_serves_several_evictions_and_later_uses_still_count() -> None:
+    cluster = MemoryCatalog()
+    prompts = await store_prompts(cluster, TENANTS[0], 20)
+    servicer = cluster.process(cache_budget_chunks=19)
+    with patch.object(ChunkRecords, "scan", autospec=True, side_effect=ChunkRecords.scan) as scan:
+        assert await servicer.collector.evict()
+        await cluster.use(prompts[2])
+        await cluster.checkpoint(TENANTS[0].chain(make_tokens([3, 1, 1]))[1:])
+        assert await servicer.collector.evict()
+    assert scan.call_count == 1
+    assert [number for number, (chunk,) in enumerate(prompts) if chunk.hash not in cluster.chunks()] == [0, 1, 4, 5]
+    cluster.assert_clean()
+
+
+async def test_superseded_states_go_before_any_chunk_but_free_no_record() -> None:
+    async def hybrid_cluster() -> MemoryCatalog:
+        cluster = MemoryCatalog()
+        await store_prompts(cluster, tenant, 1)
+        await cluster.write_records(tenant, chat)
+        return cluster
+
+    tenant = Tenant()
+    chat = tenant.chain(make_tokens([5] * 7), groups=[FULL, STATE])
+    cluster = await hybrid_cluster()
+    before, size = cluster.chunks(), cluster.ledger()[tenant.owner].bytes
+    result = await cluster.collect(cache_budget_bytes=size - 2 * chat[0].receipts[1].size)
+    assert {(item.key, item.reason) for item in result.collected} == {
+        (chunk.receipts[1].key, maintenance_pb2.COLLECT_REASON_SUPERSEDED) for chunk in chat[:3]
+    }
+    assert set(cluster.chunks()) == set(before)
+    cluster.assert_clean()
+
+    cluster = await hybrid_cluster()
+    await cluster.evict(keep=6)
+    assert object_keys(cluster.chunks().values()) == object_keys(chat[:6])
+
+    cluster = await hybrid_cluster()  # The states are not enough.
+    await cluster.process(cache_budget_bytes=size // 2).collector.evict()
+    assert 0 < cluster.ledger()[tenant.owner].bytes <= size // 2
+    cluster.assert_clean()
+
+
+async def test_responses_and_bundles_are_neither_counted_nor_evicted() -> None:
+    cluster = MemoryCatalog()
+    calls = Calls(cluster)
+    await calls.new_holder(1)
+    cluster.objects[BUNDLES_PREFIX + "ab" * 32] = MemoryObject(b"a tokenizer", 0)
+    others = dict(cluster.objects)
+    assert calls.keys("responses/") and not cluster.ledger()
+    await cluster.checkpoint(chain_of("main"))
+    assert await cluster.process(cache_budget_bytes=1).collector.evict()
+    await cluster.collect(cache_budget_bytes=1)
+    assert cluster.objects == others and not cluster.records()
+
+
+async def test_store_that_refuses_deletions_does_not_drain_the_cache() -> None:
+    cluster = MemoryCatalog()
+    prompts = await store_prompts(cluster, Tenant(), 20)
+    collector = cluster.process(cache_budget_chunks=19).collector
+    with patch.object(MemoryStore, "remove_many", side_effect=StoreUnavailableError("store:1", "SlowDown")):
+        for _ in range(4):
+            with pytest.raises(StoreUnavailableError):
+                await collector.evict()
+    await collector.evict()
+    assert set(cluster.chunks()) == {chunk.hash for (chunk,) in prompts[2:]}
+    cluster.assert_clean()

@@ -1,0 +1,184 @@
+"""The catalog's background work: each step alone, and all together under load."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, patch
+
+import pytest
+
+from segue.s3.errors import StoreUnavailableError
+from segue_catalog.api.servicer import CatalogServicer
+from segue_catalog.errors import BucketNotOwnedError, ContendedError
+from segue_catalog.etcd.errors import EtcdUnavailableError
+from segue_catalog.gc.collector import Collector
+from segue_catalog.gc.upkeep import Upkeep
+from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, TOKENS, Tenant, hashes, make_tokens
+from tests.services.catalog.support.memory_catalog import MemoryCatalog, chain_of
+from tests.services.catalog.support.server import TIMEOUT_S, RunningCatalog, until
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """The upkeep's monotonic clock, which shows `now_s`."""
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr("segue_catalog.gc.upkeep.time", clock)
+    return clock
+
+
+async def lock_holder(cluster: MemoryCatalog, **settings: object) -> Upkeep:
+    """Return the upkeep of a new process, which has replaced the previous holder of the lock."""
+    cluster.etcd.expire_leases()
+    upkeep = cluster.process(**settings).upkeep
+    await upkeep.lock.renew()
+    return upkeep
+
+
+async def collects(upkeep: Upkeep) -> bool:
+    with patch.object(Collector, "collect_unattended", autospec=True, side_effect=Collector.collect_unattended) as spy:
+        await upkeep.collect_if_due()
+    return spy.called
+
+
+@asynccontextmanager
+async def running_upkeep(servicer: CatalogServicer) -> AsyncIterator[None]:
+    with patch("segue_catalog.gc.upkeep.TICK_S", 0.02):
+        async with asyncio.TaskGroup() as tasks:
+            task = tasks.create_task(servicer.upkeep.run())
+            yield
+            task.cancel()
+
+
+async def test_schedule_survives_restarts_and_only_the_lock_holder_follows_it() -> None:
+    cluster = MemoryCatalog()
+    assert not await collects(await lock_holder(cluster))
+    for _ in range(2):
+        cluster.now_ms += HOUR_MS - 1
+        assert not await collects(await lock_holder(cluster))
+        cluster.now_ms += 1
+        assert not await collects(cluster.process().upkeep)
+        assert not await collects(await lock_holder(cluster, gc_interval_s=0))
+        assert await collects(await lock_holder(cluster))
+    cluster.now_ms -= DAY_MS  # The previous holder's clock was wrong.
+    assert await collects(await lock_holder(cluster))
+
+
+async def test_next_lock_holder_continues_the_search_for_orphans(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue_catalog.gc.upkeep._LISTED_OBJECTS_PER_COLLECTION", 3)
+    cluster = MemoryCatalog()
+    await cluster.checkpoint(chain_of("main"))
+    cluster.upload(chain_of("main", seed=1))
+    keys, orphans = sorted(key for key in cluster.objects if key.startswith("v1/")), cluster.orphans()
+    for end in range(0, len(keys) + 3, 3):
+        await (await lock_holder(cluster)).collect_if_due()
+        assert cluster.orphans() == orphans.intersection(keys[end:])
+        cluster.now_ms += HOUR_MS
+
+
+async def test_failed_collection_is_overdue_and_repeated_after_five_minutes(
+    catalog: RunningCatalog, clock: SimpleNamespace
+) -> None:
+    upkeep = catalog.servicer.upkeep
+    catalog.clock.advance(0)
+    await upkeep.lock.renew()
+    await upkeep.measure_cache()
+    catalog.clock.advance(2 * HOUR_MS)
+    outage = StoreUnavailableError("store:1", "connection refused")
+    with patch.object(catalog.store, "read", side_effect=outage), pytest.raises(StoreUnavailableError):
+        await upkeep.collect_if_due()
+    for clock.now_s, overdue_s in ((299, 3_600), (300, 0)):
+        await upkeep.collect_if_due()
+        await upkeep.measure_cache()
+        assert catalog.metric("segue_catalog_collection_overdue_seconds") == overdue_s
+
+
+async def test_only_the_lock_holder_merges_the_ledger() -> None:
+    cluster = MemoryCatalog()
+    for sequence in ("main", "early_fork"):
+        await cluster.checkpoint(chain_of(sequence))
+    for upkeep, entries in ((cluster.process().upkeep, 2), (await lock_holder(cluster), 1)):
+        await upkeep.measure_cache()
+        assert len(cluster.etcd.under(cluster.keys.ledger())) == entries
+    cluster.assert_consistent()
+
+
+@pytest.mark.parametrize("enabled", [True, False])
+async def test_history_is_compacted_after_five_minutes_or_at_once_after_a_burst(
+    clock: SimpleNamespace, enabled: bool
+) -> None:
+    cluster = MemoryCatalog()
+    servicer = cluster.process(etcd_compaction=enabled, etcd_quota_bytes=1_000)
+    for clock.now_s, used_bytes, cluster.etcd.revision, expected in (
+        (0, 200, 10, []),
+        (300, 200, 20, []),
+        (599, 250, 30, []),
+        (600, 250, 40, [20]),
+        (602, 100, 50, []),
+        (604, 210, 60, [60]),
+        (606, 220, 70, []),
+        (904, 220, 5, [5]),  # etcd has been restored.
+    ):
+        servicer.etcd.used_bytes, servicer.etcd.compact = AsyncMock(return_value=used_bytes), AsyncMock()
+        await servicer.upkeep.measure_etcd()
+        assert [call.args[0] for call in servicer.etcd.compact.call_args_list] == (expected if enabled else [])
+
+
+async def test_steps_survive_outages_and_a_hung_neighbour_but_not_bugs() -> None:
+    servicer = MemoryCatalog().process()
+    servicer.upkeep.measure_etcd = asyncio.Event().wait
+    servicer.upkeep.collect_if_due = AsyncMock(
+        side_effect=[
+            EtcdUnavailableError("etcd:1", "connection refused"),
+            StoreUnavailableError("s3:1", "connection refused"),
+            BucketNotOwnedError("segue", "another cluster has adopted it"),
+            ContendedError("update", 12),
+            None,
+            KeyError("a bug"),
+        ]
+    )
+    with patch("segue_catalog.gc.upkeep.TICK_S", 0), pytest.raises(ExceptionGroup) as failure:
+        await servicer.upkeep.run()
+    assert [type(error) for error in failure.value.exceptions] == [KeyError]
+
+
+async def test_eviction_waits_for_the_lock_and_starts_when_its_holder_has_gone() -> None:
+    cluster = MemoryCatalog()
+    await cluster.checkpoint(chain_of("main"))
+    await lock_holder(cluster)
+    servicer = cluster.process(cache_budget_chunks=3)
+    servicer.etcd.used_bytes = AsyncMock(return_value=0)
+    async with running_upkeep(servicer):
+        await until(lambda: servicer.etcd.used_bytes.await_count > 3 and servicer.records.budget.exceeded.is_set())
+        assert len(cluster.chunks()) == 4
+        cluster.etcd.expire_leases()
+        await until(lambda: len(cluster.records()) == 2)
+    cluster.assert_clean()
+
+
+async def test_periodic_collection_runs_while_chunks_are_being_published(
+    catalog: RunningCatalog, tenant: Tenant
+) -> None:
+    expired = await catalog.checkpoint(tenant, TOKENS)
+    await catalog.servicer.upkeep.measure_cache()  # This starts the schedule.
+    schedule = await catalog.etcd.get(catalog.keys.last_collection)
+    catalog.clock.advance(40 * DAY_MS)
+    published, numbers = set[str](), itertools.count(10)
+
+    async def publish_until_collected() -> None:
+        while await catalog.etcd.get(catalog.keys.last_collection) == schedule:
+            published.update(hashes(await catalog.checkpoint(tenant, make_tokens([9, next(numbers)]))))
+
+    # The bucket's clock has not advanced, so every new object would count as an old orphan.
+    with patch("segue_catalog.gc.run.GRACE_MS", 50 * DAY_MS):
+        async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as publishers:
+            tasks = [publishers.create_task(publish_until_collected()) for _ in range(3)]
+            await until(lambda: published)
+            async with running_upkeep(catalog.servicer):
+                await asyncio.wait(tasks)
+    assert set(await catalog.chunks()) == published
+    assert catalog.metric("segue_catalog_collected_total", reason="idle") == len(expired)
+    await catalog.assert_consistent()
