@@ -86,7 +86,11 @@ class Remover:
         keys = [self._records.keys.chunk(plan.owner) + int(number).to_bytes(ID_BYTES) for number in ids]
         if enough is not None:
             keys = keys[: _count_to_free(enough, plan, await self._records.read(keys))]
-        written = await self._records.update(keys, partial(self._condemn, plan), dry_run=self._run.dry_run)
+        # Such a plan also removes chunks that were published in the current round.
+        begin_round = plan.reason in _UNCONDITIONAL
+        written = await self._records.update(
+            keys, partial(self._condemn, plan), begin_round=begin_round, dry_run=self._run.dry_run
+        )
         plan.ids = plan.ids[len(keys) :]
         return await self._finish(written, plan.reason)
 
