@@ -132,7 +132,9 @@ class Ledger:
         The two differ only if records were changed by hand.
         """
         prefix = self._keys.ledger(owner)
-        if (recorded := (await self.read(owner)).get(owner, Usage())) != counted:
+        recorded = (await self.read(owner)).get(owner)
+        # Entries that add up to nothing are merged into none, so the comparison would not see that change.
+        if recorded is not None and recorded != counted:
             writes = self.writes({owner: counted - recorded}) if counted else [DeletePrefix(prefix)]
             await self._etcd.transact(compare=[NoneWrittenAfter(prefix, revision)], success=writes)
 
