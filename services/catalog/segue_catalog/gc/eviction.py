@@ -58,13 +58,17 @@ class Evictor:
             excess = {owner: Usage(chunks=cut) for owner, cut in cuts.items()}
         else:
             return
-        for owner in sorted(cuts, key=cuts.__getitem__, reverse=True):
-            async for _ in self._evict_from(run, remover, owner, usage[owner], excess[owner]):
-                yield
-        await remover.flush()
+        try:
+            for owner in sorted(cuts, key=cuts.__getitem__, reverse=True):
+                async for _ in self._evict_from(run, remover, owner, usage[owner], excess[owner]):
+                    yield
+            await remover.flush()
+        except BaseException:
+            self._plans.clear()  # Only a new scan finds the objects that are condemned but not deleted.
+            raise
 
     async def _evict_from(self, run: Run, remover: Remover, owner: str, used: Usage, excess: Usage) -> Phase:
-        # A plan is out of the cache while it is in use, so that no other run shares it and a failure discards it.
+        # A plan is out of the cache while it is in use, so that no other run shares it.
         plan, excess_at_scan = self._plans.pop(owner, None), None
         while excess.bytes > 0 or excess.chunks > 0:
             if plan is None or not len(plan.ids):
@@ -75,8 +79,11 @@ class Evictor:
                 # Removing a state frees no record.
                 min_state_bytes = used.bytes * _MIN_STATES_FRACTION if excess.bytes > 0 else float("inf")
                 revision, (reason, ids) = await remover.scan(owner, partial(_choose, share, min_state_bytes))
+                # What a failed run has left comes first, or each failure to delete would condemn more chunks.
+                excess -= await remover.flush()
                 plan, excess_at_scan = Plan(owner, revision, reason, ids), excess
-            excess -= await remover.advance(plan, excess)
+            else:
+                excess -= await remover.advance(plan, excess)
             yield
         if plan is not None:
             self._plans[owner] = plan

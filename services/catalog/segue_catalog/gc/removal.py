@@ -86,7 +86,7 @@ class Remover:
         keys = [self._records.keys.chunk(plan.owner) + int(number).to_bytes(ID_BYTES) for number in ids]
         if enough is not None:
             keys = keys[: _count_to_free(enough, plan, await self._records.read(keys))]
-        # Such a plan also removes chunks that were published in the current round.
+        # An unconditional plan also removes chunks of the current round, which a publication must not miss.
         begin_round = plan.reason in _UNCONDITIONAL
         written = await self._records.update(
             keys, partial(self._condemn, plan), begin_round=begin_round, dry_run=self._run.dry_run
@@ -133,13 +133,15 @@ class Remover:
             await self._finish(written, reason, whole_chunks=False)
         await self._run.delete(sorted(misplaced))
 
-    async def flush(self) -> None:
-        """Delete the condemned objects, and erase them from their records."""
+    async def flush(self) -> Usage:
+        """Delete the condemned objects, erase them from their records, and return the usage that this frees."""
         keys, self._condemned = list(self._condemned), {}
-        if not self._run.dry_run:
-            await gather(map(self._delete, batched(keys, _RECORDS_PER_DELETION)), limit=_CONCURRENT_DELETIONS)
+        if self._run.dry_run:
+            return Usage()
+        freed = await gather(map(self._delete, batched(keys, _RECORDS_PER_DELETION)), limit=_CONCURRENT_DELETIONS)
+        return sum(freed, Usage())
 
-    async def _delete(self, keys: Sequence[bytes]) -> None:
+    async def _delete(self, keys: Sequence[bytes]) -> Usage:
         # The records are read again, because another run may have finished the work, and a worker published them anew.
         deleted, object_keys = {}, list[str]()
         for batch in batched(keys, MAX_OPERATIONS):
@@ -148,7 +150,8 @@ class Remover:
                     deleted[record.key] = condemned
                     object_keys += map(record.object_key, condemned)
         await self._run.delete(object_keys)
-        await self._records.update(list(deleted), partial(_erase, deleted))
+        erased = await self._records.update(list(deleted), partial(_erase, deleted))
+        return sum((usage for _, usage in erased), Usage())
 
     def _condemn(self, plan: Plan, record: Record) -> list[chunks_pb2.StoredObject] | None:
         if not record.published:
@@ -214,8 +217,9 @@ def _count_to_free(enough: Usage, plan: Plan, records: Sequence[Record]) -> int:
     return len(records)
 
 
-def _erase(deleted: Mapping[bytes, Sequence[chunks_pb2.StoredObject]], record: Record) -> bool | None:
+def _erase(deleted: Mapping[bytes, Sequence[chunks_pb2.StoredObject]], record: Record) -> Usage | None:
     if not record.chunk.condemned:
         return None
+    before = record.usage
     remove_objects(record.chunk.condemned, deleted[record.key])
-    return True
+    return before - record.usage
