@@ -151,7 +151,7 @@ class GenerationRequest:
     interrupted: bool = False
     tokenizer: str = ""
     unresumable: bool = False
-    arrived_ms: int = 0  # Unix time at the ingress; 0 if unknown.
+    age_ms: int = 0  # Time since the ingress received the request, when this message was sent.
 
     def __post_init__(self) -> None:
         if type(self.tokens) is not TokenIds:

@@ -87,7 +87,7 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     await _catch_up(cleaner, settings)
     service.spawn(cleaner.run(), "purges and retention")
     registration.before_return = cleaner.refresh
-    worker.interpreter.on_reserved = cleaner.note_request
+    worker.interpreter.on_admitted = cleaner.note_request
     await service.start()
     await engine.warm_up()
     export_metrics(service.metrics, worker)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -37,8 +37,8 @@ def write_applied_purges(root: Path, serials: Mapping[str, int]) -> None:
     sync_folder(root)
 
 
-def erase_owners(root: Path, owners: Collection[str], keep: Callable[[str], bool]) -> None:
-    """Durably delete the owners' files of all models, except those of the chunks whose hash `keep` accepts.
+def erase_owners(root: Path, owners: Collection[str]) -> None:
+    """Durably delete the owners' files of all models.
 
     Temporary and corrupt files do not reliably show their owner, so all of them go. Writes get time to finish first.
     """
@@ -48,13 +48,13 @@ def erase_owners(root: Path, owners: Collection[str], keep: Callable[[str], bool
     for path in temporaries:
         _delete_tree(path)
     for model in _entries(root / KEY_VERSION):
-        for owner in (folder for folder in _entries(model) if folder.name in owners):
-            for chunk in _entries(owner):
-                if not keep(chunk.name):
+        for folder in _entries(model):
+            if folder.name in owners:
+                for chunk in _entries(folder):
                     _delete_tree(chunk)
-            sync_folder(owner)
-            with suppress(OSError):
-                owner.rmdir()
+                sync_folder(folder)
+                with suppress(OSError):  # A later request may have written to it already.
+                    folder.rmdir()
         sync_folder(model)
     erase_corrupt_files(root, before=float("inf"))
 

@@ -66,14 +66,16 @@ class Journal(_message.Message):
     def __init__(self, entries: _Optional[_Mapping[str, JournalEntry]] = ...) -> None: ...
 
 class JournalEntry(_message.Message):
-    __slots__ = ("recent", "spill", "spilled_ms")
+    __slots__ = ("recent", "spill", "spilled_ms", "owner")
     RECENT_FIELD_NUMBER: _ClassVar[int]
     SPILL_FIELD_NUMBER: _ClassVar[int]
     SPILLED_MS_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     recent: Output
     spill: str
     spilled_ms: int
-    def __init__(self, recent: _Optional[_Union[Output, _Mapping]] = ..., spill: _Optional[str] = ..., spilled_ms: _Optional[int] = ...) -> None: ...
+    owner: str
+    def __init__(self, recent: _Optional[_Union[Output, _Mapping]] = ..., spill: _Optional[str] = ..., spilled_ms: _Optional[int] = ..., owner: _Optional[str] = ...) -> None: ...
 
 class RunningResponse(_message.Message):
     __slots__ = ("owner", "id", "tenant", "holder", "cancelled")

@@ -8,12 +8,16 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class PurgeRecord(_message.Message):
-    __slots__ = ("owner", "serial")
+    __slots__ = ("owner", "serial", "min_age_s", "lease")
     OWNER_FIELD_NUMBER: _ClassVar[int]
     SERIAL_FIELD_NUMBER: _ClassVar[int]
+    MIN_AGE_S_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
     owner: str
     serial: int
-    def __init__(self, owner: _Optional[str] = ..., serial: _Optional[int] = ...) -> None: ...
+    min_age_s: int
+    lease: int
+    def __init__(self, owner: _Optional[str] = ..., serial: _Optional[int] = ..., min_age_s: _Optional[int] = ..., lease: _Optional[int] = ...) -> None: ...
 
 class GetCleanupRulesRequest(_message.Message):
     __slots__ = ("known_version",)
@@ -32,7 +36,7 @@ class CleanupRules(_message.Message):
     def __init__(self, version: _Optional[str] = ..., purges: _Optional[_Iterable[_Union[PurgeRecord, _Mapping]]] = ..., retentions: _Optional[_Union[_maintenance_pb2.ListRetentionsResponse, _Mapping]] = ...) -> None: ...
 
 class ConfirmPurgesRequest(_message.Message):
-    __slots__ = ("worker", "volume_id", "serial", "unfinished")
+    __slots__ = ("worker", "volume_id", "version", "unfinished")
     class UnfinishedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -42,13 +46,13 @@ class ConfirmPurgesRequest(_message.Message):
         def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[_maintenance_pb2.PendingReason, str]] = ...) -> None: ...
     WORKER_FIELD_NUMBER: _ClassVar[int]
     VOLUME_ID_FIELD_NUMBER: _ClassVar[int]
-    SERIAL_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     UNFINISHED_FIELD_NUMBER: _ClassVar[int]
     worker: str
     volume_id: str
-    serial: int
+    version: str
     unfinished: _containers.ScalarMap[str, _maintenance_pb2.PendingReason]
-    def __init__(self, worker: _Optional[str] = ..., volume_id: _Optional[str] = ..., serial: _Optional[int] = ..., unfinished: _Optional[_Mapping[str, _maintenance_pb2.PendingReason]] = ...) -> None: ...
+    def __init__(self, worker: _Optional[str] = ..., volume_id: _Optional[str] = ..., version: _Optional[str] = ..., unfinished: _Optional[_Mapping[str, _maintenance_pb2.PendingReason]] = ...) -> None: ...
 
 class ConfirmPurgesResponse(_message.Message):
     __slots__ = ()

@@ -340,6 +340,7 @@ class RouterMachine:
             request=request,
             output=Output(self.fence, event.origin, delivered_elsewhere, request.max_new_tokens),
             arrival=self._arrivals,
+            submitted_ms=self._now,
             deadline_at_ms=self._now + budget_ms,
             crashes=crashes,
             fingerprint=event.submission.fingerprint,

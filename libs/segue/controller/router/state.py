@@ -82,6 +82,7 @@ class RequestState:
     request: GenerationRequest  # As submitted; see `attempt_request`.
     output: Output
     arrival: int  # Sequence number for queue ordering.
+    submitted_ms: float
     deadline_at_ms: float
     crashes: CrashHistory
     fingerprint: str = ""  # The model variant, fixed by the first token. Empty allows any.
@@ -157,6 +158,7 @@ class RequestState:
             tokens=self.request.tokens + self.output.tokens,
             max_new_tokens=self.output.budget,
             deadline_ms=max(1, math.ceil(self.deadline_at_ms - now_ms)),
+            age_ms=self.request.age_ms + math.ceil(now_ms - self.submitted_ms),
             interrupted=self.interrupted,
         )
 

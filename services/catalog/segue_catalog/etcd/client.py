@@ -215,6 +215,11 @@ class EtcdClient:
         response = await self._call("extend lease", self._keep_alive_once, rpc.LeaseKeepAliveRequest(ID=lease))
         return max(0, int(response.TTL))
 
+    async def lease_remaining_s(self, lease: int) -> int:
+        """Return the whole seconds until a lease expires, or 0 if it has. A new leader of etcd renews all leases."""
+        response = await self._call("read lease", self._lease.LeaseTimeToLive, rpc.LeaseTimeToLiveRequest(ID=lease))
+        return max(0, int(response.TTL))
+
     async def revoke_lease(self, lease: int) -> None:
         """Delete a lease and its keys.
 

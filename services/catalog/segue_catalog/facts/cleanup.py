@@ -2,19 +2,24 @@
 
 The catalog does not know what workers hold. They poll the *cleanup rules*, which are the purge records and the
 retention limits, and confirm their progress. A purge record is permanent, so a volume applies it whenever it returns.
+
+No clocks are compared. etcd's revisions order confirmations and purges, and an etcd lease measures a purge's age.
 """
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
 
 from segue.contracts.v1 import cleanup_pb2, maintenance_pb2, registration_pb2
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import Get, GetPrefix, Put, Unchanged
-from segue_catalog.facts.access import retry_on_conflict
+from segue_catalog.etcd.transaction import Get, GetPrefix, KeyValue, Put, Unchanged
 from segue_catalog.facts.retention import Retentions, new_cleanup_version
 from segue_catalog.facts.schema import Keys, encode_proto, last_part
 from segue_catalog.facts.validation import check_volume_id, check_worker_id
+
+_AGE_LEASE_TTL_S = 86_400
+_MAX_AGE_READS = 32
 
 
 class Cleanup:
@@ -29,46 +34,38 @@ class Cleanup:
     async def rules(self, known_version: str) -> cleanup_pb2.CleanupRules:
         """Return the rules, or only their version if the caller has them."""
         # The version is read first, so that a concurrent change makes the caller read the rules again.
-        version = await self._version()
+        version = _version(await self._etcd.get(self._keys.cleanup_version))
         if version == known_version:
             return cleanup_pb2.CleanupRules(version=version)
-        return cleanup_pb2.CleanupRules(
-            version=version, purges=await self._purges(), retentions=await self._retentions.list_all()
-        )
-
-    async def _version(self) -> str:
-        stored = await self._etcd.get(self._keys.cleanup_version)
-        return stored.value.decode() if stored else "initial"
-
-    async def _purges(self) -> list[cleanup_pb2.PurgeRecord]:
-        pages = self._etcd.scan(self._keys.purges)
-        return [cleanup_pb2.PurgeRecord.FromString(kv.value) async for page in pages for kv in page]
+        rules = cleanup_pb2.CleanupRules(version=version, retentions=await self._retentions.list_all())
+        stored = [kv async for page in self._etcd.scan(self._keys.purges) for kv in page]
+        age_s = 0  # Each purge is at least as old as the next one, which bounds the reads of leases.
+        for index, kv in enumerate(sorted(stored, key=lambda kv: -kv.mod_revision)):
+            purge = cleanup_pb2.PurgeRecord.FromString(kv.value)
+            if not known_version and index < _MAX_AGE_READS:
+                age_s = max(age_s, _AGE_LEASE_TTL_S - await self._etcd.lease_remaining_s(purge.lease) - 1)
+            rules.purges.add(owner=purge.owner, serial=purge.serial, min_age_s=age_s)
+        return rules
 
     async def order_purge(self, owner: str) -> None:
         """Record a new purge, which the workers then carry out."""
-        keys = self._keys
-
-        async def attempt() -> bool | None:
-            version = await self._etcd.get(keys.cleanup_version)
-            # The time keeps a serial from being issued again after etcd has lost its data.
-            serial = max([self._now_ms(), *(purge.serial + 1 for purge in await self._purges())])
-            record = cleanup_pb2.PurgeRecord(owner=owner, serial=serial)
-            result = await self._etcd.transact(
-                compare=[Unchanged.since_read(keys.cleanup_version, version)],
-                success=[Put(keys.purge(owner), encode_proto(record)), new_cleanup_version(keys)],
-            )
-            return result.succeeded or None
-
-        await retry_on_conflict(f"purge of {owner}", attempt)
+        lease, _ = await self._etcd.grant_lease(_AGE_LEASE_TTL_S)
+        # Unlike a counter, a random serial is not issued again after etcd has lost its data.
+        record = cleanup_pb2.PurgeRecord(owner=owner, serial=secrets.randbits(63), lease=lease)
+        write = Put(self._keys.purge(owner), encode_proto(record))
+        await self._etcd.transact(success=[write, new_cleanup_version(self._keys)])
 
     async def confirm(self, request: cleanup_pb2.ConfirmPurgesRequest) -> None:
-        """Store a worker's progress."""
+        """Store a worker's progress if it has the current rules, so that it covers all purges of earlier revisions."""
         check_worker_id(request.worker)
         if request.volume_id:
             check_volume_id(request.volume_id)
         stored = cleanup_pb2.StoredConfirmation(progress=request, confirmed_ms=self._now_ms())
         key = self._keys.confirmation(request.worker, request.volume_id)
-        await self._etcd.transact(success=[Put(key, encode_proto(stored))])
+        version = await self._etcd.get(self._keys.cleanup_version)
+        if request.version == _version(version):  # Otherwise the worker confirms again after its next poll.
+            unchanged = Unchanged.since_read(self._keys.cleanup_version, version)
+            await self._etcd.transact(compare=[unchanged], success=[Put(key, encode_proto(stored))])
 
     async def pending(self, owner: str) -> list[maintenance_pb2.PendingPurge]:
         """Return the registered workers and the volumes that have not finished the owner's latest purge."""
@@ -76,13 +73,12 @@ class Cleanup:
         purges, confirmations = (await self._etcd.read([Get(keys.purge(owner)), GetPrefix(keys.confirmations)])).reads
         if not purges:
             return []
-        serial = cleanup_pb2.PurgeRecord.FromString(purges[0].value).serial
-        progress = {kv.key: cleanup_pb2.StoredConfirmation.FromString(kv.value).progress for kv in confirmations}
+        by_key = {kv.key: kv for kv in confirmations}
 
-        def reason(confirmed: cleanup_pb2.ConfirmPurgesRequest | None) -> maintenance_pb2.PendingReason | None:
-            if confirmed is None or confirmed.serial < serial:
+        def reason(confirmation: KeyValue | None) -> maintenance_pb2.PendingReason | None:
+            if confirmation is None or confirmation.mod_revision < purges[0].mod_revision:
                 return maintenance_pb2.PENDING_REASON_UNCONFIRMED
-            return confirmed.unfinished.get(owner)
+            return _progress(confirmation).unfinished.get(owner)
 
         pending = []
         async for page in self._etcd.scan(keys.workers):
@@ -90,12 +86,20 @@ class Cleanup:
                 if last_part(kv.key) == "endpoint":
                     endpoint = registration_pb2.Endpoint.FromString(kv.value)
                     worker, volume_id = endpoint.worker, endpoint.volume_id
-                    if found := reason(progress.pop(keys.confirmation(worker, volume_id), None)):
+                    if found := reason(by_key.pop(keys.confirmation(worker, volume_id), None)):
                         pending.append(maintenance_pb2.PendingPurge(worker=worker, volume_id=volume_id, reason=found))
         # A stopped worker without a volume has lost its cache, or loses it with its ephemeral directory.
         down = maintenance_pb2.PENDING_REASON_WORKER_DOWN
         return pending + [
             maintenance_pb2.PendingPurge(worker=stopped.worker, volume_id=stopped.volume_id, reason=down)
-            for stopped in progress.values()
-            if stopped.volume_id and reason(stopped)
+            for kv in by_key.values()
+            if (stopped := _progress(kv)).volume_id and reason(kv)
         ]
+
+
+def _version(stored: KeyValue | None) -> str:
+    return stored.value.decode() if stored else "initial"
+
+
+def _progress(confirmation: KeyValue) -> cleanup_pb2.ConfirmPurgesRequest:
+    return cleanup_pb2.StoredConfirmation.FromString(confirmation.value).progress

@@ -14,6 +14,7 @@ from segue.contracts.v1 import maintenance_pb2
 from segue.s3.async_client import AsyncS3Client
 from segue_catalog.chunks.records import ChunkRecords
 from segue_catalog.facts.cleanup import Cleanup
+from segue_catalog.facts.holders import Holders
 from segue_catalog.facts.models import ModelRegistry
 from segue_catalog.facts.retention import RetentionLimits, Retentions, new_cleanup_version
 from segue_catalog.facts.schema import MS_PER_HOUR
@@ -23,13 +24,13 @@ from segue_catalog.gc.decisions import remove_expired_decisions
 from segue_catalog.gc.epochs import remove_old_epochs
 from segue_catalog.gc.eviction import Evictor
 from segue_catalog.gc.models import remove_unused_bundles, remove_unused_models
-from segue_catalog.gc.orphans import OrphanSearch, abort_stale_uploads, purge_orphans
+from segue_catalog.gc.orphans import OrphanSearch, abort_stale_uploads, purge_orphans, purge_uploads
 from segue_catalog.gc.ownership import BucketOwnership
 from segue_catalog.gc.ranking import ChunkForest, Ids
 from segue_catalog.gc.rebuild import Rebuild
 from segue_catalog.gc.removal import Plan, Remover
 from segue_catalog.gc.repair import repair_tenant
-from segue_catalog.gc.responses import remove_responses, remove_unused_journals
+from segue_catalog.gc.responses import purge_journals, remove_responses, remove_unused_journals
 from segue_catalog.gc.run import GcPolicy, Phase, Run
 from segue_catalog.metrics import CatalogMetrics
 
@@ -138,7 +139,9 @@ class Collector:
         result = maintenance_pb2.PurgeResponse(done=True)
         run = await self._start_run(request.dry_run, needs_ownership=False)
         if not run.dry_run:
-            # This comes first, so that an outage of the object store does not keep the purge from the workers.
+            # Background responses stop first, because one that another ingress takes over counts as a new request.
+            await Holders(run.etcd, run.keys).mark_all_deleted(request.owner)
+            # This precedes the bucket, so that an outage of the object store does not keep the purge from the workers.
             await self._cleanup.order_purge(request.owner)
         for name, phase in self._purge_phases(run, request, result):
             async for _ in phase:
@@ -151,17 +154,18 @@ class Collector:
         self, run: Run, request: maintenance_pb2.PurgeRequest, result: maintenance_pb2.PurgeResponse
     ) -> Iterator[tuple[str, Phase]]:
         """List the phases in order, each after the previous one has run. They fill in `result`."""
-        # This also stops the background responses, which the workers would otherwise wait for.
         yield from _purge_bucket(run, request.owner)
         yield "workers", self._wait_for_workers(run, request, result)
         # A worker that has confirmed has no upload in flight, so the following phases find all that it wrote.
-        yield "uploads", abort_stale_uploads(run, request.owner)
-        for _pass in range(0 if run.dry_run else _MAX_PURGE_PASSES):
-            found_before = _found(run.totals)
+        yield "uploads", purge_uploads(run, request.owner, result)
+        if run.dry_run:
+            return
+        for _pass in range(_MAX_PURGE_PASSES):
+            examined = run.totals.chunks_examined, run.totals.objects_examined
             yield from _purge_bucket(run, request.owner)
-            result.data_left = _found(run.totals) != found_before
-            if not result.data_left:
-                break
+            if examined == (run.totals.chunks_examined, run.totals.objects_examined):
+                return
+        result.data_left = True
 
     async def _wait_for_workers(
         self, run: Run, request: maintenance_pb2.PurgeRequest, result: maintenance_pb2.PurgeResponse
@@ -223,8 +227,4 @@ def _purge_bucket(run: Run, owner: str) -> Iterator[tuple[str, Phase]]:
     yield "chunks", Remover(run).purge(owner)
     yield "objects", purge_orphans(run, owner)
     yield "responses", remove_responses(run, owner)
-
-
-def _found(totals: maintenance_pb2.CollectTotals) -> int:
-    """Count what a purge has come across, whether or not it could remove it."""
-    return totals.chunks_examined + totals.objects_examined - totals.foreign_objects + totals.responses_removed
+    yield "responses", purge_journals(run, owner)

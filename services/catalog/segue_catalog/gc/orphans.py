@@ -53,7 +53,7 @@ class OrphanSearch:
 
 
 async def purge_orphans(run: Run, owner: str) -> Phase:
-    """Remove all of a tenant's orphans, however new."""
+    """Remove all of a tenant's orphans, however new, and whatever else is in its folders."""
     remover = Remover(run)
     # The bucket is asked for the models, because etcd may have lost some.
     for model_prefix in await run.store.folders(CHUNK_OBJECTS_PREFIX):
@@ -61,41 +61,50 @@ async def purge_orphans(run: Run, owner: str) -> Phase:
             run.totals.objects_examined += len(page)
             sizes = {key: listed.size for listed in page if (key := _parse_chunk_key(run, listed.key))}
             await remover.discard(sizes, maintenance_pb2.COLLECT_REASON_PURGED)
+            await run.delete(sorted({listed.key for listed in page} - {key.text for key in sizes}))
             yield
     await remover.flush()
 
 
-async def abort_stale_uploads(run: Run, purged_owner: str = "") -> Phase:
+async def abort_stale_uploads(run: Run) -> Phase:
     """Abort multipart uploads that are older than the grace period, which exceeds every upload's deadline.
 
-    Their parts take up space but appear in no object listing. The permission to list uploads is optional.
-    If `purged_owner` is given, that owner's uploads are aborted regardless of their age, and no others.
+    Their parts take up space but appear in no object listing. Only a purge needs the permission to list uploads.
     """
     try:
         async for page in run.store.uploads(CHUNK_OBJECTS_PREFIX):
-            for upload in page:
-                await _abort_if_stale(run, upload, purged_owner)
+            for upload in (upload for upload in page if _parse_chunk_key(run, upload.key)):
+                if upload.initiated_ms and run.grace_ended(upload.initiated_ms):
+                    await _abort(run, upload)
+                else:
+                    run.totals.uploads_waiting += 1
             yield
     except StoreDeniedError as error:
         log.warning("skipping the cleanup of unfinished uploads", error=str(error))
 
 
-async def _abort_if_stale(run: Run, upload: Upload, purged_owner: str) -> None:
-    key = _parse_chunk_key(run, upload.key)
-    if key is None or purged_owner not in ("", key.owner):
-        return
-    if not purged_owner and not (upload.initiated_ms and run.grace_ended(upload.initiated_ms)):
-        run.totals.uploads_waiting += 1
-        return
+async def purge_uploads(run: Run, owner: str, result: maintenance_pb2.PurgeResponse) -> Phase:
+    """Abort all of a tenant's multipart uploads, or set `result.data_left` if the store does not permit that."""
+    try:
+        async for page in run.store.uploads(CHUNK_OBJECTS_PREFIX):
+            for upload in page:
+                if upload.key.split("/")[2:3] == [owner]:
+                    await _abort(run, upload)
+            yield
+    except StoreDeniedError as error:
+        result.data_left = True
+        remedy = "allow the catalog s3:ListBucketMultipartUploads and s3:AbortMultipartUpload"
+        log.warning(f"cannot purge unfinished uploads; {remedy}", error=str(error))
+
+
+async def _abort(run: Run, upload: Upload) -> None:
     if not run.dry_run:
         await run.store.abort(upload)
     run.totals.uploads_aborted += 1
-    reason = maintenance_pb2.COLLECT_REASON_UNFINISHED_UPLOAD
-    run.report(
-        maintenance_pb2.Collected(
-            reason=reason, key=upload.key, fingerprint=key.fingerprint, owner=key.owner, hash=key.hash
-        )
-    )
+    item = maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_UNFINISHED_UPLOAD, key=upload.key)
+    if key := _parse_chunk_key(run, upload.key):
+        item.fingerprint, item.owner, item.hash = key.fingerprint, key.owner, key.hash
+    run.report(item)
 
 
 def _parse_chunk_key(run: Run, key: str) -> ObjectKey | None:

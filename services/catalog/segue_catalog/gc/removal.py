@@ -100,13 +100,17 @@ class Remover:
         def condemn(record: Record) -> list[chunks_pb2.StoredObject] | None:
             return self._take(record, record.chunk.objects)
 
+        revision, is_empty = await self._records.etcd.revision(), True
         async for page in self._records.scan(owner):
+            is_empty = False
             self._run.totals.chunks_examined += len(page)
             for keys in batched([kv.key for kv in page], _RECORDS_PER_STEP):
                 written = await self._records.update(keys, condemn, begin_round=True, dry_run=self._run.dry_run)
                 await self._finish(written, maintenance_pb2.COLLECT_REASON_PURGED)
                 yield
         await self.flush()
+        if is_empty and not self._run.dry_run:  # A ledger that had lost entries is negative by now.
+            await self._records.ledger.correct(owner, Usage(), revision)
 
     async def discard(self, sizes: Mapping[ObjectKey, int], reason: maintenance_pb2.CollectReason) -> None:
         """Remove those of some objects, given with their sizes in bytes, that no chunk refers to."""

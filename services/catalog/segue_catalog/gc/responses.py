@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 
-from segue.contracts.v1 import maintenance_pb2
+from segue.contracts.v1 import background_pb2, maintenance_pb2
 from segue_catalog.etcd.transaction import Delete, Put, Unchanged
-from segue_catalog.facts.holders import Holders
+from segue_catalog.facts.holders import Holders, Holding
 from segue_catalog.facts.response_bytes import Count
 from segue_catalog.facts.schema import last_part
 from segue_catalog.gc.run import CONCURRENT_REQUESTS, Phase, Run
 from segue_catalog.parallel import gather
-from segue_catalog.responses.journals import JOURNAL_KEY, JOURNALS_PREFIX
+from segue_catalog.responses.journals import JOURNAL_KEY, JOURNALS_PREFIX, JournalStore
 from segue_catalog.responses.store import RESPONSE_KEY, RESPONSES_PREFIX
 
 _MAX_RECOUNT_ATTEMPTS = 64
@@ -33,6 +33,9 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
     kept_bytes: Counter[str] = Counter()
     async for page in run.store.list(f"{RESPONSES_PREFIX}{purged_owner}/" if purged_owner else RESPONSES_PREFIX):
         found = [(listed, match) for listed in page if (match := RESPONSE_KEY.fullmatch(listed.key))]
+        if purged_owner:
+            run.totals.objects_examined += len(page)
+            await run.delete([listed.key for listed in page if not RESPONSE_KEY.fullmatch(listed.key)])
         if purged_owner and not run.dry_run:
             # A background response may have just ended, while a former holder's write of it is still under way.
             # The store's clock is at least at its newest object, and may disagree with the catalog's.
@@ -82,6 +85,41 @@ async def remove_unused_journals(run: Run) -> Phase:
                     continue
             await run.delete([listed.key])
         yield
+
+
+async def purge_journals(run: Run, owner: str) -> Phase:
+    """Remove a tenant's ended responses from the journals that tenants share, whether or not an ingress is running."""
+    if run.dry_run:
+        return
+    # A write that began before the responses were stopped still has their tokens. This makes its commit fail.
+    for pointer in [kv async for page in run.etcd.scan(run.keys.journals) for kv in page]:
+        await run.write([Unchanged(pointer.key, pointer.mod_revision)], [Put(pointer.key, pointer.value)])
+    journals = JournalStore(run.store)
+    async for page in run.store.list(JOURNALS_PREFIX):
+        for match in filter(None, (JOURNAL_KEY.fullmatch(listed.key) for listed in page)):
+            journal = await journals.read(match[0])
+            if journal and any(entry.owner == owner for entry in journal.entries.values()):
+                run.totals.objects_examined += 1
+                await _replace_journal(run, journals, match["holder"], match[0], journal)
+        yield
+
+
+async def _replace_journal(
+    run: Run, journals: JournalStore, holder: str, key: str, journal: background_pb2.Journal
+) -> None:
+    """Delete a journal. If it is the holder's current one, first commit a copy with only the running responses."""
+    unused = {key}
+    if pointer := await run.etcd.get(run.keys.journal(holder)):
+        if (current := pointer.value.decode()) == key:
+            responses = [(entry.owner, name) for name, entry in journal.entries.items()]
+            running = (await Holders(run.etcd, run.keys).locate(responses)).journal_keys
+            kept = background_pb2.Journal(entries={name: journal.entries[name] for _, name in running})
+            unused.add(current := await journals.write(Holding(pointer, ()), kept))
+        await run.write([Unchanged(pointer.key, pointer.mod_revision)], [Put(pointer.key, current.encode())])
+        # Whichever write has won, the pointer has a new revision, so neither journal can be committed from now on.
+        if pointer := await run.etcd.get(pointer.key):
+            unused.discard(pointer.value.decode())
+    await journals.remove(unused)
 
 
 async def _read_counts(run: Run, owner: str) -> dict[str, Count]:

@@ -101,6 +101,7 @@ class BackgroundResponses:
         for output in request.outputs:
             if output.id in held:
                 journals.append(journal, output, self._now_ms())
+                journal.entries[output.id].owner = held[output.id].owner
         await gather(
             self._journals.spill(held[response_id].owner, response_id, journal.entries[response_id], self._now_ms())
             for response_id in journals.due_for_spill(journal, self._now_ms())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import time
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
 from segue.controller.protocol import SamplingFeature
@@ -54,7 +53,6 @@ def build_router_request(
         deadline_ms=int(settings.request_deadline_s * 1_000),
         priority=max(-_MAX_INT32, min(-request.priority, _MAX_INT32)),  # Routers serve higher values first.
         unresumable=_is_unresumable(request, plan, sampling, model),
-        arrived_ms=time.time_ns() // 1_000_000,
     )
 
 

@@ -7,6 +7,8 @@ An `unresumable` request is a single slice. A thinking budget also ends a slice,
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Sequence
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, TokenLogprobs, TokenRun, Usage
@@ -24,6 +26,7 @@ class Progress:
 
     Attributes:
         request: The original request without its tokens, because copying them between messages is slow.
+        received_at: When the ingress received the request, by `time.monotonic`.
         delivered: The generated tokens received so far.
         attempts: The runs on workers that delivered them, numbered across all routers. Consecutive slices on one
             worker count as one run.
@@ -39,6 +42,7 @@ class Progress:
         self, request: GenerationRequest, prompt: TokenIds, slice_tokens: int, *, admitted: bool = False
     ) -> None:
         self.request = request
+        self.received_at = time.monotonic()
         self._prompt = prompt
         self._admitted = admitted  # A later choice of a client's request, which routers must not shed.
         self.delivered: list[int] = []
@@ -107,6 +111,7 @@ class Progress:
         append_tokens(request, self._prompt + self.delivered)
         request.max_new_tokens = self.slice_remaining
         request.deadline_ms = max(1, remaining_ms)  # Zero would select the router's default deadline.
+        request.age_ms = math.ceil((time.monotonic() - self.received_at) * 1_000)
         request.interrupted = self._interrupted
         if self._slice_start and self.attempts:
             request.preferred_worker = self.attempts[-1].worker

@@ -99,7 +99,7 @@ class Interpreter:
         accepted: Offers accepted since startup.
         results: Results since startup, by status.
         handovers: The results of the assignments that were paused in a drain, until `finish_handovers` sends them.
-        on_reserved: Called with each request for which the engine has reserved pages.
+        on_admitted: Called with each offered request that has got pages or waits for them.
     """
 
     def __init__(
@@ -115,7 +115,7 @@ class Interpreter:
         self.machine = machine
         self.results = {status.name.lower(): 0 for status in ResultStatus if status}
         self.handovers: dict[AssignmentId, tuple[ResponseSink, Result]] = {}
-        self.on_reserved: Callable[[GenerationRequest], None] = lambda request: None
+        self.on_admitted: Callable[[GenerationRequest], None] = lambda request: None
         self._engine = engine
         self._restores = restores
         self._checkpointer = checkpointer
@@ -149,6 +149,8 @@ class Interpreter:
             self._inbox.feed(OfferReceived(offer, tunnel_id, self._engine.queue_ms(), self._page_counts()))
         finally:
             self._duplicate_sink = None
+        if self.machine.phase(offer.assignment) is not Phase.GONE:
+            self.on_admitted(offer.request)
 
     def decline_unknown_field(self, offer: Offer, detail: str, sink: ResponseSink) -> None:
         """Decline an offer that could not be decoded in full, and so must not reach the state machine."""
@@ -313,7 +315,6 @@ class Interpreter:
             return ReservationRefused(assignment, error.reason, str(error), queue_ms, self._page_counts())
         self._admitted[assignment] = _Admitted(offer, reservation, trace)
         request = offer.request
-        self.on_reserved(request)
         # If a continuation were a reuse, every long answer would compete with the reused prefixes in a drain.
         continues = request.resumed or request.interrupted
         if continues or not request.choice_index:

@@ -205,11 +205,11 @@ class _Generator:
         self._transcript = transcript
         self._id, self._fingerprint, self._cached_tokens = stored.id, stored.fingerprint, stored.cached_tokens
         self._allowance = Allowance(api.tenants.quota(tenant))
+        self._started_at, self._ttft_s = time.monotonic(), 0.0
         self._progress = self._new_progress(lost_workers=0)
         self._cancelled = False
         self._timeout: asyncio.Timeout | None = None
         self._last_error: ApiError | None = None
-        self._started_at, self._ttft_s = time.monotonic(), 0.0
 
     @property
     def tokens(self) -> int:
@@ -279,6 +279,7 @@ class _Generator:
         # Routers and workers refuse an id that they may still be running for the previous submission.
         request.request_id, request.tenant, request.tenant_salt = new_request_id(), tenant.id, tenant.salt
         progress = Progress(request, TokenIds.from_bytes(job.prompt), slice_tokens(self._api, tenant))
+        progress.received_at = self._started_at
         progress.resume(self._transcript.output.ids, self._fingerprint, lost_workers)
         return progress
 

@@ -1,27 +1,26 @@
-"""Follows the catalog's purges and retention limits, applies them to this worker, and confirms the purges.
+"""Polls the catalog's cleanup rules, carries out their purges on this worker, and confirms them.
 
-A purge takes effect at once on the device, in the checkpoint queue, in RAM and on the SSD. The tenant's running
-requests and transfers can still bring chunks back, so the tiers are cleared again when those have ended. Only then is
-the purge recorded on the SSD and confirmed. Requests that arrive later are cached as usual.
+A purge has three steps (`CacheCleaner._purge`):
 
-A request is many assignments: its slices, and its attempts on other workers. Each one that belongs to a request from
-before the purge starts the purge again on its worker.
+1. Clear the device, the checkpoint queue, RAM and the SSD's index, so that no request gets a cache hit.
+2. Wait for the tenant's running requests and transfers, which can bring chunks back, and clear the tiers again.
+3. Delete the files, and record the purge on the SSD. Only then is it confirmed.
 
-Serials are compared for equality, so neither a clock nor a loss of etcd's data can make a new purge look applied.
+A request from before the purge can still reach this worker afterwards, as a later slice or attempt. It starts the purge
+again. Such a request is recognized by its age, so no clocks are compared. Later requests are cached as usual.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from segue.continuation import tenancy
 from segue.continuation.errors import IdentityError
-from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import cleanup_pb2, maintenance_pb2
 from segue.controller.protocol import AssignmentId, GenerationRequest
 from segue.service.logs import get_logger
@@ -47,12 +46,17 @@ _HIDE_TIMEOUT_S = 10.0
 _CATCH_UP_STEP_S = 15.0
 
 
-@dataclass(slots=True)
-class _RunningPurge:
+@dataclass(frozen=True, slots=True)
+class _Purge:
     serial: int
+    ordered_by: float  # A `time.monotonic` that is not earlier than the purge.
+
+
+@dataclass(slots=True)
+class _Progress:
     task: asyncio.Task[None] = field(init=False)
     waiting_for: maintenance_pb2.PendingReason = maintenance_pb2.PENDING_REASON_IN_USE
-    hidden: asyncio.Event = field(default_factory=asyncio.Event)  # No tier offers the tenant's chunks any more.
+    hidden: asyncio.Event = field(default_factory=asyncio.Event)  # Set after step 1.
 
 
 class CacheCleaner:
@@ -79,17 +83,16 @@ class CacheCleaner:
         self._eraser = eraser
         self._purge_device = purge_device
         self._tenant_salts = tenant_salts
-        self._rules = cleanup_pb2.CleanupRules()
-        self._purges: dict[str, cleanup_pb2.PurgeRecord] = {}  # Those of the rules, by owner id.
-        self._applied: dict[str, int] = {}  # The serial of the last finished purge, by owner id.
-        self._running: dict[str, _RunningPurge] = {}
+        self._version = ""
+        # These three are keyed by owner id.
+        self._purges: dict[str, _Purge] = {}  # The latest purge.
+        self._handled: dict[str, int] = {}  # The serial of the last purge that was started, or found applied.
+        self._running: dict[str, _Progress] = {}
         self._confirmed: cleanup_pb2.ConfirmPurgesRequest | None = None
         self._tasks = asyncio.TaskGroup()
         self._polling = asyncio.Lock()
         self._refresh_at = 0.0
         self._progressed = asyncio.Event()
-        self._sweep_due = asyncio.Event()
-        self._files_due = asyncio.Event()
 
     async def catch_up(self) -> None:
         """Apply the purges that the SSD has missed. If it fails or hangs, their chunks are hidden, and `run` goes on.
@@ -98,27 +101,28 @@ class CacheCleaner:
             CatalogError: If the catalog is unavailable. The call may be repeated.
         """
         try:
-            purges = (await self._catalog.cleanup_rules("")).purges
+            self._note_purges(await self._catalog.cleanup_rules(""))
         except CatalogRefusedError:
             return  # Either the catalog has no purges, or it will refuse the registration too and say why.
+        serials = {owner: purge.serial for owner, purge in self._purges.items()}
         if self._eraser is None or not self._eraser.has_ssd:
-            self._applied = {purge.owner: purge.serial for purge in purges}  # A new process holds nothing.
+            self._handled = serials  # A new process holds nothing.
             return
         with suppress(TimeoutError):  # All purges then count as missed.
-            self._applied = dict(await asyncio.wait_for(self._eraser.load_applied_purges(), _CATCH_UP_STEP_S))
-        if missed := {purge.owner: purge.serial for purge in purges if self._applied.get(purge.owner) != purge.serial}:
+            self._handled = dict(await asyncio.wait_for(self._eraser.load_applied_purges(), _CATCH_UP_STEP_S))
+        if missed := {owner: serial for owner, serial in serials.items() if self._handled.get(owner) != serial}:
             await self._eraser.hide(missed)
             with suppress(OSError, TimeoutError):
                 await asyncio.wait_for(self._eraser.erase_ssd(missed), _CATCH_UP_STEP_S)
-                self._applied |= missed
+                self._handled |= missed
                 log.info("applied the purges that the SSD had missed", owners=len(missed))
 
     async def run(self) -> None:
         """Work until cancelled, through catalog outages of any length."""
         async with self._tasks:
             if self._eraser is not None:
-                self._tasks.create_task(self._sweep_loop(self._eraser), name="retention")
-                self._tasks.create_task(self._delete_loop(self._eraser), name="file deletion")
+                self._tasks.create_task(self._eraser.expire_chunks(), name="retention")
+                self._tasks.create_task(self._eraser.delete_files(), name="file deletion")
             retry = RetryDelay()
             while True:
                 self._progressed.clear()
@@ -150,117 +154,77 @@ class CacheCleaner:
             raise CatalogUnavailableError("a purge is still being applied", None) from None
 
     def note_request(self, request: GenerationRequest) -> None:
-        """Repeat a tenant's purge if a request from before it has just been given pages. `run` must be running."""
-        purge = self._purges.get(_owner_of(request.tenant_salt)) if self._purges and request.arrived_ms else None
-        if purge is not None and request.arrived_ms < purge.serial:  # A serial is the time of its purge.
-            self._start_purge(purge)
+        """Repeat a tenant's purge if a request from before it has just been admitted. `run` must be running."""
+        if not self._purges or (purge := self._purges.get(owner := _owner_of(request.tenant_salt))) is None:
+            return
+        if time.monotonic() - request.age_ms / 1e3 < purge.ordered_by:
+            self._start_purge(owner, purge.serial)
             self._progressed.set()
 
     async def _poll(self) -> None:
         async with self._polling:  # An older answer must not replace a newer one.
-            known_version = self._rules.version if time.monotonic() < self._refresh_at else ""
-            rules = await self._catalog.cleanup_rules(known_version)
-            if rules.HasField("retentions"):
-                self._refresh_at = time.monotonic() + _REFRESH_INTERVAL_S
-                self._adopt(rules)
+            rules = await self._catalog.cleanup_rules(self._version if time.monotonic() < self._refresh_at else "")
+            if not rules.HasField("retentions"):
+                return
+            self._version, self._refresh_at = rules.version, time.monotonic() + _REFRESH_INTERVAL_S
+            self._confirmed = None  # The catalog forgets a worker that does not renew its confirmation.
+            if self._eraser is not None:
+                self._eraser.apply_rules(rules.retentions)
+            self._note_purges(rules)
+            for purge in rules.purges:
+                if purge.serial != self._handled.get(purge.owner):
+                    self._start_purge(purge.owner, purge.serial)
 
-    def _adopt(self, rules: cleanup_pb2.CleanupRules) -> None:
-        self._rules = rules
-        self._purges = {purge.owner: purge for purge in rules.purges}
-        self._confirmed = None  # The catalog forgets a worker that does not renew its confirmation.
-        self._sweep_due.set()
+    def _note_purges(self, rules: cleanup_pb2.CleanupRules) -> None:
         for purge in rules.purges:
-            older = self._running.get(purge.owner)
-            if purge.serial != (older.serial if older else self._applied.get(purge.owner)):
-                self._start_purge(purge)
-
-    def _start_purge(self, purge: cleanup_pb2.PurgeRecord) -> None:
-        if older := self._running.get(purge.owner):
-            older.task.cancel()
-            older.hidden.set()  # `refresh` goes on to wait for its successor.
-        running = self._running[purge.owner] = _RunningPurge(purge.serial)
-        running.task = self._tasks.create_task(self._purge(purge, running), name=f"purge {purge.owner}")
+            if purge.owner not in self._purges or self._purges[purge.owner].serial != purge.serial:
+                self._purges[purge.owner] = _Purge(purge.serial, time.monotonic() - purge.min_age_s)
 
     async def _confirm(self) -> None:
         progress = cleanup_pb2.ConfirmPurgesRequest(
             worker=self._worker_id,
             volume_id=self._eraser.volume_id if self._eraser else "",
-            serial=max((purge.serial for purge in self._rules.purges), default=0),
+            version=self._version,
             unfinished={owner: running.waiting_for for owner, running in self._running.items()},
         )
         if progress != self._confirmed:
             await self._catalog.confirm_purges(progress)
             self._confirmed = progress
 
-    # --- Purges ---
+    def _start_purge(self, owner: str, serial: int) -> None:
+        if older := self._running.get(owner):
+            older.task.cancel()
+            older.hidden.set()  # `refresh` goes on to wait for its successor.
+        self._handled[owner] = serial
+        running = self._running[owner] = _Progress()
+        running.task = self._tasks.create_task(self._purge(owner, serial, running), name=f"purge {owner}")
 
-    async def _purge(self, purge: cleanup_pb2.PurgeRecord, running: _RunningPurge) -> None:
-        owner, eraser = purge.owner, self._eraser
-        requests = {request for request, salt in self._tenant_salts().items() if _owner_of(salt) == owner}
-        reserved = set(self._purge_device(owner))
-
-        async def wait_for_requests() -> None:
-            while not (requests | reserved).isdisjoint(self._tenant_salts()):  # noqa: ASYNC110 - too rare for an event
-                await asyncio.sleep(_RELEASE_POLL_S)
-            if requests - reserved:  # These were waiting for pages, so the engine has cached them as later requests.
-                self._purge_device(owner)
-            if requests:
-                await asyncio.sleep(_NEXT_SLICE_S)
-
-        if eraser is None:
+    async def _purge(self, owner: str, serial: int, running: _Progress) -> None:
+        eraser = self._eraser
+        assignments = {assignment for assignment, salt in self._tenant_salts().items() if _owner_of(salt) == owner}
+        with_pages = set(self._purge_device(owner))
+        async with asyncio.TaskGroup() as tasks:
+            if eraser is not None:
+                # An upload to a store that hangs can take long to end, and must not delay the first step.
+                tasks.create_task(eraser.stop_transfers(owner))
+                await eraser.hide({owner})
             running.hidden.set()
-            await wait_for_requests()
-        else:
-            await self._purge_storage(eraser, purge, running, wait_for_requests)
-        self._applied[owner] = purge.serial
+
+        while not (assignments | with_pages).isdisjoint(self._tenant_salts()):  # noqa: ASYNC110 - too rare for an event
+            await asyncio.sleep(_RELEASE_POLL_S)
+        if assignments - with_pages:  # These got their pages later, so the engine has cached them as later requests.
+            self._purge_device(owner)
+        if assignments:
+            await asyncio.sleep(_NEXT_SLICE_S)
+        if eraser is not None:
+            await eraser.stop_transfers(owner)
+            await eraser.hide({owner})
+
+            running.waiting_for = maintenance_pb2.PENDING_REASON_DISK
+            await _erase_ssd(eraser, {owner: serial})
         del self._running[owner]
         self._progressed.set()
         log.info("purged a tenant's cache", owner=owner)
-
-    async def _purge_storage(
-        self,
-        eraser: Eraser,
-        purge: cleanup_pb2.PurgeRecord,
-        running: _RunningPurge,
-        wait_for_requests: Callable[[], Awaitable[None]],
-    ) -> None:
-        owner = purge.owner
-        async with asyncio.TaskGroup() as tasks:
-            # An upload to a store that hangs can take long to end, and must not delay the first removal.
-            tasks.create_task(eraser.stop_transfers(owner))
-
-            def is_purged(key: ObjectKey) -> bool:
-                return key.owner == owner
-
-            await self._remove(eraser, is_purged)
-            running.hidden.set()
-        await wait_for_requests()
-        await eraser.stop_transfers(owner)
-        await self._remove(eraser, is_purged)
-        running.waiting_for = maintenance_pb2.PENDING_REASON_DISK
-        await _erase_ssd(eraser, {owner: purge.serial})
-
-    async def _remove(self, eraser: Eraser, matches: Callable[[ObjectKey], bool]) -> None:
-        await eraser.remove(matches)
-        self._files_due.set()
-
-    async def _delete_loop(self, eraser: Eraser) -> None:
-        """Delete the removed files. A disk that hangs holds up this task, and not the removals."""
-        while True:
-            await self._files_due.wait()
-            self._files_due.clear()
-            await eraser.delete_files()
-
-    # --- Retention ---
-
-    async def _sweep_loop(self, eraser: Eraser) -> None:
-        while True:
-            await self._sweep_due.wait()
-            self._sweep_due.clear()
-            eraser.forget_durable()
-            if expired := await eraser.find_expired(self._rules.retentions):
-                await eraser.remove(lambda key: key.hash in expired)
-            self._files_due.set()
 
 
 def _owner_of(salt: str) -> str:

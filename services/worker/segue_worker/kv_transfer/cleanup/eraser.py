@@ -12,7 +12,6 @@ from typing import TypeVar
 
 from segue.chunks.daemon_executor import DaemonExecutor
 from segue.chunks.tiers import ssd_erasure
-from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import maintenance_pb2
 from segue.service.logs import get_logger
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
@@ -25,6 +24,7 @@ T = TypeVar("T")
 
 _HOUR_S = 3_600
 _POLL_S = 0.02
+_SWEEP_INTERVAL_S = 600.0
 
 
 class Eraser:
@@ -39,6 +39,9 @@ class Eraser:
         self._reads = reads
         self._disk = DaemonExecutor(1, "ssd-erase")
         self._applied: dict[str, int] = {}
+        self._retentions = maintenance_pb2.ListRetentionsResponse()
+        self._sweep_due = asyncio.Event()
+        self._files_due = asyncio.Event()
 
     @property
     def has_ssd(self) -> bool:
@@ -60,30 +63,42 @@ class Eraser:
             self._applied = await self._on_disk(partial(ssd_erasure.read_applied_purges, self._ssd_path))
         return self._applied
 
-    def forget_durable(self) -> None:
-        """Have restored chunks without a receipt uploaded again, after the catalog has removed some."""
+    def apply_rules(self, retentions: maintenance_pb2.ListRetentionsResponse) -> None:
+        """Take the catalog's latest limits. Its rules also change when it has removed chunks from the bucket."""
         self._checkpointer.forget_all_durable()
+        self._retentions = retentions
+        self._sweep_due.set()
+
+    async def expire_chunks(self) -> None:
+        """Apply the retention limits until cancelled, also while the catalog is unavailable."""
+        while True:
+            self._sweep_due.clear()
+            if expired := await asyncio.to_thread(self._find_expired, self._retentions, time.time()):
+                await asyncio.to_thread(self._cache.remove, lambda key: key.hash in expired)
+            self._files_due.set()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_SWEEP_INTERVAL_S):
+                    await self._sweep_due.wait()
+
+    async def delete_files(self) -> None:
+        """Delete hidden files and old corrupt ones until cancelled. A disk that hangs holds up only this task."""
+        while (ssd := self._cache.ssd) is not None and self._ssd_path is not None:
+            await self._files_due.wait()
+            self._files_due.clear()
+            await self._on_disk(ssd.delete_hidden)
+            # The owner of a corrupt file is uncertain, so the shortest possible limit applies.
+            with suppress(OSError):
+                await self._on_disk(partial(ssd_erasure.erase_corrupt_files, self._ssd_path, time.time() - _HOUR_S))
 
     async def stop_transfers(self, owner: str) -> None:
         """Drop a tenant's checkpoints, and wait for its captures, uploads and downloads, which can undo a removal."""
         await self._checkpointer.drop_owner(owner)
         await self._reads.wait_for_owners({owner}, remote=True)
 
-    async def remove(self, matches: Callable[[ObjectKey], bool]) -> None:
-        """Put objects out of reach in RAM and on the SSD, even if the disk hangs. `delete_files` must follow."""
-        await asyncio.to_thread(self._cache.remove, matches)
-
     async def hide(self, owners: Container[str]) -> None:
-        """`remove` all objects of some owners."""
-        await self.remove(lambda key: key.owner in owners)
-
-    async def delete_files(self) -> None:
-        """Delete the files of removed objects, and old corrupt files. Disk errors are ignored."""
-        if (ssd := self._cache.ssd) is not None and self._ssd_path is not None:
-            await self._on_disk(ssd.delete_hidden)
-            # The owner of a corrupt file is uncertain, so the shortest possible limit applies.
-            with suppress(OSError):
-                await self._on_disk(partial(ssd_erasure.erase_corrupt_files, self._ssd_path, time.time() - _HOUR_S))
+        """Put some owners' objects out of reach in RAM and on the SSD, even if the disk hangs."""
+        await asyncio.to_thread(self._cache.remove, lambda key: key.owner in owners)
+        self._files_due.set()
 
     async def erase_ssd(self, serials: Mapping[str, int]) -> None:
         """Delete every file of some owners, and record their purges' serials.
@@ -99,18 +114,15 @@ class Eraser:
             await asyncio.sleep(_POLL_S)
         await self.hide(serials)
         await self._on_disk(ssd.delete_hidden)
-        await self._on_disk(partial(ssd_erasure.erase_owners, root, serials, lambda _hash: False))
+        await self._on_disk(partial(ssd_erasure.erase_owners, root, serials))
         self._applied = {**self._applied, **serials}
         try:
             await self._on_disk(partial(ssd_erasure.write_applied_purges, root, self._applied))
         except OSError as error:
             log.warning("cannot record a purge on the SSD, so the next start will repeat it", error=str(error))
 
-    async def find_expired(self, retentions: maintenance_pb2.ListRetentionsResponse) -> set[str]:
-        """Return the hashes of the chunks that this worker has held, or not used, for longer than their limits."""
-        return await asyncio.to_thread(self._find_expired, retentions, time.time())
-
     def _find_expired(self, retentions: maintenance_pb2.ListRetentionsResponse, now: float) -> set[str]:
+        """Return the hashes of the chunks that this worker has held, or not used, for longer than their limits."""
         overrides = {limits.owner: limits for limits in retentions.owners}
         default = retentions.default_retention
         old: set[str] = set()
