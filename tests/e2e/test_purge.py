@@ -47,10 +47,10 @@ async def worker_without_ssd(deployment: Deployment) -> AsyncIterator[WorkerHand
 
 
 async def run_on(
-    deployment: Deployment, worker: WorkerHandle, tenant: Tenant, prompt: Prompt, arrived_ms: int = 0
+    deployment: Deployment, worker: WorkerHandle, tenant: Tenant, prompt: Prompt, age_ms: int = 0
 ) -> common_pb2.Usage:
     request = generate_request(deployment.model, tenant, prompt, deadline_ms=120_000).request
-    request.arrived_ms = arrived_ms
+    request.age_ms = age_ms
     async with grpc.aio.insecure_channel(worker.target) as channel:
         stub = worker_pb2_grpc.WorkerStub(channel)
         call = stub.Generate(worker_pb2.WorkerGenerateRequest(request=request), timeout=TIMEOUT_S)
@@ -97,8 +97,8 @@ async def ram_bytes(deployment: Deployment, worker: WorkerHandle) -> float:
     return await read_metric(deployment.http, worker.metrics_url, "segue_worker_tier_used_bytes", tier="ram")
 
 
-async def purge(deployment: Deployment, owner: str, *options: str) -> CommandResult:
-    return await run_segue(deployment, "cache", "purge", owner, "--yes", "--json", "--wait", "100", *options)
+async def purge(deployment: Deployment, owner: str) -> CommandResult:
+    return await run_segue(deployment, "cache", "purge", owner, "--yes", "--json", "--wait", "100")
 
 
 def plant_copies(worker: WorkerHandle, source: Path) -> None:
@@ -114,21 +114,19 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
     tenant, bystander = Tenant("purged", cluster.tenant_secret), Tenant("bystander", cluster.tenant_secret)
     owner = tenancy.owner(tenant.salt)
     live, down = cluster.workers.values()
-    pinned, others, others_live, *unsaved = (random_prompt(290, seed) for seed in range(26_100, 26_106))
-    prompts = (pinned, *unsaved)
+    saved, others, others_live, *unsaved = (random_prompt(290, seed) for seed in range(26_100, 26_106))
+    prompts = (saved, *unsaved)
     endpoint = (await describe(down.target)).endpoint
 
     async with worker_without_ssd(deployment) as ram_only:
-        await run_on(deployment, live, tenant, pinned)
+        await run_on(deployment, live, tenant, saved)
         await run_on(deployment, down, bystander, others)
         await run_on(deployment, live, bystander, others_live)
-        lookup = chunks_pb2.LookupRequest(fingerprint=endpoint.models[0], tenant_salt=tenant.salt, tokens=pinned)
+        lookup = chunks_pb2.LookupRequest(fingerprint=endpoint.models[0], tenant_salt=tenant.salt, tokens=saved)
         async for _ in poll("the prompt is published"):
-            if tail := (await admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)).tail.chunk.hash:
+            if (await admin.catalog.Lookup(lookup, timeout=TIMEOUT_S)).entries:
                 break
-        chunk = chunks_pb2.ChunkId(fingerprint=endpoint.models[0], hash=tail)
-        await admin.catalog.Pin(chunks_pb2.PinRequest(chunks=[chunk]), timeout=TIMEOUT_S)
-        await wait_until_on_disk(live, pinned)
+        await wait_until_on_disk(live, saved)
         await wait_until_on_disk(down, others)
         await wait_until_on_disk(live, others_live)
         async for _ in poll("the other tenant's prompt is uploaded"):
@@ -152,17 +150,15 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
                 registration_pb2.DeregisterRequest(worker=down.name, epoch=endpoint.epoch), timeout=TIMEOUT_S
             )  # This saves the wait for the lease to expire.
 
-            # The bucket cannot be purged now, but the workers drop their uploads and delete all that is not pinned.
+            # The bucket cannot be purged now, but the workers drop their uploads and delete their copies.
             first_purge = asyncio.create_task(purge(deployment, owner))
-            async for _ in poll("the SSD has lost the chunks that were never uploaded"):
-                if not on_disk(live, unsaved[0]):
+            async for _ in poll("the SSD has lost the tenant's chunks"):
+                if not on_disk(live, *prompts):
                     break
-            assert on_disk(live, pinned)
 
         try:
             assert (await first_purge).code in (1, 3), "it may have given up on the store, but cannot be complete"
-            assert await in_bucket(deployment, pinned) and on_disk(live, pinned)
-            result = await purge(deployment, owner, "--include-pinned")
+            result = await purge(deployment, owner)
             assert result.code == 3, result.output
             assert json.loads(result.stdout)["pending"] == [
                 {"worker": down.name, "volume_id": endpoint.volume_id, "reason": "worker_down"}
@@ -186,9 +182,9 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
         usage = (await generate(admin.router, deployment.model, bystander, others_live)).usage
         assert usage.computed_tokens < len(others_live)
         # The later slice of a request from before the purge leaves nothing for the next request.
-        assert not (await run_on(deployment, ram_only, tenant, unsaved[2], arrived_ms=1)).cached_tokens
+        assert not (await run_on(deployment, ram_only, tenant, unsaved[2], age_ms=3_600_000)).cached_tokens
         assert not (await run_on(deployment, ram_only, tenant, unsaved[2])).cached_tokens
         assert not (await run_on(deployment, live, tenant, unsaved[0])).cached_tokens
-        for prompt in (pinned, unsaved[1]):
+        for prompt in (saved, unsaved[1]):
             usage = (await generate(admin.router, deployment.model, tenant, prompt)).usage
             assert usage.computed_tokens == len(prompt)

@@ -80,6 +80,7 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
             routed = GenerationRequest(request_id=request_id, choice_index=choice_index)
             routed.MergeFrom(shared)
             progress = Progress(routed, prompt.ids, slice_tokens(api, tenant), admitted=index > 0)
+            progress.received_at = exchange.response.flushed_at  # Nothing has been written yet.
             output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, shared.stop_token_ids, request_id, budget)
             choices.append(Choice(index, prompt, progress, output, prefill, reported_ids))
     api.demand.check_room(tenant.id, model.name)

@@ -165,7 +165,7 @@ def test_timed_out_offer_is_cancelled_and_late_acceptance_is_ignored() -> None:
 
 def test_resume_appends_delivered_tokens_and_reduces_the_budget() -> None:
     driver = Driver()
-    driver.submit(request("r", 4, 10, deadline_ms=1_000))
+    driver.submit(request("r", 4, 10, deadline_ms=1_000, age_ms=30))
     driver.plan(candidate_on("a", Tier.SSD, 2), candidate_on("b"))
     driver.reply()
     driver.delta(50, 51, 52, usage=Usage(4, 2, 2, 2, 3, (TierTokens(Tier.SSD, 2, 99),)))
@@ -174,6 +174,7 @@ def test_resume_appends_delivered_tokens_and_reduces_the_budget() -> None:
     plan_request = driver.last(effects.PlanRequested)
     assert plan_request.request.tokens == (1, 2, 3, 4, 50, 51, 52) and plan_request.request.output_start == 4
     assert plan_request.request.max_new_tokens == 7 and plan_request.request.deadline_ms == 600
+    assert plan_request.request.age_ms == 430
     assert plan_request.fingerprint == "f"
     driver.plan(candidate_on("b", Tier.GPU, 6))
     driver.reply()

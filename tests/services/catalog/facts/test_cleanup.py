@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from unittest.mock import patch
 
-from segue.contracts.v1 import chunks_pb2, cleanup_pb2, maintenance_pb2, registration_pb2
+import pytest
+
+from segue.contracts.v1 import cleanup_pb2, maintenance_pb2, registration_pb2
 from segue.contracts.v1.maintenance_pb2 import (
     PENDING_REASON_IN_USE,
     PENDING_REASON_UNCONFIRMED,
@@ -12,18 +15,10 @@ from segue.contracts.v1.maintenance_pb2 import (
 )
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, make_model, registration
 from tests.services.catalog.support.memory_catalog import FINGERPRINT, TENANTS, MemoryCatalog, chain_of
+from tests.services.catalog.support.memory_stores import EtcdState
 
 OWNER = TENANTS[0].owner
 MAIN, FORK = chain_of("main"), chain_of("early_fork")
-
-
-def listed(messages: Iterable[cleanup_pb2.ShortHashes]) -> set[bytes]:
-    joined = b"".join(message.hashes for message in messages)
-    return {joined[start : start + 8] for start in range(0, len(joined), 8)}
-
-
-def short(chunks: Iterable[chunks_pb2.Chunk]) -> set[bytes]:
-    return {bytes.fromhex(chunk.hash)[:8] for chunk in chunks}
 
 
 async def confirm(
@@ -33,10 +28,9 @@ async def confirm(
     unfinished: Mapping[str, maintenance_pb2.PendingReason] | None = None,
 ) -> None:
     cleanup = cluster.process().cleanup
-    serial = max((purge.serial for purge in (await cleanup.rules("")).purges), default=0)
-    await cleanup.confirm(
-        cleanup_pb2.ConfirmPurgesRequest(worker=worker, volume_id=volume_id, serial=serial, unfinished=unfinished)
-    )
+    request = cleanup_pb2.ConfirmPurgesRequest(worker=worker, volume_id=volume_id, unfinished=unfinished)
+    request.version = (await cleanup.rules("")).version
+    await cleanup.confirm(request)
 
 
 async def pending(cluster: MemoryCatalog) -> dict[str, int]:
@@ -46,9 +40,9 @@ async def pending(cluster: MemoryCatalog) -> dict[str, int]:
 async def test_rules_change_with_each_purge_retention_and_collection() -> None:
     cluster = MemoryCatalog()
     servicer = cluster.process()
-    retention = maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=OWNER, idle_days=1))
+    retention = maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=OWNER, idle_hours=1))
     rules = await servicer.cleanup.rules("")
-    assert rules.retentions.default_retention.idle_days == 3
+    assert rules.retentions.default_retention.idle_hours == 72
     for change in (cluster.purge(0), servicer.retentions.set(retention), cluster.collect()):
         assert await servicer.cleanup.rules(rules.version) == cleanup_pb2.CleanupRules(version=rules.version)
         await change
@@ -56,10 +50,47 @@ async def test_rules_change_with_each_purge_retention_and_collection() -> None:
         assert rules.version != previous.version
     assert list(rules.retentions.owners) == [retention.retention]
 
-    cluster.now_ms -= HOUR_MS
-    await cluster.purge(0, include_pinned=True)
+    await cluster.purge(0)
     (purge,) = (await servicer.cleanup.rules(rules.version)).purges
-    assert (purge.owner, purge.include_pinned) == (OWNER, True) and purge.serial > rules.purges[0].serial
+    assert purge.owner == OWNER and purge.serial != rules.purges[0].serial
+
+
+@pytest.mark.parametrize("jump_ms", [-600_000, 600_000])
+@pytest.mark.parametrize("loses_data", [False, True])
+async def test_a_confirmation_never_covers_a_later_purge(jump_ms: int, loses_data: bool) -> None:
+    cluster = MemoryCatalog()
+    await cluster.purge(0)
+    old = await cluster.process().cleanup.rules("")
+    late = cleanup_pb2.ConfirmPurgesRequest(worker="w", version=old.version)
+    await cluster.process().cleanup.confirm(late)
+    if loses_data:
+        cluster.etcd = EtcdState()
+    cluster.now_ms += jump_ms
+    await cluster.process().workers.register(registration("w", make_model(FINGERPRINT)))
+    assert (await cluster.purge(0)).pending
+    await cluster.process().cleanup.confirm(late)
+    assert await pending(cluster) == {"w": PENDING_REASON_UNCONFIRMED}
+    assert (await cluster.process().cleanup.rules("")).purges[0].serial != old.purges[0].serial
+    await confirm(cluster, "w")
+    assert not await pending(cluster)
+
+
+async def test_a_new_worker_learns_a_lower_bound_of_each_purges_age() -> None:
+    cluster = MemoryCatalog()
+    cleanup = cluster.process().cleanup
+
+    async def ages_s() -> list[int]:
+        return [purge.min_age_s for purge in (await cleanup.rules("")).purges]
+
+    for number, age_s in enumerate((3_000, 100, 0)):
+        await cleanup.order_purge(f"{number:032x}")
+        cluster.etcd.remaining_s[cluster.etcd.last_lease] -= age_s
+    cluster.now_ms += HOUR_MS
+    assert await ages_s() == [0, 99, 2_999]
+    with patch("segue_catalog.facts.cleanup._MAX_AGE_READS", 2):
+        assert await ages_s() == [0, 99, 99]
+    cluster.etcd.expire_leases()
+    assert await ages_s() == [86_399] * 3
 
 
 async def test_purge_is_pending_until_each_worker_and_volume_has_confirmed() -> None:
@@ -105,27 +136,3 @@ async def test_purge_removes_what_a_worker_uploads_before_it_confirms() -> None:
             await confirm(cluster, "w")
     assert "workers" in phases and not message.pending
     assert not cluster.chunks() and not cluster.orphans()
-
-
-async def test_pinned_chunks_are_listed_with_their_ancestors() -> None:
-    cluster, others = MemoryCatalog(), chain_of("main", tenant=1)
-    await cluster.checkpoint(MAIN + FORK + others)
-    for chunk in (MAIN[1], FORK[2], others[0]):
-        await cluster.pin(chunk)
-    cleanup = cluster.process().cleanup
-    assert listed(await cleanup.pinned(OWNER)) == short(MAIN[:2] + FORK)
-    assert listed(await cleanup.pinned("")) == short(MAIN[:2] + FORK + others[:1])
-
-
-async def test_collected_chunks_are_listed_unless_purged_or_published() -> None:
-    cluster = MemoryCatalog()
-    cleanup = cluster.process().cleanup
-    await cluster.checkpoint(MAIN + chain_of("main", tenant=1))
-    await cluster.purge(1)
-    await cluster.pin(MAIN[0])
-    cluster.upload(chain_of("main", seed=1))  # Another worker's computation of the same chunks becomes garbage.
-    assert not listed(await cleanup.collected())
-    cluster.now_ms += 4 * DAY_MS
-    await cluster.collect()
-    assert MAIN[0].hash in cluster.hashes_with("garbage")
-    assert listed(await cleanup.collected()) == short(MAIN[1:])

@@ -46,6 +46,7 @@ class EtcdState:
     keys: dict[bytes, KeyValue] = field(default_factory=dict)
     revision: int = 1
     leases: set[int] = field(default_factory=set)
+    remaining_s: dict[int, int] = field(default_factory=dict)
     last_lease: int = 0
 
     def revoke(self, lease: int) -> None:
@@ -139,10 +140,14 @@ class MemoryEtcd(EtcdClient):
         await self._hook()
         self._state.last_lease += 1
         self._state.leases.add(self._state.last_lease)
+        self._state.remaining_s[self._state.last_lease] = ttl_s
         return self._state.last_lease, ttl_s
 
     async def extend_lease(self, lease: int) -> int:
         return LEASE_TTL_S if lease in self._state.leases else 0
+
+    async def lease_remaining_s(self, lease: int) -> int:
+        return self._state.remaining_s.get(lease, 0) if lease in self._state.leases else 0
 
     async def revoke_lease(self, lease: int) -> None:
         await self._hook()

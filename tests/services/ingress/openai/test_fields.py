@@ -181,7 +181,7 @@ async def observe(harness: Harness, api: str, fields: Json) -> tuple[httpx2.Resp
     assert response.status_code in (200, 400), response.text
     requests = [call.submit.request for call in harness.router.calls]
     for request in requests:
-        for name in ("request_id", "deadline_ms", "arrived_ms", "trace"):
+        for name in ("request_id", "deadline_ms", "age_ms", "trace"):
             request.ClearField(name)
     bodies = [body | {"created": 0, "segue": None} for body in documents(response)]
     return response, (requests, re.sub(r'"id": "[^"]*"', "", json.dumps(bodies)))

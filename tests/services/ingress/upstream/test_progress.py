@@ -90,3 +90,9 @@ def test_lost_workers_are_carried_across_slices_and_routers() -> None:
 
 def test_expired_deadline_is_not_sent_as_zero() -> None:
     assert Progress(REQUEST, PROMPT, 10).submission(-5).submit.request.deadline_ms == 1
+
+
+def test_a_submission_carries_the_time_since_the_request_was_received() -> None:
+    progress = Progress(REQUEST, PROMPT, 10)
+    progress.received_at -= 600
+    assert progress.submission(1).submit.request.age_ms >= 600_000

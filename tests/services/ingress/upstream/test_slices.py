@@ -22,11 +22,11 @@ TOKENS = byte_level(()).encode("the quick brown fox jumps over the lazy dog", ad
 
 async def test_slices_look_like_one_attempt(folder: Path) -> None:
     async with running(folder, generates(TOKENS), output_slice_tokens=8) as harness:
-        before_ms = int(time.time() * 1_000)
+        before = time.monotonic()
         answer = (await harness.chat(max_tokens=20)).json()
         requests = [call.submit.request for call in harness.router.calls]
-        (arrived_ms,) = {sent.arrived_ms for sent in requests}
-        assert before_ms <= arrived_ms <= time.time() * 1_000
+        ages_ms = [sent.age_ms for sent in requests]
+        assert ages_ms == sorted(ages_ms) and 0 < ages_ms[0] <= ages_ms[-1] <= (time.monotonic() - before) * 1_000 + 1
         assert [(sent.max_new_tokens, sent.preferred_worker) for sent in requests] == [(8, ""), (8, "w2"), (4, "w2")]
         assert answer["usage"]["completion_tokens"] == 20
         assert answer["segue"]["routers"] == len(answer["segue"]["attempt_details"]) == 1

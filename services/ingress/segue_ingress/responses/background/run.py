@@ -87,6 +87,7 @@ class Run:
         self._api = api
         self._tenant = tenant
         self._running = running
+        self._held_at = time.monotonic()
         self._memory = Reservation(api.memory)
         self._memory.tenant = tenant.id
         self._generator: _Generator | None = None
@@ -172,7 +173,7 @@ class Run:
 
     async def _generate(self, transcript: Transcript, stored: Output) -> Output:
         """Generate the rest, and return the whole output once it is stored."""
-        generator = self._generator = _Generator(self._api, self._tenant, transcript, stored)
+        generator = self._generator = _Generator(self._api, self._tenant, transcript, stored, self._held_at)
         if self._running.cancelled:
             generator.cancel()
         demand, model = self._api.demand, transcript.job.request.model
@@ -199,17 +200,18 @@ class _Generator:
 
     blocked = False
 
-    def __init__(self, api: ApiContext, tenant: Tenant, transcript: Transcript, stored: Output) -> None:
+    def __init__(self, api: ApiContext, tenant: Tenant, transcript: Transcript, stored: Output, held_at: float) -> None:
         self._api = api
+        self._held_at = held_at
         self._tenant = tenant
         self._transcript = transcript
         self._id, self._fingerprint, self._cached_tokens = stored.id, stored.fingerprint, stored.cached_tokens
         self._allowance = Allowance(api.tenants.quota(tenant))
-        self._started_at, self._ttft_s = time.monotonic(), 0.0
         self._progress = self._new_progress(lost_workers=0)
         self._cancelled = False
         self._timeout: asyncio.Timeout | None = None
         self._last_error: ApiError | None = None
+        self._started_at, self._ttft_s = time.monotonic(), 0.0
 
     @property
     def tokens(self) -> int:
@@ -279,7 +281,7 @@ class _Generator:
         # Routers and workers refuse an id that they may still be running for the previous submission.
         request.request_id, request.tenant, request.tenant_salt = new_request_id(), tenant.id, tenant.salt
         progress = Progress(request, TokenIds.from_bytes(job.prompt), slice_tokens(self._api, tenant))
-        progress.received_at = self._started_at
+        progress.received_at = self._held_at  # A purge before that would have stopped the response.
         progress.resume(self._transcript.output.ids, self._fingerprint, lost_workers)
         return progress
 

@@ -56,8 +56,8 @@ async def test_a_takeover_submits_the_same_request_after_the_stored_tokens(clust
 
     before, (resumed,) = call.submit.request, second.harness.router.calls
     after = resumed.submit.request
-    assert before.sampling.seed and before.sampling.grammar and before.arrived_ms and before.tenant_salt
-    for name in ("sampling", "arrived_ms", "tenant", "tenant_salt", "tokenizer", "output_start", "stop_token_ids"):
+    assert before.sampling.seed and before.sampling.grammar and before.tenant_salt
+    for name in ("sampling", "tenant", "tenant_salt", "tokenizer", "output_start", "stop_token_ids"):
         assert getattr(after, name) == getattr(before, name), name
     assert after.tokens == [*before.tokens, *spelt_out('{"a')] and after.interrupted
     assert (resumed.submit.delivered, resumed.submit.fingerprint) == (3, VARIANT)

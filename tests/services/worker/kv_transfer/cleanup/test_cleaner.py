@@ -11,19 +11,20 @@ import time
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
 from segue.chunks.errors import MissingObjectError
 from segue.chunks.tiers import ssd_erasure
 from segue.chunks.tiers.ssd_files import DirectoryFiles
-from segue.contracts.v1 import chunks_pb2, cleanup_pb2, maintenance_pb2, registration_pb2
+from segue.contracts.v1 import maintenance_pb2, registration_pb2
 from segue.contracts.v1.maintenance_pb2 import PENDING_REASON_DISK, PENDING_REASON_IN_USE
 from segue.controller.protocol import AssignmentId, GenerationRequest
-from segue_catalog.gc.ownership import BucketOwnership
-from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError, ChunkSet
+from segue_catalog.etcd.client import EtcdClient
+from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError
 from segue_worker.kv_transfer.cleanup import cleaner as cleaner_module
+from segue_worker.kv_transfer.cleanup import eraser as eraser_module
 from segue_worker.kv_transfer.cleanup.cleaner import CacheCleaner
 from segue_worker.kv_transfer.settings import SsdSettings
 from tests.services.catalog.support.server import RunningCatalog, job_result, until
@@ -40,7 +41,7 @@ from tests.services.worker.kv_transfer.support.harness import (
 
 SECRET, KEPT, NEWER = (random_tokens(256, seed) for seed in range(3))
 REQUEST = AssignmentId("request", 1)
-DAY_S = 86_400
+HOUR_S = 3_600
 
 
 class Cleaned:
@@ -81,13 +82,15 @@ class Cleaned:
             await expire_all(self.worker)
             await self.worker.wait_idle()
 
-    async def pin(self, tokens: tuple[int, ...]) -> None:
-        chunk = chunks_pb2.ChunkId(fingerprint=self.worker.model.fingerprint, hash=self._hash(tokens))
-        await self.catalog.stub.Pin(chunks_pb2.PinRequest(chunks=[chunk]))
+    async def order_purge(self) -> None:
+        await self.catalog.servicer.cleanup.order_purge(self.owner)
 
-    async def order_purge(self, *, include_pinned: bool = True) -> None:
-        writes = await self.catalog.servicer.cleanup.purge_writes(self.owner, include_pinned)
-        await self.catalog.etcd.transact(success=writes)
+    def repeats_purge(self, age_s: float) -> bool:
+        """Admit a request of this age, and return whether that has started the purge again."""
+        request = GenerationRequest("request", "model", SECRET, 200, 1, tenant_salt=self.worker.model.salt)
+        before = self.cleaner._running.get(self.owner)
+        self.cleaner.note_request(replace(request, age_ms=int(age_s * 1_000)))
+        return self.cleaner._running.get(self.owner) is not before
 
     async def until_pending(self, *reasons: int) -> None:
         async def read() -> tuple[int, ...]:
@@ -139,11 +142,9 @@ async def start(start_worker, catalog, monkeypatch):
         yield start
 
 
-async def test_a_purge_erases_files_that_the_index_lacks_and_spares_pins_unless_told_otherwise(start):
+async def test_a_purge_erases_files_that_the_index_lacks(start):
     node = await start()
     worker, other_tenant = node.worker, "ab" * 32
-    await worker.save(KEPT)
-    await node.pin(KEPT)
     await node.cache(SECRET)
     await node.cache(NEWER, salt=other_tenant)
     source = worker.files(worker.model.ranges(SECRET)[0].hash)[0]
@@ -153,13 +154,9 @@ async def test_a_purge_erases_files_that_the_index_lacks_and_spares_pins_unless_
         shutil.copy(source, stray)
     assert node.places(SECRET) == EVERYWHERE
 
-    await node.order_purge(include_pinned=False)
-    await node.until_pending()
-    assert (node.places(SECRET), node.places(KEPT), node.device_purges) == (set(), EVERYWHERE, [node.owner])
-
     await node.order_purge()
     await node.until_pending()
-    assert not node.places(KEPT)
+    assert (node.places(SECRET), node.device_purges) == (set(), [node.owner])
     assert len(worker.ram.objects()) == len(worker.ssd.objects()) == len(worker.files()) == 2, "the other tenant's"
 
 
@@ -179,24 +176,42 @@ async def test_a_purge_erases_what_an_earlier_request_brings_back(start, has_pag
     assert len(node.device_purges) == (1 if has_pages else 2)
 
 
-async def test_a_later_slice_of_an_earlier_request_starts_the_purge_again(start):
+@pytest.mark.parametrize("skew_ms", [-600_000, 600_000])
+async def test_only_a_request_from_before_a_purge_starts_it_again_whatever_the_clocks_say(start, catalog, skew_ms):
+    catalog.clock.advance(skew_ms)
     node = await start()
+    before_purge = time.monotonic()
     await node.order_purge()
     await node.until_pending()
-    (purge,) = (await node.client.cleanup_rules("")).purges
-    request = GenerationRequest("request", "model", SECRET, 200, 1, tenant_salt=node.worker.model.salt)
-    node.salts[REQUEST] = request.tenant_salt
+    after_purge = time.monotonic()
+    node.salts[REQUEST] = node.worker.model.salt
     node.reserved.append(REQUEST)
-    for unaffected in (request, replace(request, arrived_ms=purge.serial + 1)):
-        node.cleaner.note_request(unaffected)
     await node.cache(SECRET)
+    assert not node.repeats_purge(time.monotonic() - after_purge)
     assert (node.places(SECRET), len(node.device_purges)) == (EVERYWHERE, 1)
 
-    node.cleaner.note_request(replace(request, arrived_ms=purge.serial - 1))
+    with patch.object(cleaner_module, "time", Mock(monotonic=Mock(return_value=(now := time.monotonic())))):
+        assert node.repeats_purge(now - before_purge)
     await node.until_pending(PENDING_REASON_IN_USE)
     del node.salts[REQUEST]
     await node.until_pending()
     assert (node.places(SECRET), len(node.device_purges)) == (set(), 2)
+
+
+@pytest.mark.parametrize("skew_ms", [-600_000, 600_000])
+async def test_a_worker_that_starts_after_a_purge_knows_which_requests_precede_it(start, catalog, skew_ms):
+    catalog.clock.advance(skew_ms)
+    await (await start(name="first", run=False)).order_purge()
+    remaining_s = EtcdClient.lease_remaining_s
+
+    async def five_minutes_later(etcd: EtcdClient, lease: int) -> int:
+        return await remaining_s(etcd, lease) - 300
+
+    with patch.object(EtcdClient, "lease_remaining_s", five_minutes_later):
+        node = await start(ssd_bytes=0)
+    await node.until_pending()
+    assert not node.repeats_purge(290)
+    assert node.repeats_purge(300 + 5 * TIMEOUT_S)
 
 
 @pytest.mark.parametrize("step", ["capture", "upload", "read", "write"])
@@ -284,16 +299,14 @@ async def test_a_hung_read_is_blamed_on_the_disk_and_does_not_keep_other_chunks_
 @pytest.mark.slow
 async def test_a_volume_applies_a_missed_purge_before_serving_and_only_once(start):
     node = await start()
-    await node.worker.save(KEPT)
-    await node.pin(KEPT)
     await node.cache(SECRET)
     await node.aclose()
-    await node.order_purge(include_pinned=False)
+    await node.order_purge()
 
     node = await start(run=False)
     assert node.places(SECRET) == {"ssd", "files"}
     await node.cleaner.catch_up()
-    assert (node.places(SECRET), node.places(KEPT)) == (set(), {"ssd", "files"})
+    assert not node.places(SECRET)
     await node.cache(NEWER)
     await node.aclose()
 
@@ -353,16 +366,14 @@ async def test_a_refresh_hides_what_was_purged_while_the_worker_was_cut_off(star
     assert node.places(SECRET) <= {"files"} and node.device_purges == [node.owner]
 
 
-@pytest.mark.parametrize("limit", ["idle_days", "max_age_days"])
-async def test_retention_removes_chunks_that_were_never_uploaded_but_not_pinned_ones(start, catalog, limit):
+@pytest.mark.parametrize("limit", ["idle_hours", "max_age_hours"])
+async def test_retention_removes_chunks_that_were_never_uploaded(start, catalog, limit):
     node = await start()
-    await node.worker.save(KEPT)
-    await node.pin(KEPT)
     await node.cache(SECRET)
     await node.aclose()
     corrupt = Path(shutil.copy(node.worker.files()[0], node.worker.folder / "quarantine"))
     for path in (*node.worker.files(), corrupt):
-        os.utime(path, (time.time() - 5 * DAY_S,) * 2)
+        os.utime(path, (time.time() - 5 * HOUR_S,) * 2)
 
     node = await start()
     await node.cache(NEWER)
@@ -371,30 +382,28 @@ async def test_retention_removes_chunks_that_were_never_uploaded_but_not_pinned_
     retention = maintenance_pb2.Retention(owner=node.owner, **{limit: 3})
     await catalog.stub.SetRetention(maintenance_pb2.SetRetentionRequest(retention=retention))
     await until(lambda: not node.places(SECRET))
-    assert (node.places(KEPT), node.places(NEWER)) == ({"ssd", "files"}, EVERYWHERE)
+    assert node.places(NEWER) == EVERYWHERE
 
 
-async def test_chunks_that_the_catalog_has_collected_leave_ram_and_ssd(start):
-    node = await start(run=False)
+async def test_retention_goes_on_while_the_catalog_is_unavailable(start, monkeypatch):
+    monkeypatch.setattr(eraser_module, "_SWEEP_INTERVAL_S", 0.01)
+    node = await start()
     await node.cache(SECRET)
-    await node.cache(KEPT)
-    collected = ChunkSet()
-    collected.add(cleanup_pb2.ShortHashes(hashes=bytes.fromhex(node._hash(SECRET))[:8]))
-    with patch.object(node.client, "collected_chunks", return_value=collected):
-        await node.run()
+    await node.cleaner.refresh()
+    with patch.object(node.client, "cleanup_rules", side_effect=CatalogUnavailableError("cut off", None)) as poll:
+        await until(lambda: poll.called)
+        assert node.places(SECRET) == EVERYWHERE
+        monkeypatch.setattr(eraser_module, "time", Mock(time=lambda: time.time() + 10_000 * HOUR_S))
         await until(lambda: not node.places(SECRET))
-    assert node.places(KEPT) == EVERYWHERE
 
 
 async def test_a_chunk_that_a_repair_has_removed_is_uploaded_from_ram_at_its_next_restore(start, catalog):
     node = await start()
     worker = node.worker
-    assert await BucketOwnership(catalog.etcd, catalog.keys, catalog.store).claim()
     (entry,) = await worker.save(KEPT)
     await catalog.store.remove(entry.chunk.receipts[0].key)
     await job_result(catalog.stub.Repair(maintenance_pb2.RepairRequest()))
     await node.cleaner.refresh()
-    await until(lambda: not node.cleaner._sweep_due.is_set())
     assert not await catalog.chunks()
 
     await worker.run(worker.plan([replace(entry, chunk=replace(entry.chunk, receipts=()))], KEPT))
