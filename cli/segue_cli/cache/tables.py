@@ -115,7 +115,8 @@ def print_purge(result: maintenance_pb2.PurgeResponse, dry_run: bool) -> None:
         volume = f", volume {item.volume_id}" if item.volume_id else ""
         print_problem(f"pending: worker {item.worker}{volume}", _PENDING_REASONS[item.reason])
     if result.data_left:
-        print_problem("pending: the bucket", "The tenant kept storing data. Revoke its API keys.")
+        remedy = "Revoke the tenant's API keys, and check that the catalog may list and abort multipart uploads."
+        print_problem("pending: the bucket", remedy)
     if result.pending or result.data_left:
         typer.echo("the purge is not complete; repeat it until nothing is pending")
     elif not dry_run:

@@ -80,7 +80,8 @@ async def test_purge_asks_for_confirmation_and_waits_for_workers(
     assert result["totals"]["chunks_removed"] == 4
     assert result["pending"] == [{"worker": "w", "volume_id": VOLUME, "reason": "unconfirmed"}]
     assert f"pending: worker w, volume {VOLUME}" in await segue("purge", tenant.owner, "--dry-run", exit_code=3)
-    await catalog.stub.ConfirmPurges(cleanup_pb2.ConfirmPurgesRequest(worker="w", volume_id=VOLUME, serial=2**63))
+    version = (await catalog.servicer.cleanup.rules("")).version
+    await catalog.stub.ConfirmPurges(cleanup_pb2.ConfirmPurgesRequest(worker="w", volume_id=VOLUME, version=version))
     assert "pending" not in await segue("purge", tenant.owner, "--dry-run")
     assert await segue("ls") == "no chunks found\n" and not await catalog.objects()
 
@@ -88,7 +89,8 @@ async def test_purge_asks_for_confirmation_and_waits_for_workers(
 async def test_purge_fails_while_the_tenant_keeps_storing_data(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await catalog.stub.ConfirmPurges(cleanup_pb2.ConfirmPurgesRequest(worker="w", volume_id=VOLUME, serial=2**63))
+    version = (await catalog.servicer.cleanup.rules("")).version
+    await catalog.stub.ConfirmPurges(cleanup_pb2.ConfirmPurgesRequest(worker="w", volume_id=VOLUME, version=version))
     purge = Remover.purge
 
     async def store_and_purge(remover: Remover, owner: str) -> AsyncIterator[None]:

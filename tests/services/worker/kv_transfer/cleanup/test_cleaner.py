@@ -22,6 +22,7 @@ from segue.contracts.v1 import maintenance_pb2, registration_pb2
 from segue.contracts.v1.maintenance_pb2 import PENDING_REASON_DISK, PENDING_REASON_IN_USE
 from segue.controller.protocol import AssignmentId, GenerationRequest
 from segue_catalog.etcd.client import EtcdClient
+from segue_catalog.gc.ownership import BucketOwnership
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError
 from segue_worker.kv_transfer.cleanup import cleaner as cleaner_module
 from segue_worker.kv_transfer.cleanup import eraser as eraser_module
@@ -400,6 +401,7 @@ async def test_retention_goes_on_while_the_catalog_is_unavailable(start, monkeyp
 async def test_a_chunk_that_a_repair_has_removed_is_uploaded_from_ram_at_its_next_restore(start, catalog):
     node = await start()
     worker = node.worker
+    await BucketOwnership(catalog.etcd, catalog.keys, catalog.store).claim()
     (entry,) = await worker.save(KEPT)
     await catalog.store.remove(entry.chunk.receipts[0].key)
     await job_result(catalog.stub.Repair(maintenance_pb2.RepairRequest()))
