@@ -1,0 +1,137 @@
+"""Calculate what a budget for the bucket costs and saves per GPU-day, for GPUs that a trace's traffic keeps busy.
+
+Nothing is measured. The models and the formula for prefill are those of docs/sizing.md. The traffic is scaled by adding
+independent copies of the trace, which keeps its pauses.
+"""
+
+from __future__ import annotations
+
+import argparse
+import bisect
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from benchmarks.support.report import write_report
+from segue.simulation.traces.trace_file import BLOCK_TOKENS, TraceRequest, read_trace
+from segue_catalog.gc.eviction import TARGET_RATIO
+from segue_catalog.gc.upkeep import TICK_S
+
+GIB = 1 << 30
+DAY_S = 86_400
+CHUNK_TOKENS = 256
+SSD_BYTES_PER_GPU = 120 * GIB
+
+# One H100. The memory is the part that the engine may use.
+FLOPS, MEMORY_BYTES, MEMORY_BYTES_PER_S = 4e14, 72e9, 2.5e12
+
+# AWS's list prices. A HEAD costs as much as a GET, and a DELETE is free.
+GPU_DOLLARS_PER_S = 6.88 / 3_600
+DOLLARS_PER_BYTE_DAY = 0.022 / 30 / GIB
+PUT_DOLLARS, GET_DOLLARS = 5e-6, 4e-7
+
+HEADS_PER_UPLOAD = 2.5
+GETS_PER_RESTORE = 5
+GPUS_PER_CATALOG = 3
+
+
+@dataclass(frozen=True)
+class Model:
+    """A dense model in bfloat16, on a worker with `gpus` GPUs."""
+
+    parameters: float
+    layers: int
+    hidden_size: int
+    kv_bytes_per_token: int
+    gpus: int
+
+    def prefill_gpu_s(self, tokens: np.ndarray) -> np.ndarray:
+        return (2 * self.parameters * tokens + 2 * self.layers * self.hidden_size * tokens**2) / FLOPS
+
+    def decode_gpu_s(self, request: TraceRequest) -> float:
+        """Each step reads the request's KV cache, and its share of the weights in a batch that fills the memory."""
+        kv_share = 1 - 2 * self.parameters / (MEMORY_BYTES * self.gpus)
+        return request.output_tokens * request.input_tokens * self.kv_bytes_per_token / kv_share / MEMORY_BYTES_PER_S
+
+
+MODELS = {"8B": Model(8e9, 32, 4_096, 128 << 10, gpus=1), "70B": Model(70e9, 80, 8_192, 320 << 10, gpus=4)}
+
+
+class Traffic:
+    """Every use of a whole block in a trace, at the rate that keeps one GPU busy."""
+
+    def __init__(self, requests: Sequence[TraceRequest], model: Model) -> None:
+        last_use_s: dict[int, float] = {}
+        pauses_s, starts = [], []
+        for request in requests:
+            for index, block in enumerate(request.blocks[: request.input_tokens // BLOCK_TOKENS]):
+                pauses_s.append(request.arrival_ms / 1e3 - last_use_s.get(block, -np.inf))
+                starts.append(index * BLOCK_TOKENS)
+                last_use_s[block] = request.arrival_ms / 1e3
+        self._pauses_s = np.array(pauses_s)  # Infinite for a block's first use.
+        tokens = np.array(starts, float)
+        self._prefill_s = model.prefill_gpu_s(tokens + BLOCK_TOKENS) - model.prefill_gpu_s(tokens)
+        is_new = np.isinf(self._pauses_s)
+        self._busy_s = self._prefill_s[is_new].sum() + sum(map(model.decode_gpu_s, requests))
+        self._block_bytes = BLOCK_TOKENS * model.kv_bytes_per_token
+        # This overstates what the SSD alone holds, which allows for the device and RAM.
+        self._local_s = SSD_BYTES_PER_GPU * self._busy_s / (is_new.sum() * self._block_bytes)
+
+    def history_s(self, budget_bytes: int) -> int:
+        """Return for how long LRU keeps an unused block, up to 30 days.
+
+        Each use keeps a block until the next use or for that time, so blocks that are reused take room for longer.
+        """
+
+        def stored_bytes(history_s: int) -> float:
+            return np.minimum(self._pauses_s, history_s).sum() / self._busy_s * self._block_bytes
+
+        return bisect.bisect(range(30 * DAY_S), budget_bytes * TARGET_RATIO, key=stored_bytes)
+
+    def per_gpu_day(self, budget_bytes: int) -> dict[str, float]:
+        """Return the costs and the saving. A block that is needed after its eviction is uploaded again."""
+        history_s, traces_per_day = self.history_s(budget_bytes), DAY_S / self._busy_s
+        is_wanted = np.isfinite(self._pauses_s) & (self._pauses_s > self._local_s)
+        is_stored = self._pauses_s <= history_s
+        uploads, restores = (
+            blocks.sum() * traces_per_day * BLOCK_TOKENS / CHUNK_TOKENS
+            for blocks in (~is_stored, is_wanted & is_stored)
+        )
+        saved, saved_without_limit = (
+            self._prefill_s[blocks].sum() * traces_per_day * GPU_DOLLARS_PER_S
+            for blocks in (is_wanted & is_stored, is_wanted)
+        )
+        costs = {
+            "storage_dollars": budget_bytes * DOLLARS_PER_BYTE_DAY,
+            "upload_dollars": uploads * (PUT_DOLLARS + HEADS_PER_UPLOAD * GET_DOLLARS),
+            "restore_dollars": restores * GETS_PER_RESTORE * GET_DOLLARS,
+            "marker_dollars": DAY_S / TICK_S * (PUT_DOLLARS + GET_DOLLARS) / GPUS_PER_CATALOG,
+        }
+        figures = {
+            "history_hours": history_s / 3_600,
+            "uploaded_chunks": uploads,
+            **costs,
+            "total_dollars": sum(costs.values()),
+            "saved_dollars": saved,
+            "share_of_unlimited_saving": saved / saved_without_limit if saved_without_limit else 1.0,
+        }
+        return {name: round(float(value), 3) for name, value in figures.items()}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--trace", type=Path, required=True, help="a trace in the Mooncake format")
+    parser.add_argument("--budgets-gib", type=int, nargs="+", default=[512, 1_024, 1_280, 2_048], help="per GPU")
+    args = parser.parse_args()
+    requests = read_trace(args.trace)
+    results = {}
+    for name, model in MODELS.items():
+        traffic = Traffic(requests, model)
+        results[name] = {f"{gib} GiB": traffic.per_gpu_day(gib * GIB) for gib in args.budgets_gib}
+    write_report("bucket_budget", results)
+
+
+if __name__ == "__main__":
+    main()
