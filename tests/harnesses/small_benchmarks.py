@@ -16,6 +16,8 @@ from pkgutil import resolve_name
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock, patch
 
+from segue.simulation.traces.trace_file import TraceRequest
+
 Function = Callable[..., Any]
 
 
@@ -110,6 +112,11 @@ RUNS = {
         ("Time to continue, s", "After a drain", "One response", "median"),
         {"DELAY_ANSWERS": 1, "DELAY_TOKENS": 4, "SPILL_INTERVAL_S": 0.1, "MIN_PACE": 0},
         {"SIGNALS": lambda signals: {"a drain": signals["a drain"]}, "measure_delay": _with_steady_state},
+    ),
+    "bucket_budget": SmallRun(
+        "--trace unread --budgets-gib 1024",
+        ("8B", "1024 GiB", "saved_dollars"),
+        {"read_trace": lambda _path: [TraceRequest(ms, 512, 100_000, (1,)) for ms in (0, 2e7)]},
     ),
     "catalog": SmallRun(
         "--records 10 --rounds 1",
