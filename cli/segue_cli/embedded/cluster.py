@@ -40,7 +40,7 @@ from segue_cli.embedded.polling import WaitTimeoutError, poll
 from segue_cli.embedded.ports import NoFreePortError, PortTakenError, port_is_free
 from segue_cli.embedded.remote import RemoteServer
 from segue_cli.embedded.services import ServiceAddress, service_spec
-from segue_cli.embedded.state import StateFolderError, load_tenant_secret, lock_state
+from segue_cli.embedded.state import StateFolderError, cache_budget_bytes, load_tenant_secret, lock_state
 
 EngineName = Literal["native", "vllm", "remote", "echo"]
 
@@ -221,10 +221,15 @@ class Cluster:
 
     async def start(self) -> None:
         """Start all processes in dependency order, and wait until requests can reach every worker."""
+        budget_bytes = await asyncio.to_thread(cache_budget_bytes, self.spec.state)
         await self._start_stores_and_fetch_models()
 
         self._progress("starting the catalog and the router", 0.4)
-        settings = {"etcd_endpoint": self.etcd_server.endpoint, **self.s3_server.service_settings}
+        settings = {
+            "etcd_endpoint": self.etcd_server.endpoint,
+            "cache_budget_bytes": os.environ.get("SEGUE_CATALOG_CACHE_BUDGET_BYTES") or str(budget_bytes),
+            **self.s3_server.service_settings,
+        }
         self.catalog = self._spawn("catalog", self._catalog_address, settings)
         await self.catalog.wait_started()
         await self._remove_earlier_names()

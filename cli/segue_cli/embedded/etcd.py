@@ -129,9 +129,6 @@ class EtcdServer:
                 "--initial-cluster-state=new",
                 "--logger=zap",
                 "--log-level=warn",
-                # Without compaction, old revisions would accumulate without limit.
-                "--auto-compaction-mode=periodic",
-                "--auto-compaction-retention=1h",
             ),
             # The user's own ETCD_* variables configure a different server.
             drop_env_prefixes=("ETCD_",),

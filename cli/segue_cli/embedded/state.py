@@ -22,6 +22,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 _KNOWN_ENTRIES = frozenset({"etcd", "s3", "workers", "logs", "tenant.secret", "lock"})
+_DISK_SHARE = 0.25
+_MIN_BUDGET_BYTES, _MAX_BUDGET_BYTES = 256 << 20, 20 << 30
 
 
 class StateFolderError(RuntimeError):
@@ -70,6 +72,16 @@ def clear_state(folder: Path) -> None:
                 shutil.rmtree(path)
             elif path.name != "lock":
                 path.unlink()
+
+
+def cache_budget_bytes(folder: Path) -> int:
+    """Return a budget for the bucket that fits the folder's disk. No cluster may be running in the folder.
+
+    The folder's contents count as free space, so that a full cache does not lower the next run's budget.
+    """
+    held = sum(path.lstat().st_size for path in folder.rglob("*"))
+    share = int(_DISK_SHARE * (shutil.disk_usage(folder).free + held))
+    return min(max(share, _MIN_BUDGET_BYTES), _MAX_BUDGET_BYTES)
 
 
 def load_tenant_secret(folder: Path) -> str:

@@ -1,12 +1,13 @@
-"""`segue up --fresh` deletes a cluster's state, and never any other files."""
+"""A cluster's state fits its disk. `segue up --fresh` deletes it, and never any other files."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from segue_cli.embedded.state import StateFolderError, clear_state
+from segue_cli.embedded.state import StateFolderError, cache_budget_bytes, clear_state
 
 
 def test_a_state_directory_is_emptied(tmp_path: Path) -> None:
@@ -28,3 +29,16 @@ def test_a_directory_with_anything_else_is_left_alone(tmp_path: Path) -> None:
 def test_nothing_to_clear(tmp_path: Path) -> None:
     clear_state(tmp_path / "absent")
     assert not (tmp_path / "absent").exists()
+
+
+@pytest.mark.parametrize(
+    ("free_gib", "held_gib", "budget_gib"), [(8, 0, 2), (6, 2, 2), (1_000, 0, 20), (0, 0, 0.25)], ids=str
+)
+def test_the_budget_follows_the_disk_but_not_the_caches_own_size(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, held_gib: int, budget_gib: float
+) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda _path: Mock(free=free_gib << 30))
+    (tmp_path / "s3").mkdir()
+    with (tmp_path / "s3" / "sparse").open("wb") as file:
+        file.truncate(held_gib << 30)
+    assert cache_budget_bytes(tmp_path) / 2**30 == pytest.approx(budget_gib, abs=0.001)
