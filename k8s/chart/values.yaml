@@ -106,6 +106,9 @@ catalog:
     shutdown_grace_s: 30
     # A mistyped name should not create a second bucket.
     s3_create_bucket: false
+    # A chunk takes about 120 bytes of the catalog's memory and 750 of etcd's, so raise their limits with this one.
+    # For your own stores, also set cache_budget_bytes and etcd_quota_bytes (docs/sizing.md, "The bucket and etcd").
+    cache_budget_chunks: 524288
 
 # Shared settings, such as otlp_endpoint. A change restarts all four services.
 settings:
@@ -147,6 +150,7 @@ etcd:
     requests: {cpu: 250m}
     limits: {cpu: 1, memory: 1Gi}
   # Kubernetes refuses to change these two after the first install.
+  # The quota is a quarter of the volume, unless you set catalog.settings.etcd_quota_bytes.
   storage: 8Gi
   storageClass: ""
 
@@ -161,6 +165,7 @@ minio:
     requests: {cpu: 250m}
     limits: {cpu: 2, memory: 1Gi}
   # Kubernetes refuses to change these two after the first install.
+  # KV cache gets 60 % of the volume, unless you set catalog.settings.cache_budget_bytes.
   storage: 50Gi
   storageClass: ""
 

@@ -638,10 +638,13 @@ spec:
                   key: secret-key
                   name: segue-catalog-s3
                   optional: true
+            - {name: SEGUE_CATALOG_CACHE_BUDGET_BYTES, value: "659706976665"}
+            - {name: SEGUE_CATALOG_CACHE_BUDGET_CHUNKS, value: "524288"}
             - {name: SEGUE_CATALOG_ETCD_CA_FILE, value: "/etc/segue/etcd/ca.crt"}
             - {name: SEGUE_CATALOG_ETCD_CERT_FILE, value: "/etc/segue/etcd/tls.crt"}
             - {name: SEGUE_CATALOG_ETCD_ENDPOINT, value: "segue-etcd:2379"}
             - {name: SEGUE_CATALOG_ETCD_KEY_FILE, value: "/etc/segue/etcd/tls.key"}
+            - {name: SEGUE_CATALOG_ETCD_QUOTA_BYTES, value: "2147483648"}
             - {name: SEGUE_CATALOG_LISTEN, value: "0.0.0.0:7000"}
             - {name: SEGUE_CATALOG_METRICS_LISTEN, value: "0.0.0.0:9100"}
             - {name: SEGUE_CATALOG_S3_BUCKET, value: "segue"}
@@ -762,6 +765,7 @@ spec:
             - {name: SEGUE_INGRESS_SHUTDOWN_DELAY_S, value: "10"}
             - {name: SEGUE_INGRESS_SHUTDOWN_GRACE_S, value: "300"}
             - {name: SEGUE_INGRESS_STARTUP_WAIT_S, value: "86400"}
+            - {name: SEGUE_INGRESS_STORED_RESPONSE_BYTES, value: "64GiB"}
             - {name: SEGUE_INGRESS_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
             - {name: SEGUE_INGRESS_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
             - {name: SEGUE_INGRESS_TLS_KEY_FILE, value: "/etc/segue/tls/tls.key"}
@@ -1154,9 +1158,10 @@ spec:
             - --listen-peer-urls=http://127.0.0.1:2380
             - --initial-advertise-peer-urls=http://127.0.0.1:2380
             - --initial-cluster=segue-etcd-0=http://127.0.0.1:2380
-            - --auto-compaction-mode=periodic
-            - --auto-compaction-retention=1h
-            - --quota-backend-bytes=4294967296
+            # The catalog compacts the history, and stops uploads well before this quota.
+            - --quota-backend-bytes=2147483648
+            # This many transactions stay in memory and in the write-ahead log. The default is ten times as many.
+            - --snapshot-count=10000
           ports:
             - name: client
               containerPort: 2379

@@ -516,7 +516,7 @@ data:
           "type": "timeseries",
           "title": "Checkpointed chunks per second",
           "description": "A dropped chunk costs a later prefill, but no request fails.",
-          "gridPos": {"x": 0, "y": 32, "w": 8, "h": 8},
+          "gridPos": {"x": 0, "y": 32, "w": 6, "h": 8},
           "datasource": {"type": "prometheus", "uid": "${datasource}"},
           "fieldConfig": {"defaults": {"unit": "short", "min": 0}, "overrides": []},
           "targets": [
@@ -530,7 +530,7 @@ data:
           "type": "timeseries",
           "title": "Checkpoint backlog",
           "description": "Chunks that wait for their upload.",
-          "gridPos": {"x": 8, "y": 32, "w": 8, "h": 8},
+          "gridPos": {"x": 6, "y": 32, "w": 6, "h": 8},
           "datasource": {"type": "prometheus", "uid": "${datasource}"},
           "fieldConfig": {"defaults": {"unit": "none", "min": 0}, "overrides": []},
           "targets": [
@@ -542,7 +542,7 @@ data:
           "type": "timeseries",
           "title": "Storage faults per minute",
           "description": "Each of these falls back to another tier or to prefill.",
-          "gridPos": {"x": 16, "y": 32, "w": 8, "h": 8},
+          "gridPos": {"x": 12, "y": 32, "w": 6, "h": 8},
           "datasource": {"type": "prometheus", "uid": "${datasource}"},
           "fieldConfig": {"defaults": {"unit": "short", "min": 0}, "overrides": []},
           "targets": [
@@ -550,6 +550,19 @@ data:
             {"refId": "B", "legendFormat": "restore too slow", "expr": "60 * sum(rate(segue_worker_restore_attempts_total{namespace=~\"$namespace\", outcome=\"too_slow\"}[$__rate_interval]))"},
             {"refId": "C", "legendFormat": "corrupt copy", "expr": "60 * sum(rate(segue_worker_restore_corrupt_total{namespace=~\"$namespace\"}[$__rate_interval]))"},
             {"refId": "D", "legendFormat": "catalog lookup late or failed", "expr": "60 * sum(rate(segue_router_lookups_total{namespace=~\"$namespace\", result=~\"late|failed\"}[$__rate_interval]))"}
+          ]
+        },
+        {
+          "id": 31,
+          "type": "timeseries",
+          "title": "Bucket budget and etcd quota",
+          "description": "A warm cache stays just below 100% of one budget. Uploads stop at 105% of either, or at 70% of etcd's quota.",
+          "gridPos": {"x": 18, "y": 32, "w": 6, "h": 8},
+          "datasource": {"type": "prometheus", "uid": "${datasource}"},
+          "fieldConfig": {"defaults": {"unit": "percentunit", "min": 0}, "overrides": []},
+          "targets": [
+            {"refId": "A", "legendFormat": "budget in {{resource}}", "expr": "max by (resource) (segue_catalog_budget_ratio{namespace=~\"$namespace\"})"},
+            {"refId": "B", "legendFormat": "etcd's quota", "expr": "max(segue_catalog_etcd_ratio{namespace=~\"$namespace\"})"}
           ]
         },
         {"id": 23, "type": "row", "title": "Workers and resumed streams", "collapsed": false, "gridPos": {"x": 0, "y": 40, "w": 24, "h": 1}},
@@ -776,10 +789,13 @@ spec:
                   key: secret-key
                   name: segue-catalog-s3
                   optional: true
+            - {name: SEGUE_CATALOG_CACHE_BUDGET_BYTES, value: "8TiB"}
+            - {name: SEGUE_CATALOG_CACHE_BUDGET_CHUNKS, value: "262144"}
             - {name: SEGUE_CATALOG_ETCD_CA_FILE, value: "/etc/segue/etcd/ca.crt"}
             - {name: SEGUE_CATALOG_ETCD_CERT_FILE, value: "/etc/segue/etcd/tls.crt"}
             - {name: SEGUE_CATALOG_ETCD_ENDPOINT, value: "etcd.example.org:2379"}
             - {name: SEGUE_CATALOG_ETCD_KEY_FILE, value: "/etc/segue/etcd/tls.key"}
+            - {name: SEGUE_CATALOG_ETCD_QUOTA_BYTES, value: "2GiB"}
             - {name: SEGUE_CATALOG_LISTEN, value: "0.0.0.0:7000"}
             - {name: SEGUE_CATALOG_METRICS_LISTEN, value: "0.0.0.0:9100"}
             - {name: SEGUE_CATALOG_S3_BUCKET, value: "segue"}
@@ -1617,6 +1633,35 @@ spec:
           annotations:
             summary: The object store does not have the bucket.
             runbook: docs/runbook.md#seguebucketmissing
+        - alert: SegueBucketUnowned
+          expr: max by (namespace) (segue_catalog_bucket_unowned) == 1
+          for: 2m
+          labels: {severity: critical}
+          annotations:
+            summary: The bucket's ownership marker does not match etcd, so uploads and collection have stopped.
+            runbook: docs/runbook.md#seguebucketunowned
+        - alert: SegueEtcdFilling
+          expr: max by (namespace) (segue_catalog_etcd_ratio) > 0.6
+          for: 5m
+          labels: {severity: critical}
+          annotations:
+            summary: etcd uses over 60% of its quota, and uploads stop at 70%.
+            runbook: docs/runbook.md#segueetcdfilling
+        - alert: SegueEvictionBehind
+          # Eviction holds the ratio between 0.99 and 1. Uploads stop at 1.05, so it never gets much higher.
+          expr: max by (namespace, resource) (avg_over_time(segue_catalog_budget_ratio[5m])) > 1.02
+          for: 15m
+          labels: {severity: warning}
+          annotations:
+            summary: The stored KV cache has been over its budget for 15 minutes.
+            runbook: docs/runbook.md#segueevictionbehind
+        - alert: SegueCollectionOverdue
+          expr: max by (namespace) (segue_catalog_collection_overdue_seconds) > 2 * 3600
+          for: 10m
+          labels: {severity: warning}
+          annotations:
+            summary: Garbage collection is over two hours late, so retention is not applied.
+            runbook: docs/runbook.md#seguecollectionoverdue
         - alert: SegueCheckpointsDropped
           expr: |
             sum by (namespace) (rate(segue_worker_checkpoint_dropped_total[10m]))

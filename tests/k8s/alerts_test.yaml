@@ -285,6 +285,65 @@ tests:
       - {alertname: SegueBucketMissing, eval_time: 5m}
   - interval: 1m
     input_series:
+      - {series: 'segue_catalog_bucket_unowned{namespace="bad", instance="a"}', values: 0 1x4 0}
+      - {series: 'segue_catalog_bucket_unowned{namespace="bad", instance="b"}', values: 0 1x4 0}
+      - {series: 'segue_catalog_bucket_unowned{namespace="good", instance="a"}', values: 0 0 0 0 1 0 0}
+    alert_rule_test:
+      - {alertname: SegueBucketUnowned, eval_time: 2m}
+      - alertname: SegueBucketUnowned
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: bad}
+            exp_annotations:
+              summary: The bucket's ownership marker does not match etcd, so uploads and collection have stopped.
+              runbook: docs/runbook.md#seguebucketunowned
+      - {alertname: SegueBucketUnowned, eval_time: 6m}
+  - interval: 1m
+    input_series:
+      - {series: 'segue_catalog_etcd_ratio{namespace="bad", instance="a"}', values: 0.65x9 0.4}
+      - {series: 'segue_catalog_etcd_ratio{namespace="bad", instance="b"}', values: 0.65x9 0.4}
+      - {series: 'segue_catalog_etcd_ratio{namespace="good", instance="a"}', values: 0.5x4 0.65 0.65 0.5x3}
+    alert_rule_test:
+      - {alertname: SegueEtcdFilling, eval_time: 4m}
+      - alertname: SegueEtcdFilling
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: bad}
+            exp_annotations:
+              summary: etcd uses over 60% of its quota, and uploads stop at 70%.
+              runbook: docs/runbook.md#segueetcdfilling
+      - {alertname: SegueEtcdFilling, eval_time: 10m}
+  - interval: 1m
+    input_series:
+      - {series: 'segue_catalog_budget_ratio{namespace="bad", resource="bytes"}', values: 1.05x7 1.01 1.05x11 0.99x5}
+      - {series: 'segue_catalog_budget_ratio{namespace="bad", resource="chunks"}', values: 0.5x25}
+      - {series: 'segue_catalog_budget_ratio{namespace="good", resource="bytes"}', values: 1.005x14 1.05 1.005x9}
+    alert_rule_test:
+      - {alertname: SegueEvictionBehind, eval_time: 14m}
+      - alertname: SegueEvictionBehind
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: bad, resource: bytes}
+            exp_annotations:
+              summary: The stored KV cache has been over its budget for 15 minutes.
+              runbook: docs/runbook.md#segueevictionbehind
+      - {alertname: SegueEvictionBehind, eval_time: 25m}
+  - interval: 1m
+    input_series:
+      - {series: 'segue_catalog_collection_overdue_seconds{namespace="bad"}', values: 7000+60x19 0}
+      - {series: 'segue_catalog_collection_overdue_seconds{namespace="good"}', values: 0+60x20}
+    alert_rule_test:
+      - {alertname: SegueCollectionOverdue, eval_time: 13m}
+      - alertname: SegueCollectionOverdue
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: bad}
+            exp_annotations:
+              summary: Garbage collection is over two hours late, so retention is not applied.
+              runbook: docs/runbook.md#seguecollectionoverdue
+      - {alertname: SegueCollectionOverdue, eval_time: 20m}
+  - interval: 1m
+    input_series:
       - {series: 'segue_worker_checkpoint_enqueued_total{namespace="bad"}', values: 0+100x40}
       - {series: 'segue_worker_checkpoint_enqueued_total{namespace="good"}', values: 0+100x40}
       - {series: 'segue_worker_checkpoint_dropped_total{reason="timed_out", namespace="bad"}', values: 0+30x40}

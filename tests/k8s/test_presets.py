@@ -11,12 +11,15 @@ from k8s.render import CHART, PRESETS, generated_files, helm
 from segue.secrets import SECRET_NAMES
 from segue.service.access import SERVER_ROLES, Role
 from segue.service.settings import SERVICES
+from segue_catalog.chunks.budget import ETCD_BYTES_PER_CHUNK
 from segue_worker.engines.vllm.factory import vllm_arguments
 from tests.k8s.rendering import allows, environment, preset
 from tests.k8s.test_images import arguments_of
 
 WEIGHT_BYTES = 16 << 30
 CHUNK_BYTES = 36 << 20
+ETCD_LOG_BYTES = 512 << 20
+OVERSHOOT = 1.1
 
 
 def size(quantity: str) -> int:
@@ -86,6 +89,40 @@ class TestEveryPreset:
     def test_holds_a_request_while_a_gpu_node_starts(self, name: str) -> None:
         router, ingress = (preset(name).pod(role).settings() for role in ("router", "ingress"))
         assert 600 < router.pool.no_coverage_wait_s < ingress.request_deadline_s
+
+
+@pytest.mark.parametrize("name", PRESETS)
+def test_the_catalog_and_etcds_quota_have_room_for_the_budgets_chunks(name: str) -> None:
+    pod = preset(name).pod("catalog")
+    chunks = pod.settings().cache_budget_chunks
+    assert size(pod.containers[0]["resources"]["limits"]["memory"]) >= (100 << 20) + 120 * OVERSHOOT * chunks
+    assert pod.settings().etcd_quota_bytes >= ETCD_BYTES_PER_CHUNK * chunks
+
+
+@pytest.mark.parametrize("name", ["evaluation", "gpu"])
+def test_the_bundled_stores_have_room_for_the_budget(name: str) -> None:
+    catalog, ingress = (preset(name).pod(role).settings() for role in ("catalog", "ingress"))
+    etcd, minio = preset(name).pod("etcd"), preset(name).pod("minio")
+    etcd_volume, minio_volume = (
+        size(pod.workload["spec"]["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"])
+        for pod in (etcd, minio)
+    )
+    # MinIO and the file system each keep up to 5 % for themselves.
+    assert OVERSHOOT * catalog.cache_budget_bytes + ingress.stored_response_bytes <= 0.9 * minio_volume
+
+    (container,) = etcd.containers
+    assert f"--quota-backend-bytes={catalog.etcd_quota_bytes:d}" in container["args"]
+    assert 2 * catalog.etcd_quota_bytes + ETCD_LOG_BYTES <= etcd_volume, "defragmentation copies the database"
+    assert (
+        size(container["resources"]["limits"]["memory"]) >= (128 << 20) + 750 * OVERSHOOT * catalog.cache_budget_chunks
+    )
+    assert catalog.etcd_compaction and "compaction" not in str(container["args"])
+
+
+def test_production_has_the_recommended_budget_for_its_gpus() -> None:
+    (autoscaler,) = preset("production").of_kind("ScaledObject")
+    gpus, catalog = autoscaler["spec"]["maxReplicaCount"], preset("production").pod("catalog").settings()
+    assert (catalog.cache_budget_bytes, catalog.cache_budget_chunks) == (gpus << 40, gpus * 32_768)
 
 
 def test_the_job_can_only_create_secrets_and_read_its_own() -> None:

@@ -25,7 +25,7 @@ def rendered(values: str, base: str = "evaluation") -> Rendering:
         ("models: {smollm: null}", "worker-smollm"),
         ("ingress: {settings: {max_requests: 7}}", "ingress"),
         ("router: {pool: {floor_mode: static}}", "router"),
-        ("catalog: {settings: {gc_idle_days: 7}, image: 'other:1'}", "catalog"),
+        ("catalog: {settings: {gc_idle_hours: 7}, image: 'other:1'}", "catalog"),
         ("settings: {log_level: debug}", "ingress router catalog worker-smollm"),
     ],
 )
@@ -44,6 +44,22 @@ def test_null_removes_an_inherited_limit() -> None:
     rendering = rendered("models: {qwen: {scaling: {max: null}, resources: {limits: {cpu: null}}}}", "production")
     assert "cpu" not in rendering.pod("worker").containers[0]["resources"]["limits"]
     assert rendering.pod("worker").workload["spec"]["replicas"] == 2 and not rendering.of_kind("ScaledObject")
+
+
+@pytest.mark.parametrize(
+    ("values", "budget", "quota"),
+    [
+        ("{minio: {storage: 5Ti}, etcd: {storage: 4G}}", 3 << 40, 10**9),
+        ("{minio: {storage: 100G}, etcd: {storage: 1Ti}}", 60 * 10**9, 8 << 30),
+        ("catalog: {settings: {cache_budget_bytes: 1GiB, etcd_quota_bytes: 700MiB}}", 1 << 30, 700 << 20),
+        ("catalog: {settings: {etcd_quota_bytes: 700000000}}", 6 << 30, 700_000_000),
+    ],
+)
+def test_the_budget_and_the_quota_follow_the_volumes_unless_they_are_set(values: str, budget: int, quota: int) -> None:
+    rendering = rendered(values)
+    settings = rendering.pod("catalog").settings()
+    assert (settings.cache_budget_bytes, settings.etcd_quota_bytes) == (budget, quota)
+    assert f"--quota-backend-bytes={quota}" in rendering.pod("etcd").containers[0]["args"]
 
 
 def test_a_pod_takes_further_labels_and_variables() -> None:
@@ -155,6 +171,7 @@ def test_the_http_route_does_not_cut_streams() -> None:
         ("router: {pool: {floor_mode: none}}", "floor_mode"),
         ("catalog: {settings: {etcd_password: x}}", "etcd_password"),
         ("s3: {endpoint: 'https://s3.example.org'}", "only for the bundled stores"),
+        ("catalog: {settings: {etcd_quota_bytes: 0.5GiB}}", "the size 0.5GiB is not understood"),
         ("secrets: cert-manager", "does not cover the bundled stores"),
     ],
 )

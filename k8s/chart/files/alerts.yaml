@@ -141,6 +141,35 @@ groups:
         annotations:
           summary: The object store does not have the bucket.
           runbook: docs/runbook.md#seguebucketmissing
+      - alert: SegueBucketUnowned
+        expr: max by (namespace) (segue_catalog_bucket_unowned) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The bucket's ownership marker does not match etcd, so uploads and collection have stopped.
+          runbook: docs/runbook.md#seguebucketunowned
+      - alert: SegueEtcdFilling
+        expr: max by (namespace) (segue_catalog_etcd_ratio) > 0.6
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: etcd uses over 60% of its quota, and uploads stop at 70%.
+          runbook: docs/runbook.md#segueetcdfilling
+      - alert: SegueEvictionBehind
+        # Eviction holds the ratio between 0.99 and 1. Uploads stop at 1.05, so it never gets much higher.
+        expr: max by (namespace, resource) (avg_over_time(segue_catalog_budget_ratio[5m])) > 1.02
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The stored KV cache has been over its budget for 15 minutes.
+          runbook: docs/runbook.md#segueevictionbehind
+      - alert: SegueCollectionOverdue
+        expr: max by (namespace) (segue_catalog_collection_overdue_seconds) > 2 * 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Garbage collection is over two hours late, so retention is not applied.
+          runbook: docs/runbook.md#seguecollectionoverdue
       - alert: SegueCheckpointsDropped
         expr: |
           sum by (namespace) (rate(segue_worker_checkpoint_dropped_total[10m]))

@@ -20,7 +20,7 @@ ingress:
   resources:
     requests: {cpu: 100m, memory: 512Mi}
     limits: {cpu: 1, memory: 512Mi}
-  settings: {token_cache_bytes: 16MiB}
+  settings: {token_cache_bytes: 16MiB, stored_response_bytes: 512MiB}
 
 router:
   replicas: 1
@@ -34,6 +34,7 @@ catalog:
   resources:
     requests: {cpu: 50m}
     limits: {cpu: 1, memory: 256Mi}
+  settings: {cache_budget_chunks: 32768}
 
 etcd:
   resources:

@@ -17,7 +17,7 @@ worker:
 
 ingress:
   # Room for about 200 prompts of 100,000 tokens on each replica.
-  settings: {request_memory_bytes: 1536MiB}
+  settings: {request_memory_bytes: 1536MiB, stored_response_bytes: 64GiB}
   resources:
     requests: {memory: 3Gi}
     limits: {memory: 4Gi}

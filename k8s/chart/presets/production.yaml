@@ -25,6 +25,14 @@ ingress:
     requests: {memory: 3Gi}
     limits: {memory: 4Gi}
 
+catalog:
+  settings:
+    # 1 TiB and 32,768 chunks for each of the eight GPUs (docs/sizing.md, "The bucket and etcd").
+    cache_budget_bytes: 8TiB
+    cache_budget_chunks: 262144
+    # This must equal your etcd's --quota-backend-bytes, whose default it is.
+    etcd_quota_bytes: 2GiB
+
 spotNodeLabels:
   karpenter.sh/capacity-type: spot
   eks.amazonaws.com/capacityType: SPOT

@@ -21,6 +21,25 @@ segue-{{ index . 1 }}:{{ $root.Values.images.tag | default $root.Chart.AppVersio
 {{- end }}
 {{- end }}
 
+{{/* The bytes in a size such as 8Gi, 8GiB or 8000000000. */}}
+{{- define "segue.bytes" -}}
+{{- $size := include "segue.text" . }}
+{{- if not (regexMatch "^[0-9]+([MGT]i?B?)?$" $size) }}
+{{- fail (printf "the size %s is not understood; write a whole number of bytes, MiB, GiB or TiB, such as 4GiB" $size) }}
+{{- end }}
+{{- $units := dict "" 1 "M" 1e6 "G" 1e9 "T" 1e12 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- mul (regexFind "^[0-9]+" $size | atoi) (regexFind "[MGT]i?" $size | get $units) }}
+{{- end }}
+
+{{/*
+The bundled etcd's quota in bytes. Takes the root context. Defragmentation writes a second copy of the database, and
+the write-ahead log needs room too, so the default is a quarter of the volume, up to etcd's suggested maximum of 8 GiB.
+*/}}
+{{- define "segue.etcdQuota" -}}
+{{- $default := min (div (include "segue.bytes" .Values.etcd.storage) 4) 8589934592 }}
+{{- include "segue.bytes" (dig "settings" "etcd_quota_bytes" $default .Values.catalog) }}
+{{- end }}
+
 {{/* The settings that name the object store, for the catalog and the workers. Takes the root context and the service. */}}
 {{- define "segue.s3Settings" -}}
 {{- $s3 := (index . 0).Values.s3 -}}

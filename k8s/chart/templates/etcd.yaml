@@ -41,9 +41,10 @@ spec:
             - --listen-peer-urls=http://127.0.0.1:2380
             - --initial-advertise-peer-urls=http://127.0.0.1:2380
             - --initial-cluster=segue-etcd-0=http://127.0.0.1:2380
-            - --auto-compaction-mode=periodic
-            - --auto-compaction-retention=1h
-            - --quota-backend-bytes=4294967296
+            # The catalog compacts the history, and stops uploads well before this quota.
+            - --quota-backend-bytes={{ include "segue.etcdQuota" . }}
+            # This many transactions stay in memory and in the write-ahead log. The default is ten times as many.
+            - --snapshot-count=10000
           ports:
             - name: client
               containerPort: 2379
