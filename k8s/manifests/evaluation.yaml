@@ -640,6 +640,7 @@ spec:
                   optional: true
             - {name: SEGUE_CATALOG_CACHE_BUDGET_BYTES, value: "6442450944"}
             - {name: SEGUE_CATALOG_CACHE_BUDGET_CHUNKS, value: "32768"}
+            - {name: SEGUE_CATALOG_DECISION_BYTES, value: "256MiB"}
             - {name: SEGUE_CATALOG_ETCD_CA_FILE, value: "/etc/segue/etcd/ca.crt"}
             - {name: SEGUE_CATALOG_ETCD_CERT_FILE, value: "/etc/segue/etcd/tls.crt"}
             - {name: SEGUE_CATALOG_ETCD_ENDPOINT, value: "segue-etcd:2379"}
@@ -1240,6 +1241,9 @@ spec:
               value: "off"
             - name: MINIO_UPDATE
               value: "off"
+            # By default, evicted chunks would take up the volume for five more minutes.
+            - name: MINIO_API_DELETE_CLEANUP_INTERVAL
+              value: 10s
             - name: MINIO_ROOT_USER
               valueFrom:
                 secretKeyRef:

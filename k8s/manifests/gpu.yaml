@@ -1260,6 +1260,9 @@ spec:
               value: "off"
             - name: MINIO_UPDATE
               value: "off"
+            # By default, evicted chunks would take up the volume for five more minutes.
+            - name: MINIO_API_DELETE_CLEANUP_INTERVAL
+              value: 10s
             - name: MINIO_ROOT_USER
               valueFrom:
                 secretKeyRef:

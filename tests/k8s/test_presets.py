@@ -107,15 +107,14 @@ def test_the_bundled_stores_have_room_for_the_budget(name: str) -> None:
         size(pod.workload["spec"]["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"])
         for pod in (etcd, minio)
     )
-    # MinIO and the file system each keep up to 5 % for themselves.
-    assert OVERSHOOT * catalog.cache_budget_bytes + ingress.stored_response_bytes <= 0.9 * minio_volume
+    stored_bytes = OVERSHOOT * catalog.cache_budget_bytes + catalog.decision_bytes + ingress.stored_response_bytes
+    assert stored_bytes <= 0.8 * minio_volume, "bundles, MinIO's trash and reserve, and the file system need the rest"
 
     (container,) = etcd.containers
     assert f"--quota-backend-bytes={catalog.etcd_quota_bytes:d}" in container["args"]
     assert 2 * catalog.etcd_quota_bytes + ETCD_LOG_BYTES <= etcd_volume, "defragmentation copies the database"
-    assert (
-        size(container["resources"]["limits"]["memory"]) >= (128 << 20) + 750 * OVERSHOOT * catalog.cache_budget_chunks
-    )
+    records_bytes = 750 * OVERSHOOT * catalog.cache_budget_chunks  # Their data, history and index.
+    assert size(container["resources"]["limits"]["memory"]) >= (128 << 20) + records_bytes
     assert catalog.etcd_compaction and "compaction" not in str(container["args"])
 
 
