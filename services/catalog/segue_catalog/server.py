@@ -22,7 +22,7 @@ from segue_catalog.chunks.publish import Publisher
 from segue_catalog.chunks.records import ChunkRecords
 from segue_catalog.chunks.usage import UsageRecorder
 from segue_catalog.etcd.client import EtcdClient, Login, Tls
-from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError
+from segue_catalog.etcd.errors import EtcdError, EtcdFullError, EtcdUnavailableError
 from segue_catalog.facts.cleanup import Cleanup
 from segue_catalog.facts.crashes import CrashLog
 from segue_catalog.facts.decisions import DecisionLog
@@ -153,6 +153,8 @@ async def build(settings: CatalogSettings, service: Service) -> None:
         try:
             await store.ensure_bucket(settings.s3_create_bucket)
             await catalog.upkeep.refresh_ownership()
+        except EtcdFullError as error:  # The upkeep reports it in a metric, and routers still need the endpoint map.
+            log.warning("continuing until etcd has room", error=str(error))
         except StoreError as error:
             # Workers and routers need the catalog to find each other. On a first start, a wrong address is likelier.
             if not (error.is_outage and await ownership.was_claimed()):

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -49,22 +49,35 @@ class DisposableEtcd:
             shutil.copytree(self._backup, self._server.data_dir)
             self._server.data_dir.chmod(0o700)
 
+    async def wipe(self) -> None:
+        """Start again without any data."""
+        async with self._stopped():
+            shutil.rmtree(self._server.data_dir / "member")
+
+    async def set_quota(self, quota_bytes: int) -> None:
+        async with self._stopped(f"--quota-backend-bytes={quota_bytes}"):
+            pass
+
     @asynccontextmanager
-    async def _stopped(self) -> AsyncIterator[None]:
+    async def _stopped(self, *flags: str) -> AsyncIterator[None]:
         # A graceful stop would wait several seconds for open watch streams.
         self._child.kill()
         await self._supervisor.stop(self._child)
         yield
-        self._child = await self._supervisor.start(self._server.spec())
+        self._child = await self._supervisor.start(_spec(self._server, flags))
+
+
+def _spec(server: EtcdServer, flags: Sequence[str]) -> ChildSpec:
+    return replace(server.spec(), argv=(*server.spec().argv, *flags))
 
 
 @asynccontextmanager
-async def disposable_etcd(folder: Path) -> AsyncIterator[DisposableEtcd]:
+async def disposable_etcd(folder: Path, *flags: str) -> AsyncIterator[DisposableEtcd]:
     server = EtcdServer.in_dir(folder / "etcd")
     if not server.safe_to_kill:
         pytest.skip(f"unsupported here: etcd {server.version} may lose data under SIGKILL")
     async with Supervisor() as supervisor:
-        yield DisposableEtcd(supervisor, server, await supervisor.start(server.spec()))
+        yield DisposableEtcd(supervisor, server, await supervisor.start(_spec(server, flags)))
 
 
 @dataclass(frozen=True)
