@@ -14,14 +14,14 @@ class RetryDelay:
     """Counts the consecutive failures of one retry loop and sleeps accordingly."""
 
     def __init__(self) -> None:
-        self._failures = 0
+        self.failures = 0
 
     async def wait(self, retry_after_s: float | None = None) -> None:
         """Sleep after a failure. A longer `retry_after_s` from the server is honoured up to the maximum delay."""
-        self._failures += 1
-        delay_s = BACKOFF.delay_s(self._failures, random.random())  # noqa: S311
+        self.failures += 1
+        delay_s = BACKOFF.delay_s(self.failures, random.random())  # noqa: S311
         await asyncio.sleep(min(BACKOFF.max_s, max(delay_s, retry_after_s or 0.0)))
 
     def reset(self) -> None:
         """Return to the shortest delay after a success."""
-        self._failures = 0
+        self.failures = 0

@@ -15,7 +15,7 @@ evicted before its capture. A chunk that is not durable has four more chances:
 - *Backfill:* when a gap in a stored prefix is found, the engine enqueues the sequence again from its start.
 - *Drain:* before shutdown, recently dropped chunks are retried, since no other worker may have them.
 
-No upload starts while publications fail, and the catalog deletes the objects of chunks that were uploaded in vain.
+No upload starts while publications keep failing, and the catalog deletes the objects of chunks that were uploaded in vain.
 
 A range `with_state` becomes two checkpoints, one for the chunk and one for its recurrent state. If the chunk is pending
 or durable already, only the state is added.
@@ -82,6 +82,7 @@ _MAX_UNPUBLISHED = 10_000  # Any others are left to the catalog's search for orp
 _ABANDON_INTERVAL_S = 1.0
 _ABANDON_BATCH_SIZE = 500
 _MAX_LOST_UPLOADS = 6
+_CACHE_FULL = "CACHE_FULL"
 _CACHE_FULL_WAIT_S = 10.0  # A drain waits this long for eviction. The other causes need an operator.
 _NO_SEQUENCE = -1
 """The sequence id of a range that the engine has not announced, and therefore ignores."""
@@ -129,7 +130,8 @@ class ChunkCheckpointer:
         self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()  # By checkpoint key.
         self._recent = RecentChunks()
         self._unpublished: OrderedDict[ObjectKey, str] = OrderedDict()  # Each uploaded object's checkpoint key.
-        self._can_publish = asyncio.Event()  # Cleared while publications fail.
+        self._can_publish = asyncio.Event()  # Cleared while publications keep failing.
+        self._publish_retry = RetryDelay()
         self._catalog_failure: tuple[str, float] | None = None  # The reason of a series of failures, and its start.
         self._dropped_during_drain: set[str] | None = None
         self._changed = asyncio.Event()
@@ -473,7 +475,6 @@ class ChunkCheckpointer:
     # --- Step 4: publish ---
 
     async def _publish_loop(self) -> None:
-        retry = RetryDelay()
         while True:
             batch = self._queue.start_publish(_BATCH_SIZE)
             if not batch:
@@ -483,11 +484,9 @@ class ChunkCheckpointer:
             try:
                 await self._publish(batch)
             except CatalogError as error:
-                self._can_publish.clear()
-                await self._retry_later(batch, error, retry)
-            else:
-                self._can_publish.set()
-                retry.reset()
+                if self._publish_retry.failures or error.reason == _CACHE_FULL:  # Single failures are routine.
+                    self._can_publish.clear()
+                await self._retry_later(batch, error, self._publish_retry)
 
     async def _publish(self, batch: Sequence[Checkpoint]) -> None:
         records = [checkpoint.record for checkpoint in batch if checkpoint.record is not None]
@@ -497,6 +496,8 @@ class ChunkCheckpointer:
             await self._handle_refusal(batch, error)
             return
         self._catalog_failure = None
+        self._publish_retry.reset()
+        self._can_publish.set()
         for record in records:
             for receipt in record.receipts:
                 self._unpublished.pop(parse_key(receipt.key), None)
@@ -504,7 +505,7 @@ class ChunkCheckpointer:
             self._settle(checkpoint, Outcome.PUBLISHED)
 
     async def _handle_refusal(self, batch: Sequence[Checkpoint], error: CatalogRefusedError) -> None:
-        """Drop or repeat the refused chunk. Raise the error, which pauses uploads, unless a backfill will help."""
+        """Drop or repeat the refused chunk. Raise the error, for a backoff, unless a backfill will help."""
         if len(batch) > 1:  # One bad chunk fails the whole call, so publish them separately to save the others.
             for checkpoint in batch:
                 if not checkpoint.settled:
@@ -605,7 +606,7 @@ class ChunkCheckpointer:
     async def _wait_until_empty(self) -> None:
         while self._queue:
             reason, since = self._catalog_failure or ("", 0.0)
-            if reason == "CACHE_FULL" and time.monotonic() - since >= _CACHE_FULL_WAIT_S:
+            if reason == _CACHE_FULL and time.monotonic() - since >= _CACHE_FULL_WAIT_S:
                 raise TimeoutError
             await self._wait_for_change()
 

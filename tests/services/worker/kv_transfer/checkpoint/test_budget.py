@@ -1,16 +1,18 @@
 """A worker uploads only what is worth storing and can be published, and leaves no orphans."""
 
-from unittest.mock import patch
+import asyncio
+from unittest.mock import Mock, patch
 
 import pytest
 
 from segue.chunks.errors import UnreachableError
+from segue_worker.kv_transfer import retry
 from segue_worker.kv_transfer.catalog.client import CatalogUnavailableError
 from segue_worker.kv_transfer.checkpoint import checkpointer
 from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue, Stage
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from tests.services.catalog.support.server import until
-from tests.services.worker.kv_transfer.support.fake_engine import PROMPT
+from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, random_tokens
 from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, chunk_objects, expire_all
 
@@ -41,7 +43,7 @@ async def test_no_upload_starts_while_publications_fail(start_worker, catalog, c
             ranges = worker.prefill()
             await until(lambda: stages(worker).count(Stage.AWAITING_UPLOAD) == 4)
             failure.start()
-        await until(lambda: errors["catalog"])
+        await until(lambda: errors["catalog"] >= (1 if cause == "full" else 2))
     await until(lambda: errors["catalog"] >= 3 and not worker.counts.checkpoint.uploading)
     assert stages(worker).count(Stage.AWAITING_UPLOAD) >= 3
     await until(lambda: len(worker.files()) == 10)
@@ -112,6 +114,35 @@ async def test_a_chunk_whose_objects_are_collected_before_its_publication_is_upl
     await worker.wait_idle()
     assert all(worker.engine.outcomes(ranges)) and worker.counts.checkpoint.errors["catalog"] == 1
     await catalog.assert_consistent()
+
+
+async def test_the_backoff_does_not_grow_with_each_chunk_of_a_prefix_that_lost_its_objects(start_worker, catalog):
+    worker = await start_worker()
+    with patch.object(CheckpointQueue, "start_publish", return_value=[]):
+        ranges = worker.prefill()
+        await until(lambda: stages(worker) == [Stage.UPLOADED] * 5)
+        # Another worker has uploaded the same bytes and given up on them.
+        await worker.checkpointer._catalog.abandon(worker.model.fingerprint, list(await chunk_objects(catalog)))
+        await catalog.servicer.upkeep.discard_abandoned()
+        assert not await chunk_objects(catalog)
+    with patch.object(retry, "BACKOFF", Mock(max_s=0.0, **{"delay_s.return_value": 0.0})) as backoff:
+        ranges += worker.prefill(PROMPT[:256])
+        await worker.wait_idle()
+    assert all(worker.engine.outcomes(ranges))
+    assert [call.args[0] for call in backoff.delay_s.call_args_list] == [1] * 5
+    await catalog.assert_consistent()
+
+
+async def test_uploads_continue_while_a_publication_waits_for_its_first_retry(start_worker):
+    worker, never = await start_worker(), asyncio.Event()
+    with (
+        patch.object(worker.checkpointer._catalog, "publish", side_effect=CatalogUnavailableError("down")),
+        patch.object(retry.RetryDelay, "wait", lambda *_: never.wait()),
+    ):
+        worker.prefill(PROMPT[:256])
+        await until(lambda: worker.counts.checkpoint.errors["catalog"])
+        worker.prefill(random_tokens(4_096))
+        await until(lambda: stages(worker) == [Stage.UPLOADED] * 17)
 
 
 @pytest.mark.parametrize(("ms_per_token", "in_drain", "stored"), [(1.0, False, 5), (0.1, False, 4), (0.1, True, 5)])
