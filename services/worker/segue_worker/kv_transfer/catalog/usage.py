@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
-from itertools import islice
 
 from segue.contracts.v1 import chunks_pb2
 from segue.controller.catalog_facts import SHORT_HASH_DIGITS
@@ -39,7 +38,9 @@ class UsageReporter:
 
     async def flush(self) -> None:
         """Send the collected prompts. If a call fails, the rest stays for the next flush."""
-        while batch := dict(islice(self._pending.items(), _BATCH_SIZE)):
+        pending = list(self._pending.items())  # Later prompts wait, or a busy worker would call without a pause.
+        for start in range(0, len(pending), _BATCH_SIZE):
+            batch = dict(pending[start : start + _BATCH_SIZE])
             try:
                 await self._catalog.record_use(list(batch.values()))
             except CatalogError:

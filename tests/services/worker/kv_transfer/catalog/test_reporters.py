@@ -34,3 +34,12 @@ async def test_uses_are_bounded_and_survive_a_catalog_outage(monkeypatch):
         await reporter.flush()
     sent = [[use.short_hashes.hex() for use in call.args[0]] for call in client.record_use.call_args_list]
     assert sent == [["b" * 16, "c" * 16]] * 2
+
+
+async def test_prompts_that_arrive_during_a_flush_wait_for_the_next():
+    client, digits = AsyncMock(), iter("abc")
+    reporter = usage.UsageReporter(client)
+    client.record_use.side_effect = lambda _uses: reporter.record("owner", [next(digits, "c") * 64])
+    reporter.record("owner", [next(digits) * 64])
+    await reporter.flush()
+    assert client.record_use.call_count == 1
