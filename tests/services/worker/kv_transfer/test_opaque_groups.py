@@ -182,3 +182,14 @@ async def test_fewer_states_than_chunks_are_uploaded_at_once(start):
                 break
         assert len(puts) == 1
     assert await worker.drain() == 0 and await stored_states(worker) == [400, 800, 1_200]
+
+
+async def test_a_drain_uploads_the_state_after_the_prompt_however_many_slices_the_answer_had(start):
+    worker = await start("origin", checkpoint=CheckpointSettings(upload_only_in_drain=True), ram_bytes=RAM_BYTES)
+    worker.note_prompt(TOKENS[:450])
+    for chunk in computed(worker, 400, 800, 1_200, 1_600):
+        worker.enqueue([chunk])
+        worker.note_prompt(TOKENS[: chunk.end + 50], is_reuse=False)
+    await worker.wait_idle()
+    assert not await worker.lookup(TOKENS)
+    assert await worker.drain() == 0 and await stored_states(worker) == [400, 1_600]

@@ -128,7 +128,7 @@ class ChunkCheckpointer:
         self._pacer = UploadPacer(settings.upload_bytes_per_s)
         self._copying: list[Checkpoint] = []  # Captures and uploads in progress.
         self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()  # By checkpoint key.
-        self._recent = RecentChunks()
+        self._recent = RecentChunks(settings.max_pending // 2)  # The rest is for requests during the drain.
         self._unpublished: OrderedDict[ObjectKey, str] = OrderedDict()  # Each uploaded object's checkpoint key.
         self._can_publish = asyncio.Event()  # Cleared while publications keep failing.
         self._publish_retry = RetryDelay()
@@ -149,8 +149,8 @@ class ChunkCheckpointer:
     def enqueue(self, token_range: CheckpointRange) -> None:
         """Queue a chunk without blocking. The engine learns the result through `settle_checkpoint`."""
         settlements: list[Settlement] = []
-        if self._waits_for_drain:  # The other half of the queue is for the requests that run during the drain.
-            self._recent.add(token_range, self._settings.max_pending // 2)
+        if self._waits_for_drain:
+            self._recent.add(token_range)
         for is_state in (False, True) if token_range.with_state else (False,):
             self._counts.enqueued += 1
             self._tracer.start(token_range, is_state=is_state)
@@ -178,7 +178,9 @@ class ChunkCheckpointer:
         for key in filter(self._recent.__contains__, hashes):
             self._recent.move_to_end(key)
             if is_reuse:
-                self._queue.needs_saving(key)
+                self._queue.note_reuse(key)
+        if is_reuse and self._waits_for_drain:
+            self._recent.mark_prompt_end(hashes[(len(tokens) - 1) // size])
         dropped = self._queue.mark_reused(hashes[1:]) if is_reuse and not self._queue.all_durable else []
         indices = {digest: index for index, digest in enumerate(hashes[1:])} if dropped else {}
         for key in dropped:
@@ -230,7 +232,7 @@ class ChunkCheckpointer:
         for token_range in self._recent.take_prefixes():
             if self._queue.was_reused(token_range.parent):  # The last turn goes with the rest of its conversation.
                 for is_state in (False, True):
-                    self._queue.needs_saving(checkpoint_key(token_range.hash, is_state))
+                    self._queue.note_reuse(checkpoint_key(token_range.hash, is_state))
             self._enqueue_again(token_range, "drain")
         self._changed.set()
 

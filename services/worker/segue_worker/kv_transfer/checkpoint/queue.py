@@ -243,10 +243,14 @@ class CheckpointQueue:
 
     def needs_saving(self, key: str) -> bool:
         """Note that a restore has used a chunk, and return whether it is neither pending nor known to be durable."""
+        self.note_reuse(key)
+        return key not in self._pending and key not in self._durable_hashes
+
+    def note_reuse(self, key: str) -> None:
+        """Have the write policy prefer a checkpoint, whether it is pending or is enqueued later."""
         self._reused_hashes[key] = None
         if (checkpoint := self._pending.get(key)) is not None:
             self._prefer(checkpoint)
-        return checkpoint is None and key not in self._durable_hashes
 
     def was_reused(self, key: str) -> bool:
         return key in self._reused_hashes
@@ -268,9 +272,7 @@ class CheckpointQueue:
             states = (checkpoint_key(chunk_hash, is_state=True) for chunk_hash in reversed(prompt_hashes))
             prefix += islice(filter(self._is_unsaved, states), 1)
         for key in prefix:
-            self._reused_hashes[key] = None
-            if (checkpoint := self._pending.get(key)) is not None:
-                self._prefer(checkpoint)
+            self.note_reuse(key)
         return [key for key in prefix if key in self._dropped_hashes]
 
     def _is_unsaved(self, key: str) -> bool:

@@ -7,10 +7,10 @@ from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, Model,
 
 
 def test_the_latest_prefix_goes_first_with_its_last_two_states_and_the_oldest_is_forgotten():
-    model, recent = Model(), RecentChunks()
+    model, recent = Model(), RecentChunks(max_chunks=6)
     oldest, older = (model.ranges(random_tokens(512, seed)) for seed in range(2))
     latest = [replace(chunk, with_state=True) for chunk in model.ranges(PROMPT[:1_024])]
     for chunk in (*oldest, *older, *latest, replace(latest[-1], with_state=False)):
-        recent.add(chunk, max_chunks=6)
+        recent.add(chunk)
     assert recent.take_prefixes() == [*(replace(chunk, with_state=False) for chunk in latest[:2]), *latest[2:], *older]
     assert not recent
