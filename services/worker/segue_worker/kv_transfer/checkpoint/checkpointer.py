@@ -15,7 +15,7 @@ evicted before its capture. A chunk that is not durable has four more chances:
 - *Backfill:* when a gap in a stored prefix is found, the engine enqueues the sequence again from its start.
 - *Drain:* before shutdown, recently dropped chunks are retried, since no other worker may have them.
 
-No upload starts while publications keep failing, and the catalog deletes the objects of chunks that were uploaded in vain.
+No upload starts while publications keep failing, and the catalog deletes the objects that were uploaded in vain.
 
 A range `with_state` becomes two checkpoints, one for the chunk and one for its recurrent state. If the chunk is pending
 or durable already, only the state is added.

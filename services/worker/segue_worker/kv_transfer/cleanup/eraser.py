@@ -64,7 +64,7 @@ class Eraser:
         return self._applied
 
     def apply_rules(self, retentions: maintenance_pb2.ListRetentionsResponse) -> None:
-        """Take the catalog's latest limits. Its rules also change when it has removed chunks from the bucket."""
+        """Take the catalog's latest limits. Its rules also change after a collection or repair, but not an eviction."""
         self._checkpointer.forget_all_durable()
         self._retentions = retentions
         self._sweep_due.set()
