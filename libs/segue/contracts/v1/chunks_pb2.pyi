@@ -77,7 +77,7 @@ class StoredObject(_message.Message):
     def __init__(self, group: _Optional[str] = ..., content_id: _Optional[bytes] = ..., size: _Optional[int] = ...) -> None: ...
 
 class StoredChunk(_message.Message):
-    __slots__ = ("fingerprint", "parent", "start", "end", "tail", "created_ms", "used_ms", "objects", "condemned")
+    __slots__ = ("fingerprint", "parent", "start", "end", "tail", "created_ms", "used_ms", "objects", "condemned", "ends_prompt")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     PARENT_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -87,6 +87,7 @@ class StoredChunk(_message.Message):
     USED_MS_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
     CONDEMNED_FIELD_NUMBER: _ClassVar[int]
+    ENDS_PROMPT_FIELD_NUMBER: _ClassVar[int]
     fingerprint: bytes
     parent: bytes
     start: int
@@ -96,7 +97,8 @@ class StoredChunk(_message.Message):
     used_ms: int
     objects: _containers.RepeatedCompositeFieldContainer[StoredObject]
     condemned: _containers.RepeatedCompositeFieldContainer[StoredObject]
-    def __init__(self, fingerprint: _Optional[bytes] = ..., parent: _Optional[bytes] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., tail: _Optional[bool] = ..., created_ms: _Optional[int] = ..., used_ms: _Optional[int] = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., condemned: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ...) -> None: ...
+    ends_prompt: bool
+    def __init__(self, fingerprint: _Optional[bytes] = ..., parent: _Optional[bytes] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., tail: _Optional[bool] = ..., created_ms: _Optional[int] = ..., used_ms: _Optional[int] = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., condemned: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., ends_prompt: _Optional[bool] = ...) -> None: ...
 
 class ChunkEntry(_message.Message):
     __slots__ = ("chunk", "replicas")
@@ -143,12 +145,14 @@ class PublishResponse(_message.Message):
     def __init__(self, chunks: _Optional[_Iterable[_Union[Published, _Mapping]]] = ...) -> None: ...
 
 class Use(_message.Message):
-    __slots__ = ("owner", "short_hashes")
+    __slots__ = ("owner", "short_hashes", "state_chunks")
     OWNER_FIELD_NUMBER: _ClassVar[int]
     SHORT_HASHES_FIELD_NUMBER: _ClassVar[int]
+    STATE_CHUNKS_FIELD_NUMBER: _ClassVar[int]
     owner: str
     short_hashes: bytes
-    def __init__(self, owner: _Optional[str] = ..., short_hashes: _Optional[bytes] = ...) -> None: ...
+    state_chunks: int
+    def __init__(self, owner: _Optional[str] = ..., short_hashes: _Optional[bytes] = ..., state_chunks: _Optional[int] = ...) -> None: ...
 
 class RecordUseRequest(_message.Message):
     __slots__ = ("uses",)

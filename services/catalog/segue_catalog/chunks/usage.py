@@ -50,14 +50,28 @@ class UsageRecorder:
             for search, record in zip(active, await self._records.read(probes), strict=True):
                 search.narrow(record.published)
         ends = {chunk_key(search.use.owner, search.short_hash(search.low)) for search in searches if search.low}
-        await self._records.update(sorted(ends), self._mark)
+        await self._records.update(sorted(ends), self._mark_used)
+        if prompt_ends := {
+            chunk_key(search.use.owner, search.short_hash(search.use.state_chunks))
+            for search in searches
+            if 0 < search.use.state_chunks <= search.low
+        }:
+            await self._records.update(sorted(prompt_ends), _mark_prompt_end)
         return chunks_pb2.RecordUseResponse()
 
-    def _mark(self, record: Record) -> bool | None:
+    def _mark_used(self, record: Record) -> bool | None:
         if not record.published:
             return None
         record.chunk.used_ms = max(record.chunk.used_ms, self._now_ms())
         return True
+
+
+def _mark_prompt_end(record: Record) -> bool | None:
+    """Tell the state after a prompt from those that the slices of its answer leave (`gc/ranking.py`)."""
+    if not record.published or record.chunk.ends_prompt:
+        return None
+    record.chunk.ends_prompt = True
+    return True
 
 
 def _first_search(use: chunks_pb2.Use) -> _Search:

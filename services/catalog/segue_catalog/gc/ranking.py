@@ -20,10 +20,10 @@ from segue.contracts.v1 import chunks_pb2
 Ids = NDArray[np.uint64]
 
 ID_BYTES = 8
-RECENT_STATES = 4
-"""A conversation keeps the states of its last two turns. Each leaves one after its prompt and one after its answer."""
 
+_RECENT_TURNS = 2
 _STATES_PER_TURN = 2
+"""A turn leaves a state after its prompt and one after its answer. A long answer leaves another for each slice."""
 _USE_DELAY_MS = 60_000
 """A worker reports a prompt within this time, which may be after the conversation's next turn."""
 
@@ -43,6 +43,7 @@ class ChunkForest:
     def __init__(self) -> None:
         self._ids, self._parent_ids, self._starts = array("Q"), array("Q"), array("I")
         self._created_ms, self._used_ms, self._state_bytes = array("q"), array("q"), array("q")
+        self._ends_prompt = array("b")
 
     def __len__(self) -> int:
         return len(self._ids)
@@ -53,6 +54,7 @@ class ChunkForest:
         self._starts.append(chunk.start)
         self._created_ms.append(chunk.created_ms)
         self._used_ms.append(chunk.used_ms)
+        self._ends_prompt.append(chunk.ends_prompt)
         # A model with nothing but state has no chunk without it.
         states = states_of(chunk) if len(chunk.objects) > 1 else ()
         self._state_bytes.append(sum(stored.size for stored in states) if states else 0)
@@ -78,21 +80,28 @@ class ChunkForest:
     def superseded_states(self) -> tuple[Ids, int]:
         """Return the chunks whose states are superseded, least recently used first, and the bytes of those states.
 
-        A state is superseded if `RECENT_STATES` follow it, unless it is the last one of a shared prefix.
+        A state is superseded if as many follow it as two turns leave, unless it ends one of the last two prompts or is
+        the last one of a shared prefix.
         """
         state_bytes = np.asarray(self._state_bytes)
         has_state = state_bytes > 0
         if not has_state.any():
             return np.empty(0, np.uint64), 0
-        states_below = np.zeros(len(self), np.int32)  # On the path that has the most.
-        for level, parents in self._upwards():
-            np.maximum.at(states_below, parents, states_below[level] + has_state[level])
+        states_below, ends_prompt = self._count_below(has_state), np.asarray(self._ends_prompt, np.bool_)
         is_needed = self._is_shared_end(states_below + has_state >= _STATES_PER_TURN)
         for level, parents in self._upwards():
             is_needed[parents[is_needed[level] & ~has_state[level]]] = True
-        superseded = np.flatnonzero(has_state & (states_below >= RECENT_STATES) & ~is_needed)
+        is_needed |= ends_prompt & (self._count_below(ends_prompt) < _RECENT_TURNS)
+        superseded = np.flatnonzero(has_state & (states_below >= _RECENT_TURNS * _STATES_PER_TURN) & ~is_needed)
         superseded = superseded[np.argsort(np.asarray(self._used_ms)[superseded], kind="stable")]
         return np.asarray(self._ids)[superseded], int(state_bytes[superseded].sum())
+
+    def _count_below(self, marked: NDArray[np.bool_]) -> NDArray[np.int32]:
+        """Count each chunk's marked descendants, on the path that has the most."""
+        counts = np.zeros(len(self), np.int32)
+        for level, parents in self._upwards():
+            np.maximum.at(counts, parents, counts[level] + marked[level])
+        return counts
 
     def _is_shared_end(self, has_whole_turn: NDArray[np.bool_]) -> NDArray[np.bool_]:
         """Mark the chunks at which a prompt has ended or branched off after a conversation had continued past them.

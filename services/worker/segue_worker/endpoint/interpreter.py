@@ -315,12 +315,8 @@ class Interpreter:
             return ReservationRefused(assignment, error.reason, str(error), queue_ms, self._page_counts())
         self._admitted[assignment] = _Admitted(offer, reservation, trace)
         request = offer.request
-        # If a continuation were a reuse, every long answer would compete with the reused prefixes in a drain.
-        continues = request.resumed or request.interrupted
-        if continues or not request.choice_index:
-            self._checkpointer.note_prompt(
-                offer.fingerprint, request.tenant_salt, request.tokens, reservation.chunk_hashes, is_reuse=not continues
-            )
+        if request.resumed or request.interrupted or not request.choice_index:  # The first choice stands for all.
+            self._checkpointer.note_prompt(offer.fingerprint, request, reservation.chunk_hashes)
         return ReservationMade(assignment, reservation.cached_tokens, queue_ms, self._page_counts())
 
     def _send_reply(self, reply: OfferReply) -> None:

@@ -12,8 +12,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from segue.contracts.v1 import worker_pb2
-from segue.controller.protocol import AssignmentId, HeldObjects, Tier, TierCost
-from segue.token_ids import TokenIds
+from segue.controller.protocol import AssignmentId, GenerationRequest, HeldObjects, Tier, TierCost
 from segue_worker.engines.base import CheckpointRange, ChunkLoad
 
 # --- Restore ---
@@ -135,10 +134,8 @@ class Checkpointer(Protocol):
         """Queue a range. Exactly one `KVConnector.settle_checkpoint` call follows, at once if the queue is full."""
         ...
 
-    def note_prompt(
-        self, fingerprint: str, tenant_salt: str, tokens: TokenIds, chunk_hashes: Sequence[str], *, is_reuse: bool
-    ) -> None:
-        """Count an admitted prompt as a use of its chunks. With `is_reuse`, its unsaved chunks are saved first."""
+    def note_prompt(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
+        """Count an admitted request as a use of its chunks. If it is a new one, its unsaved chunks are saved first."""
         ...
 
     def begin_drain(self) -> None:

@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 
 from segue.contracts.v1 import worker_pb2
-from segue.controller.protocol import TierCost
-from segue.token_ids import TokenIds
+from segue.controller.protocol import GenerationRequest, TierCost
 from segue_worker.engines.base import CheckpointRange, KVConnector
 from segue_worker.kv_transfer.base import (
     DiskUsage,
@@ -59,9 +58,7 @@ class _NullCheckpointer:
     def enqueue(self, token_range: CheckpointRange) -> None:
         self._engine.settle_checkpoint(token_range, durable=False)
 
-    def note_prompt(
-        self, fingerprint: str, tenant_salt: str, tokens: TokenIds, chunk_hashes: Sequence[str], *, is_reuse: bool
-    ) -> None:
+    def note_prompt(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
         pass
 
     def begin_drain(self) -> None:

@@ -40,6 +40,17 @@ async def test_one_call_serves_several_tenants_and_repeated_prompts() -> None:
     assert just_used(cluster) == {other[0].hash, main[-1].hash, main[1].hash}
 
 
+async def test_later_slice_marks_the_end_of_its_prompt_without_using_it() -> None:
+    cluster, chain = MemoryCatalog(), chain_of("main")
+    await cluster.checkpoint(chain[:2])
+    cluster.now_ms += 1
+    request = TENANTS[0].use(chain)
+    for request.uses[0].state_chunks, marked in ((3, []), (1_000, []), (1, [chain[0].hash]), (1, [chain[0].hash])):
+        await cluster.process().usage.record(request)
+        assert [name for name, record in cluster.records().items() if record.chunk.ends_prompt] == marked
+        assert just_used(cluster) == {chain[1].hash}
+
+
 async def test_time_of_use_only_moves_forward(
     catalog: RunningCatalog, tenant: Tenant, chain: list[chunks_pb2.Chunk]
 ) -> None:

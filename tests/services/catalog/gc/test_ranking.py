@@ -23,6 +23,7 @@ class Node:
     created_ms: int
     used_ms: int
     has_state: bool = False
+    ends_prompt: bool = False
 
     def lineage(self) -> Iterator[Node]:
         """Yield the chunk and its ancestors."""
@@ -39,6 +40,7 @@ def forest_of(nodes: Iterable[Node]) -> ChunkForest:
             created_ms=node.created_ms,
             used_ms=node.used_ms,
             objects=[KV, STATE] if node.has_state else [KV],
+            ends_prompt=node.ends_prompt,
         )
         forest.add(node.id.to_bytes(8) + bytes(24), chunk)
     return forest
@@ -96,11 +98,11 @@ class Conversations:
         self.now_ms = 0
 
     def extend(self, parent: Node | None, pattern: str) -> list[Node]:
-        """Add a chunk with a state for each "S", and one without for each "-"."""
+        """Add a chunk with a state for each "S" or "P", which ends a prompt, and one without for each "-"."""
         start = len(self.nodes)
         for symbol in pattern:
             self.now_ms += 5 * MINUTE_MS
-            parent = Node(len(self.nodes) + 1, parent, self.now_ms, self.now_ms, symbol == "S")
+            parent = Node(len(self.nodes) + 1, parent, self.now_ms, self.now_ms, symbol != "-", symbol == "P")
             self.nodes.append(parent)
         return self.nodes[start:]
 
@@ -116,6 +118,12 @@ def test_conversation_keeps_the_states_of_its_last_two_turns() -> None:
     assert not chats.superseded()
     chats.extend(states[-1], "-S-S--")
     assert chats.superseded() == states[:2]
+
+
+def test_states_after_the_last_two_prompts_are_kept_however_many_slices_the_answers_had() -> None:
+    chats = Conversations()
+    first, second, third = (chats.extend(chats.nodes[-1] if turn else None, "PSSSSSS") for turn in range(3))
+    assert chats.superseded() == first + second[1:] + third[1:-4]
 
 
 def test_last_state_of_a_shared_prefix_is_kept() -> None:

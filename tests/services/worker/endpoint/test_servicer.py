@@ -122,8 +122,13 @@ async def test_the_checkpointer_learns_of_prompts_and_of_a_drain_while_requests_
         for continuation in ({"output_start": 30}, {"interrupted": True}, {"choice_index": 1}):
             assert (await router.offer(PROMPT, **continuation)).reply.accepted
         calls = checkpointer.note_prompt.call_args_list
-        assert [call.args for call in calls] == [(worker.engine.describe().model.fingerprint, ANY, PROMPT, ANY)] * 3
-        assert [call.kwargs["is_reuse"] for call in calls] == [True, False, False]
+        assert [call.args for call in calls] == [(worker.engine.describe().model.fingerprint, ANY, ANY)] * 3
+        requests = [call.args[1] for call in calls]
+        assert [(request.tokens, request.resumed, request.interrupted) for request in requests] == [
+            (PROMPT, False, False),
+            (PROMPT, True, False),
+            (PROMPT, False, True),
+        ]
         drain = worker.stub.Drain(worker_pb2.DrainRequest())
         await until(lambda: worker.machine.draining)
         checkpointer.begin_drain.assert_called_once()

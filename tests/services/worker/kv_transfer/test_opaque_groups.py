@@ -67,7 +67,7 @@ async def test_states_survive_a_rebuild_and_are_restored(start, catalog, s3):
     fingerprint = origin.model.fingerprint
     await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.chunks)])
     assert not await origin.lookup(TOKENS)
-    await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest(fingerprint=fingerprint)))
+    await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest()))
     assert await stored_states(origin) == [800, 1_600]
     verified = await verify_chunks(catalog.stub, s3, fingerprint=fingerprint, owner="", hash_prefix="", silent=True)
     assert (verified.chunks, verified.faults) == (4, [])
@@ -189,7 +189,18 @@ async def test_a_drain_uploads_the_state_after_the_prompt_however_many_slices_th
     worker.note_prompt(TOKENS[:450])
     for chunk in computed(worker, 400, 800, 1_200, 1_600):
         worker.enqueue([chunk])
-        worker.note_prompt(TOKENS[: chunk.end + 50], is_reuse=False)
+        worker.note_prompt(TOKENS[: chunk.end + 50], output_start=450)
     await worker.wait_idle()
     assert not await worker.lookup(TOKENS)
     assert await worker.drain() == 0 and await stored_states(worker) == [400, 1_600]
+
+
+async def test_a_later_slice_tells_the_catalog_where_its_prompt_left_a_state(start, catalog):
+    worker = await start("origin")
+    ranges = computed(worker, 400, 800, 1_200, 1_600)
+    worker.enqueue(ranges)
+    await worker.wait_idle()
+    worker.note_prompt(TOKENS, output_start=800)
+    await worker.storage.usage.flush()
+    records = await catalog.servicer.records.read([catalog.keys.chunk(chunk.owner, chunk.hash) for chunk in ranges])
+    assert [record.chunk.end for record in records if record.chunk.ends_prompt] == [400]

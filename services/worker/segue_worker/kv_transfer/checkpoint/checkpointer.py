@@ -42,7 +42,7 @@ from segue.continuation.keys import ObjectKey, parse_key
 from segue.continuation.layout import Group, Layout
 from segue.continuation.tenancy import owner
 from segue.controller.catalog_facts import Chunk, Receipt
-from segue.controller.protocol import AssignmentId, PrefillCost, prefill_ms_per_token
+from segue.controller.protocol import AssignmentId, GenerationRequest, PrefillCost, prefill_ms_per_token
 from segue.service.logs import get_logger
 from segue.supervision import run_to_completion, spawn
 from segue.token_ids import TokenIds
@@ -164,23 +164,25 @@ class ChunkCheckpointer:
     def _waits_for_drain(self) -> bool:
         return self._settings.upload_only_in_drain and not self._queue.draining
 
-    def note_prompt(
-        self, fingerprint: str, tenant_salt: str, tokens: TokenIds, chunk_hashes: Sequence[str], *, is_reuse: bool
-    ) -> None:
-        """Record the use of a prompt's chunks. With `is_reuse`, prefer unsaved ones and queue dropped ones again."""
+    def note_prompt(self, fingerprint: str, request: GenerationRequest, chunk_hashes: Sequence[str]) -> None:
+        """Record the use of a request's chunks. For a new request, prefer unsaved ones and queue dropped ones again."""
+        # If a continuation were a reuse, every long answer would compete with the reused prefixes in a drain.
+        is_reuse = not (request.resumed or request.interrupted)
+        tokens, tenant_salt = request.tokens, request.tenant_salt
         chunking, size = self._layout.chunking, self._layout.chunking.chunk_tokens
         hashes, full_end = [root(fingerprint, tenant_salt, chunking), *chunk_hashes], len(chunk_hashes) * size
         if tail := Chain(hashes[-1], full_end, chunking=chunking).extend(tokens[full_end:]).tail:
             hashes.append(tail.hash)
-        self._usage.record(owner(tenant_salt), hashes[1:])
+        state_chunks = max(0, request.output_start - 1) // size if self._layout.state_groups else 0
+        self._usage.record(owner(tenant_salt), hashes[1:], state_chunks)
         for tier in self._tiers.local.tiers:
             tier.touch(hashes)
         for key in filter(self._recent.__contains__, hashes):
             self._recent.move_to_end(key)
             if is_reuse:
                 self._queue.note_reuse(key)
-        if is_reuse and self._waits_for_drain:
-            self._recent.mark_prompt_end(hashes[(len(tokens) - 1) // size])
+        if state_chunks and self._waits_for_drain:
+            self._recent.mark_prompt_end(hashes[state_chunks])
         dropped = self._queue.mark_reused(hashes[1:]) if is_reuse and not self._queue.all_durable else []
         indices = {digest: index for index, digest in enumerate(hashes[1:])} if dropped else {}
         for key in dropped:

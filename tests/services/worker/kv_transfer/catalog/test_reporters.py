@@ -9,15 +9,15 @@ from segue_worker.kv_transfer.catalog.client import CatalogUnavailableError
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES
 
 
-@pytest.mark.parametrize("is_reuse", [True, False])
-async def test_a_prompt_counts_as_a_use_although_nothing_is_restored(start_worker, catalog, is_reuse):
+@pytest.mark.parametrize("output_start", [0, 300], ids=["new request", "later slice"])
+async def test_a_prompt_counts_as_a_use_although_nothing_is_restored(start_worker, catalog, output_start):
     worker = await start_worker(ram_bytes=RAM_BYTES)
     tail = (await worker.save())[-1].chunk
     entries = [*worker.ram.entries(), *worker.ssd.entries()]
     for entry in entries:
         entry.used_at = 0.0
     catalog.clock.advance(3_600_000)
-    worker.note_prompt(is_reuse=is_reuse)
+    worker.note_prompt(output_start=output_start)
     await worker.storage.usage.flush()
     assert (await catalog.chunks())[tail.hash].used_ms == catalog.clock()
     assert len(entries) == 20 and all(entry.used_at for entry in entries)

@@ -184,7 +184,8 @@ async def test_a_refused_lookup_does_not_prevent_the_upload(start_worker, monkey
     assert sum(len(call.args[0]) for call in lookup.call_args_list) == 5
 
 
-async def test_a_refused_chunk_does_not_fail_the_rest_of_its_batch(start_worker, model):
+async def test_a_refused_chunk_does_not_fail_the_rest_of_its_batch(start_worker, model, monkeypatch):
+    monkeypatch.setattr(CatalogClient, "stored_groups", AsyncMock(return_value={}))  # The parent goes after the lookup.
     worker = await start_worker()
     parentless = model.ranges(random_tokens(1_024))[2:]
     worker.engine.compute(parentless)

@@ -19,7 +19,7 @@ from segue.chunks.errors import UnreachableError
 from segue.continuation.layout import GroupRange
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, registration_pb2
 from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import AssignmentId, PrefillCost, Tier
+from segue.controller.protocol import AssignmentId, GenerationRequest, PrefillCost, Tier
 from segue.controller.wire.convert import from_proto
 from segue.s3.settings import S3Config
 from segue.service.channel import open_channel
@@ -81,11 +81,13 @@ class StorageWorker:
         for token_range in ranges:
             self.checkpointer.enqueue(token_range)
 
-    def note_prompt(self, tokens: Sequence[int] = PROMPT, *, is_reuse: bool = True) -> None:
+    def note_prompt(self, tokens: Sequence[int] = PROMPT, *, output_start: int = 0) -> None:
+        """Admit a request, which with `output_start` is a later slice."""
         hashes = [token_range.hash for token_range in self.model.ranges(tokens) if not token_range.tail]
-        self.checkpointer.note_prompt(
-            self.model.fingerprint, self.model.salt, TokenIds(tokens), hashes, is_reuse=is_reuse
+        request = GenerationRequest(
+            "r", "m", TokenIds(tokens), output_start or len(tokens), 1, tenant_salt=self.model.salt
         )
+        self.checkpointer.note_prompt(self.model.fingerprint, request, hashes)
 
     def prefill(self, tokens: Sequence[int] = PROMPT) -> list[CheckpointRange]:
         """Compute a prompt and enqueue its chunks, without waiting for the checkpoints."""
