@@ -110,7 +110,7 @@ async def test_object_that_reappears_is_not_lost(
     catalog: RunningCatalog, chain: list[chunks_pb2.Chunk], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes = {receipt.key: receipt.size for chunk in chain for receipt in chunk.receipts}
-    stats = {key: [None, ObjectStat(size, "etag")] for key, size in sizes.items()}
+    stats = {key: [None, ObjectStat(size)] for key, size in sizes.items()}
     count = len(stats)
     monkeypatch.setattr(catalog.store, "stat", AsyncMock(side_effect=lambda key: stats[key].pop(0)))
     result = await repair(catalog)

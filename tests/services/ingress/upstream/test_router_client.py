@@ -46,12 +46,13 @@ async def test_stream_resumes_on_another_router(folder: Path, count: int, gracef
         assert list(resubmitted.tokens) == list(sent.tokens) + TOKENS[:count]
         assert resubmitted.output_start == sent.output_start == len(sent.tokens)
         assert resubmitted.max_new_tokens == len(TOKENS) - count
-        assert resubmitted.deadline_ms <= sent.deadline_ms
+        assert resubmitted.deadline_ms <= sent.deadline_ms and resubmitted.age_ms >= sent.age_ms
         assert (sent.interrupted, resubmitted.interrupted) == (False, count > 0)
         for request in (sent, resubmitted):
             request.ClearField("interrupted")
             request.ClearField("tokens")
             request.ClearField("deadline_ms")
+            request.ClearField("age_ms")
             request.ClearField("max_new_tokens")
         assert sent == resubmitted
         await eventually(lambda: harness.ingress.registry.snapshot().routes == 0, "routes")
