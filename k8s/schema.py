@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from pydantic import ByteSize
 
-from segue.service.settings import ServiceSettings, is_secret
+from segue.service.settings import SIZE_PATTERN, ServiceSettings, is_secret
 from segue_catalog.settings import CatalogSettings
 from segue_ingress.settings import IngressSettings
 from segue_router.settings import RouterSettings
@@ -29,13 +30,15 @@ _SET_BY_THE_CHART = {
 _PER_SERVICE = {"shutdown_grace_s", "shutdown_delay_s"}
 # docs/settings.md has the prose and the defaults, some of which depend on the machine.
 _ANNOTATIONS = {"title", "description", "default", "format"}
+# pydantic gives the limits of a size under its own names, which Helm ignores.
+_KEYWORDS = {"ge": "minimum", "le": "maximum"}
 
 
 def values_schema() -> dict[str, Any]:
     """Return the content of the chart's values.schema.json."""
     schema = yaml.safe_load(Path(__file__).with_name("values-schema.yaml").read_text())
     for service, settings in {"shared": ServiceSettings, **SETTINGS}.items():
-        generated = _without_annotations(settings.model_json_schema(ref_template="#/definitions/{model}"))
+        generated = _for_helm(settings.model_json_schema(ref_template="#/definitions/{model}"))
         # A secret setting would end up in the rendered manifests. It belongs in `env`, with a secretKeyRef.
         excluded = _SET_BY_THE_CHART | {name for name, field in settings.model_fields.items() if is_secret(field)}
         if service == "shared":
@@ -49,7 +52,10 @@ def values_schema() -> dict[str, Any]:
     return schema
 
 
-def _without_annotations(schema: Any) -> Any:
+def _for_helm(schema: Any) -> Any:
+    """Drop the annotations, and check sizes as the services do."""
     if isinstance(schema, dict):
-        return {key: _without_annotations(value) for key, value in schema.items() if key not in _ANNOTATIONS}
-    return [_without_annotations(item) for item in schema] if isinstance(schema, list) else schema
+        return {_KEYWORDS.get(key, key): _for_helm(value) for key, value in schema.items() if key not in _ANNOTATIONS}
+    if isinstance(schema, list):
+        return [_for_helm(item) for item in schema]
+    return SIZE_PATTERN if schema == ByteSize.byte_string_pattern else schema

@@ -172,6 +172,9 @@ def test_the_http_route_does_not_cut_streams() -> None:
         ("catalog: {settings: {etcd_password: x}}", "etcd_password"),
         ("s3: {endpoint: 'https://s3.example.org'}", "only for the bundled stores"),
         ("catalog: {settings: {etcd_quota_bytes: 0.5GiB}}", "the size 0.5GiB is not understood"),
+        ("catalog: {settings: {etcd_quota_bytes: 4Gi}}", "etcd_quota_bytes"),
+        ("catalog: {settings: {cache_budget_bytes: 60%}}", "cache_budget_bytes"),
+        ("catalog: {settings: {cache_budget_bytes: 0}}", "cache_budget_bytes"),
         ("secrets: cert-manager", "does not cover the bundled stores"),
     ],
 )

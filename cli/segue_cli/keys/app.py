@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from segue.secrets.api_keys import DIGEST_PREFIX, generate_key, key_digest
+from segue.service.settings import SIZE_PATTERN
 from segue_cli.connection import Json, fail
 from segue_cli.keys.editor import edit
 from segue_cli.output import print_json
@@ -142,7 +143,7 @@ def _parse_size(value: str) -> int | None:
     size = 0
     with suppress(ValueError, OverflowError):
         size = int(TypeAdapter(ByteSize).validate_python(value))
-    if not 1 <= size <= MAX_LIMIT:
+    if not (re.match(SIZE_PATTERN, value) and 1 <= size <= MAX_LIMIT):
         fail(f"{value!r} is not a size: give one from 1B to 1PB, such as 500GiB, or `none` for the ingress's default")
     return size
 

@@ -64,6 +64,9 @@ SHARED_SETTINGS = (
 )
 """Settings that can be given once for all services. A service ignores the ones that it does not have."""
 
+SIZE_PATTERN = r"^ *[0-9]*\.?[0-9]+ *(([KkMmGgTtPpEe][Ii]?)?[Bb](it)?)? *$"
+"""The text of a size. `ByteSize` alone ignores what it cannot parse, and reads "60%" as 60 bytes and "1,5TiB" as 1."""
+
 # For a Service named segue-router, Kubernetes adds SEGUE_ROUTER_PORT, SEGUE_ROUTER_SERVICE_HOST and more to every pod.
 _KUBERNETES_LINK = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)$")
 
@@ -192,9 +195,12 @@ class ServiceSettings(BaseSettings):
 
     @field_validator("*", mode="before")
     @classmethod
-    def _split_commas(cls, value: object, info: Any) -> object:
-        if isinstance(value, str) and _is_list(cls.model_fields[info.field_name]):
+    def _parse_text(cls, value: object, info: Any) -> object:
+        field = cls.model_fields[info.field_name]
+        if isinstance(value, str) and _is_list(field):
             return [part.strip() for part in value.split(",") if part.strip()]
+        if isinstance(value, str) and _base_type(field.annotation) is ByteSize and not re.match(SIZE_PATTERN, value):
+            raise ValueError("expected a number of bytes, or a size such as 500GiB")
         return value
 
     @model_validator(mode="after")
@@ -459,4 +465,5 @@ def _format_problem(settings: type[ServiceSettings], problem: ErrorDetails, inpu
         return f"{settings.flag(name)}: required; give it, or set {settings.variable(name)}"
     shown = "(not shown)" if is_secret(field) else " ".join(str(given.value).split())
     shown = re.sub(r"://[^/]*@", "://(not shown)@", shown)[:120]  # A URL may hold a password.
-    return f"{given.origin}={shown}: {message} ({field.description}; {describe_default(field)})"
+    description = str(field.description).removesuffix(".")
+    return f"{given.origin}={shown}: {message} ({description}; {describe_default(field)})"

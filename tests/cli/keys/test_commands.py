@@ -98,6 +98,7 @@ def test_a_symlink_is_followed() -> None:
         ("limit bob --tokens-per-minute 1", "no tenant 'bob'"),
         ("limit alice --tokens-per-minute 0", "not a limit"),
         ("limit alice --stored-response-bytes lots", "not a size"),
+        ("limit alice --stored-response-bytes 1,5GiB", "not a size"),
         ("limit alice", "give --requests-per-minute"),
         ("list --file other.toml", "segue keys create"),
         ("create bob --file keys.toml/nested", "cannot be written"),

@@ -85,6 +85,11 @@ def test_values_are_parsed_from_text() -> None:
     assert (loaded.models, loaded.eager) == (("a", "b", "c"), False)
 
 
+@pytest.mark.parametrize(("text", "size"), [("12", 12), ("1.5 kib", 1_536), ("2MB", 2_000_000), ("8Gbit", 10**9)])
+def test_size_may_have_a_unit(text: str, size: int) -> None:
+    assert load(RouterSettings, ["--budget-bytes", text], {}).budget_bytes == size
+
+
 def test_list_flag_is_not_parsed_as_json() -> None:
     assert load(RouterSettings, ["--models=[::1]:70,a=b", "--models=7"], {}).models == ("[::1]:70", "a=b", "7")
 
@@ -115,6 +120,9 @@ def test_constructor_ignores_the_environment(monkeypatch: pytest.MonkeyPatch) ->
     [
         (["--attempts=0"], {}, ["--attempts=0", "greater than or equal to 1", "Attempts per request"]),
         ([], {"SEGUE_ROUTER_ATTEMPTS": "many"}, ["SEGUE_ROUTER_ATTEMPTS=many", "integer"]),
+        (["--budget-bytes=60%"], {}, ["--budget-bytes=60%", "such as 500GiB"]),
+        (["--budget-bytes=1,5TiB"], {}, ["--budget-bytes=1,5TiB", "such as 500GiB"]),
+        (["--budget-bytes=4Gi"], {}, ["--budget-bytes=4Gi", "such as 500GiB"]),
         (["--listen=7000"], {}, ["--listen=7000", "HOST:PORT"]),
         (["--listen=h:70000"], {}, ["--listen=h:70000", "HOST:PORT"]),
         (["--log-level=loud"], {}, ["--log-level=loud", "'warning'"]),
