@@ -76,6 +76,7 @@ def create_servicer(
     holders = Holders(etcd, keys)
     responses = ResponseStore(store, ResponseBytes(etcd, keys), holders, response_ms, now_ms=now_ms)
     max_chunks = min(settings.cache_budget_chunks, settings.etcd_quota_bytes // ETCD_BYTES_PER_CHUNK)
+    log.info("cache budget", bytes=settings.cache_budget_bytes.human_readable(), chunks=max_chunks)
     records = ChunkRecords(etcd, keys, store.config.bucket, Budget(Usage(settings.cache_budget_bytes, max_chunks)))
     publisher = Publisher(records, store, models, metrics, now_ms=now_ms)
     collector = Collector(records, store, metrics, policy, retentions.default, now_ms=now_ms)

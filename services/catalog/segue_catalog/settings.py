@@ -80,7 +80,9 @@ class CatalogSettings(ServiceSettings):
         ByteSize(1 << 40), ge=1, description="Size of the chunks in the bucket, beyond which some are evicted."
     )
     cache_budget_chunks: Annotated[int, GC] = Field(
-        1 << 21, ge=1, description="The same for their number. It is lowered to one per KiB of etcd_quota_bytes."
+        1 << 21,
+        ge=1,
+        description="Number of chunks beyond which some are evicted. At most one per KiB of etcd_quota_bytes applies.",
     )
     gc_interval_s: Annotated[float, GC] = Field(
         3_600.0, ge=0, le=604_800, description="Seconds between collections. 0 disables them, but not eviction."

@@ -189,7 +189,7 @@ class WorkerSettings(ServiceSettings):
     )
 
     upload: Annotated[Literal["always", "drain"], TRANSFER] = Field(
-        "always", description="When chunks go to the object store. With drain, a crash loses those of a worker's RAM."
+        "always", description="When chunks go to the object store: always, or only during a drain, which a crash skips"
     )
     # A PUT is billed like 2.6 ms of an H100, and fewer than one stored tail in twenty is ever read from the bucket.
     min_tail_prefill_ms: Annotated[float, TRANSFER] = Field(

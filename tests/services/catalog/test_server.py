@@ -72,6 +72,14 @@ async def test_process_creates_its_bucket_serves_and_stops_cleanly(base_settings
         assert child.exit_code == 0, child.tail
 
 
+@pytest.mark.slow
+async def test_process_logs_the_budget_that_applies(base_settings: dict[str, str]) -> None:
+    settings = base_settings | {"cache_budget_bytes": "3GiB", "etcd_quota_bytes": "64MiB"}
+    async with Supervisor() as supervisor:
+        child = await supervisor.start(service_spec("catalog", ServiceAddress.allocate(), settings, restart=False))
+    assert "bytes=3.0GiB chunks=65536" in str(child.tail)
+
+
 async def test_start_outlasts_an_outage_after_its_first_probes(
     base_settings: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

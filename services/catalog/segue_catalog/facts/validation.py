@@ -18,16 +18,16 @@ _SERVED_NAME = re.compile(r"[\x21-\x7e]{1,256}")
 _HASH_PREFIX = re.compile(r"[0-9a-f]{0,64}")
 
 
-def check_hex(field: str, value: str, num_bytes: int = 32) -> None:
+def check_hex(field: str, value: str, num_bytes: int = 32, hint: str = "") -> None:
     """Require `value` to be `num_bytes` bytes in lowercase hex."""
     try:
         to_raw(value, field, num_bytes)
     except IdentityError:
-        raise InvalidRequestError(field, value, f"expected {2 * num_bytes} lowercase hex digits") from None
+        raise InvalidRequestError(field, value, f"expected {2 * num_bytes} lowercase hex digits{hint}") from None
 
 
 def check_owner(owner: str) -> None:
-    check_hex("owner", owner, OWNER_BYTES)
+    check_hex("owner", owner, OWNER_BYTES, ", which `segue cache owner TENANT` prints")
 
 
 def check_filters(fingerprint: str = "", owner: str = "", hash_prefix: str = "") -> None:
