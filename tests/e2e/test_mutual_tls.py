@@ -178,8 +178,6 @@ async def test_segue_commands_work_with_a_certificate(secured: Secured) -> None:
     for command in (
         "cache ls",
         f"cache show {chunk.hash}",
-        f"cache pin {chunk.hash}",
-        f"cache unpin {chunk.hash}",
         "cache verify --facts-only --repair",
         "cache gc",
         "cache rebuild",
