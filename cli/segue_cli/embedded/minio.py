@@ -105,7 +105,8 @@ class MinioServer:
                 # The web console would listen on every interface.
                 "MINIO_BROWSER": "off",
                 "MINIO_UPDATE": "off",
-                # By default, evicted chunks would take up the disk for five more minutes.
+                # By default, evicted chunks would take up the disk for five more minutes. MinIO applies this
+                # interval only after its first cleanup, five minutes after its start.
                 "MINIO_API_DELETE_CLEANUP_INTERVAL": "10s",
                 # Some S3 clients put the bucket in the host name: BUCKET.localhost.
                 "MINIO_DOMAIN": "localhost",

@@ -32,7 +32,8 @@ spec:
               value: "off"
             - name: MINIO_UPDATE
               value: "off"
-            # By default, evicted chunks would take up the volume for five more minutes.
+            # By default, evicted chunks would take up the volume for five more minutes. MinIO applies this
+            # interval only after its first cleanup, five minutes after its start.
             - name: MINIO_API_DELETE_CLEANUP_INTERVAL
               value: 10s
             - name: MINIO_ROOT_USER

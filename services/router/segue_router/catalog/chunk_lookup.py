@@ -199,7 +199,7 @@ class ChunkLookup:
         finally:
             self._in_flight -= 1
         entries = [from_proto(ChunkEntry, entry) for entry in response.entries]
-        # Cached chunks that the response omits were garbage-collected.
+        # Cached chunks that the response omits have been evicted or have expired.
         size = variant.chain.chunking.chunk_tokens
         omitted = variant.chain.chunks[start // size + len(entries) : end // size]
         self.cache.forget(fingerprint, (node.hash for node in omitted))
