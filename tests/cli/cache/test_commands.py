@@ -13,7 +13,7 @@ import pytest
 from segue.continuation import tenancy
 from segue.contracts.v1 import cleanup_pb2, maintenance_pb2
 from segue.s3.errors import StoreError
-from segue_catalog.etcd.transaction import Delete
+from segue_catalog.etcd.transaction import Delete, DeletePrefix
 from segue_catalog.gc.ownership import MARKER_KEY
 from segue_catalog.gc.removal import Remover
 from segue_catalog.settings import CatalogSettings
@@ -89,8 +89,7 @@ async def test_purge_asks_for_confirmation_and_waits_for_workers(
 async def test_purge_fails_while_the_tenant_keeps_storing_data(
     catalog: RunningCatalog, tenant: Tenant, segue: CacheCommand, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    version = (await catalog.servicer.cleanup.rules("")).version
-    await catalog.stub.ConfirmPurges(cleanup_pb2.ConfirmPurgesRequest(worker="w", volume_id=VOLUME, version=version))
+    await catalog.etcd.transact(success=[DeletePrefix(catalog.keys.workers)])  # No worker keeps the purge pending.
     purge = Remover.purge
 
     async def store_and_purge(remover: Remover, owner: str) -> AsyncIterator[None]:

@@ -41,10 +41,11 @@ async def no_hook() -> None:
 
 @dataclass
 class EtcdState:
-    """The data that all clients of one etcd share."""
+    """The data that all clients of one etcd share. `history` holds the keys at each earlier revision."""
 
     keys: dict[bytes, KeyValue] = field(default_factory=dict)
     revision: int = 1
+    history: dict[int, dict[bytes, KeyValue]] = field(default_factory=dict)
     leases: set[int] = field(default_factory=set)
     remaining_s: dict[int, int] = field(default_factory=dict)
     last_lease: int = 0
@@ -85,6 +86,7 @@ class EtcdState:
 
     def _commit(self, changes: dict[bytes, KeyValue | None]) -> None:
         if changes:
+            self.history[self.revision] = self.keys
             self.keys = {key: kv for key, kv in (self.keys | changes).items() if kv is not None}
             self.revision += 1
 
