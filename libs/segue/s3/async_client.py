@@ -84,14 +84,21 @@ class AsyncS3Client:
         await self._run("remove", lambda: self._client.remove(key))
 
     async def remove_many(self, keys: Sequence[str]) -> None:
-        """Delete the objects that exist, 1,000 per request. After an error, any of them may remain."""
+        """Delete the objects that exist, 1,000 per request. After an error without `undeleted_keys`, any may remain."""
+        refusals: list[StoreError] = []
         for start in range(0, len(keys), _REMOVAL_BATCH_KEYS):
             remaining = list(keys[start : start + _REMOVAL_BATCH_KEYS])
-            # A batch can hold its thread for a minute, so most threads are left to other requests.
-            async with self._removals:
-                await self._run(
-                    "remove_many", partial(self._client.remove_many, remaining), len(remaining) * _REMOVAL_S_PER_KEY
-                )
+            request = partial(self._client.remove_many, remaining)
+            try:
+                async with self._removals:  # A batch can hold its thread for a minute, and others need threads too.
+                    await self._run("remove_many", request, len(remaining) * _REMOVAL_S_PER_KEY)
+            except StoreError as error:
+                if not error.undeleted_keys:
+                    raise
+                refusals.append(error)
+        if refusals:
+            refusals[0].undeleted_keys = frozenset(key for error in refusals for key in error.undeleted_keys)
+            raise refusals[0]
 
     async def list(self, prefix: str, after: str | None = None) -> AsyncGenerator[tuple[ListedObject, ...]]:
         """Yield the objects under `prefix` in key order and in non-empty pages, starting after the key `after`."""

@@ -201,12 +201,15 @@ class S3Client:
             errors = [error for error in results if error.code not in _NOT_FOUND_CODES]
         if not errors:
             return
+        first = next((error for error in errors if error.code in _DENIED_CODES), errors[0])
+        reason = f"{first.code} for the deletion of {first.name}, and {len(errors) - 1} more errors"
+        failure: StoreError = StoreResponseError(self._endpoint, reason, first.code, status=500)
+        if first.code in _DENIED_CODES:
+            failure = StoreDeniedError(self._endpoint, reason)
         if all(error.name for error in errors):  # An error without a key is about the whole request.
             keys[:] = [str(error.name) for error in errors]
-        if denial := next((error for error in errors if error.code in _DENIED_CODES), None):
-            raise StoreDeniedError(self._endpoint, f"{denial.code} for the deletion of {denial.name}")
-        reason = f"{errors[0].code} for the deletion of {errors[0].name}, and {len(errors) - 1} more errors"
-        raise StoreResponseError(self._endpoint, reason, errors[0].code, status=500)
+            failure.undeleted_keys = frozenset(keys)
+        raise failure
 
     def list_objects(self, prefix: str, after: str | None = None) -> tuple[ListedObject, ...]:
         """Return up to `LIST_PAGE_SIZE` objects in key order, starting after the key `after`."""

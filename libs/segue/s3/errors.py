@@ -11,9 +11,11 @@ class StoreError(RuntimeError):
 
     Attributes:
         is_outage: Whether the store is down or overloaded. Other errors point to a wrong setting or request.
+        undeleted_keys: If a deletion in batches has failed for single objects only, their keys. All others are gone.
     """
 
     is_outage = False
+    undeleted_keys: frozenset[str] = frozenset()
 
     def __init__(self, message: str, *, remedy: str) -> None:
         super().__init__(f"{message}: {remedy}")

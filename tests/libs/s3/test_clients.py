@@ -78,6 +78,16 @@ async def test_only_failed_removals_are_retried(async_client: AsyncS3Client, mon
     assert [[item.name for item in sent.args[1]] for sent in remove.call_args_list] == [["a", "b"], ["b"], ["b"]]
 
 
+async def test_refused_keys_are_named_and_hold_up_no_later_batch(
+    async_client: AsyncS3Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remove = Mock(side_effect=[[DeleteError("AccessDenied", "", key, None)] for key in ("7", "1000")] + [[]])
+    monkeypatch.setattr(Minio, "remove_objects", remove)
+    with pytest.raises(StoreDeniedError) as failure:
+        await async_client.remove_many([str(number) for number in range(2_001)])
+    assert (failure.value.undeleted_keys, remove.call_count) == ({"7", "1000"}, 3)
+
+
 def test_multipart_upload_is_conditional(client: S3Client) -> None:
     assert client.put("key", b"old", overwrite=False)
     upload = client.create_upload("key")
