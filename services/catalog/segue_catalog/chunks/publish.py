@@ -43,6 +43,7 @@ from segue_catalog.parallel import batched, gather
 log = get_logger(__name__)
 
 MAX_CHUNKS_PER_CALL = 500
+_CONCURRENT_STATS = 16  # The store has as many threads. More would queue ahead of all other calls.
 _MAX_ABANDONED = 10_000  # Any others wait for the search for orphans.
 
 
@@ -117,7 +118,7 @@ class Publisher:
         self._records.budget.check_room()
         chunks = [entry.chunk for entry in (*response.entries, response.tail)]
         receipts = [(chunk, receipt) for chunk in chunks for receipt in chunk.receipts]
-        stats = await gather(self._store.stat(receipt.key) for _, receipt in receipts)
+        stats = await gather((self._store.stat(receipt.key) for _, receipt in receipts), limit=_CONCURRENT_STATS)
         for (chunk, receipt), stat in zip(receipts, stats, strict=True):
             if stat is None or stat.size != receipt.size:
                 chunk.receipts.remove(receipt)
@@ -169,7 +170,7 @@ class _PublishCall:
         await self._drop_lost_objects()
         for chunk in self._chunks:
             self._merge(chunk)
-        await gather(self._verify_object(record, receipt) for record, receipt in self._new_objects)
+        await gather((self._verify_object(*new) for new in self._new_objects), limit=_CONCURRENT_STATS)
         for batch in batched(list(self._changed.values()), RECORDS_PER_TRANSACTION):
             growth: dict[str, Usage] = defaultdict(Usage)
             for record in batch:
@@ -213,9 +214,8 @@ class _PublishCall:
                 raise MissingParentError(child.hash, child.parent, child.start)
 
         hashes = {chunk.hash for chunk in self._chunks}
-        await gather(
-            map(verify, {chunk.parent: chunk for chunk in self._chunks if chunk.parent not in hashes}.values())
-        )
+        children = {chunk.parent: chunk for chunk in self._chunks if chunk.parent not in hashes}
+        await gather(map(verify, children.values()), limit=_CONCURRENT_STATS)
 
     async def _drop_lost_objects(self) -> None:
         """Remove the recorded objects that are lost, so that this call's receipts can replace them."""
@@ -232,7 +232,7 @@ class _PublishCall:
                 # store from dropping good receipts.
                 remove_objects(record.chunk.objects, lost + offered[record.key])
 
-        await gather(drop(self._read[key]) for key in offered)
+        await gather((drop(self._read[key]) for key in offered), limit=_CONCURRENT_STATS)
 
     def _merge(self, requested: chunks_pb2.Chunk) -> None:
         record = self._record(requested)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from segue.contracts.v1 import chunks_pb2
@@ -241,3 +243,21 @@ async def test_invalid_receipt_names_the_field(catalog: RunningCatalog, tenant: 
     (chunk,) = tenant.chain(ONE_CHUNK)
     setattr(chunk.receipts[1], field, "wrong")
     assert await invalid_field(catalog.publish(tenant, [chunk])) == field
+
+
+async def test_long_prompt_leaves_the_stores_threads_to_other_calls() -> None:
+    cluster, tokens, in_flight, peak = MemoryCatalog(), make_tokens([1] * 100), 0, 0
+    cluster.upload(chunks := TENANTS[0].chain(tokens))
+
+    async def slow_request() -> None:
+        nonlocal in_flight, peak
+        in_flight += 1
+        peak = max(peak, in_flight)
+        await asyncio.sleep(0)
+        in_flight -= 1
+
+    for _ in range(2):
+        assert await cluster.publish(chunks, slow_request)
+    servicer = cluster.process(slow_request)
+    await servicer.publisher.prepare_upload(await servicer.lookup.longest_prefix(TENANTS[0].lookup(tokens)))
+    assert 1 < peak <= 16
