@@ -8,8 +8,11 @@ No clocks are compared. etcd's revisions order confirmations and purges, and an 
 
 from __future__ import annotations
 
+import asyncio
+import copy
 import secrets
 from collections.abc import Callable
+from itertools import zip_longest
 
 from segue.contracts.v1 import cleanup_pb2, maintenance_pb2, registration_pb2
 from segue_catalog.etcd.client import EtcdClient
@@ -30,6 +33,10 @@ class Cleanup:
         self._keys = keys
         self._retentions = retentions
         self._now_ms = now_ms
+        # All workers ask for new rules within a second, so they share one reading.
+        self._reading = asyncio.Lock()
+        self._rules = cleanup_pb2.CleanupRules()
+        self._age_leases: list[int] = []  # In the order of the purges, newest first.
 
     async def rules(self, known_version: str) -> cleanup_pb2.CleanupRules:
         """Return the rules, or only their version if the caller has them."""
@@ -37,15 +44,27 @@ class Cleanup:
         version = _version(await self._etcd.get(self._keys.cleanup_version))
         if version == known_version:
             return cleanup_pb2.CleanupRules(version=version)
+        async with self._reading:
+            if version != self._rules.version:
+                await self._read_rules(version)
+        if known_version:
+            return self._rules
+        rules, age_s = copy.deepcopy(self._rules), 0
+        # Each purge is at least as old as the next one, which bounds the reads of leases.
+        for purge, lease in zip_longest(rules.purges, self._age_leases[:_MAX_AGE_READS]):
+            if lease is not None:
+                age_s = max(age_s, _AGE_LEASE_TTL_S - await self._etcd.lease_remaining_s(lease) - 1)
+            purge.min_age_s = age_s
+        return rules
+
+    async def _read_rules(self, version: str) -> None:
         rules = cleanup_pb2.CleanupRules(version=version, retentions=await self._retentions.list_all())
         stored = [kv async for page in self._etcd.scan(self._keys.purges) for kv in page]
-        age_s = 0  # Each purge is at least as old as the next one, which bounds the reads of leases.
-        for index, kv in enumerate(sorted(stored, key=lambda kv: -kv.mod_revision)):
-            purge = cleanup_pb2.PurgeRecord.FromString(kv.value)
-            if not known_version and index < _MAX_AGE_READS:
-                age_s = max(age_s, _AGE_LEASE_TTL_S - await self._etcd.lease_remaining_s(purge.lease) - 1)
-            rules.purges.add(owner=purge.owner, serial=purge.serial, min_age_s=age_s)
-        return rules
+        stored.sort(key=lambda kv: -kv.mod_revision)
+        purges = [cleanup_pb2.PurgeRecord.FromString(kv.value) for kv in stored]
+        for purge in purges:
+            rules.purges.add(owner=purge.owner, serial=purge.serial)
+        self._rules, self._age_leases = rules, [purge.lease for purge in purges]
 
     async def order_purge(self, owner: str) -> None:
         """Record a new purge, which the workers then carry out."""

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 
 from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import Delete, GetPrefix, Put
+from segue_catalog.etcd.transaction import Delete, Put
 from segue_catalog.facts.schema import Keys, encode_json, last_part
 from segue_catalog.facts.validation import check_owner
 
@@ -46,12 +46,15 @@ class Retentions:
 
     async def read_overrides(self) -> dict[str, RetentionLimits]:
         """Return the overrides by owner id."""
-        result = await self._etcd.read([GetPrefix(self._keys.retentions)])
-        return {last_part(kv.key): RetentionLimits(**json.loads(kv.value)) for kv in result.reads[0]}
+        pages = self._etcd.scan(self._keys.retentions)
+        return {last_part(kv.key): RetentionLimits(**json.loads(kv.value)) async for page in pages for kv in page}
 
     async def list_all(self) -> maintenance_pb2.ListRetentionsResponse:
         overrides = await self.read_overrides()
         return maintenance_pb2.ListRetentionsResponse(
             default_retention=maintenance_pb2.Retention(**asdict(self.default)),
-            owners=[maintenance_pb2.Retention(owner=owner, **asdict(limits)) for owner, limits in overrides.items()],
+            owners=[
+                maintenance_pb2.Retention(owner=owner, idle_hours=limits.idle_hours, max_age_hours=limits.max_age_hours)
+                for owner, limits in overrides.items()
+            ],
         )

@@ -20,7 +20,7 @@ from segue.continuation.keys import KEY_VERSION
 from segue.s3.async_client import AsyncS3Client
 from segue_catalog.errors import BucketNotOwnedError
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import GetPrefix, KeyValue, Put, Unchanged
+from segue_catalog.etcd.transaction import Get, GetPrefix, KeyValue, Put, Unchanged
 from segue_catalog.facts.access import retry_on_conflict
 from segue_catalog.facts.models import MAX_MODELS_PER_NAME
 from segue_catalog.facts.retention import new_cleanup_version
@@ -39,7 +39,7 @@ class BucketOwnership:
         self._keys = keys
         self._store = store
         self._key = keys.marker(store.config.bucket)
-        self._saved_registry: tuple[KeyValue, ...] | None = None
+        self._saved_state: tuple[tuple[KeyValue, ...], ...] | None = None
 
     async def require(self) -> KeyValue:
         """Return etcd's marker, or raise `BucketNotOwnedError`."""
@@ -55,7 +55,7 @@ class BucketOwnership:
         await self._etcd.transact(compare=[Unchanged(self._key, 0)], success=[Put(self._key, _new_marker())])
         if in_etcd := await self._etcd.get(self._key):
             await self._store.put_if_absent(MARKER_KEY, in_etcd.value)
-        self._saved_registry = None
+        self._saved_state = None
         return await self.require()
 
     async def was_claimed(self) -> bool:
@@ -65,11 +65,15 @@ class BucketOwnership:
     async def refresh(self, *, advance: bool) -> None:
         """`claim` the bucket, save the registry if it has changed, and then or with `advance`, advance the markers."""
         keys = self._keys
-        # This is read first, so that an etcd that is lost just now cannot overwrite the copy.
-        found = await self._etcd.read([*map(GetPrefix, (keys.models, keys.names, keys.bundles, keys.retentions))])
-        registry = tuple(kv for kvs in found.reads for kv in kvs)
+        # The cleanup version stands in for the many retention limits. It also makes a purge advance the markers.
+        reads = [Get(keys.cleanup_version), *map(GetPrefix, (keys.models, keys.names, keys.bundles))]
+        # Everything is read before the claim, so that an etcd that is lost just now cannot overwrite the copy.
+        state = (await self._etcd.read(reads)).reads
+        registry = [kv for kvs in state[1:] for kv in kvs]
+        if is_changed := state != self._saved_state:
+            registry += [kv async for page in self._etcd.scan(keys.retentions) for kv in page]
         marker = await self.claim()
-        if advance or registry != self._saved_registry:
+        if advance or is_changed:
             cluster_id, counter = _parse(marker.value)
             advanced = b"%s %d" % (cluster_id, counter + 1)
             # After a conflict, another process has just done the same.
@@ -78,10 +82,10 @@ class BucketOwnership:
             )
             if result.succeeded:
                 await self._store.put(MARKER_KEY, advanced)
-        if registry != self._saved_registry:
+        if is_changed:
             values = {kv.key.decode().removeprefix(keys.prefix): kv.value.hex() for kv in registry}
             await self._store.put(REGISTRY_KEY, seal(encode_json(values)))
-            self._saved_registry = registry
+            self._saved_state = state
 
     async def restore_registry(self) -> None:
         """Write the bucket's copy of the registry to etcd, if it is intact, and keep what workers have added since."""

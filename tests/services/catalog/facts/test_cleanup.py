@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from unittest.mock import patch
 
@@ -136,3 +137,12 @@ async def test_purge_removes_what_a_worker_uploads_before_it_confirms() -> None:
             await confirm(cluster, "w")
     assert "workers" in phases and not message.pending
     assert not cluster.chunks() and not cluster.orphans()
+
+
+async def test_workers_that_poll_together_share_one_reading_of_the_rules() -> None:
+    cluster = MemoryCatalog()
+    await cluster.purge(0)
+    servicer = cluster.process(lambda: asyncio.sleep(0))
+    with patch.object(servicer.retentions, "list_all", wraps=servicer.retentions.list_all) as list_all:
+        first, *others = await asyncio.gather(*(servicer.cleanup.rules("outdated") for _ in range(5)))
+    assert list_all.call_count == 1 and first.purges and others == [first] * 4

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
@@ -18,7 +19,7 @@ from tests.services.catalog.support.memory_catalog import (
     chain_of,
     crash,
 )
-from tests.services.catalog.support.memory_stores import Hook, no_hook
+from tests.services.catalog.support.memory_stores import EtcdState, Hook, no_hook
 
 
 @pytest.fixture
@@ -126,3 +127,23 @@ async def test_etcd_from_before_a_publication_stops_uploads_and_collection(origi
     with pytest.raises(CacheFullError, match="does not own"):
         await servicer.publisher.publish(request)
     assert not await owns_bucket(original)
+
+
+async def test_etcd_from_before_a_purge_is_noticed(original: MemoryCatalog) -> None:
+    """It would no longer tell workers and volumes about the purge, so the operator must repeat that."""
+    upkeep = original.process().upkeep
+    await upkeep.refresh_ownership()
+    snapshot = dict(original.etcd.keys)
+    await original.purge(0)
+    await upkeep.refresh_ownership()
+    original.etcd.keys = snapshot
+    assert not await owns_bucket(original)
+
+
+async def test_retention_overrides_are_read_only_after_a_change(original: MemoryCatalog) -> None:
+    servicer = original.process()
+    await original.set_retention(0, idle_hours=5)
+    await servicer.upkeep.refresh_ownership()
+    with patch.object(EtcdState, "_read", autospec=True, side_effect=EtcdState._read) as read:
+        await servicer.upkeep.refresh_ownership()
+    assert read.called and not any("retentions/" in str(call.args[1]) for call in read.call_args_list)
