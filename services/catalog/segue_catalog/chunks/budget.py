@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import secrets
 import struct
-from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 
 from segue_catalog.errors import CacheFullError
 from segue_catalog.etcd.client import EtcdClient
@@ -19,10 +19,13 @@ from segue_catalog.etcd.transaction import (
     MAX_OPERATIONS,
     Delete,
     DeletePrefix,
+    GetPrefix,
+    GetRange,
     KeyValue,
     NoneWrittenAfter,
     Put,
     Unchanged,
+    prefix_end,
 )
 from segue_catalog.facts.schema import Keys
 from segue_catalog.parallel import batched
@@ -33,6 +36,7 @@ MAX_BUDGET_RATIO = 1.05
 MAX_ETCD_RATIO = 0.7
 
 _ENTRY = struct.Struct("<qq")
+_ENTRIES_PER_PAGE = 1_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,26 +114,43 @@ class Ledger:
             if change
         ]
 
+    async def scan(self, owner: str = "", *, first: str = "") -> AsyncIterator[tuple[str, Sequence[KeyValue]]]:
+        """Yield the owner id and the entries of one tenant, or of all from the owner id `first` on."""
+        start, end = self._keys.ledger(owner or first), prefix_end(self._keys.ledger(owner))
+        while start < end:
+            (page,) = (await self._etcd.read([GetRange(start, end, _ENTRIES_PER_PAGE)])).reads
+            entries = {name: tuple(own) for name, own in groupby(page, lambda kv: self._keys.split(kv.key)[2])}
+            start = end
+            if len(page) == _ENTRIES_PER_PAGE:
+                # A tenant is read in one request, or a merge between two pages could count it twice or not at all.
+                prefix = self._keys.ledger(last := next(reversed(entries)))
+                (entries[last],) = (await self._etcd.read([GetPrefix(prefix)])).reads
+                start = prefix_end(prefix)
+            for item in entries.items():
+                yield item
+
     async def read(self, owner: str = "", *, merge: bool = False) -> dict[str, Usage]:
         """Return the usage of one tenant or of all, ordered by owner id, and optionally merge the entries."""
-        entries: dict[str, list[KeyValue]] = defaultdict(list)
-        # A merge between two pages can make one reading wrong, so the pages are large enough to be rare.
-        async for page in self._etcd.scan(self._keys.ledger(owner), page_size=2_000):
-            for entry in page:
-                entries[self._keys.split(entry.key)[2]].append(entry)
-        for tenant, own in entries.items() if merge else ():
-            for batch in batched(own, MAX_OPERATIONS - 1):
-                if len(batch) > 1:
-                    await self._etcd.transact(
-                        compare=[Unchanged(entry.key, entry.mod_revision) for entry in batch],
-                        success=[*(Delete(entry.key) for entry in batch), *self.writes({tenant: _sum(batch)})],
-                    )
-        return {tenant: usage for tenant, own in entries.items() if (usage := _sum(own))}
+        usage: dict[str, Usage] = {}
+        compare: list[Unchanged] = []
+        writes: list[Put | Delete] = []
+        async for tenant, entries in self.scan(owner):
+            if total := _sum(entries):
+                usage[tenant] = total
+            for batch in batched(entries, MAX_OPERATIONS - 1) if merge and len(entries) > 1 else ():
+                if len(writes) + len(batch) >= MAX_OPERATIONS:
+                    await self._etcd.transact(compare=compare, success=writes)
+                    compare, writes = [], []
+                compare += (Unchanged(entry.key, entry.mod_revision) for entry in batch)
+                writes += [*(Delete(entry.key) for entry in batch), *self.writes({tenant: _sum(batch)})]
+        if writes:
+            await self._etcd.transact(compare=compare, success=writes)
+        return usage
 
     async def correct(self, owner: str, counted: Usage, revision: int) -> None:
         """Replace a tenant's usage with a count that began at `revision`, unless the usage has changed since.
 
-        The two differ only if records were changed by hand.
+        The two differ only if records or entries were corrupted or changed by hand.
         """
         prefix = self._keys.ledger(owner)
         recorded = (await self.read(owner)).get(owner)
@@ -139,5 +160,6 @@ class Ledger:
             await self._etcd.transact(compare=[NoneWrittenAfter(prefix, revision)], success=writes)
 
 
-def _sum(entries: Iterable[KeyValue]) -> Usage:
-    return sum((Usage(*_ENTRY.unpack(entry.value)) for entry in entries), Usage())
+def _sum(entries: Sequence[KeyValue]) -> Usage:
+    changes = [_ENTRY.unpack(entry.value) for entry in entries if len(entry.value) == _ENTRY.size]
+    return Usage(*map(sum, zip(*changes, strict=True)))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from contextlib import aclosing
 
 from segue.continuation.tenancy import OWNER_BYTES
 from segue.contracts.v1 import chunks_pb2
@@ -12,6 +11,7 @@ from segue_catalog.errors import InvalidRequestError
 from segue_catalog.facts.validation import check_at_most, check_filters
 
 MAX_CHUNKS_PER_PAGE = 500
+_MAX_TENANTS_PER_PAGE = 100
 _PAGE_TOKEN = re.compile(r"(?:[0-9a-f]{96})?")
 
 
@@ -26,23 +26,20 @@ async def list_chunks(records: ChunkRecords, request: chunks_pb2.ListChunksReque
     if not (_PAGE_TOKEN.fullmatch(token) and (not token or token.startswith(request.owner))):
         raise InvalidRequestError("page_token", token, "expected next_page_token of a call with the same filters")
     response, remaining = chunks_pb2.ListChunksResponse(), request.page_size or MAX_CHUNKS_PER_PAGE
-    for owner in await records.ledger.read(request.owner):
-        if owner < token[: 2 * OWNER_BYTES]:
-            continue
+    tenants = 0
+    async for owner, _ in records.ledger.scan(request.owner, first=token[: 2 * OWNER_BYTES]):
         start = max(records.keys.chunk(owner, hash_prefix.ljust(64, "0")), records.keys.chunk(token) + b"\0")
-        last_key = records.keys.chunk(owner, hash_prefix.ljust(64, "f"))
-        async with aclosing(records.scan(owner, start)) as pages:
-            async for page in pages:
-                for record in (Record.decode(kv.key, kv) for kv in page if kv.key <= last_key):
-                    if record.published and request.fingerprint in ("", record.chunk.fingerprint.hex()):
-                        listed = response.chunks.add(
-                            fingerprint=record.chunk.fingerprint.hex(), used_ms=record.chunk.used_ms
-                        )
-                        record.describe(records.bucket, listed.chunk)
-                    remaining -= 1
-                    if not remaining:
-                        response.next_page_token = owner + record.hash
-                        return response
-                if page[-1].key >= last_key:
-                    break
+        async for page in records.scan(owner, start, records.keys.chunk(owner, hash_prefix.ljust(64, "f")) + b"\0"):
+            for record in (Record.decode(kv.key, kv) for kv in page):
+                fingerprint = record.chunk.fingerprint.hex()
+                if record.published and request.fingerprint in ("", fingerprint):
+                    listed = response.chunks.add(fingerprint=fingerprint, used_ms=record.chunk.used_ms)
+                    record.describe(records.bucket, listed.chunk)
+                remaining -= 1
+                if not remaining:
+                    response.next_page_token = owner + record.hash
+                    return response
+        if (tenants := tenants + 1) == _MAX_TENANTS_PER_PAGE:
+            response.next_page_token = owner + "f" * 64
+            break
     return response

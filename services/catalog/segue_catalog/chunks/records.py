@@ -19,6 +19,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
+from google.protobuf.message import DecodeError
+
 from segue.continuation.keys import SUFFIX, key_prefix
 from segue.continuation.tenancy import OWNER_BYTES
 from segue.contracts.v1 import chunks_pb2
@@ -54,7 +56,7 @@ class Record:
 
     Attributes:
         key: The key in etcd.
-        chunk: The value. It is empty if the key does not exist.
+        chunk: The value. It is empty if the key does not exist or its value is corrupt.
         revision: etcd's revision of the key, or 0 if it does not exist.
     """
 
@@ -66,7 +68,7 @@ class Record:
     def decode(cls, key: bytes, stored: KeyValue | None) -> Record:
         if stored is None:
             return cls(key, chunks_pb2.StoredChunk())
-        return cls(stored.key, chunks_pb2.StoredChunk.FromString(stored.value), stored.mod_revision)
+        return cls(stored.key, decode_chunk(stored.value), stored.mod_revision)
 
     @property
     def owner(self) -> str:
@@ -79,6 +81,11 @@ class Record:
     @property
     def published(self) -> bool:
         return bool(self.chunk.objects)
+
+    @property
+    def needs_erasing(self) -> bool:
+        """Whether the record has condemned objects, or exists without any object."""
+        return bool(self.chunk.condemned or (self.revision and not self.chunk.objects))
 
     @property
     def usage(self) -> Usage:
@@ -113,6 +120,14 @@ class Record:
             message.receipts.add(group=stored.group, bucket=bucket, key=key, size=stored.size, content_id=content_id)
 
 
+def decode_chunk(value: bytes) -> chunks_pb2.StoredChunk:
+    """Parse a record's value. A corrupt one counts as empty, so it can be published again, or else is erased."""
+    try:
+        return chunks_pb2.StoredChunk.FromString(value)
+    except DecodeError:
+        return chunks_pb2.StoredChunk()
+
+
 def has_object(objects: Iterable[chunks_pb2.StoredObject], wanted: chunks_pb2.StoredObject) -> bool:
     """Return whether one of a chunk's objects has the same key as `wanted`, whatever its size."""
     return any(stored.content_id == wanted.content_id and stored.group == wanted.group for stored in objects)
@@ -140,8 +155,8 @@ class ChunkRecords:
         result = await self.etcd.read([GetPrefix(key) for key in keys])
         return [Record.decode(key, kvs[0] if kvs else None) for key, kvs in zip(keys, result.reads, strict=True)]
 
-    async def scan(self, owner: str, start: bytes = b"") -> AsyncGenerator[tuple[KeyValue, ...]]:
-        """Yield a tenant's records from the key `start` on, in non-empty pages, each read at the latest revision.
+    async def scan(self, owner: str, start: bytes = b"", end: bytes = b"") -> AsyncGenerator[tuple[KeyValue, ...]]:
+        """Yield a tenant's records, or those in `[start, end)`, in non-empty pages, each read at the latest revision.
 
         etcd visits the whole range of a request, whatever its limit. Hashes are uniform, so the tenant's keys are cut
         into ranges that hold a little less than a page each.
@@ -150,11 +165,11 @@ class ChunkRecords:
         chunks = (await self.ledger.read(owner)).get(owner, Usage()).chunks
         num_ranges = max(1, chunks * 5 // (4 * _SCAN_PAGE_SIZE))
         bounds = [prefix + ((index << 32) // num_ranges).to_bytes(4) for index in range(1, num_ranges)]
-        start = max(start, prefix)
-        for end in (*bounds, prefix_end(prefix)):
-            while start < end:
-                (page,) = (await self.etcd.read([GetRange(start, end, _SCAN_PAGE_SIZE)])).reads
-                start = page[-1].key + b"\0" if len(page) == _SCAN_PAGE_SIZE else end
+        start, end = max(start, prefix), end or prefix_end(prefix)
+        for stop in (*(bound for bound in bounds if bound < end), end):
+            while start < stop:
+                (page,) = (await self.etcd.read([GetRange(start, stop, _SCAN_PAGE_SIZE)])).reads
+                start = page[-1].key + b"\0" if len(page) == _SCAN_PAGE_SIZE else stop
                 if page:
                     yield page
 

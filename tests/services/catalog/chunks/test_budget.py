@@ -41,6 +41,28 @@ async def test_concurrent_merges_count_each_entry_once(safeguarded: bool) -> Non
     assert hook.fired and (cluster.ledger() == before) == safeguarded
 
 
+async def test_merge_between_two_pages_does_not_change_a_reading() -> None:
+    """A tenant that is counted twice would lose its whole cache to eviction."""
+    cluster = MemoryCatalog()
+    ledger = cluster.process().records.ledger
+    for _ in range(21):
+        cluster.etcd.transact((), [write for _ in range(100) for write in ledger.writes({FIRST: Usage(1, 1)})], ())
+    cluster.etcd.transact((), ledger.writes({SECOND: Usage(1, 1)}), ())
+    hook = BeforeRequest(2, partial(ledger.read, merge=True))
+    assert await cluster.process(hook).records.ledger.read() == {FIRST: Usage(2_100, 2_100), SECOND: Usage(1, 1)}
+    assert hook.fired
+
+
+async def test_tenants_share_the_transactions_of_a_merge() -> None:
+    cluster, changes = MemoryCatalog(), {f"{number:032x}": Usage(1, 1) for number in range(66)}
+    ledger = cluster.process().records.ledger
+    for _ in range(2):
+        cluster.etcd.transact((), ledger.writes(changes), ())
+    revision = cluster.etcd.revision
+    assert await ledger.read(merge=True) == cluster.ledger() == dict.fromkeys(changes, Usage(2, 2))
+    assert (cluster.etcd.revision - revision, len(cluster.etcd.under(cluster.keys.ledger()))) == (2, 66)
+
+
 @pytest.mark.parametrize("kept", [0, 3])
 async def test_collection_corrects_the_ledger_after_records_were_deleted_by_hand(kept: int) -> None:
     cluster, chunks = MemoryCatalog(), chain_of("main")

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from segue.contracts.v1 import chunks_pb2
+from segue_catalog.chunks.listing import list_chunks
 from segue_catalog.chunks.records import Record
 from tests.services.catalog.support.factories import FULL, Tenant, hashes, make_tokens
+from tests.services.catalog.support.memory_catalog import MemoryCatalog
 from tests.services.catalog.support.server import RunningCatalog, invalid_field
 
 
@@ -74,3 +77,16 @@ async def test_invalid_request_names_the_field(catalog: RunningCatalog) -> None:
     assert await invalid_field(list_all(catalog, owner="ab" * 16, page_token="cd" * 48)) == "page_token"
     assert await invalid_field(list_all(catalog, page_size=501)) == "page_size"
     assert await invalid_field(list_all(catalog, hash_prefix="xy")) == "hash_prefix"
+
+
+async def test_search_by_hash_reads_only_matches_and_a_bounded_number_of_tenants() -> None:
+    cluster, tenants = MemoryCatalog(), sorted((Tenant() for _ in range(150)), key=lambda tenant: tenant.owner)
+    (wanted,), _ = [await cluster.store_prompts(tenant, 2) for tenant in tenants][-1]
+    records, request = cluster.process().records, chunks_pb2.ListChunksRequest(hash_prefix=wanted.hash)
+    with patch.object(records.etcd, "read", wraps=records.etcd.read) as read:
+        first = await list_chunks(records, request)
+    ranges = [call.args[0][0] for call in read.call_args_list if call.args[0][0].start.startswith(cluster.keys.chunks)]
+    assert not first.chunks and len(ranges) == 100 and all(found.end == found.start + b"\0" for found in ranges)
+    request.page_token = first.next_page_token
+    second = await list_chunks(records, request)
+    assert [listed.chunk.hash for listed in second.chunks] == [wanted.hash] and not second.next_page_token

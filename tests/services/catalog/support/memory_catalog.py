@@ -22,7 +22,7 @@ from segue_catalog.gc.ownership import MARKER_KEY
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.server import create_servicer
 from segue_catalog.settings import CatalogSettings
-from tests.services.catalog.support.factories import DAY_MS, Tenant, make_model, make_tokens, object_keys
+from tests.services.catalog.support.factories import DAY_MS, FULL, Tenant, make_model, make_tokens, object_keys
 from tests.services.catalog.support.memory_stores import EtcdState, Hook, MemoryEtcd, MemoryObject, MemoryStore, no_hook
 from tests.services.catalog.support.server import job_result, write_records
 
@@ -121,6 +121,14 @@ class MemoryCatalog:
         """Store any tenant's chunks and their objects, without validation."""
         self.objects |= {key: MemoryObject(tenant.bodies[key], self.now_ms) for key in object_keys(chunks)}
         await write_records(self.process().records, tenant, chunks, self.now_ms)
+
+    async def store_prompts(self, tenant: Tenant, count: int, length: int = 1) -> list[list[chunks_pb2.Chunk]]:
+        """Store unrelated chains, oldest first."""
+        prompts = [tenant.chain(make_tokens([number] * length), groups=[FULL]) for number in range(count)]
+        for chunks in prompts:
+            await self.write_records(tenant, chunks)
+            self.now_ms += 1
+        return prompts
 
     async def collect(
         self, hook: Hook = no_hook, *, dry_run: bool = False, **settings: Any
