@@ -17,6 +17,7 @@ from blake3 import blake3
 
 from segue.contracts.v1 import decisions_pb2
 from segue.s3.async_client import AsyncS3Client
+from segue.s3.errors import StoreError
 from segue.service.logs import get_logger
 from segue_catalog.errors import InvalidRequestError, UnknownDecisionError
 from segue_catalog.etcd.client import EtcdClient
@@ -100,7 +101,13 @@ class DecisionLog:
                     evicted.append(entry)
             if not evicted:
                 return
-            await self._store.remove_many([batch_object_key(self._keys, entry.key) for entry in evicted])
+            try:
+                await self._store.remove_many([batch_object_key(self._keys, entry.key) for entry in evicted])
+            except StoreError as error:
+                # A store that deletes nothing must stop the appends, or the batches would grow without limit.
+                if not 0 < len(error.undeleted_keys) < max(2, len(evicted)):
+                    raise
+                log.warning("leaving batches of decisions to garbage collection", error=str(error))
             await self._index.remove(evicted)
 
     async def list_page(self, query: decisions_pb2.ListDecisionsRequest) -> decisions_pb2.ListDecisionsResponse:

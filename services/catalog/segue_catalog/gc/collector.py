@@ -12,16 +12,16 @@ import numpy as np
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import maintenance_pb2
 from segue.s3.async_client import AsyncS3Client
+from segue.s3.errors import StoreError
 from segue_catalog.chunks.records import ChunkRecords
+from segue_catalog.errors import ContendedError
 from segue_catalog.facts.cleanup import Cleanup
 from segue_catalog.facts.holders import Holders
 from segue_catalog.facts.models import ModelRegistry
 from segue_catalog.facts.retention import RetentionLimits, Retentions, new_cleanup_version
 from segue_catalog.facts.schema import MS_PER_HOUR
 from segue_catalog.facts.validation import check_at_most, check_filters, check_owner
-from segue_catalog.gc.confirmations import remove_old_confirmations
 from segue_catalog.gc.decisions import remove_expired_decisions
-from segue_catalog.gc.epochs import remove_old_epochs
 from segue_catalog.gc.eviction import Evictor
 from segue_catalog.gc.models import remove_unused_bundles, remove_unused_models
 from segue_catalog.gc.orphans import OrphanSearch, abort_stale_uploads, purge_orphans, purge_uploads
@@ -32,6 +32,7 @@ from segue_catalog.gc.removal import Plan, Remover
 from segue_catalog.gc.repair import repair_tenant
 from segue_catalog.gc.responses import purge_journals, remove_responses, remove_unused_journals
 from segue_catalog.gc.run import GcPolicy, Phase, Run
+from segue_catalog.gc.workers import remove_old_confirmations, remove_old_epochs
 from segue_catalog.metrics import CatalogMetrics
 
 # Workers can publish more of the owner's chunks during a purge, so it repeats until a pass finds none.
@@ -44,10 +45,10 @@ class Collector:
     """Implements CollectGarbage, Purge, Repair and Rebuild, and their periodic forms.
 
     Each job yields progress messages, the last of which has `done` set. All but a purge can raise
-    `BucketNotOwnedError`.
+    `BucketNotOwnedError`. If the store refuses to delete some objects, a job does the rest of its work and then fails.
 
-    Args:
-        now_ms: Returns the Unix time in milliseconds.
+    Attributes:
+        evictor: Has the plans of the periodic eviction.
     """
 
     def __init__(
@@ -69,15 +70,17 @@ class Collector:
         self._retentions = Retentions(etcd, keys, default_retention)
         self._cleanup = Cleanup(etcd, keys, self._retentions, now_ms=now_ms)
         self._ownership = BucketOwnership(etcd, keys, store)
-        self._evictor = Evictor()
+        self.evictor = Evictor()
         self._scan_lock = asyncio.Lock()
 
     async def evict(self) -> bool:
         """Evict what is over the budget, and return whether there was anything."""
         run = await self._start_run()
-        async for _ in self._evictor.evict(run):
+        async for _ in self.evictor.evict(run):
             run.take_reported()
-        return run.totals.objects_removed > 0
+        if not run.has_deleted:
+            run.raise_failure()
+        return run.has_deleted
 
     async def discard(self, keys: Collection[ObjectKey]) -> None:
         """Delete those of some objects that no chunk refers to."""
@@ -96,14 +99,19 @@ class Collector:
                 yield maintenance_pb2.CollectGarbageResponse(
                     phase=name, collected=run.take_reported(), totals=run.totals
                 )
+        run.raise_failure()
         yield maintenance_pb2.CollectGarbageResponse(collected=run.take_reported(), totals=run.totals, done=True)
 
     async def collect_unattended(self, search: OrphanSearch) -> maintenance_pb2.CollectTotals:
         """Remove everything that has expired, and the orphans that `search` finds. Eviction runs separately."""
         run = await self._start_run()
         for _name, phase in self._phases(run, search):
-            async for _ in phase:
-                run.take_reported()
+            try:
+                async for _ in phase:
+                    run.take_reported()
+            except (StoreError, ContendedError) as error:  # A fault that lasts must not suspend the later phases.
+                run.failure = error
+        run.raise_failure()
         return run.totals
 
     def _phases(self, run: Run, search: OrphanSearch, evictor: Evictor | None = None) -> Iterator[tuple[str, Phase]]:
@@ -162,7 +170,9 @@ class Collector:
             return
         for _pass in range(_MAX_PURGE_PASSES):
             examined = run.totals.chunks_examined, run.totals.objects_examined
+            run.failure = None  # This pass tries the same objects again.
             yield from _purge_bucket(run, request.owner)
+            run.raise_failure()
             if examined == (run.totals.chunks_examined, run.totals.objects_examined):
                 return
         result.data_left = True
@@ -190,6 +200,7 @@ class Collector:
                     phase=phase, missing=missing, collected=run.take_reported(), totals=run.totals
                 )
         await _notify_workers(run)
+        run.raise_failure()
         yield maintenance_pb2.RepairResponse(totals=run.totals, done=True)
 
     async def rebuild(self, request: maintenance_pb2.RebuildRequest) -> AsyncGenerator[maintenance_pb2.RebuildResponse]:

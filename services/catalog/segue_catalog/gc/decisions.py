@@ -7,6 +7,7 @@ from contextlib import aclosing
 from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.facts.decision_index import DecisionIndex
 from segue_catalog.facts.decisions import DECISIONS_PREFIX, batch_object_key, sortable_day
+from segue_catalog.facts.schema import day_of
 from segue_catalog.gc.run import Phase, Run
 
 
@@ -16,7 +17,7 @@ async def remove_expired_decisions(run: Run) -> Phase:
     Objects expire by the day in their key, whether or not etcd knows them. Keys sort by day, so the listing ends at the
     first batch that stays.
     """
-    first_kept = run.keys.decision(sortable_day(max(0, run.today - run.policy.decision_days)), "")
+    first_kept = run.keys.decision(sortable_day(max(0, day_of(run.now_ms) - run.policy.decision_days)), "")
     index = DecisionIndex(run.etcd, run.keys)
     while not run.dry_run and (entries := await index.oldest(first_kept)):
         await index.remove(entries)

@@ -5,8 +5,10 @@ This is max-min fairness: a tenant can use whatever the others leave, and never 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from functools import partial
+from typing import Literal
 
 from cachetools import TTLCache
 
@@ -25,6 +27,11 @@ PLAN_FRACTION = 1 / 4
 _MIN_STATES_FRACTION = 0.02
 _PLAN_TTL_S = 3_600
 _MAX_PLANS = 10_000
+# Each tenant costs several requests, however little it loses. Beyond this number, fewer tenants lose more each.
+_MAX_TENANTS_PER_PASS = 1_000
+_MIN_SHARE_RATIO = 0.9
+
+_Resource = Literal["bytes", "chunks"]
 
 
 def fair_cuts(amounts: Mapping[str, int], limit: int) -> dict[str, int]:
@@ -38,59 +45,73 @@ def fair_cuts(amounts: Mapping[str, int], limit: int) -> dict[str, int]:
     return {}
 
 
+def _cuts_of_one_pass(amounts: Mapping[str, int], limit: int) -> dict[str, int]:
+    """Return `fair_cuts`, largest first. If they are too many, the largest tenants also take on some of the others'."""
+    cuts = fair_cuts(amounts, limit)
+    largest = sorted(cuts, key=cuts.__getitem__, reverse=True)[:_MAX_TENANTS_PER_PASS]
+    if len(largest) == len(cuts):
+        return {owner: cuts[owner] for owner in largest}
+    chosen = {owner: amounts[owner] for owner in largest}
+    min_level = int((amounts[largest[0]] - cuts[largest[0]]) * _MIN_SHARE_RATIO)
+    return fair_cuts(chosen, max(sum(chosen.values()) - sum(cuts.values()), min_level * len(chosen)))
+
+
 class Evictor:
     """Evicts chunks, and keeps the unused rest of each tenant's plan for the next time."""
 
     def __init__(self) -> None:
         self._plans: TTLCache[str, Plan] = TTLCache(_MAX_PLANS, _PLAN_TTL_S)
 
+    def forget_plans(self) -> None:
+        self._plans.clear()
+
     async def evict(self, run: Run) -> Phase:
-        """Evict what is over the budget now."""
+        """Evict what is over the budget now, from at most `_MAX_TENANTS_PER_PASS` tenants."""
         usage, budget, remover = await run.records.ledger.read(), run.records.budget, Remover(run)
         budget.set_total(sum(usage.values(), Usage()))
-        total, limit = budget.total, budget.limit
-        # One limit is served at a time, because a cut for one also lowers the other.
-        if total.bytes > limit.bytes:
-            cuts = fair_cuts({owner: used.bytes for owner, used in usage.items()}, int(limit.bytes * TARGET_RATIO))
-            excess = {owner: Usage(bytes=cut) for owner, cut in cuts.items()}
-        elif total.chunks > limit.chunks:
-            cuts = fair_cuts({owner: used.chunks for owner, used in usage.items()}, int(limit.chunks * TARGET_RATIO))
-            excess = {owner: Usage(chunks=cut) for owner, cut in cuts.items()}
-        else:
+        if budget.ratio <= 1:
             return
+        # One limit is served at a time, because a cut for one also lowers the other.
+        resource: _Resource = "bytes" if budget.total.bytes > budget.limit.bytes else "chunks"
+        amounts = {owner: getattr(used, resource) for owner, used in usage.items()}
+        cuts = await asyncio.to_thread(_cuts_of_one_pass, amounts, int(getattr(budget.limit, resource) * TARGET_RATIO))
         try:
-            for owner in sorted(cuts, key=cuts.__getitem__, reverse=True):
-                async for _ in self._evict_from(run, remover, owner, usage[owner], excess[owner]):
+            for owner, cut in cuts.items():
+                async for _ in self._evict_from(run, remover, owner, resource, level=amounts[owner] - cut, excess=cut):
                     yield
             await remover.flush()
         except BaseException:
-            self._plans.clear()  # Only a new scan finds the objects that are condemned but not deleted.
+            self.forget_plans()  # Only a new scan finds the objects that are condemned but not deleted.
             raise
+        if run.failure and not run.has_deleted:
+            self.forget_plans()
 
-    async def _evict_from(self, run: Run, remover: Remover, owner: str, used: Usage, excess: Usage) -> Phase:
+    async def _evict_from(
+        self, run: Run, remover: Remover, owner: str, resource: _Resource, level: int, excess: int
+    ) -> Phase:
         # A plan is out of the cache while it is in use, so that no other run shares it.
         plan, excess_at_scan = self._plans.pop(owner, None), None
-        while excess.bytes > 0 or excess.chunks > 0:
+        while excess > 0:
             if plan is None or not len(plan.ids):
                 if excess == excess_at_scan or (run.dry_run and plan is not None):
                     return  # Everything else is in use, or a dry run would report the same chunks again.
-                await remover.flush()
-                share = max(PLAN_FRACTION, excess.bytes / max(1, used.bytes), excess.chunks / max(1, used.chunks))
-                # Removing a state frees no record.
-                min_state_bytes = used.bytes * _MIN_STATES_FRACTION if excess.bytes > 0 else float("inf")
-                revision, (reason, ids) = await remover.scan(owner, partial(_choose, share, min_state_bytes))
-                # What a failed run has left comes first, or each failure to delete would condemn more chunks.
-                excess -= await remover.flush()
-                plan, excess_at_scan = Plan(owner, revision, reason, ids), excess
+                revision, (reason, ids, scanned_excess) = await remover.scan(owner, partial(_choose, resource, level))
+                # What a concurrent or failed run has condemned must not be evicted a second time from other chunks.
+                excess = excess_at_scan = min(excess, scanned_excess)
+                plan = Plan(owner, revision, reason, ids)
             else:
-                excess -= await remover.advance(plan, excess)
+                excess -= getattr(await remover.advance(plan, Usage(**{resource: excess})), resource)
             yield
         if plan is not None:
             self._plans[owner] = plan
 
 
-def _choose(share: float, min_state_bytes: float, forest: ChunkForest) -> tuple[maintenance_pb2.CollectReason, Ids]:
-    states, size = forest.superseded_states()
-    if size and size >= min_state_bytes:
-        return maintenance_pb2.COLLECT_REASON_SUPERSEDED, states
-    return maintenance_pb2.COLLECT_REASON_EVICTED, forest.least_recently_used(int(len(forest) * share) + 1)
+def _choose(resource: _Resource, level: int, forest: ChunkForest) -> tuple[maintenance_pb2.CollectReason, Ids, int]:
+    """Return a plan's reason and chunks, and by how much the published chunks exceed `level`."""
+    amount = forest.size if resource == "bytes" else len(forest)
+    if resource == "bytes":  # Removing a state frees no record.
+        states, size = forest.superseded_states()
+        if size and size >= amount * _MIN_STATES_FRACTION:
+            return maintenance_pb2.COLLECT_REASON_SUPERSEDED, states, amount - level
+    count = int(len(forest) * max(PLAN_FRACTION, 1 - level / max(1, amount))) + 1
+    return maintenance_pb2.COLLECT_REASON_EVICTED, forest.least_recently_used(count), amount - level

@@ -19,6 +19,8 @@ from segue_catalog.gc.run import Phase, Run
 log = get_logger(__name__)
 
 CHUNK_OBJECTS_PREFIX = f"{KEY_VERSION}/"
+ORPHAN_AGE_MS = 3_600_000
+"""How long an object may wait for its record. It far exceeds the timeouts of checkpoints."""
 
 
 class OrphanSearch:
@@ -39,7 +41,7 @@ class OrphanSearch:
         async with aclosing(run.store.list(CHUNK_OBJECTS_PREFIX, self.cursor or None)) as pages:
             async for page in pages:
                 run.totals.objects_examined += len(page)
-                old = [listed for listed in page if run.grace_ended(listed.modified_ms)]
+                old = [listed for listed in page if listed.modified_ms + ORPHAN_AGE_MS <= run.now_ms]
                 sizes = {key: listed.size for listed in old if (key := _parse_chunk_key(run, listed.key))}
                 # Objects are condemned in etcd, so a later check would not keep the next owner from deleting them.
                 await run.require_ownership()
@@ -67,14 +69,14 @@ async def purge_orphans(run: Run, owner: str) -> Phase:
 
 
 async def abort_stale_uploads(run: Run) -> Phase:
-    """Abort multipart uploads that are older than the grace period, which exceeds every upload's deadline.
+    """Abort multipart uploads that are older than `ORPHAN_AGE_MS`, which exceeds every upload's deadline.
 
     Their parts take up space but appear in no object listing. Only a purge needs the permission to list uploads.
     """
     try:
         async for page in run.store.uploads(CHUNK_OBJECTS_PREFIX):
             for upload in (upload for upload in page if _parse_chunk_key(run, upload.key)):
-                if upload.initiated_ms and run.grace_ended(upload.initiated_ms):
+                if upload.initiated_ms + ORPHAN_AGE_MS <= run.now_ms:
                     await _abort(run, upload)
                 else:
                     run.totals.uploads_waiting += 1

@@ -38,9 +38,14 @@ def states_of(chunk: chunks_pb2.StoredChunk) -> list[chunks_pb2.StoredObject]:
 
 
 class ChunkForest:
-    """One tenant's published chunks. Add all of them first. The other methods take up to seconds of CPU time."""
+    """One tenant's published chunks. Add all of them first. The other methods take up to seconds of CPU time.
+
+    Attributes:
+        size: The bytes of all their objects.
+    """
 
     def __init__(self) -> None:
+        self.size = 0
         self._ids, self._parent_ids, self._starts = array("Q"), array("Q"), array("I")
         self._created_ms, self._used_ms, self._state_bytes = array("q"), array("q"), array("q")
         self._ends_prompt = array("b")
@@ -55,6 +60,8 @@ class ChunkForest:
         self._created_ms.append(chunk.created_ms)
         self._used_ms.append(chunk.used_ms)
         self._ends_prompt.append(chunk.ends_prompt)
+        for stored in chunk.objects:
+            self.size += stored.size
         # A model with nothing but state has no chunk without it.
         states = states_of(chunk) if len(chunk.objects) > 1 else ()
         self._state_bytes.append(sum(stored.size for stored in states) if states else 0)

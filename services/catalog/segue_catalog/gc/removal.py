@@ -12,7 +12,7 @@ from typing import TypeVar
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_catalog.chunks.budget import Usage
-from segue_catalog.chunks.records import HASH_BYTES, Record, has_object, remove_objects
+from segue_catalog.chunks.records import HASH_BYTES, Record, decode_chunk, has_object, remove_objects
 from segue_catalog.etcd.transaction import MAX_OPERATIONS
 from segue_catalog.gc.ranking import ID_BYTES, ChunkForest, Ids, chunk_id, states_of
 from segue_catalog.gc.run import Phase, Run
@@ -50,28 +50,26 @@ class Remover:
     def __init__(self, run: Run) -> None:
         self._run = run
         self._records = run.records
-        self._condemned: dict[bytes, None] = {}  # The keys of records with condemned objects.
+        self._condemned: dict[bytes, None] = {}  # The keys of the records that need erasing.
 
     async def scan(self, owner: str, decide: Callable[[ChunkForest], T]) -> tuple[int, T]:
         """Begin a round and read a tenant's chunks. Return the round's revision, and what `decide` makes of them."""
         run, records = self._run, self._records
         async with run.scan_lock:
             revision = await (records.etcd.revision() if run.dry_run else records.begin_round(owner))
-            forest, size, count = ChunkForest(), 0, 0
+            forest, condemned = ChunkForest(), Usage()
             async for page in records.scan(owner):
-                count += len(page)
+                run.totals.chunks_examined += len(page)
                 for kv in page:
-                    chunk = chunks_pb2.StoredChunk.FromString(kv.value)
-                    for stored in chunk.objects:
-                        size += stored.size
+                    chunk = decode_chunk(kv.value)
                     if chunk.objects:
                         forest.add(kv.key[-HASH_BYTES:], chunk)
-                    if chunk.condemned:  # A run has crashed or failed before it could delete them.
-                        size += sum(stored.size for stored in chunk.condemned)
+                    if chunk.condemned or not chunk.objects:  # The run that condemned them may have failed.
                         self._condemned[kv.key] = None
-            run.totals.chunks_examined += count
+                        size = sum(stored.size for stored in chunk.condemned)
+                        condemned += Usage(size, bool(chunk.condemned and not chunk.objects))
             if not run.dry_run:
-                await records.ledger.correct(owner, Usage(size, count), revision)
+                await records.ledger.correct(owner, Usage(forest.size, len(forest)) + condemned, revision)
             return revision, await asyncio.to_thread(decide, forest)
 
     async def carry_out(self, plan: Plan) -> Phase:
@@ -137,29 +135,33 @@ class Remover:
             await self._finish(written, reason, whole_chunks=False)
         await self._run.delete(sorted(misplaced))
 
-    async def flush(self) -> Usage:
-        """Delete the condemned objects, erase them from their records, and return the usage that this frees."""
+    async def flush(self) -> None:
+        """Delete the condemned objects and erase them from their records. Any that the store refuses stay condemned."""
         keys, self._condemned = list(self._condemned), {}
-        if self._run.dry_run:
-            return Usage()
-        freed = await gather(map(self._delete, batched(keys, _RECORDS_PER_DELETION)), limit=_CONCURRENT_DELETIONS)
-        return sum(freed, Usage())
+        if not self._run.dry_run:
+            await gather(map(self._delete, batched(keys, _RECORDS_PER_DELETION)), limit=_CONCURRENT_DELETIONS)
 
-    async def _delete(self, keys: Sequence[bytes]) -> Usage:
+    async def _delete(self, keys: Sequence[bytes]) -> None:
         # The records are read again, because another run may have finished the work, and a worker published them anew.
-        deleted, object_keys = {}, list[str]()
+        condemned: dict[bytes, dict[str, chunks_pb2.StoredObject]] = {}
         for batch in batched(keys, MAX_OPERATIONS):
             for record in await self._records.read(batch):
-                if condemned := record.chunk.condemned:
-                    deleted[record.key] = condemned
-                    object_keys += map(record.object_key, condemned)
-        await self._run.delete(object_keys)
-        erased = await self._records.update(list(deleted), partial(_erase, deleted))
-        return sum((usage for _, usage in erased), Usage())
+                if record.needs_erasing:
+                    condemned[record.key] = {record.object_key(stored): stored for stored in record.chunk.condemned}
+        undeleted = await self._run.delete([key for objects in condemned.values() for key in objects])
+
+        def erase(record: Record) -> bool | None:
+            if not record.needs_erasing:
+                return None
+            deleted = [stored for key, stored in condemned[record.key].items() if key not in undeleted]
+            remove_objects(record.chunk.condemned, deleted)
+            return True
+
+        await self._records.update(list(condemned), erase)
 
     def _condemn(self, plan: Plan, record: Record) -> list[chunks_pb2.StoredObject] | None:
         if not record.published:
-            return self._take(record, []) if record.revision else None
+            return self._take(record, [])
         is_changed = record.revision > plan.revision
         has_kept_child = chunk_id(record.key[-HASH_BYTES:]) in plan.has_kept_child
         if (is_changed or has_kept_child) and plan.reason not in _UNCONDITIONAL:
@@ -173,7 +175,7 @@ class Remover:
         """Condemn objects in memory and return them, or None if there are none."""
         taken = list(objects)
         record.condemn(taken)
-        if record.chunk.condemned:  # That includes objects of a transaction whose reply was lost.
+        if record.needs_erasing:  # That includes objects of a transaction whose reply was lost.
             self._condemned[record.key] = None
         return taken or None
 
@@ -219,11 +221,3 @@ def _count_to_free(enough: Usage, plan: Plan, records: Sequence[Record]) -> int:
         if enough.bytes <= 0 and enough.chunks <= 0:
             return count
     return len(records)
-
-
-def _erase(deleted: Mapping[bytes, Sequence[chunks_pb2.StoredObject]], record: Record) -> Usage | None:
-    if not record.chunk.condemned:
-        return None
-    before = record.usage
-    remove_objects(record.chunk.condemned, deleted[record.key])
-    return before - record.usage

@@ -1,7 +1,4 @@
-"""The state that all phases of one eviction, garbage collection, purge, repair or rebuild share.
-
-A *purge* removes one tenant's chunks, and a *repair* removes the chunks whose objects are missing.
-"""
+"""The state that all phases of one eviction, garbage collection, purge, repair or rebuild share."""
 
 from __future__ import annotations
 
@@ -11,18 +8,16 @@ from dataclasses import dataclass, field
 
 from segue.contracts.v1 import maintenance_pb2
 from segue.s3.async_client import AsyncS3Client
+from segue.s3.errors import StoreError
 from segue_catalog.chunks.records import ChunkRecords
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Comparison, Operation, TxnResult
-from segue_catalog.facts.schema import Keys, day_of
+from segue_catalog.facts.schema import Keys
 from segue_catalog.gc.ownership import BucketOwnership
 from segue_catalog.metrics import CatalogMetrics
 
 CONCURRENT_REQUESTS = 12
 """The most requests that a run makes to the bucket at once. Publications and responses wait for the same threads."""
-
-GRACE_MS = 3_600_000
-"""How long an object may wait for its record. It far exceeds the timeouts of checkpoints."""
 
 Phase = AsyncIterator[None]
 """A phase does its work while it is iterated, and yields whenever a progress message should be sent."""
@@ -51,6 +46,8 @@ class Run:
         dry_run: Whether the run changes nothing.
         now_ms: Unix time at the start of the run. All ages are measured against it.
         totals: Running totals for progress messages.
+        failure: An error that the run has continued past, and that `raise_failure` raises at its end.
+        has_deleted: Whether the store has deleted any object.
     """
 
     records: ChunkRecords
@@ -62,6 +59,8 @@ class Run:
     dry_run: bool
     now_ms: int
     totals: maintenance_pb2.CollectTotals = field(default_factory=maintenance_pb2.CollectTotals)
+    failure: Exception | None = None
+    has_deleted: bool = False
     _unreported: list[maintenance_pb2.Collected] = field(default_factory=list)
 
     @property
@@ -71,14 +70,6 @@ class Run:
     @property
     def keys(self) -> Keys:
         return self.records.keys
-
-    @property
-    def today(self) -> int:
-        return day_of(self.now_ms)
-
-    def grace_ended(self, since_ms: int) -> bool:
-        """Return whether a grace period that began at Unix time `since_ms` has ended."""
-        return since_ms + GRACE_MS <= self.now_ms
 
     def report(self, item: maintenance_pb2.Collected) -> None:
         """Queue a removed item for the next progress message."""
@@ -96,11 +87,24 @@ class Run:
         if self.ownership is not None:
             await self.ownership.require()
 
-    async def delete(self, object_keys: Sequence[str]) -> None:
-        """Delete objects, except in a dry run. etcd may have been replaced since the run began, which is checked."""
-        if object_keys and not self.dry_run:
-            await self.require_ownership()
+    async def delete(self, object_keys: Sequence[str]) -> frozenset[str]:
+        """Delete objects, except in a dry run. Return the keys for which the store refuses that, and set `failure`."""
+        if self.dry_run or not object_keys:
+            return frozenset()
+        await self.require_ownership()  # etcd may have been replaced since the run began.
+        undeleted: frozenset[str] = frozenset()
+        try:
             await self.store.remove_many(object_keys)
+        except StoreError as error:
+            if not error.undeleted_keys:
+                raise
+            self.failure, undeleted = error, error.undeleted_keys
+        self.has_deleted |= len(undeleted) < len(object_keys)
+        return undeleted
+
+    def raise_failure(self) -> None:
+        if self.failure is not None:
+            raise self.failure
 
     async def write(self, compare: Sequence[Comparison], writes: Sequence[Operation]) -> TxnResult:
         """Run a transaction, which must be safe to repeat."""

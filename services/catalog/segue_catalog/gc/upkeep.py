@@ -62,6 +62,7 @@ class Upkeep:
         self._metrics = metrics
         self._now_ms = now_ms
         self._marked_commits = 0
+        self._unsaved_cursor: str | None = None  # Where a failed collection has left the search for orphans.
         self._collect_after = 0.0  # On the monotonic clock, like the next.
         self._compacted_at = time.monotonic()
         self._revision_to_compact = 0
@@ -91,11 +92,10 @@ class Upkeep:
         has_grown = ratio >= self._lowest_etcd_ratio + _COMPACTION_GROWTH_RATIO
         is_due = time.monotonic() >= self._compacted_at + _COMPACTION_INTERVAL_S
         if self._settings.etcd_compaction and (has_grown or is_due):
-            self._compacted_at, self._lowest_etcd_ratio = time.monotonic(), ratio
-            previous, self._revision_to_compact = self._revision_to_compact, await self._etcd.revision()
-            # The revision is lower than before if etcd has been restored.
-            if revision := self._revision_to_compact if has_grown else min(previous, self._revision_to_compact):
+            current = await self._etcd.revision()  # It is lower than before if etcd has been restored.
+            if revision := current if has_grown else min(self._revision_to_compact, current):
                 await self._etcd.compact(revision)
+            self._compacted_at, self._lowest_etcd_ratio, self._revision_to_compact = time.monotonic(), ratio, current
 
     async def measure_cache(self) -> None:
         """Read what all processes have stored, and how late the next collection is."""
@@ -115,6 +115,7 @@ class Upkeep:
             if self._budget.owns_bucket:
                 log.error("uploads and garbage collection have stopped", error=str(error))
             self._budget.owns_bucket = False
+            self._collector.evictor.forget_plans()  # Their revisions mean nothing in another etcd.
         else:
             self._budget.owns_bucket, self._marked_commits = True, commits
         self._metrics.bucket_unowned.set(not self._budget.owns_bucket)
@@ -133,12 +134,16 @@ class Upkeep:
         if overdue_s < 0:
             return
         started = time.monotonic()
-        search = OrphanSearch(cursor, _LISTED_OBJECTS_PER_COLLECTION)
+        search = OrphanSearch(
+            cursor if self._unsaved_cursor is None else self._unsaved_cursor, _LISTED_OBJECTS_PER_COLLECTION
+        )
         try:
             totals = await self._collector.collect_unattended(search)
         except BaseException:
             self._collect_after = time.monotonic() + min(_COLLECTION_RETRY_S, self._settings.gc_interval_s)
+            self._unsaved_cursor = search.cursor
             raise
+        self._unsaved_cursor = None
         await self._write_schedule(search.cursor)
         log.info(
             "garbage collection finished",

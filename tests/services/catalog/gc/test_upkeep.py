@@ -127,6 +127,17 @@ async def test_history_is_compacted_after_five_minutes_or_at_once_after_a_burst(
         assert [call.args[0] for call in servicer.etcd.compact.call_args_list] == (expected if enabled else [])
 
 
+async def test_failed_compaction_is_repeated_at_once() -> None:
+    servicer = MemoryCatalog().process(etcd_quota_bytes=1_000)
+    servicer.etcd.used_bytes = AsyncMock(side_effect=[600, 750, 750])
+    servicer.etcd.compact = AsyncMock(side_effect=[EtcdUnavailableError("etcd:1", "no leader"), None])
+    await servicer.upkeep.measure_etcd()
+    with pytest.raises(EtcdUnavailableError):
+        await servicer.upkeep.measure_etcd()
+    await servicer.upkeep.measure_etcd()
+    assert servicer.etcd.compact.await_count == 2
+
+
 async def test_steps_survive_outages_and_a_hung_neighbour_but_not_bugs() -> None:
     servicer = MemoryCatalog().process()
     servicer.upkeep.measure_etcd = asyncio.Event().wait
@@ -173,7 +184,7 @@ async def test_periodic_collection_runs_while_chunks_are_being_published(
             published.update(hashes(await catalog.checkpoint(tenant, make_tokens([9, next(numbers)]))))
 
     # The bucket's clock has not advanced, so every new object would count as an old orphan.
-    with patch("segue_catalog.gc.run.GRACE_MS", 50 * DAY_MS):
+    with patch("segue_catalog.gc.orphans.ORPHAN_AGE_MS", 50 * DAY_MS):
         async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as publishers:
             tasks = [publishers.create_task(publish_until_collected()) for _ in range(3)]
             await until(lambda: published)

@@ -1,7 +1,8 @@
-"""Delete the epochs of workers that have left. The id of a Deployment's pod never returns."""
+"""Forget the workers and volumes that are gone for good. The id of a Deployment's pod never returns."""
 
 from __future__ import annotations
 
+from segue.contracts.v1 import cleanup_pb2
 from segue_catalog.etcd.transaction import Delete, Unchanged
 from segue_catalog.facts.schema import MS_PER_DAY
 from segue_catalog.gc.run import Phase, Run
@@ -9,6 +10,8 @@ from segue_catalog.gc.run import Phase, Run
 # An epoch is the Unix time of a registration. After this long, the clock alone gives a new process a larger one, and
 # an older process has exited unless it was cut off from the catalog throughout.
 EPOCH_MS = 7 * MS_PER_DAY
+# A running worker confirms every hour. A volume that returns later still applies the purges that it missed.
+CONFIRMATION_MS = 7 * MS_PER_DAY
 
 
 async def remove_old_epochs(run: Run) -> Phase:
@@ -19,4 +22,14 @@ async def remove_old_epochs(run: Run) -> Phase:
             if kind == "epoch" and int(kv.value) + EPOCH_MS <= run.now_ms and not run.dry_run:
                 unregistered = Unchanged(run.keys.endpoint(worker), 0)
                 await run.write([Unchanged.since_read(kv.key, kv), unregistered], [Delete(kv.key)])
+        yield
+
+
+async def remove_old_confirmations(run: Run) -> Phase:
+    """Delete the confirmations that no worker has renewed for `CONFIRMATION_MS`, so that purges stop listing them."""
+    async for page in run.etcd.scan(run.keys.confirmations):
+        for kv in page:
+            confirmed_ms = cleanup_pb2.StoredConfirmation.FromString(kv.value).confirmed_ms
+            if confirmed_ms + CONFIRMATION_MS <= run.now_ms and not run.dry_run:
+                await run.write([Unchanged.since_read(kv.key, kv)], [Delete(kv.key)])
         yield
