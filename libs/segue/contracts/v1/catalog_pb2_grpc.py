@@ -35,7 +35,7 @@ if _version_not_supported:
 class CatalogStub:
     """Catalog records which KV cache chunks are in the object store, and which workers are running.
 
-    All state is in etcd, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
+    All state is in etcd and the bucket, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
     UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
     Workers and models (registration.proto)
     """
@@ -236,7 +236,7 @@ class CatalogStub:
 class CatalogServicer:
     """Catalog records which KV cache chunks are in the object store, and which workers are running.
 
-    All state is in etcd, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
+    All state is in etcd and the bucket, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
     UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
     Workers and models (registration.proto)
     """
@@ -296,14 +296,14 @@ class CatalogServicer:
 
     def PutBundle(self, request_iterator, context):
         """PutBundle stores a model's tokenizer and chat template in the bucket. If the first message has no data, the call
-        only reports whether they are stored. This call and the next do not use etcd.
+        only reports whether they are stored.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetBundle(self, request, context):
-        """GetBundle streams a bundle. It fails with NOT_FOUND if that is missing or corrupt.
+        """GetBundle streams a bundle. It fails with NOT_FOUND if that is missing or corrupt. It does not use etcd.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -733,7 +733,7 @@ def add_CatalogServicer_to_server(servicer, server):
 class Catalog:
     """Catalog records which KV cache chunks are in the object store, and which workers are running.
 
-    All state is in etcd, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
+    All state is in etcd and the bucket, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
     UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
     Workers and models (registration.proto)
     """
