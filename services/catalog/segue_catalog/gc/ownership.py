@@ -20,7 +20,7 @@ from segue.continuation.keys import KEY_VERSION
 from segue.s3.async_client import AsyncS3Client
 from segue_catalog.errors import BucketNotOwnedError
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import Get, GetPrefix, KeyValue, Put, Unchanged
+from segue_catalog.etcd.transaction import Get, GetPrefix, KeyValue, Put, Read, Unchanged
 from segue_catalog.facts.access import retry_on_conflict
 from segue_catalog.facts.models import MAX_MODELS_PER_NAME
 from segue_catalog.facts.retention import new_cleanup_version
@@ -66,7 +66,7 @@ class BucketOwnership:
         """`claim` the bucket, save the registry if it has changed, and then or with `advance`, advance the markers."""
         keys = self._keys
         # The cleanup version stands in for the many retention limits. It also makes a purge advance the markers.
-        reads = [Get(keys.cleanup_version), *map(GetPrefix, (keys.models, keys.names, keys.bundles))]
+        reads: list[Read] = [Get(keys.cleanup_version), *map(GetPrefix, (keys.models, keys.names, keys.bundles))]
         # Everything is read before the claim, so that an etcd that is lost just now cannot overwrite the copy.
         state = (await self._etcd.read(reads)).reads
         registry = [kv for kvs in state[1:] for kv in kvs]
