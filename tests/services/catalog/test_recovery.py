@@ -158,7 +158,7 @@ class Installation:
     def retention(self) -> maintenance_pb2.Retention:
         return maintenance_pb2.Retention(owner=self.tenant("acme").owner, idle_hours=48, max_age_hours=96)
 
-    async def pass_the_grace_period(self) -> None:
+    async def make_all_objects_old(self) -> None:
         """Advance the clock by two hours, which also makes the periodic collection due."""
         async for _ in poll("the collection is scheduled", TIMEOUT_S):
             if await self.catalog.etcd.retrying().get(self.catalog.keys.last_collection):
@@ -169,7 +169,7 @@ class Installation:
         """Assert that the alert's metric is raised, the runbook names the cause, and nothing is deleted or stored."""
         await self.until_metric(UNOWNED, lambda value: value == 1)
         objects = await self.catalog.objects()
-        await self.pass_the_grace_period()
+        await self.make_all_objects_old()
         await self.until_metric(OVERDUE, lambda value: value > 0)
         assert cause in await self.follow("SegueBucketUnowned", exit_code=1)
         assert f"`{cause}`" in runbook_section("SegueBucketUnowned")
@@ -183,7 +183,7 @@ class Installation:
         catalog, tenant = self.catalog, self.tenant("new")
         await self.until_metric(UNOWNED, lambda value: value == 0)
         await self.until_metric(OVERDUE, lambda value: value == 0)
-        # Its removal shows that the grace period has passed for all objects.
+        # Its removal shows that all objects are old enough to be taken for orphans.
         (orphan,) = object_keys(tenant.chain(make_tokens([5]), groups=[FULL]))
         await catalog.store.put(orphan, tenant.bodies[orphan])
         await catalog.collect()
@@ -298,7 +298,7 @@ async def fill_etcd(site: Installation) -> None:
     if not shutil.which("etcdctl", path=find_etcd().path.parent):
         pytest.skip("unsupported here: there is no etcdctl beside etcd")
     objects = await site.catalog.objects()
-    await site.pass_the_grace_period()
+    await site.make_all_objects_old()
     with pytest.raises(EtcdFullError):
         async for _ in poll("etcd is full", TIMEOUT_S, interval_s=0.01):
             await site.catalog.etcd.transact(success=[Put(f"other/{hex_id(4)}".encode(), bytes(64 << 10))])

@@ -35,8 +35,9 @@ if _version_not_supported:
 class CatalogStub:
     """Catalog records which KV cache chunks are in the object store, and which workers are running.
 
-    All state is in etcd and the bucket, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
-    UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
+    All state is in etcd and the bucket, so any catalog process can answer any call. While etcd is unavailable, calls
+    fail quickly with UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is
+    safe to retry.
     Workers and models (registration.proto)
     """
 
@@ -236,8 +237,9 @@ class CatalogStub:
 class CatalogServicer:
     """Catalog records which KV cache chunks are in the object store, and which workers are running.
 
-    All state is in etcd and the bucket, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
-    UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
+    All state is in etcd and the bucket, so any catalog process can answer any call. While etcd is unavailable, calls
+    fail quickly with UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is
+    safe to retry.
     Workers and models (registration.proto)
     """
 
@@ -733,8 +735,9 @@ def add_CatalogServicer_to_server(servicer, server):
 class Catalog:
     """Catalog records which KV cache chunks are in the object store, and which workers are running.
 
-    All state is in etcd and the bucket, so any catalog process can answer any call. While etcd is unavailable, calls fail quickly with
-    UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is safe to retry.
+    All state is in etcd and the bucket, so any catalog process can answer any call. While etcd is unavailable, calls
+    fail quickly with UNAVAILABLE and a RetryInfo. A write is acknowledged only after it is committed, and every call is
+    safe to retry.
     Workers and models (registration.proto)
     """
 

@@ -90,12 +90,12 @@ class Publisher:
         self._abandon(request.abandoned_keys)
         if not request.chunks:
             return chunks_pb2.PublishResponse()
+        self._records.budget.check_room()
         model = await self._models.model(request.fingerprint)
         groups, chunking = [group.name for group in model.groups], model.chunking
         for chunk in request.chunks:
             _check_chunk(chunk, chunking)
             _check_receipts(request.fingerprint, chunk, groups, self._store.config.bucket)
-        self._records.budget.check_room()
         required_groups = frozenset(group.name for group in model.groups if group.window == 0)
         call = _PublishCall(self._records, self._store, request, required_groups, self._now_ms())
         try:

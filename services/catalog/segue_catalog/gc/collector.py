@@ -39,6 +39,8 @@ from segue_catalog.metrics import CatalogMetrics
 _MAX_PURGE_PASSES = 10
 _MAX_PURGE_WAIT_MS = 600_000
 _PENDING_POLL_S = 0.2
+# A month can leave millions of stored responses, so periodic collections list them at this rate, but at least daily.
+_LISTED_RESPONSES_PER_HOUR = 100_000
 
 
 class Collector:
@@ -72,6 +74,7 @@ class Collector:
         self._ownership = BucketOwnership(etcd, keys, store)
         self.evictor = Evictor()
         self._scan_lock = asyncio.Lock()
+        self._responses_due_ms = 0
 
     async def evict(self) -> bool:
         """Evict what is over the budget, and return whether there was anything."""
@@ -93,8 +96,7 @@ class Collector:
     ) -> AsyncGenerator[maintenance_pb2.CollectGarbageResponse]:
         """Remove everything that has expired or is over the budget."""
         run = await self._start_run(request.dry_run)
-        # The periodic eviction has its own plans, which a dry run must not use up.
-        for name, phase in self._phases(run, OrphanSearch(), Evictor()):
+        for name, phase in self._phases(run, OrphanSearch(), by_hand=True):
             async for _ in phase:
                 yield maintenance_pb2.CollectGarbageResponse(
                     phase=name, collected=run.take_reported(), totals=run.totals
@@ -105,7 +107,7 @@ class Collector:
     async def collect_unattended(self, search: OrphanSearch) -> maintenance_pb2.CollectTotals:
         """Remove everything that has expired, and the orphans that `search` finds. Eviction runs separately."""
         run = await self._start_run()
-        for _name, phase in self._phases(run, search):
+        for _name, phase in self._phases(run, search, by_hand=False):
             try:
                 async for _ in phase:
                     run.take_reported()
@@ -114,14 +116,18 @@ class Collector:
         run.raise_failure()
         return run.totals
 
-    def _phases(self, run: Run, search: OrphanSearch, evictor: Evictor | None = None) -> Iterator[tuple[str, Phase]]:
+    def _phases(self, run: Run, search: OrphanSearch, *, by_hand: bool) -> Iterator[tuple[str, Phase]]:
         yield "chunks", self._remove_expired_chunks(run)
-        if evictor is not None:
-            yield "eviction", evictor.evict(run)
+        if by_hand:  # The periodic eviction has its own plans, which a dry run must not use up.
+            yield "eviction", Evictor().evict(run)
         yield "decisions", remove_expired_decisions(run)
         yield "models", remove_unused_bundles(run)
         yield "models", remove_unused_models(run)
-        yield "responses", remove_responses(run)
+        if by_hand or run.now_ms >= self._responses_due_ms:
+            yield "responses", remove_responses(run)
+            if not (run.dry_run or run.failure):
+                hours = min(run.responses_listed // _LISTED_RESPONSES_PER_HOUR, 24)
+                self._responses_due_ms = run.now_ms + hours * MS_PER_HOUR
         yield "responses", remove_unused_journals(run)
         yield "confirmations", remove_old_confirmations(run)
         yield "epochs", remove_old_epochs(run)

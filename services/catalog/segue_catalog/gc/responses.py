@@ -33,6 +33,7 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
     kept_bytes: Counter[str] = Counter()
     async for page in run.store.list(f"{RESPONSES_PREFIX}{purged_owner}/" if purged_owner else RESPONSES_PREFIX):
         found = [(listed, match) for listed in page if (match := RESPONSE_KEY.fullmatch(listed.key))]
+        run.responses_listed += len(found)
         if purged_owner:
             run.totals.objects_examined += len(page)
             await run.delete([listed.key for listed in page if not RESPONSE_KEY.fullmatch(listed.key)])

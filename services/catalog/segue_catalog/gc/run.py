@@ -48,6 +48,7 @@ class Run:
         totals: Running totals for progress messages.
         failure: An error that the run has continued past, and that `raise_failure` raises at its end.
         has_deleted: Whether the store has deleted any object.
+        responses_listed: The number of stored responses that the run has come across.
     """
 
     records: ChunkRecords
@@ -61,6 +62,7 @@ class Run:
     totals: maintenance_pb2.CollectTotals = field(default_factory=maintenance_pb2.CollectTotals)
     failure: Exception | None = None
     has_deleted: bool = False
+    responses_listed: int = 0
     _unreported: list[maintenance_pb2.Collected] = field(default_factory=list)
 
     @property

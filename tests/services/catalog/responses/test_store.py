@@ -14,6 +14,7 @@ from segue_catalog.etcd.errors import EtcdUnavailableError
 from segue_catalog.etcd.transaction import DeletePrefix
 from segue_catalog.facts import response_bytes
 from segue_catalog.facts.response_bytes import ResponseBytes
+from segue_catalog.gc.orphans import OrphanSearch
 from segue_catalog.responses.store import MAX_BODY_BYTES
 from tests.services.catalog.support.factories import DAY_MS, TOKENS, Tenant
 from tests.services.catalog.support.memory_catalog import MemoryCatalog
@@ -89,6 +90,25 @@ async def test_an_expired_response_is_hidden_at_once_and_then_collected(catalog:
     assert await catalog.objects() == {"responses/notes.txt"}
 
 
+async def test_periodic_collections_list_many_responses_less_often(catalog: RunningCatalog) -> None:
+    await put(catalog)
+    await put(catalog, OTHER_OWNER)
+    collector, listed_at = catalog.servicer.collector, []
+    for rate in (3, 1, 0.01):
+        with (
+            patch("segue_catalog.gc.collector._LISTED_RESPONSES_PER_HOUR", rate),
+            patch.object(catalog.store, "list", side_effect=catalog.store.list) as spy,
+        ):
+            for _ in range(4 if rate >= 1 else 26):
+                catalog.clock.advance(DAY_MS // 24)
+                await collector.collect_unattended(OrphanSearch())
+                listed_at.append(any(call.args[0] == "responses/" for call in spy.call_args_list))
+                spy.reset_mock()
+    assert [hour for hour, listed in enumerate(listed_at) if listed] == [0, 1, 2, 3, 4, 6, 8, 32]
+    catalog.clock.advance(30 * DAY_MS)
+    assert (await collector.collect_unattended(OrphanSearch())).responses_removed == 2
+
+
 async def test_zero_retention_stores_nothing(catalog: RunningCatalog) -> None:
     async with catalog.second_instance(response_days=0) as disabled:
         assert not await put(disabled) and not await catalog.objects()
@@ -105,7 +125,7 @@ async def test_purge_removes_the_responses_of_one_owner(catalog: RunningCatalog)
 async def test_chunk_maintenance_ignores_responses(catalog: RunningCatalog, tenant: Tenant) -> None:
     await catalog.checkpoint(tenant, TOKENS)
     await put(catalog, tenant.owner)
-    catalog.clock.advance(DAY_MS)  # The grace period of unreferenced objects has ended.
+    catalog.clock.advance(DAY_MS)  # Unreferenced objects are now old enough to be orphans.
     collected = await catalog.collect()
     rebuilt = await job_result(catalog.stub.Rebuild(maintenance_pb2.RebuildRequest()))
     repaired = await job_result(catalog.stub.Repair(maintenance_pb2.RepairRequest()))
