@@ -134,12 +134,12 @@ async def count_chunks(setup: RunningCatalog) -> int:
     return sum(usage.chunks for usage in (await setup.servicer.records.ledger.read()).values())
 
 
-async def time_eviction(address: ServiceAddress, setup: RunningCatalog, remaining: int) -> dict[str, float]:
-    """Time a catalog that has just started over its budget. It scans, and then evicts all but `remaining` chunks.
+async def time_eviction(address: ServiceAddress, setup: RunningCatalog, count: int, remaining: int) -> dict[str, float]:
+    """Time a catalog that has just started over its budget. It scans, and evicts `count` chunks to leave `remaining`.
 
     One scan serves for evicting a quarter of the chunks, which is the share of it that the sustained rate includes.
     """
-    started, count = time.perf_counter(), await count_chunks(setup) - remaining
+    started = time.perf_counter()
 
     def has_evicted() -> bool:
         with urllib.request.urlopen(address.metrics_url, timeout=30) as reply:
@@ -207,7 +207,8 @@ async def measure(folder: Path, records: int, rounds: int) -> dict[str, object]:
                 bare_rate = await store_batch_rate(setup, min(evicted, 3 * BATCH_KEYS))
                 spec = service_spec("catalog", address, settings | {"cache_budget_chunks": str(budget)})
                 process = await supervisor.start(spec)
-                evictions.append(await time_eviction(address, setup, remaining) | {"store_alone_per_s": bare_rate})
+                rates = await time_eviction(address, setup, evicted, remaining)
+                evictions.append(rates | {"store_alone_per_s": bare_rate})
                 peaks.append(peak_mib(process.pid))
         return {
             "records": records,

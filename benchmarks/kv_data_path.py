@@ -200,7 +200,7 @@ class Rig:
         with patch.object(tiers.local, "ssd", None), patch.object(self.engine, "settle_checkpoint"):
             counts = self.storage.counts.checkpoint
             checkpointer = ChunkCheckpointer(
-                self.engine, layout, tiers, Mock(), SilentCatalog(), self.settings.checkpoint, counts
+                self.engine, layout, tiers, Mock(), SilentCatalog(), Mock(), tuple, self.settings.checkpoint, counts
             )
             with after_calls(tiers.local, "write_behind", self.chunks) as captured, self.meter.timed("capture"):
                 for token_range in self._ranges:

@@ -185,6 +185,7 @@ class ChaosCluster(Cluster):
             "model": str(self.model_folders[self.model]),
             "served_model_name": self.model,
             "chunk_dir": str(disk.chunk_dir),
+            "min_tail_prefill_ms": "0",  # The checks expect tails in the bucket too.
         }
         self._add("worker", index, address, {**settings, **shared_settings, **self.spec.worker_settings})
 
