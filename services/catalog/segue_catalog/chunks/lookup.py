@@ -65,7 +65,8 @@ class PrefixLookup:
         response = chunks_pb2.LookupResponse()
         batch_size, gap = _FIRST_READ_CHUNKS, False
         while not gap and (nodes := list(islice(chain, batch_size))):
-            for node, record in await self._read(owner, nodes, response):
+            records = await self._read(owner, [node.hash for node in nodes], response)
+            for node, record in zip(nodes, records, strict=True):
                 if gap := not self._matches(node, record):
                     break
                 record.describe(self._records.bucket, response.entries.add().chunk)
@@ -73,27 +74,26 @@ class PrefixLookup:
             batch_size = _LATER_READ_CHUNKS
 
         covered = len(response.entries) * chunking.chunk_tokens
-        tails = tails_after(parent, tokens[covered:], start + covered, chunking)
-        for tail, record in await self._read(owner, tails[::-1], response):  # The longest comes first.
+        tails = tails_after(parent, tokens[covered:], start + covered, chunking)[::-1]  # The longest comes first.
+        checks_parent = request.verify_objects and start and not response.entries
+        hashes = [parent] if checks_parent else []
+        records = await self._read(owner, hashes + [tail.hash for tail in tails], response)
+        if checks_parent:
+            response.parent_missing = not next(records).published
+        for tail, record in zip(tails, records, strict=True):
             if self._matches(tail, record):
                 record.describe(self._records.bucket, response.tail.chunk)
                 break
-        if request.verify_objects and start and not response.entries:
-            (previous,) = await self._records.read([self._records.keys.chunk(owner, parent)])
-            response.parent_missing = not previous.published
         return response
 
-    async def _read(
-        self, owner: str, nodes: Sequence[Node], response: chunks_pb2.LookupResponse
-    ) -> Iterator[tuple[Node, Record]]:
-        """Pair each node with its record, and lower the response's revision to that of this read."""
-        keys = [self._records.keys.chunk(owner, node.hash) for node in nodes]
+    async def _read(self, owner: str, hashes: Sequence[str], response: chunks_pb2.LookupResponse) -> Iterator[Record]:
+        """Return the chunks' records, and lower the response's revision to that of this read."""
+        if not hashes and response.revision:
+            return iter(())
+        keys = [self._records.keys.chunk(owner, chunk_hash) for chunk_hash in hashes]
         result = await self._records.etcd.read([Get(key) for key in keys])
         response.revision = min(response.revision or result.revision, result.revision)
-        return (
-            (node, Record.decode(key, kvs[0] if kvs else None))
-            for node, key, kvs in zip(nodes, keys, result.reads, strict=True)
-        )
+        return (Record.decode(key, kvs[0] if kvs else None) for key, kvs in zip(keys, result.reads, strict=True))
 
     def _matches(self, node: Node, record: Record) -> bool:
         chunk = record.chunk

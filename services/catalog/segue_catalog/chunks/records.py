@@ -21,7 +21,7 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError
 
-from segue.continuation.keys import SUFFIX, key_prefix
+from segue.continuation.keys import format_key
 from segue.continuation.tenancy import OWNER_BYTES
 from segue.contracts.v1 import chunks_pb2
 from segue_catalog.chunks.budget import Budget, Ledger, Usage
@@ -94,8 +94,7 @@ class Record:
 
     def object_key(self, stored: chunks_pb2.StoredObject) -> str:
         """Return the key in the bucket of one of this chunk's objects."""
-        folder = key_prefix(self.chunk.fingerprint.hex(), self.owner, self.hash)
-        return f"{folder}{stored.group}/{stored.content_id.hex()}{SUFFIX}"
+        return format_key(self.chunk.fingerprint.hex(), self.owner, self.hash, stored.group, stored.content_id.hex())
 
     def condemn(self, objects: Iterable[chunks_pb2.StoredObject]) -> None:
         """Condemn objects, whether or not they are published. With its last object, the chunk is removed."""
