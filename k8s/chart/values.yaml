@@ -106,9 +106,9 @@ catalog:
     shutdown_grace_s: 30
     # A mistyped name should not create a second bucket.
     s3_create_bucket: false
-    # A chunk takes about 120 bytes of the catalog's memory and 750 of etcd's, so raise their limits with this one.
+    # A chunk takes about 120 bytes of the catalog's memory and 1,700 of etcd's, so raise their limits with this one.
     # For your own stores, also set cache_budget_bytes and etcd_quota_bytes (docs/sizing.md, "The bucket and etcd").
-    cache_budget_chunks: 524288
+    cache_budget_chunks: 262144
 
 # Shared settings, such as otlp_endpoint. A change restarts all four services.
 settings:

@@ -639,7 +639,7 @@ spec:
                   name: segue-catalog-s3
                   optional: true
             - {name: SEGUE_CATALOG_CACHE_BUDGET_BYTES, value: "659706976665"}
-            - {name: SEGUE_CATALOG_CACHE_BUDGET_CHUNKS, value: "524288"}
+            - {name: SEGUE_CATALOG_CACHE_BUDGET_CHUNKS, value: "262144"}
             - {name: SEGUE_CATALOG_ETCD_CA_FILE, value: "/etc/segue/etcd/ca.crt"}
             - {name: SEGUE_CATALOG_ETCD_CERT_FILE, value: "/etc/segue/etcd/tls.crt"}
             - {name: SEGUE_CATALOG_ETCD_ENDPOINT, value: "segue-etcd:2379"}

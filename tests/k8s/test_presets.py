@@ -113,7 +113,7 @@ def test_the_bundled_stores_have_room_for_the_budget(name: str) -> None:
     (container,) = etcd.containers
     assert f"--quota-backend-bytes={catalog.etcd_quota_bytes:d}" in container["args"]
     assert 2 * catalog.etcd_quota_bytes + ETCD_LOG_BYTES <= etcd_volume, "defragmentation copies the database"
-    records_bytes = 750 * OVERSHOOT * catalog.cache_budget_chunks  # Their data, history and index.
+    records_bytes = 1_700 * OVERSHOOT * catalog.cache_budget_chunks  # As measured by the benchmark `catalog`.
     assert size(container["resources"]["limits"]["memory"]) >= (128 << 20) + records_bytes
     assert catalog.etcd_compaction and "compaction" not in str(container["args"])
 
