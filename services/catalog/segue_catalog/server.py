@@ -76,7 +76,6 @@ def create_servicer(
     holders = Holders(etcd, keys)
     responses = ResponseStore(store, ResponseBytes(etcd, keys), holders, response_ms, now_ms=now_ms)
     max_chunks = min(settings.cache_budget_chunks, settings.etcd_quota_bytes // ETCD_BYTES_PER_CHUNK)
-    log.info("cache budget", bytes=settings.cache_budget_bytes.human_readable(), chunks=max_chunks)
     records = ChunkRecords(etcd, keys, store.config.bucket, Budget(Usage(settings.cache_budget_bytes, max_chunks)))
     publisher = Publisher(records, store, models, metrics, now_ms=now_ms)
     collector = Collector(records, store, metrics, policy, retentions.default, now_ms=now_ms)
@@ -145,6 +144,8 @@ async def build(settings: CatalogSettings, service: Service) -> None:
     service.on_close("etcd client", etcd.close)
     service.on_close("object store client", store.close)
     catalog = create_servicer(settings, etcd, store, metrics)
+    max_chunks = catalog.records.budget.limit.chunks
+    log.info("cache budget", bytes=settings.cache_budget_bytes.human_readable(), chunks=max_chunks)
 
     deadline = time.monotonic() + settings.startup_wait_s
     await _wait_for_dependency("etcd", etcd.revision, deadline, _ETCD_SETTINGS)

@@ -165,8 +165,10 @@ async def test_vanished_bucket_is_reported_until_it_returns(
     ],
 )
 async def test_failed_start_explains_its_cause(
-    base_settings: dict[str, str], overrides: dict[str, str], pattern: str
+    base_settings: dict[str, str], overrides: dict[str, str], pattern: str, pytestconfig: pytest.Config
 ) -> None:
+    if "s3_sse" in overrides and pytestconfig.getoption("--seaweedfs"):
+        pytest.skip("unsupported here: SeaweedFS accepts aws:kms without being given a key service")
     spec = service_spec("catalog", ServiceAddress.allocate(), base_settings | overrides)
     result = await run_command(spec.argv, TIMEOUT_S, env=os.environ | spec.env)
     assert result.code == 1 and re.search(pattern, result.output), result.output

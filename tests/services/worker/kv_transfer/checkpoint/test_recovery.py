@@ -15,7 +15,7 @@ from segue_worker.engines.base import JobEnded, RangeCompleted
 from segue_worker.engines.echo.engine import EchoEngine
 from segue_worker.engines.echo.model import LAYOUT
 from segue_worker.kv_transfer.base import RestoreEnd
-from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue
+from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue, Stage
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.settings import WorkerSettings
 from tests.services.catalog.support.server import until
@@ -165,7 +165,10 @@ async def test_a_resident_conversation_is_durable_again_after_bucket_loss(start,
         async for _ in worker.catalog.Repair(maintenance_pb2.RepairRequest(fingerprint=worker.model.fingerprint)):
             pass
         assert not await worker.lookup(CHAT)
-    assert await serve(worker, CHAT) == 1_000
+    # The backfill leaves out chunks that are still being captured, so the gap is found only after all captures.
+    with patch.object(CheckpointQueue, "start_lookup", return_value=[]):
+        assert await serve(worker, CHAT) == 1_000
+        await until(lambda: all(other.stage is Stage.AWAITING_LOOKUP for other in worker.checkpointer._queue.pending()))
     assert await worker.drain() == 0
     assert (counts.dropped["missing_parent"], counts.retries["backfill"], counts.retries["drain"]) == (1, 7, 0)
     await assert_durable(worker, bucket, CHAT)
