@@ -57,14 +57,15 @@ async def test_a_flood_stays_within_the_budget_and_spares_a_conversation_on_the_
         for number in range(ROUNDS):
             for index in range(prompts_per_round):
                 await deployment.api.complete(random_prompt(513, seed=1 + number * prompts_per_round + index), 1)
-            chunks = await settled(deployment)
-            flood |= chunks.keys() - kept.keys()
-            newest_ms = max(listed.used_ms for listed in chunks.values())
-            served = (await deployment.api.complete(chat, 1)).served
-            assert (served.cached_tokens, served.restored_tokens) == (512, 0)
-            async for _ in poll("the worker has reported the device hit"):
-                if (await published(deployment))[last.hash].used_ms > newest_ms:
-                    break
+            flood |= (await settled(deployment)).keys() - kept.keys()
+            # The prompts in one report count as used at the same time, and the first report also has the flood's.
+            for _report in range(2):
+                newest_ms = max(listed.used_ms for listed in (await published(deployment)).values())
+                served = (await deployment.api.complete(chat, 1)).served
+                assert (served.cached_tokens, served.restored_tokens) == (512, 0)
+                async for _ in poll("the worker has reported the device hit"):
+                    if (await published(deployment))[last.hash].used_ms > newest_ms:
+                        break
 
         assert len(flood) * chunk_bytes >= 3 * BUDGET_BYTES
         chunks = await settled(deployment)

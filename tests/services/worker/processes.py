@@ -108,9 +108,9 @@ def catalog_process(etcd_endpoint: str, s3_settings: dict[str, str], lease_ttl_s
 
 
 def worker_process(catalog: Process, **settings: str) -> Process:
-    """Configure a worker with a unique id, using the echo engine by default."""
+    """Configure a worker with a unique id, which by default runs the echo engine and uploads every tail."""
     defaults = {"worker_id": f"w-{uuid.uuid4().hex[:8]}", "catalog": catalog.target, "engine": "echo"}
-    return _on_free_ports("worker", defaults | settings)
+    return _on_free_ports("worker", defaults | {"min_tail_prefill_ms": "0"} | settings)
 
 
 async def list_endpoints(catalog: Process) -> dict[str, registration_pb2.Endpoint]:
