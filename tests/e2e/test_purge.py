@@ -7,7 +7,7 @@ import json
 import shutil
 import struct
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,6 +24,7 @@ from segue_cli.embedded.polling import poll
 from segue_cli.embedded.services import ServiceAddress
 from tests.e2e.support import TIMEOUT_S, random_prompt, run_segue
 from tests.support.deployment import Deployment
+from tests.support.files import files_under, read_if_present
 from tests.support.processes import CommandResult, frozen
 from tests.support.router_client import Tenant, generate, generate_request
 
@@ -46,6 +47,23 @@ async def worker_without_ssd(deployment: Deployment) -> AsyncIterator[WorkerHand
         await supervisor.stop(child)
 
 
+@asynccontextmanager
+async def killed(deployment: Deployment, worker: WorkerHandle) -> AsyncIterator[None]:
+    """Kill a worker, and start it again only when the block ends. Later tests need it, even if this one fails."""
+    cluster, epoch = deployment.cluster, (await describe(worker.target)).endpoint.epoch
+    stopping = asyncio.create_task(cluster._supervisor.stop(worker.child))
+    await asyncio.sleep(0)
+    worker.child.kill()
+    try:
+        await stopping
+        await deployment.admin.catalog.Deregister(
+            registration_pb2.DeregisterRequest(worker=worker.name, epoch=epoch), timeout=TIMEOUT_S
+        )  # This saves the wait for the lease to expire.
+        yield
+    finally:
+        cluster.workers[worker.name] = replace(worker, child=await cluster._supervisor.start(worker.child.spec))
+
+
 async def run_on(
     deployment: Deployment, worker: WorkerHandle, tenant: Tenant, prompt: Prompt, age_ms: int = 0
 ) -> common_pb2.Usage:
@@ -63,13 +81,7 @@ def contains(data: bytes, prompts: Sequence[Prompt]) -> bool:
 
 
 def on_disk(worker: WorkerHandle, *prompts: Prompt) -> list[Path]:
-    found = []
-    for path in worker.chunk_dir.glob("**/*"):
-        try:
-            found += [path] if contains(path.read_bytes(), prompts) else []
-        except (FileNotFoundError, IsADirectoryError):
-            continue
-    return found
+    return [path for path in files_under(worker.chunk_dir) if contains(read_if_present(path), prompts)]
 
 
 async def wait_until_on_disk(worker: WorkerHandle, prompt: Prompt) -> Path:
@@ -118,7 +130,7 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
     prompts = (saved, *unsaved)
     endpoint = (await describe(down.target)).endpoint
 
-    async with worker_without_ssd(deployment) as ram_only:
+    async with worker_without_ssd(deployment) as ram_only, AsyncExitStack() as outage:
         await run_on(deployment, live, tenant, saved)
         await run_on(deployment, down, bystander, others)
         await run_on(deployment, live, bystander, others_live)
@@ -142,13 +154,7 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
                 if await ram_bytes(deployment, ram_only):
                     break
             assert (await run_on(deployment, ram_only, tenant, unsaved[2])).cached_tokens
-            stopping = asyncio.create_task(cluster._supervisor.stop(down.child))
-            await asyncio.sleep(0)
-            down.child.kill()
-            await stopping
-            await admin.catalog.Deregister(
-                registration_pb2.DeregisterRequest(worker=down.name, epoch=endpoint.epoch), timeout=TIMEOUT_S
-            )  # This saves the wait for the lease to expire.
+            await outage.enter_async_context(killed(deployment, down))
 
             # The bucket cannot be purged now, but the workers drop their uploads and delete their copies.
             first_purge = asyncio.create_task(purge(deployment, owner))
@@ -156,19 +162,18 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
                 if not on_disk(live, *prompts):
                     break
 
-        try:
-            assert (await first_purge).code in (1, 3), "it may have given up on the store, but cannot be complete"
-            result = await purge(deployment, owner)
-            assert result.code == 3, result.output
-            assert json.loads(result.stdout)["pending"] == [
-                {"worker": down.name, "volume_id": endpoint.volume_id, "reason": "worker_down"}
-            ]
-            assert not on_disk(live, *prompts) and not await in_bucket(deployment, *prompts)
-            assert on_disk(live, others_live) and await in_bucket(deployment, others_live)
-            assert not await ram_bytes(deployment, ram_only)
-            assert on_disk(down, unsaved[1])
-        finally:
-            down = cluster.workers[down.name] = replace(down, child=await cluster._supervisor.start(down.child.spec))
+        assert (await first_purge).code in (1, 3), "it may have given up on the store, but cannot be complete"
+        result = await purge(deployment, owner)
+        assert result.code == 3, result.output
+        assert json.loads(result.stdout)["pending"] == [
+            {"worker": down.name, "volume_id": endpoint.volume_id, "reason": "worker_down"}
+        ]
+        assert not on_disk(live, *prompts) and not await in_bucket(deployment, *prompts)
+        assert on_disk(live, others_live) and await in_bucket(deployment, others_live)
+        assert not await ram_bytes(deployment, ram_only)
+        assert on_disk(down, unsaved[1])
+
+        await outage.aclose()
         assert not on_disk(down, *prompts) and on_disk(down, others)
         async for _ in poll("the restarted worker has confirmed"):
             request = maintenance_pb2.PurgeRequest(owner=owner, dry_run=True)

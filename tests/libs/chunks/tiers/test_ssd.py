@@ -37,11 +37,12 @@ from segue.continuation.keys import ObjectKey
 from segue.continuation.objects import open_by_key
 from tests.libs.chunks.memory import read
 from tests.libs.chunks.samples import FINGERPRINT, OWNER, sample
+from tests.support.files import files_under
 from tests.support.paths import REPO_ROOT
 
 
 def files(root: Path) -> list[Path]:
-    return [path for path in (root / "v1").rglob("*") if path.is_file()]
+    return files_under(root / "v1")
 
 
 def bytes_on_disk(root: Path) -> int:

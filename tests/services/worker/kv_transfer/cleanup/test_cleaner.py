@@ -39,6 +39,7 @@ from tests.services.worker.kv_transfer.support.harness import (
     failing_uploads,
     until_equal,
 )
+from tests.support.files import files_under, read_if_present
 
 SECRET, KEPT, NEWER = (random_tokens(256, seed) for seed in range(3))
 REQUEST = AssignmentId("request", 1)
@@ -105,19 +106,10 @@ class Cleaned:
         tiers = {"ram": self.worker.ram, "ssd": self.worker.ssd}
         chunk_hash, packed = self._hash(tokens), struct.pack("<16I", *tokens[:16])
         found = {name for name, tier in tiers.items() if tier and any(key.hash == chunk_hash for key in tier.objects())}
-        for folder, _, names in os.walk(self.worker.folder):
-            found |= {"files" for name in names if packed in _read(Path(folder, name))}
-        return found
+        return found | {"files" for path in files_under(self.worker.folder) if packed in read_if_present(path)}
 
     def _hash(self, tokens: tuple[int, ...]) -> str:
         return self.worker.model.ranges(tokens)[-1].hash
-
-
-def _read(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except FileNotFoundError:
-        return b""
 
 
 EVERYWHERE = {"ram", "ssd", "files"}

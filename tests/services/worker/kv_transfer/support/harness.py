@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import glob
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
@@ -31,6 +30,7 @@ from segue_worker.kv_transfer.settings import RestoreSettings, SsdSettings, Stor
 from segue_worker.kv_transfer.storage import Storage, open_storage
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, FakeEngine, Model
+from tests.support.files import files_under
 
 TIMEOUT_S = 30.0
 RAM_BYTES = 64 << 20
@@ -124,9 +124,7 @@ class StorageWorker:
         return [from_proto(ChunkEntry, entry) for entry in entries]
 
     def files(self, chunk_hash: str = "*", group: str = "*") -> list[Path]:
-        # `Path.rglob` fails if a purge removes a folder during the search.
-        names = glob.glob(f"v1/**/{chunk_hash}/{group}/*.safetensors", root_dir=self.folder, recursive=True)  # noqa: PTH207
-        return sorted(self.folder / name for name in names)
+        return [path for path in files_under(self.folder / "v1") if path.match(f"{chunk_hash}/{group}/*.safetensors")]
 
     def plan(self, entries: Sequence[ChunkEntry], tokens: Sequence[int] = PROMPT) -> RestorePlan:
         """Plan to load exactly what prefill needs in order to resume after the last entry."""
