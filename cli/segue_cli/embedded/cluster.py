@@ -221,13 +221,14 @@ class Cluster:
 
     async def start(self) -> None:
         """Start all processes in dependency order, and wait until requests can reach every worker."""
-        budget_bytes = await asyncio.to_thread(cache_budget_bytes, self.spec.state)
+        if not (budget := os.environ.get("SEGUE_CATALOG_CACHE_BUDGET_BYTES")):
+            budget = str(await asyncio.to_thread(cache_budget_bytes, self.spec.state))
         await self._start_stores_and_fetch_models()
 
         self._progress("starting the catalog and the router", 0.4)
         settings = {
             "etcd_endpoint": self.etcd_server.endpoint,
-            "cache_budget_bytes": os.environ.get("SEGUE_CATALOG_CACHE_BUDGET_BYTES") or str(budget_bytes),
+            "cache_budget_bytes": budget,
             **self.s3_server.service_settings,
         }
         self.catalog = self._spawn("catalog", self._catalog_address, settings)
