@@ -149,7 +149,6 @@ async def build(settings: CatalogSettings, service: Service) -> None:
 
     deadline = time.monotonic() + settings.startup_wait_s
     await _wait_for_dependency("etcd", etcd.revision, deadline, _ETCD_SETTINGS)
-    ownership = BucketOwnership(etcd, catalog.keys, store)
 
     async def claim_bucket() -> None:
         try:
@@ -159,7 +158,7 @@ async def build(settings: CatalogSettings, service: Service) -> None:
             log.warning("continuing until etcd has room", error=str(error))
         except StoreError as error:
             # Workers and routers need the catalog to find each other. On a first start, a wrong address is likelier.
-            if not (error.is_outage and await ownership.was_claimed()):
+            if not (error.is_outage and await catalog.upkeep.ownership.was_claimed()):
                 raise
             log.warning("continuing without the object store until it responds", error=str(error))
 

@@ -21,7 +21,8 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError
 
-from segue.continuation.keys import format_key
+from segue.continuation.hashing import HASH_BYTES
+from segue.continuation.keys import ObjectKey, format_key
 from segue.continuation.tenancy import OWNER_BYTES
 from segue.contracts.v1 import chunks_pb2
 from segue_catalog.chunks.budget import Budget, Ledger, Usage
@@ -43,7 +44,6 @@ from segue_catalog.parallel import batched
 
 T = TypeVar("T")
 
-HASH_BYTES = 32
 RECORDS_PER_TRANSACTION = MAX_OPERATIONS // 2 - 1
 """Each record can need a second operation, for its tenant's ledger entry or round."""
 
@@ -125,6 +125,11 @@ def decode_chunk(value: bytes) -> chunks_pb2.StoredChunk:
         return chunks_pb2.StoredChunk.FromString(value)
     except DecodeError:
         return chunks_pb2.StoredChunk()
+
+
+def stored_object(key: ObjectKey, size: int) -> chunks_pb2.StoredObject:
+    """Return the entry of a chunk's record for an object of `size` bytes."""
+    return chunks_pb2.StoredObject(group=key.group, content_id=bytes.fromhex(key.content_id), size=size)
 
 
 def has_object(objects: Iterable[chunks_pb2.StoredObject], wanted: chunks_pb2.StoredObject) -> bool:

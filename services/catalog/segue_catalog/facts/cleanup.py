@@ -14,12 +14,13 @@ import secrets
 from collections.abc import Callable
 from itertools import zip_longest
 
-from segue.contracts.v1 import cleanup_pb2, maintenance_pb2, registration_pb2
+from segue.contracts.v1 import cleanup_pb2, maintenance_pb2
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Get, GetPrefix, KeyValue, Put, Unchanged
 from segue_catalog.facts.retention import Retentions, new_cleanup_version
-from segue_catalog.facts.schema import Keys, encode_proto, last_part
+from segue_catalog.facts.schema import Keys, encode_proto
 from segue_catalog.facts.validation import check_volume_id, check_worker_id
+from segue_catalog.facts.workers import read_endpoints
 
 _AGE_LEASE_TTL_S = 86_400
 _MAX_AGE_READS = 32
@@ -100,13 +101,10 @@ class Cleanup:
             return _progress(confirmation).unfinished.get(owner)
 
         pending = []
-        async for page in self._etcd.scan(keys.workers):
-            for kv in page:
-                if last_part(kv.key) == "endpoint":
-                    endpoint = registration_pb2.Endpoint.FromString(kv.value)
-                    worker, volume_id = endpoint.worker, endpoint.volume_id
-                    if found := reason(by_key.pop(keys.confirmation(worker, volume_id), None)):
-                        pending.append(maintenance_pb2.PendingPurge(worker=worker, volume_id=volume_id, reason=found))
+        for endpoint in await read_endpoints(self._etcd, keys):
+            worker, volume_id = endpoint.worker, endpoint.volume_id
+            if found := reason(by_key.pop(keys.confirmation(worker, volume_id), None)):
+                pending.append(maintenance_pb2.PendingPurge(worker=worker, volume_id=volume_id, reason=found))
         # A stopped worker without a volume has lost its cache, or loses it with its ephemeral directory.
         down = maintenance_pb2.PENDING_REASON_WORKER_DOWN
         return pending + [

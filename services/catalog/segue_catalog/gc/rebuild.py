@@ -20,10 +20,10 @@ from segue.continuation.chain import node_hash
 from segue.continuation.errors import IdentityError, ObjectError, SwappedObjectError, TokenMismatchError
 from segue.continuation.keys import ObjectKey, parse_key
 from segue.continuation.object_format import TOKENS_TENSOR, ObjectMetadata, header_size, read_header
-from segue.contracts.v1 import chunks_pb2, maintenance_pb2
+from segue.contracts.v1 import maintenance_pb2
 from segue.s3.client import ListedObject
 from segue.s3.errors import StoreError
-from segue_catalog.chunks.records import Record, has_object, remove_objects
+from segue_catalog.chunks.records import Record, has_object, remove_objects, stored_object
 from segue_catalog.errors import BucketNotOwnedError, UnknownModelError
 from segue_catalog.facts.models import ModelRegistry
 from segue_catalog.gc.orphans import CHUNK_OBJECTS_PREFIX
@@ -140,7 +140,7 @@ class Rebuild:
                 rejected[key.text] = "conflict", "another object of the chunk has a different model, parent or start"
                 continue
             remove_objects(chunk.objects, [stored for stored in chunk.objects if stored.group == key.group])
-            chunk.objects.append(_stored_object(key, listed))
+            chunk.objects.append(stored_object(key, listed.size))
             added[key.group] = key
         if not added:
             return None
@@ -212,13 +212,9 @@ class Rebuild:
         return message
 
 
-def _stored_object(key: ObjectKey, listed: ListedObject) -> chunks_pb2.StoredObject:
-    return chunks_pb2.StoredObject(group=key.group, content_id=bytes.fromhex(key.content_id), size=listed.size)
-
-
 def _unrecorded(record: Record, objects: _Objects) -> _Objects:
     """Return the objects that are not condemned, and whose layer group has no recorded object that is in the bucket."""
-    stored = {key: _stored_object(key, listed) for key, listed in objects.items()}
+    stored = {key: stored_object(key, listed.size) for key, listed in objects.items()}
     present = {key.group for key in objects if stored[key] in record.chunk.objects}
     return {
         key: listed

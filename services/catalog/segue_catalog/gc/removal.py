@@ -9,10 +9,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
+from segue.continuation.hashing import HASH_BYTES
 from segue.continuation.keys import ObjectKey
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_catalog.chunks.budget import Usage
-from segue_catalog.chunks.records import HASH_BYTES, Record, decode_chunk, has_object, remove_objects
+from segue_catalog.chunks.records import Record, decode_chunk, has_object, remove_objects, stored_object
 from segue_catalog.etcd.transaction import MAX_OPERATIONS
 from segue_catalog.gc.ranking import ID_BYTES, ChunkForest, Ids, chunk_id, states_of
 from segue_catalog.gc.run import Phase, Run
@@ -79,11 +80,15 @@ class Remover:
             yield
 
     async def advance(self, plan: Plan, enough: Usage | None = None) -> Usage:
-        """Remove the next few chunks of a plan, but no more than it takes to free `enough`. Return what was freed."""
-        ids = plan.ids[:_RECORDS_PER_STEP]
+        """Remove the next few chunks of a plan, and return what was freed.
+
+        If `enough` is given, in either bytes or chunks, no more is removed than it takes to free that.
+        """
+        enough = enough or Usage()
+        ids = plan.ids[:_RECORDS_PER_STEP][: enough.chunks or None]
         keys = [self._records.keys.chunk(plan.owner) + int(number).to_bytes(ID_BYTES) for number in ids]
-        if enough is not None:
-            keys = keys[: _count_to_free(enough, plan, await self._records.read(keys))]
+        if enough.bytes:
+            keys = keys[: _count_to_free(enough.bytes, plan, await self._records.read(keys))]
         # An unconditional plan also removes chunks of the current round, which a publication must not miss.
         begin_round = plan.reason in _UNCONDITIONAL
         written = await self._records.update(
@@ -121,9 +126,7 @@ class Remover:
             chunk, unreferenced = record.chunk, []
             for key in by_owner[record.owner][record.key]:
                 chunk.fingerprint = chunk.fingerprint or bytes.fromhex(key.fingerprint)
-                stored = chunks_pb2.StoredObject(
-                    group=key.group, content_id=bytes.fromhex(key.content_id), size=sizes[key]
-                )
+                stored = stored_object(key, sizes[key])
                 if key.fingerprint != chunk.fingerprint.hex():  # A hash has one model, so nothing can publish this.
                     misplaced.add(key.text)
                 elif not has_object([*chunk.objects, *chunk.condemned], stored):
@@ -214,10 +217,10 @@ def _planned_objects(plan: Plan, record: Record) -> Sequence[chunks_pb2.StoredOb
     return states_of(record.chunk) if plan.reason == maintenance_pb2.COLLECT_REASON_SUPERSEDED else record.chunk.objects
 
 
-def _count_to_free(enough: Usage, plan: Plan, records: Sequence[Record]) -> int:
-    """Return how many of a plan's next records free both the bytes and the chunks of `enough`, or else all."""
+def _count_to_free(size: int, plan: Plan, records: Sequence[Record]) -> int:
+    """Return how many of a plan's next records free `size` bytes, or else all."""
     for count, record in enumerate(records, start=1):
-        enough -= Usage(sum(stored.size for stored in _planned_objects(plan, record)), record.published)
-        if enough.bytes <= 0 and enough.chunks <= 0:
+        size -= sum(stored.size for stored in _planned_objects(plan, record))
+        if size <= 0:
             return count
     return len(records)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from segue.contracts.v1 import background_pb2, maintenance_pb2
-from segue_catalog.etcd.transaction import Delete, Put, Unchanged
+from segue_catalog.etcd.transaction import Delete, KeyValue, Put, Unchanged
 from segue_catalog.facts.holders import Holders, Holding
 from segue_catalog.facts.response_bytes import Count
 from segue_catalog.facts.schema import last_part
@@ -78,12 +78,9 @@ async def remove_unused_journals(run: Run) -> Phase:
             pointer = pointers.get(match["holder"])
             if pointer and pointer.value.decode() == listed.key:
                 continue
-            if pointer and pointer.mod_revision <= int(match["revision"]):
-                # This could still be committed, and an idle holder would never replace it. A new revision of the
-                # pointer makes that commit fail, and a holder that was about to make it writes another journal.
-                fence = Unchanged(pointer.key, pointer.mod_revision)
-                if not (await run.write([fence], [Put(pointer.key, pointer.value)])).succeeded:
-                    continue
+            # A journal of this revision could still be committed, and an idle holder would never replace it.
+            if pointer and pointer.mod_revision <= int(match["revision"]) and not await _fence(run, pointer):
+                continue
             await run.delete([listed.key])
         yield
 
@@ -92,9 +89,9 @@ async def purge_journals(run: Run, owner: str) -> Phase:
     """Remove a tenant's ended responses from the journals that tenants share, whether or not an ingress is running."""
     if run.dry_run:
         return
-    # A write that began before the responses were stopped still has their tokens. This makes its commit fail.
+    # A write that began before the responses were stopped still has their tokens.
     for pointer in [kv async for page in run.etcd.scan(run.keys.journals) for kv in page]:
-        await run.write([Unchanged(pointer.key, pointer.mod_revision)], [Put(pointer.key, pointer.value)])
+        await _fence(run, pointer)
     journals = JournalStore(run.store)
     async for page in run.store.list(JOURNALS_PREFIX):
         for match in filter(None, (JOURNAL_KEY.fullmatch(listed.key) for listed in page)):
@@ -103,6 +100,15 @@ async def purge_journals(run: Run, owner: str) -> Phase:
                 run.totals.objects_examined += 1
                 await _replace_journal(run, journals, match["holder"], match[0], journal)
         yield
+
+
+async def _fence(run: Run, pointer: KeyValue) -> bool:
+    """Give a journal's pointer a new revision, or return False if it has one already.
+
+    The commit of a journal that was written earlier then fails, and its holder writes another.
+    """
+    result = await run.write([Unchanged(pointer.key, pointer.mod_revision)], [Put(pointer.key, pointer.value)])
+    return result.succeeded
 
 
 async def _replace_journal(

@@ -53,12 +53,12 @@ class Upkeep:
         now_ms: Callable[[], int],
     ) -> None:
         self.lock = CollectionLock(records.etcd, records.keys)
+        self.ownership = ownership
         self._settings = settings
         self._records = records
         self._etcd, self._budget = records.etcd, records.budget
         self._publisher = publisher
         self._collector = collector
-        self._ownership = ownership
         self._metrics = metrics
         self._now_ms = now_ms
         self._marked_commits = 0
@@ -110,7 +110,7 @@ class Upkeep:
         """Check the markers, and advance them if this process has published chunks."""
         commits = self._publisher.commits
         try:
-            await self._ownership.refresh(advance=commits != self._marked_commits)
+            await self.ownership.refresh(advance=commits != self._marked_commits)
         except BucketNotOwnedError as error:
             if self._budget.owns_bucket:
                 log.error("uploads and garbage collection have stopped", error=str(error))
