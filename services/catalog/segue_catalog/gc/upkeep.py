@@ -14,7 +14,7 @@ from contextlib import suppress
 from segue.s3.errors import StoreError
 from segue.service.errors import ServiceError
 from segue.service.logs import get_logger
-from segue_catalog.chunks.budget import Usage
+from segue_catalog.chunks.budget import Ledger, Usage
 from segue_catalog.chunks.publish import Publisher
 from segue_catalog.chunks.records import ChunkRecords
 from segue_catalog.errors import BucketNotOwnedError
@@ -57,6 +57,7 @@ class Upkeep:
         self._settings = settings
         self._records = records
         self._etcd, self._budget = records.etcd, records.budget
+        self._ledger = Ledger(records.etcd.retrying(), records.keys)  # Many tenants take hundreds of requests.
         self._publisher = publisher
         self._collector = collector
         self._metrics = metrics
@@ -99,7 +100,7 @@ class Upkeep:
 
     async def measure_cache(self) -> None:
         """Read what all processes have stored, and how late the next collection is."""
-        usage = await self._records.ledger.read(merge=self.lock.held.is_set())
+        usage = await self._ledger.read(merge=self.lock.held.is_set())
         self._budget.set_total(sum(usage.values(), Usage()))
         total, limit = self._budget.total, self._budget.limit
         self._metrics.budget_ratio.labels("bytes").set(total.bytes / limit.bytes)

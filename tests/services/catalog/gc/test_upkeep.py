@@ -13,7 +13,9 @@ import pytest
 
 from segue.s3.errors import StoreUnavailableError
 from segue_catalog.api.servicer import CatalogServicer
+from segue_catalog.chunks.budget import Usage
 from segue_catalog.errors import BucketNotOwnedError, ContendedError
+from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdUnavailableError
 from segue_catalog.gc.collector import Collector
 from segue_catalog.gc.upkeep import Upkeep
@@ -104,6 +106,27 @@ async def test_only_the_lock_holder_merges_the_ledger() -> None:
         await upkeep.measure_cache()
         assert len(cluster.etcd.under(cluster.keys.ledger())) == entries
     cluster.assert_consistent()
+
+
+async def test_ledger_of_many_tenants_is_merged_although_one_call_in_twenty_fails(
+    catalog: RunningCatalog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("segue_catalog.chunks.budget._ENTRIES_PER_PAGE", 2)
+    records, upkeep = catalog.servicer.records, catalog.servicer.upkeep
+    for _ in range(2):
+        await catalog.etcd.transact(success=records.ledger.writes({f"{n:032x}": Usage(1, 1) for n in range(30)}))
+    await upkeep.lock.renew()
+    call_once, numbers = EtcdClient._call_once, itertools.count(1)
+
+    async def call_or_fail(*arguments: object) -> object:
+        if next(numbers) % 20 == 0:
+            raise EtcdUnavailableError("etcd:1", "no leader")
+        return await call_once(*arguments)
+
+    with patch.object(EtcdClient, "_call_once", call_or_fail):
+        await upkeep.measure_cache()
+    assert records.budget.total == Usage(60, 60)
+    assert [len(entries) async for _, entries in records.ledger.scan()] == [1] * 30
 
 
 @pytest.mark.parametrize("enabled", [True, False])
