@@ -171,6 +171,10 @@ class Keys:
     def running_response(self, owner: str, response_id: str) -> bytes:
         return self._join("background", "responses", owner, response_id)
 
+    @property
+    def all_running_responses(self) -> bytes:
+        return self._join("background", "responses", "")
+
     def running_responses(self, owner: str) -> bytes:
         return self._join("background", "responses", owner, "")
 

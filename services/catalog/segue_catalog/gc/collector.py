@@ -30,7 +30,12 @@ from segue_catalog.gc.ranking import ChunkForest, Ids
 from segue_catalog.gc.rebuild import Rebuild
 from segue_catalog.gc.removal import Plan, Remover
 from segue_catalog.gc.repair import repair_tenant
-from segue_catalog.gc.responses import purge_journals, remove_responses, remove_unused_journals
+from segue_catalog.gc.responses import (
+    purge_journals,
+    remove_deleted_responses,
+    remove_responses,
+    remove_unused_journals,
+)
 from segue_catalog.gc.run import GcPolicy, Phase, Run
 from segue_catalog.gc.workers import remove_old_confirmations, remove_old_epochs
 from segue_catalog.metrics import CatalogMetrics
@@ -74,7 +79,7 @@ class Collector:
         self._ownership = BucketOwnership(etcd, keys, store)
         self.evictor = Evictor()
         self._scan_lock = asyncio.Lock()
-        self._responses_due_ms = 0
+        self._listing_pause_ms = range(0)  # The Unix times at which a periodic collection lists no responses.
 
     async def evict(self) -> bool:
         """Evict what is over the budget, and return whether there was anything."""
@@ -123,16 +128,22 @@ class Collector:
         yield "decisions", remove_expired_decisions(run)
         yield "models", remove_unused_bundles(run)
         yield "models", remove_unused_models(run)
-        if by_hand or run.now_ms >= self._responses_due_ms:
-            yield "responses", remove_responses(run)
-            if not (run.dry_run or run.failure):
-                hours = min(run.responses_listed // _LISTED_RESPONSES_PER_HOUR, 24)
-                self._responses_due_ms = run.now_ms + hours * MS_PER_HOUR
+        is_due = by_hand or run.now_ms not in self._listing_pause_ms
+        yield "responses", self._list_responses(run) if is_due else remove_deleted_responses(run)
         yield "responses", remove_unused_journals(run)
         yield "confirmations", remove_old_confirmations(run)
         yield "epochs", remove_old_epochs(run)
         yield "orphans", search.remove(run)
         yield "uploads", abort_stale_uploads(run)
+
+    async def _list_responses(self, run: Run) -> Phase:
+        """Remove the expired responses. If that succeeds, pause their listing according to their number."""
+        earlier_failure = run.failure
+        async for _ in remove_responses(run):
+            yield
+        if not run.dry_run and run.failure is earlier_failure:
+            hours = min(run.responses_listed // _LISTED_RESPONSES_PER_HOUR, 24)
+            self._listing_pause_ms = range(run.now_ms, run.now_ms + hours * MS_PER_HOUR)
 
     async def _remove_expired_chunks(self, run: Run) -> Phase:
         overrides, remover = await self._retentions.read_overrides(), Remover(run)

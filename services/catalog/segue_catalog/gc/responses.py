@@ -67,6 +67,13 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
                 yield
 
 
+async def remove_deleted_responses(run: Run) -> Phase:
+    """Delete the objects of the responses that are marked as deleted, whose markers may expire before a listing."""
+    async for page in run.etcd.scan(run.keys.all_running_responses):
+        await run.delete([RESPONSES_PREFIX + "/".join(run.keys.split(kv.key)[-2:]) for kv in page if not kv.value])
+        yield
+
+
 async def remove_unused_journals(run: Run) -> Phase:
     """Delete the journals that a crash or an outage left behind."""
     async for page in run.store.list(JOURNALS_PREFIX):

@@ -10,6 +10,7 @@ import pytest
 from segue.contracts.v1 import decisions_pb2
 from segue.s3.errors import StoreDeniedError
 from segue_catalog.etcd.transaction import Put
+from segue_catalog.gc.orphans import OrphanSearch
 from tests.services.catalog.support.background import Calls
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, hashes, object_keys
 from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog, chain_of
@@ -98,6 +99,23 @@ async def test_failing_phase_stops_neither_the_later_ones_nor_the_search_for_orp
             with pytest.raises(StoreDeniedError):
                 await upkeep.collect_if_due()
     cluster.assert_clean()
+
+
+async def test_undeletable_chunk_does_not_have_many_responses_listed_at_each_retry(
+    undeletable: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("segue_catalog.gc.collector._LISTED_RESPONSES_PER_HOUR", 1)
+    cluster = MemoryCatalog()
+    await Calls(cluster).new_holder(1)
+    await cluster.checkpoint(MAIN)
+    undeletable.add(MAIN[0].receipts[0].key)
+    cluster.now_ms += 4 * DAY_MS
+    collector = cluster.process().collector
+    with patch.object(MemoryStore, "list", autospec=True, side_effect=MemoryStore.list) as spy:
+        for _ in range(3):
+            with pytest.raises(StoreDeniedError):
+                await collector.collect_unattended(OrphanSearch())
+    assert [call.args[1] for call in spy.call_args_list].count("responses/") == 1
 
 
 async def test_purge_removes_everything_else_and_then_fails(undeletable: set[str]) -> None:

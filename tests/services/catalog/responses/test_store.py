@@ -16,7 +16,8 @@ from segue_catalog.facts import response_bytes
 from segue_catalog.facts.response_bytes import ResponseBytes
 from segue_catalog.gc.orphans import OrphanSearch
 from segue_catalog.responses.store import MAX_BODY_BYTES
-from tests.services.catalog.support.factories import DAY_MS, TOKENS, Tenant
+from tests.services.catalog.support.background import Calls, stored
+from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, TOKENS, Tenant
 from tests.services.catalog.support.memory_catalog import MemoryCatalog
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field, job_result
 
@@ -107,6 +108,33 @@ async def test_periodic_collections_list_many_responses_less_often(catalog: Runn
     assert [hour for hour, listed in enumerate(listed_at) if listed] == [0, 1, 2, 3, 4, 6, 8, 32]
     catalog.clock.advance(30 * DAY_MS)
     assert (await collector.collect_unattended(OrphanSearch())).responses_removed == 2
+
+
+async def test_a_clock_that_was_ahead_does_not_suspend_the_expiry_of_responses() -> None:
+    calls = Calls(MemoryCatalog())
+    collector = calls.process.collector
+    calls.catalog.now_ms += 365 * DAY_MS
+    await collector.collect_unattended(OrphanSearch())
+    calls.catalog.now_ms -= 365 * DAY_MS
+    await calls.process.responses.put(stored(1))
+    calls.catalog.now_ms += 31 * DAY_MS
+    assert (await collector.collect_unattended(OrphanSearch())).responses_removed == 1
+
+
+async def test_a_deleted_response_that_was_stored_again_goes_before_the_next_listing() -> None:
+    """Its deletion marker lasts three hours, and the next listing may be a day away."""
+    calls = Calls(MemoryCatalog())
+    await calls.new_holder(1, 2)
+    collector, objects = calls.process.collector, calls.catalog.objects
+    with patch("segue_catalog.gc.collector._LISTED_RESPONSES_PER_HOUR", 0.01):
+        await collector.collect_unattended(OrphanSearch())
+    deleted, running = sorted(calls.keys("responses/"))
+    late_write = objects[deleted]
+    await calls.delete(1)
+    objects[deleted] = late_write
+    calls.catalog.now_ms += HOUR_MS
+    await collector.collect_unattended(OrphanSearch())
+    assert calls.keys("responses/") == {running}
 
 
 async def test_zero_retention_stores_nothing(catalog: RunningCatalog) -> None:
