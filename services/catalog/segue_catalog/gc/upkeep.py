@@ -36,6 +36,7 @@ _COMPACTION_INTERVAL_S = 300.0
 _COMPACTION_GROWTH_RATIO = 0.1
 _LISTED_OBJECTS_PER_COLLECTION = 100_000
 _COLLECTION_RETRY_S = 300.0
+_EVICTION_PAUSE_FACTOR = 10
 
 
 class Upkeep:
@@ -64,7 +65,7 @@ class Upkeep:
         self._now_ms = now_ms
         self._marked_commits = 0
         self._unsaved_cursor: str | None = None  # Where a failed collection has left the search for orphans.
-        self._collect_after = 0.0  # On the monotonic clock, like the next.
+        self._collect_after = self._evict_after = 0.0  # On the monotonic clock, like the next.
         self._compacted_at = time.monotonic()
         self._revision_to_compact = 0
         self._lowest_etcd_ratio = 1.0
@@ -78,7 +79,7 @@ class Upkeep:
                 ("measuring the cache", self.measure_cache),
                 ("checking the bucket's ownership", self.refresh_ownership),
                 ("deleting abandoned objects", self.discard_abandoned),
-                ("eviction", self._evict_while_exceeded),
+                ("eviction", self.evict_while_exceeded),
                 ("garbage collection", self.collect_if_due),
             ):
                 tasks.create_task(_repeat(name, step), name=name)
@@ -155,14 +156,21 @@ class Upkeep:
             bytes_removed=totals.bytes_removed,
         )
 
-    async def _evict_while_exceeded(self) -> None:
+    async def evict_while_exceeded(self) -> None:
         """Evict as soon as the budget is exceeded. Return after a pass that frees nothing, to try again later."""
-        while True:
+        while time.monotonic() >= self._evict_after:
             await self._budget.exceeded.wait()
             await self.lock.held.wait()
             self._budget.exceeded.clear()
-            if self._budget.ratio > 1 and not (self._budget.owns_bucket and await self._collector.evict()):
-                return
+            started = time.monotonic()
+            try:
+                if self._budget.ratio > 1 and not (self._budget.owns_bucket and await self._collector.evict()):
+                    return
+            except StoreError as error:
+                if not error.is_outage:  # A refusal usually lasts, and each new attempt scans the tenants again.
+                    now = time.monotonic()
+                    self._evict_after = now + min(_COLLECTION_RETRY_S, _EVICTION_PAUSE_FACTOR * (now - started))
+                raise
 
     async def _read_schedule(self) -> tuple[float, str]:
         """Return the seconds since the next collection was due, and the cursor of its search for orphans."""

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from segue.s3.errors import StoreUnavailableError
+from segue.s3.errors import StoreDeniedError, StoreError, StoreUnavailableError
 from segue_catalog.api.servicer import CatalogServicer
 from segue_catalog.chunks.budget import Usage
 from segue_catalog.errors import BucketNotOwnedError, ContendedError
@@ -96,6 +96,35 @@ async def test_failed_collection_is_overdue_and_repeated_after_five_minutes(
         await upkeep.collect_if_due()
         await upkeep.measure_cache()
         assert catalog.metric("segue_catalog_collection_overdue_seconds") == overdue_s
+
+
+@pytest.mark.parametrize(
+    ("error", "pass_s", "pause_s"),
+    [
+        (StoreDeniedError("store:1", "AccessDenied"), 20, 200),
+        (StoreDeniedError("store:1", "AccessDenied"), 60, 300),
+        (StoreUnavailableError("store:1", "connection refused"), 20, 0),
+    ],
+)
+async def test_eviction_pauses_between_scans_if_the_store_refuses_but_not_if_it_is_down(
+    clock: SimpleNamespace, error: StoreError, pass_s: float, pause_s: float
+) -> None:
+    async def fail() -> bool:
+        clock.now_s += pass_s
+        raise error
+
+    cluster = MemoryCatalog()
+    await cluster.checkpoint(chain_of("main"))
+    upkeep = await lock_holder(cluster, cache_budget_bytes=1)
+    await upkeep.measure_cache()
+    with patch.object(Collector, "evict", side_effect=fail), pytest.raises(StoreError):
+        await upkeep.evict_while_exceeded()
+    with patch.object(Collector, "evict", return_value=False) as evict:
+        for clock.now_s in (pass_s + pause_s - 1, pass_s + pause_s) if pause_s else (pass_s,):
+            evict.assert_not_called()
+            await upkeep.measure_cache()
+            await upkeep.evict_while_exceeded()
+    evict.assert_called_once()
 
 
 async def test_only_the_lock_holder_merges_the_ledger() -> None:
