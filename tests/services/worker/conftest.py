@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterator
 
 import pytest
 
+from segue.s3.settings import S3Config
 from tests.services.worker.processes import Process, catalog_process
 
 
 @pytest.fixture(scope="session")
 def s3_settings(s3_server) -> dict[str, str]:
-    return {
-        "s3_endpoint": s3_server.url,
-        "s3_bucket": s3_server.bucket,
-        "s3_access_key": s3_server.access_key,
-        "s3_secret_key": s3_server.secret_key,
-    }
+    """A bucket for `catalog` alone, which creates it. It would refuse uploads to one that other tests have used."""
+    return s3_server.service_settings | {"s3_bucket": f"workers-{secrets.token_hex(6)}"}
+
+
+@pytest.fixture(scope="session")
+def s3_config(s3_server, s3_settings: dict[str, str]) -> S3Config:
+    return S3Config(s3_server.endpoint, s3_settings["s3_bucket"], s3_server.access_key, s3_server.secret_key)
 
 
 @pytest.fixture(scope="session")

@@ -11,7 +11,6 @@ from segue.contracts.v1 import registration_pb2
 from segue.controller.catalog_facts import Endpoint
 from segue.models.bundle import pack
 from segue.s3.async_client import AsyncS3Client
-from segue.s3.settings import S3Config
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
 from segue_cli.embedded.polling import poll
@@ -38,8 +37,8 @@ async def register(registration: Registration, timeout_s: float = TIMEOUT_S) -> 
 
 
 @pytest.mark.slow
-async def test_the_epoch_survives_a_catalog_outage(etcd_server, s3_settings: dict[str, str], launch) -> None:
-    catalog = await launch(catalog_process(etcd_server.endpoint, s3_settings, lease_ttl_s=3))
+async def test_the_epoch_survives_a_catalog_outage(etcd_server, s3_server, launch) -> None:
+    catalog = await launch(catalog_process(etcd_server.endpoint, s3_server.service_settings, lease_ttl_s=3))
     async with open_channel(catalog.target, Transport()) as channel, asyncio.TaskGroup() as tasks:
         registration = Registration(channel, catalog.target, "survivor")
         epoch = await register(registration)
@@ -68,10 +67,10 @@ async def test_a_renewal_keeps_its_place_at_a_slow_catalog(catalog: Process, mon
         assert registration.registered
 
 
-async def test_a_lost_bundle_is_published_again(catalog: Process, s3_server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lost_bundle_is_published_again(catalog: Process, s3_config, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("segue_worker.endpoint.registration._BUNDLE_CHECK_INTERVAL_S", 0.01)
     bundle = pack({"tokenizer.json": b"{}"})
-    store = AsyncS3Client(S3Config(s3_server.endpoint, s3_server.bucket, s3_server.access_key, s3_server.secret_key))
+    store = AsyncS3Client(s3_config)
     key = f"models/{bundle.digest}"
     async with open_channel(catalog.target, Transport()) as channel, asyncio.TaskGroup() as tasks:
         registration = Registration(channel, catalog.target, "publisher", bundle)

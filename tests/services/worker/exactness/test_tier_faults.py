@@ -47,9 +47,9 @@ def damage_files(directory: Path, kind: str) -> None:
 class Bucket:
     """Direct access to the stored objects."""
 
-    def __init__(self, server) -> None:
-        self._client = Minio(server.endpoint, server.access_key, server.secret_key, secure=False)
-        self._name = server.bucket
+    def __init__(self, config) -> None:
+        self._client = Minio(config.endpoint, config.access_key, config.secret_key, secure=False)
+        self._name = config.bucket
 
     def get(self, key: str) -> bytes:
         with self._client.get_object(self._name, key) as response:
@@ -108,8 +108,8 @@ async def test_a_corrupt_peer_falls_back_to_prefill(kind, folder, stores, conver
 
 
 @pytest.mark.parametrize("kind", DAMAGE)
-async def test_a_corrupt_object_store_falls_back_to_prefill(kind, folder, stores, conversations, s3_server) -> None:
-    bucket = Bucket(s3_server)
+async def test_a_corrupt_object_store_falls_back_to_prefill(kind, folder, stores, conversations, s3_config) -> None:
+    bucket = Bucket(s3_config)
     async with run_worker(folder, stores) as worker:
         await conversations.store_and_evict(worker)
         for chain in conversations.chains.values():
@@ -133,11 +133,11 @@ def forge_collision(bucket: Bucket, entry: ChunkEntry) -> ChunkEntry:
     return replace(entry, chunk=replace(entry.chunk, receipts=tuple(receipts)))
 
 
-async def test_a_hash_collision_falls_back_to_prefill(folder, stores, conversations, s3_server) -> None:
+async def test_a_hash_collision_falls_back_to_prefill(folder, stores, conversations, s3_config) -> None:
     async with run_worker(folder, stores) as worker:
         await conversations.store_and_evict(worker)
         for turn, chain in conversations.chains.items():
-            conversations.chains[turn] = tuple(forge_collision(Bucket(s3_server), entry) for entry in chain)
+            conversations.chains[turn] = tuple(forge_collision(Bucket(s3_config), entry) for entry in chain)
         assert await conversations.resume(worker) == set()
         assert worker.storage.counts.restore.corrupt > 0
 

@@ -23,7 +23,6 @@ import torch
 from segue.continuation.layout import STATE_WINDOW
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import Sampling, Tier
-from segue.s3.settings import S3Config
 from segue_cli.embedded.models import DEMO_MODEL, default_cache
 from segue_worker.engines.native.model.families import FAMILIES
 from segue_worker.engines.vllm.copies import Copier
@@ -236,8 +235,8 @@ async def workers(case, model, catalog, s3_settings, tmp_path_factory) -> AsyncI
 
 
 @pytest.fixture
-def bucket(s3_server) -> RawBucket:
-    return RawBucket(S3Config(s3_server.endpoint, s3_server.bucket, s3_server.access_key, s3_server.secret_key))
+def bucket(s3_config) -> RawBucket:
+    return RawBucket(s3_config)
 
 
 @pytest.mark.slow
