@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import shlex
@@ -35,6 +36,7 @@ from segue_cli.embedded.services import ServiceAddress, service_spec
 from tests.services.catalog.support.etcd_servers import DisposableEtcd, disposable_etcd
 from tests.services.catalog.support.factories import (
     FULL,
+    HOUR_MS,
     OTHER_TOKENS,
     TOKENS,
     Tenant,
@@ -163,7 +165,15 @@ class Installation:
         async for _ in poll("the collection is scheduled", TIMEOUT_S):
             if await self.catalog.etcd.retrying().get(self.catalog.keys.last_collection):
                 break
-        self.clock_file.write_bytes(self.clock_file.read_bytes() + b"..")
+        with self.clock_file.open("ab") as shift:  # Rewriting the file would set the clock back for a moment.
+            shift.write(b"..")
+
+    async def until_collected(self) -> None:
+        """Wait for the periodic collection that `make_all_objects_old` has made due."""
+        async for _ in poll("the periodic collection has finished", TIMEOUT_S):
+            schedule = await self.catalog.etcd.get(self.catalog.keys.last_collection)
+            if json.loads(schedule.value)["finished_ms"] > self.catalog.clock() + HOUR_MS:
+                break
 
     async def assert_stopped(self, cause: str) -> None:
         """Assert that the alert's metric is raised, the runbook names the cause, and nothing is deleted or stored."""
@@ -299,6 +309,7 @@ async def fill_etcd(site: Installation) -> None:
         pytest.skip("unsupported here: there is no etcdctl beside etcd")
     objects = await site.catalog.objects()
     await site.make_all_objects_old()
+    await site.until_collected()  # If it met the full etcd, it would be repeated only after five minutes.
     with pytest.raises(EtcdFullError):
         async for _ in poll("etcd is full", TIMEOUT_S, interval_s=0.01):
             await site.catalog.etcd.transact(success=[Put(f"other/{hex_id(4)}".encode(), bytes(64 << 10))])
