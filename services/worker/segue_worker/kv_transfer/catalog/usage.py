@@ -45,5 +45,6 @@ class UsageReporter:
                 await self._catalog.record_use(list(batch.values()))
             except CatalogError:
                 return
-            for last_hash in batch:
-                self._pending.pop(last_hash, None)
+            for last_hash, use in batch.items():
+                if self._pending.get(last_hash) is use:  # Otherwise the prompt was admitted again during the call.
+                    del self._pending[last_hash]

@@ -43,3 +43,13 @@ async def test_prompts_that_arrive_during_a_flush_wait_for_the_next():
     reporter.record("owner", [next(digits) * 64])
     await reporter.flush()
     assert client.record_use.call_count == 1
+
+
+async def test_a_prompt_that_is_repeated_during_its_report_is_reported_again():
+    client = AsyncMock()
+    reporter = usage.UsageReporter(client)
+    client.record_use.side_effect = lambda _uses: reporter.record("owner", ["a" * 64])
+    reporter.record("owner", ["a" * 64])
+    for _ in range(2):
+        await reporter.flush()
+    assert client.record_use.call_count == 2
