@@ -1,6 +1,7 @@
 """A worker uploads only what is worth storing and can be published, and leaves no orphans."""
 
 import asyncio
+from collections import Counter
 from unittest.mock import Mock, patch
 
 import pytest
@@ -41,7 +42,7 @@ async def test_no_upload_starts_while_publications_fail(start_worker, catalog, c
     with stalled(worker.store, "put", when=lambda *_: worker.store.counts.transfers["write"] >= 2):
         with stalled(worker.store, "put"):
             ranges = worker.prefill()
-            await until(lambda: stages(worker).count(Stage.AWAITING_UPLOAD) == 4)
+            await until(lambda: Counter(stages(worker)) == {Stage.UPLOADING: 1, Stage.AWAITING_UPLOAD: 4})
             failure.start()
         await until(lambda: errors["catalog"] >= (1 if cause == "full" else 2))
     await until(lambda: errors["catalog"] >= 3 and not worker.counts.checkpoint.uploading)
