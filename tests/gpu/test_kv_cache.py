@@ -24,6 +24,7 @@ import torch
 
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import Sampling, Tier
+from segue_worker.engines.base import MIN_LOGPROB
 from tests.e2e.support import random_prompt
 from tests.services.worker.exactness.model_worker import Turn
 from tests.services.worker.exactness.vllm_worker import VllmWorker, run_vllm_worker
@@ -92,6 +93,8 @@ async def test_a_restore_equals_a_device_hit(name: str, catalog, s3_settings, tm
     record_property("vLLM arguments", settings["vllm_args"])
 
     def error(label: str, *turns: Turn) -> float:
+        # A NaN is reported as the floor, so two broken runs would agree.
+        assert all(token.logprob > MIN_LOGPROB for turn in (hit, *turns) for token in turn.logprobs), label
         pairs = [zip(turn.logprobs, hit.logprobs, strict=True) for turn in turns]
         worst = max(fmean(abs(ours.logprob - theirs.logprob) for ours, theirs in pair) for pair in pairs)
         record_property(f"error, {label}", f"{worst:.4f}")

@@ -35,6 +35,20 @@ def _keep_comparisons_boolean(module):
 
 
 @after_import("triton.runtime.interpreter")
+def _compute_bfloat16_in_float32(module):
+    """The interpreter keeps bfloat16 as 16-bit integers, and would add and multiply those."""
+    binary_op, tl = module.InterpreterBuilder.binary_op, module.tl
+
+    def widened_binary_op(builder, left, right, operation):
+        if left.dtype.scalar != tl.bfloat16:
+            return binary_op(builder, left, right, operation)
+        result = binary_op(builder, *(builder.cast_impl(side, tl.float32) for side in (left, right)), operation)
+        return result if result.data.dtype == bool else builder.cast_impl(result, tl.bfloat16)
+
+    module.InterpreterBuilder.binary_op = widened_binary_op
+
+
+@after_import("triton.runtime.interpreter")
 def _patch_language_once_per_launch(module):
     """The interpreter patches the language again at every call of a helper, which takes most of its time."""
     patch_language, launch, patched = module._patch_lang, module.GridExecutor.__call__, set()
