@@ -1,8 +1,7 @@
 """Switch off one routing mechanism at a time and measure the effect in the simulators (docs/benchmarks.md).
 
 Calibration is measured by trace replay. Burst handling is measured on the fault simulator's `new-system-prompt`
-scenario, and the prefix hold also on busy workers (`support/busy_burst.py`). All times are simulated, so the results do
-not depend on the machine.
+scenario. All times are simulated, so the results do not depend on the machine.
 """
 
 from __future__ import annotations
@@ -10,12 +9,10 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import asdict, replace
-from itertools import product
+from dataclasses import replace
 from unittest.mock import patch
 
-from benchmarks.support.busy_burst import BurstCase, run_burst
-from benchmarks.support.report import progress, spread, write_report
+from benchmarks.support.report import spread, write_report
 from segue.controller.routing import calibration, planner
 from segue.controller.routing.bursts import BurstPolicy
 from segue.controller.routing.calibration import OverheadEstimator
@@ -39,16 +36,10 @@ CALIBRATION: dict[str, AbstractContextManager[object]] = {
 }
 BURSTS: dict[str, AbstractContextManager[object]] = {
     "complete": nullcontext(),
-    "no agreement": patch.object(
-        planner, "initial_tiebreak", lambda _match, held, *_: TieBreak(held.prefix if held else "")
-    ),
-    "no hold": patch.object(BurstPolicy, "hold", lambda *_: None),
+    "no agreement": patch.object(planner, "initial_tiebreak", lambda *_: TieBreak()),
     "no spread": patch.object(BurstPolicy, "spread", lambda *_: None),
     "no extra leader": patch.object(BurstPolicy, "_extra_leader", lambda *_: None),
 }
-BUSY_LOADS = (0.6, 0.8)
-BUSY_SEEDS = 5
-BUSY_CASES = (BurstCase(100_000, 20.0, 20.0), BurstCase(100_000, 20.0, 5.0), BurstCase(100_000, 500.0, 5.0))
 
 
 def measure_trace(requests: Sequence[TraceRequest], error: ReportError, seeds: int) -> dict[str, object]:
@@ -77,22 +68,6 @@ def measure_burst(gap_ms: float, slow_fetch: bool = False) -> dict[str, object]:
     return {name: metrics[name] for name in ("computed.system", "served.max_over_mean", "ttft.mean_ms")}
 
 
-def measure_hold(case: BurstCase) -> dict[str, object]:
-    """Run a burst on busy workers with and without the hold. Each ratio compares two runs with the same requests."""
-    progress(f"measuring the hold for {case}")
-    conditions = list(product(BUSY_LOADS, range(BUSY_SEEDS)))
-    with_hold = [run_burst(case, load, seed) for load, seed in conditions]
-    with BURSTS["no hold"]:
-        without_hold = [run_burst(case, load, seed) for load, seed in conditions]
-    pairs, names = list(zip(with_hold, without_hold, strict=True)), list(with_hold[0])
-    return {
-        **asdict(case),
-        "with": {name: spread(run[name] for run in with_hold) for name in names},
-        "without": {name: spread(run[name] for run in without_hold) for name in names},
-        "ratio": {name: spread(on[name] / off[name] for on, off in pairs) for name in names if name.endswith("_ms")},
-    }
-
-
 def main() -> None:
     """Run all ablations and write the report."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -112,8 +87,7 @@ def main() -> None:
                 "simultaneous": measure_burst(0.0),
                 "staggered, slow fetch": measure_burst(50.0, slow_fetch=True),
             }
-    holds = [measure_hold(case) for case in BUSY_CASES]
-    write_report("routing_ablation", {"calibration": traces, "bursts": bursts, "hold_on_busy_workers": holds})
+    write_report("routing_ablation", {"calibration": traces, "bursts": bursts})
 
 
 if __name__ == "__main__":

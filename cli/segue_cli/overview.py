@@ -164,7 +164,7 @@ class ClusterReader:
         undrained = {endpoint.worker for endpoint in pool.endpoints if not endpoint.drained}
         drained = {endpoint.worker for endpoint in pool.endpoints} - undrained
         workers = [summarize_worker(status, drained, self._model_names) for status in listed.workers]
-        return Fleet(pool.readiness, listed.waiting + listed.held, workers), None
+        return Fleet(pool.readiness, listed.waiting, workers), None
 
     async def _read_traffic(self) -> tuple[Traffic | None, str | None]:
         async with self._traffic_lock:

@@ -155,12 +155,9 @@ RUNS = {
     ),
     "routing_ablation": SmallRun(
         "--requests 20 --seeds 1",
-        ("hold_on_busy_workers", 0, "with", "held", "median"),
-        {"BUSY_LOADS": (0.1,), "BUSY_SEEDS": 1},
-        {
-            "BUSY_CASES": lambda cases: cases[:1],
-            "load": lambda load: lambda name: replace(load(name), requests=load(name).requests[:2]),
-        },
+        ("bursts", "complete", "simultaneous", "ttft.mean_ms"),
+        {},
+        {"load": lambda load: lambda name: replace(load(name), requests=load(name).requests[:2])},
     ),
     "routing_decision": SmallRun("--workers 8 --prompts 1 --rounds 1", ("ms", "restore, 8 workers", "median")),
     "tenant_timing": SmallRun("--rounds 2", ("ttft_ms", "other_tenant", "median"), wrappers=_ECHO_DEPLOYMENT),

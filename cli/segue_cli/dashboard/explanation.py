@@ -26,8 +26,6 @@ def explain(record: decisions_pb2.DecisionRecord) -> list[str]:
         sentences.append(f"The router found {chosen.cached_tokens:,} of the {total:,} input tokens {place}.")
     else:
         sentences.append("The plan was to compute the whole input.")
-    if record.held_ms:
-        sentences.append(f"The request waited {record.held_ms:,.0f} ms while other workers prefilled a shared prefix.")
     if any(attempt.outcome != decisions_pb2.ATTEMPT_OUTCOME_COMPLETED for attempt in record.attempts):
         for attempt in record.attempts:
             outcome = ", ".join(filter(None, (outcome_name(attempt), decline_name(attempt), attempt.detail)))

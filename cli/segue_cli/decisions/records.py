@@ -97,7 +97,6 @@ def to_json(record: decisions_pb2.DecisionRecord) -> dict[str, Any]:
         "facts_revision": record.facts_revision,
         "avoid": list(record.avoid),
         "spread": record.spread,
-        "held_ms": record.held_ms,
         "attempts": [_attempt_to_json(attempt) for attempt in record.attempts],
         "ranked": [_candidate_to_json(candidate) for candidate in record.ranked],
         "pruned": {pruned.reason: pruned.count for pruned in record.pruned},

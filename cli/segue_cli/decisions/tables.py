@@ -54,8 +54,6 @@ def _summary(record: decisions_pb2.DecisionRecord) -> Table:
     table.add_row("model", f"{record.model} ({record.fingerprint[:16]})")
     table.add_row("prompt", f"{record.prompt_tokens} tokens{resumed}")
     table.add_row("catalog", f"revision {record.facts_revision}" if record.facts_revision else "cached entries only")
-    if record.held_ms:
-        table.add_row("held", f"{record.held_ms:.1f} ms, while other workers prefilled a shared prefix")
     if record.avoid:
         table.add_row("avoided", ", ".join(record.avoid))
     if record.pruned:

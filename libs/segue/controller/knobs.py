@@ -16,13 +16,14 @@ class RouterKnobs:
     Attributes:
         offer_timeout_ms: Time after which an unanswered offer is cancelled and the next candidate is tried.
         default_deadline_ms: Deadline of a request that does not set one.
-        max_inflight_offers: Unanswered offers allowed per worker process. Further requests for it are held.
+        max_inflight_offers: Unanswered offers allowed per worker process. Further requests for it are queued.
         max_attempts: Failed attempts after which a request fails. Declines for load and offer timeouts do not count.
         max_worker_losses: Lost workers after which a request fails and its prompt is quarantined, despite progress.
         drop_window_ms: An attempt that broke off this shortly before its worker crashed is attributed to that crash.
         prompt_quarantine_ms: How long a crash counts against the prompts that were on the worker.
-        max_queue_size: A new request is refused if this many would be ahead of it in a fair queue.
+        max_queue_size: A new request is refused if this many would be ahead of it in the queue.
         max_queue_wait_ms: A new request is shed if it is predicted to wait longer than this.
+        coverage_check_ms: How often a stream without a worker is planned again, as its limit depends on other workers.
         wake_passes: Queued requests that may try one freed slot before the wake-up is dropped.
         retry_after_ms: Retry hint for a request that is refused because of overload or a lack of workers.
         tenant_weights: Fair-queue weight by tenant. Unlisted tenants have weight 1.
@@ -38,6 +39,7 @@ class RouterKnobs:
     prompt_quarantine_ms: float = 600_000.0
     max_queue_size: int = 1_024
     max_queue_wait_ms: float = 15_000.0
+    coverage_check_ms: float = 5_000.0
     wake_passes: int = 16
     retry_after_ms: int = 1_000
     tenant_weights: tuple[tuple[str, float], ...] = ()

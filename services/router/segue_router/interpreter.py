@@ -13,7 +13,6 @@ from functools import partial
 
 from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.inbox import Inbox
-from segue.controller.protocol import AssignmentId
 from segue.controller.router.effects import (
     CancelTimer,
     CloseRoute,
@@ -29,7 +28,7 @@ from segue.controller.router.effects import (
     TimerId,
     TimerKind,
 )
-from segue.controller.router.events import DeadlineReached, HoldExpired, OfferTimedOut, RouterEvent
+from segue.controller.router.events import RouterEvent
 from segue.controller.router.machine import RouterMachine
 from segue.controller.routing.fleet import Fleet
 from segue.silence import SilenceTimer
@@ -137,9 +136,4 @@ class Interpreter:
 
     def _on_timer(self, timer: TimerId) -> None:
         del self._timers[timer]
-        if timer.kind is TimerKind.OFFER:
-            self.feed(OfferTimedOut(AssignmentId(timer.request_id, timer.number)))
-        elif timer.kind is TimerKind.HOLD:
-            self.feed(HoldExpired(timer.request_id, timer.number))
-        else:
-            self.feed(DeadlineReached(timer.request_id, timer.number))
+        self.feed(timer.event())

@@ -1,4 +1,4 @@
-"""The I/O around routing: resolve the model name, look up the prompt's chunks, then call `plan_request`.
+"""The I/O around routing: resolve the model name, and answer the questions of `plan_steps` from the catalog.
 
 Every `PlanRequested` effect is answered. A slow or unavailable catalog only makes the plan worse, because it is then
 based on cached entries. A router that has no endpoint map, or cannot resolve the model name, refuses the request.
@@ -15,11 +15,13 @@ from segue.controller.catalog_facts import Model
 from segue.controller.protocol import GenerationRequest
 from segue.controller.router.effects import PlanRequested
 from segue.controller.router.events import Planned, RouterEvent
-from segue.controller.routing.fast_path import device_prefix, plan_on_device, rest_is_new
+from segue.controller.router.fair_queue import WaitReason
+from segue.controller.routing.coverage import Coverage
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import Variant, make_variant
 from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
 from segue.controller.routing.planner import no_worker, plan_request
+from segue.controller.routing.steps import LookUp, plan_steps
 from segue.service.logs import get_logger
 from segue_router.catalog.chunk_lookup import ChunkLookup
 from segue_router.catalog.crash_reports import CrashReports
@@ -27,7 +29,6 @@ from segue_router.catalog.endpoint_map import EndpointMap
 from segue_router.catalog.model_resolver import ModelResolver, ModelUnresolvedError
 from segue_router.clock import Spawn, now_ms
 from segue_router.metrics import RouterMetrics
-from segue_router.no_coverage import NoCoverageHandler
 from segue_router.tracing import RequestSpans
 
 _LONG_LOOKUP_BUDGET_S = 2.0  # For `Explain`, and for a request that has waited for a worker to start.
@@ -63,7 +64,7 @@ class Planner:
         spans: RequestSpans,
         metrics: RouterMetrics,
         lookup_budget_s: float,
-        no_coverage: NoCoverageHandler,
+        coverage: Coverage,
         crashes: CrashReports,
     ) -> None:
         self._endpoints = endpoints
@@ -75,7 +76,7 @@ class Planner:
         self._spans = spans
         self._metrics = metrics
         self._lookup_budget_s = lookup_budget_s
-        self._no_coverage = no_coverage
+        self._coverage = coverage
         self._crashes = crashes
         self._held_lookups = asyncio.Semaphore(_MAX_HELD_LOOKUPS)
 
@@ -100,8 +101,7 @@ class Planner:
         return Explanation(plan, variants, min((result.revision for result in results), default=0))
 
     async def _plan_and_feed(self, effect: PlanRequested) -> None:
-        if effect.delay_ms:
-            await asyncio.sleep(effect.delay_ms / 1_000)
+        if effect.waited_for is WaitReason.QUARANTINE:
             # The request may fail now, and its client may at once send it to another router.
             await self._crashes.flush()
         with self._spans.planning(effect.request_id, effect.plan_id) as span:
@@ -126,7 +126,8 @@ class Planner:
             # Wake-ups miss a request that is being planned, so an obstacle must still be true when it is fed. The
             # fleet was read after the last suspension, but the name's variants may have changed.
             if plan.obstacle is None or listed == self._models.cached(request.model):
-                return self._no_coverage.apply(effect, plan, [model.fingerprint for model in listed])
+                fingerprints = [model.fingerprint for model in listed]
+                return self._coverage.apply(plan, request, effect.fingerprint, fingerprints, effect.avoid)
 
     async def _plan_for_variants(self, effect: PlanRequested, models: Sequence[Model]) -> Plan:
         request = effect.request
@@ -135,7 +136,7 @@ class Planner:
             if not models:
                 detail = f"the variant of model {request.model!r} that began this stream is no longer known"
                 return Plan(obstacle=Obstacle(ObstacleKind.NO_WORKER, detail))
-        if not models or effect.request_id not in self._no_coverage:
+        if not models or effect.waited_for is not WaitReason.NO_WORKER:
             return await self._hash_and_rank(effect, models, self._lookup_budget_s)
         if not self._has_ready_worker(request, models):  # Hundreds of long prompts may be held, so skip hashing.
             return Plan(obstacle=no_worker(request))
@@ -145,16 +146,19 @@ class Planner:
             return await self._hash_and_rank(replace(effect, query_catalog=True), models, budget_s)
 
     async def _hash_and_rank(self, effect: PlanRequested, models: Sequence[Model], budget_s: float) -> Plan:
-        request = effect.request
-        variants = _hash_prompt(models, request)
-        lookup_deadline_ms = now_ms() + budget_s * 1_000
-        plan = await self._plan_on_device(variants, effect, budget_s)
-        if plan is None:
-            budget_s = max(0.0, lookup_deadline_ms - now_ms()) / 1_000
-            variants, revision = await self._look_up_chunks(variants, effect, budget_s)
-            plan = plan_request(request, variants, self._fleet, now_ms(), effect.avoid, effect.held)
-            plan = replace(plan, revision=revision)
-        return plan
+        """Plan the request, waiting at most `budget_s` in total for the catalog."""
+        request, deadline_ms = effect.request, now_ms() + budget_s * 1_000
+        variants, revision = _hash_prompt(models, request), 0
+        steps = plan_steps(request, variants, self._fleet, now_ms, effect.avoid, skip_fast_path=effect.skip_fast_path)
+        if isinstance(step := next(steps), Plan):
+            self._metrics.record_lookup("covered")
+        while not isinstance(step, Plan):
+            if isinstance(step, LookUp):
+                step.variants, revision = await self._look_up_chunks(step.variants, effect, budget_s)
+            elif effect.query_catalog:
+                step.answer = await self._lookups.has_more(step.variant, request, step.tokens, budget_s)
+            step, budget_s = next(steps), max(0.0, deadline_ms - now_ms()) / 1_000
+        return replace(step, revision=revision)
 
     def _has_ready_worker(self, request: GenerationRequest, models: Sequence[Model]) -> bool:
         return any(
@@ -173,26 +177,6 @@ class Planner:
         lookups = (self._lookups.lookup(variant, effect.request, budget_s) for variant in variants)
         results = await asyncio.gather(*lookups)
         return [result.variant for result in results], max((result.revision for result in results), default=0)
-
-    async def _plan_on_device(self, variants: Sequence[Variant], effect: PlanRequested, budget_s: float) -> Plan | None:
-        """Return a plan of GPU hits, or None if the stored copies of the whole prompt could lead to a better one."""
-        request, fleet = effect.request, self._fleet
-        # A request that was held for a prefix must be spread over the workers that can fetch it.
-        if effect.skip_fast_path or effect.held is not None:
-            return None
-        device_tokens = [device_prefix(request, variant, fleet, now_ms(), effect.avoid) for variant in variants]
-        if not any(device_tokens):
-            return None
-        tokens, variant = max(zip(device_tokens, variants, strict=True), key=lambda pair: pair[0])
-        is_new = rest_is_new(request, variant, fleet, tokens)
-        if not is_new and (
-            not effect.query_catalog or await self._lookups.has_more(variant, request, tokens, budget_s)
-        ):
-            return None
-        plan = plan_on_device(request, variants, device_tokens, fleet, now_ms(), effect.avoid)
-        if plan is not None and is_new:
-            self._metrics.record_lookup("covered")
-        return plan
 
     def _pinned_variant(self, models: Sequence[Model], fingerprint: str) -> tuple[Model, ...]:
         """Return the variant on which a resumed stream began, even if the model name no longer lists it."""

@@ -15,9 +15,10 @@ from functools import partial
 
 from segue.contracts.v1 import router_pb2_grpc
 from segue.controller.catalog_facts import Endpoint
-from segue.controller.router.events import CapacityFreed, CoverageCheckDue, RouterEvent
+from segue.controller.router.events import CoverageChanged, RouterEvent
 from segue.controller.router.machine import RouterMachine
 from segue.controller.router.state import Phase
+from segue.controller.routing.coverage import Coverage
 from segue.controller.routing.fact_cache import FactCache
 from segue.controller.routing.fleet import Fleet
 from segue.controller.wire.codec import TunnelCodec
@@ -41,7 +42,6 @@ from segue_router.decisions.recorder import DecisionRecorder
 from segue_router.decisions.writer import DecisionWriter
 from segue_router.interpreter import Interpreter
 from segue_router.metrics import RouterMetrics
-from segue_router.no_coverage import NoCoverageHandler
 from segue_router.planner import Planner
 from segue_router.pool.admin import PoolAdmin
 from segue_router.pool.metrics import export_pool_metrics
@@ -98,13 +98,10 @@ class Router:
             readiness=lambda _: self.readiness.update(),
         )
         self.direct_calls = DirectCalls(service.transport, self.workers.addresses)
-        self.uncovered = NoCoverageHandler(
-            self.workers.pool,
+        self.coverage = Coverage(
             fleet,
-            self._undrained_endpoints,
-            self._replan_waiting,
-            lambda request_id: feed(CoverageCheckDue(request_id)),
-            self._is_active,
+            policy=lambda: self.workers.pool.policy,
+            may_call=lambda endpoint: endpoint.address in self.workers.addresses(endpoint.worker),
         )
         self.assignments = Assignments(
             codec,
@@ -112,7 +109,6 @@ class Router:
             self.spans,
             feed,
             self.workers.pool,
-            self.uncovered,
             self.direct_calls,
             spawn,
             self.monitor.order,
@@ -130,7 +126,7 @@ class Router:
             self.spans,
             self.metrics,
             lookup_budget_s,
-            self.uncovered,
+            self.coverage,
             self.crashes,
         )
         self.decision_writer = DecisionWriter(catalog, router_id, settings.decisions_queue)
@@ -138,7 +134,7 @@ class Router:
 
         # The gRPC API.
         self.ingress_routes = Registry(max_connections=settings.max_requests)
-        self.requests = ActiveRequests(feed, self.spans, self.metrics, self.uncovered.release)
+        self.requests = ActiveRequests(feed, self.spans, self.metrics)
         self.attach = AttachServer(self.ingress_routes, self.requests, spawn)
         self.servicer = RouterServicer(
             self.machine,
@@ -146,7 +142,7 @@ class Router:
             self.requests,
             planner,
             partial(views.list_workers_response, self.monitor, self.endpoints),
-            PoolAdmin(self.workers, self.monitor, self.uncovered),
+            PoolAdmin(self.workers, self.monitor, self._replan_waiting),
         )
 
         self.interpreter = Interpreter(
@@ -220,23 +216,17 @@ class Router:
 
     def _on_endpoints(self, endpoints: tuple[Endpoint, ...], revision: int) -> None:
         self.monitor.set_endpoints(endpoints)
-        self.uncovered.set_endpoints(endpoints)
+        self.coverage.set_endpoints(endpoints)
         self.workers.observe(endpoints, revision)
         self.readiness.update()
         # A new worker may have registered a new model or variant.
         self.models.request_refresh(name for endpoint in endpoints for name in endpoint.names)
-        self.uncovered.reevaluate()
+        if self.machine.uncovered:
+            self._replan_waiting()
 
     def _replan_waiting(self) -> None:
         """Plan all queued requests again, after a change that may let them run."""
-        self._feed(CapacityFreed(max(1, self.machine.waiting), wake_uncovered=True))
-
-    def _undrained_endpoints(self) -> list[Endpoint]:
-        endpoints = self.endpoints.endpoints
-        return [endpoint for endpoint in endpoints if endpoint.address in self.workers.addresses(endpoint.worker)]
-
-    def _is_active(self, request_id: str) -> bool:
-        return self.machine.phase(request_id) is not Phase.DONE
+        self._feed(CoverageChanged())
 
 
 async def build(settings: RouterSettings, service: Service) -> None:
@@ -251,8 +241,8 @@ def _export_metrics(router: Router, exporter: Metrics) -> None:
     exporter.export("", router.endpoints.counters)
     exporter.export("", router.decision_writer.counters)
 
-    metrics.export_gauge("num_requests_waiting", "Requests waiting for capacity", lambda: machine.waiting)
-    metrics.export_gauge("uncovered", "Requests waiting because no worker is reachable", lambda: len(router.uncovered))
+    metrics.export_gauge("num_requests_waiting", "Requests in the router's queue", lambda: machine.waiting)
+    metrics.export_gauge("uncovered", "Requests waiting because no worker is reachable", lambda: machine.uncovered)
     metrics.export_gauge("workers", "Workers with a current heartbeat", lambda: len(monitor.fleet.views()))
     metrics.export_gauges(
         "active",
@@ -264,7 +254,7 @@ def _export_metrics(router: Router, exporter: Metrics) -> None:
         "uncovered_refused",
         "Requests refused because no worker was reachable",
         (),
-        lambda: {(): router.uncovered.refused},
+        lambda: {(): machine.uncovered_refused},
     )
     metrics.export_counters(
         "direct_calls", "Assignments that bypassed the tunnel pool", (), lambda: {(): router.direct_calls.call_count}

@@ -62,7 +62,7 @@ class RouterSettings(ServiceSettings):
         200_000, ge=0, description="Capacity of the LRU cache of catalog chunk entries"
     )
     prefix_copies: Annotated[int, ROUTING] = Field(
-        ROUTING_KNOBS.prefix_copies, ge=1, description="Maximum workers that prefill the same long prefix at once"
+        ROUTING_KNOBS.prefix_copies, ge=1, description="Workers that share a burst whose prefix is slow to fetch"
     )
 
     offer_timeout_ms: Annotated[float, FAILURES] = Field(

@@ -35,7 +35,7 @@ def test_tables_fit_80_columns_without_cutting_anything(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     record = random_record(0, avoid=("w1",))
-    record.request_id, record.held_ms = "req-" + "5f" * 16, 12.0
+    record.request_id = "req-" + "5f" * 16
     record.attempts[0].detail = "[/not markup]"
     for candidate in record.ranked:
         candidate.worker = "segue-worker-12"

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from segue.controller.router.events import CapacityFreed
+from segue.controller.router.events import CoverageChanged, Planned
 from segue.simulation.core.schedule import Expectation, Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
 from segue.simulation.metrics import collect_metrics, unmet_expectations
 from segue.simulation.nodes.router import RouterNode
@@ -29,8 +29,8 @@ def test_only_a_change_of_coverage_wakes_requests_without_a_worker() -> None:
     crash = Fault(at_ms=400.0, kind=FaultKind.CRASH, target="w0", duration_ms=1_000.0)
     with patch.object(RouterNode, "feed", autospec=True, side_effect=RouterNode.feed) as feed:
         assert World(Schedule("x", Settings((WorkerSpec("w0"),)), requests, (crash,))).run() is None
-    wakes = [call.args[1] for call in feed.call_args_list if isinstance(call.args[1], CapacityFreed)]
-    assert [wake.slots for wake in wakes if wake.wake_uncovered] == [3]
+    fed = [type(call.args[1]) for call in feed.call_args_list]
+    assert (fed.count(CoverageChanged), fed[: fed.index(CoverageChanged)].count(Planned)) == (1, 3)
 
 
 def test_only_known_counters_default_to_zero() -> None:

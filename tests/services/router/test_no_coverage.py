@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from segue.controller.protocol import Tier
+from segue.controller.routing import steps
 from segue.tunnel import CloseReason
 from segue_router import planner
 from segue_router.catalog import chunk_lookup
@@ -47,10 +48,9 @@ async def test_a_request_that_ends_during_its_lookup_is_never_held() -> None:
         assert harness.metric("uncovered") == 0
 
 
-async def test_each_model_has_its_own_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("segue_router.no_coverage.MAX_HELD", 1)
-    async with running(pool=POOL) as harness:
-        for stream in [await hold(harness), await hold(harness, "other")]:
+async def test_each_model_has_its_own_limit() -> None:
+    async with running(pool=POOL, max_queue_size=2) as harness:
+        for stream in [await hold(harness), await hold(harness), await hold(harness, "other")]:
             stream.cancel()
 
 
@@ -101,7 +101,7 @@ async def test_more_requests_than_concurrent_lookups_all_find_their_chunks(monke
     monkeypatch.setattr(chunk_lookup, "_RPC_TIMEOUT_S", 0.0)  # The longer budget applies.
     async with running(pool=POOL) as harness, scripted_worker("late", Job.run) as late:
         streams = await hold_conversations(harness, 24)
-        with patch.object(planner, "plan_request", wraps=planner.plan_request) as plan_request:
+        with patch.object(steps, "plan_request", wraps=steps.plan_request) as plan_request:
             await harness.catalog.put(late.endpoint)
             await asyncio.gather(*(stream.completed(4) for stream in streams))
         assert {len(call.args[1][0].entries) for call in plan_request.call_args_list} == {2}
@@ -134,9 +134,8 @@ async def test_a_worker_with_new_weights_that_arrives_during_the_lookup_gets_the
         await stream.completed(4)
 
 
-async def test_a_requests_timer_plans_no_other_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("segue_router.no_coverage.REPLACED_WAIT_S", 0.001)
-    async with running(pool=POOL) as harness:
+async def test_a_requests_timer_plans_no_other_request() -> None:
+    async with running(pool=POOL, knobs={"coverage_check_ms": 1.0}) as harness:
         other = await hold(harness, "other")
         with patch.object(planner, "no_worker", wraps=planner.no_worker) as no_worker:
             resumed = await harness.ingress.submit(request(40, output_start=39), delivered=1, fingerprint=FINGERPRINT)

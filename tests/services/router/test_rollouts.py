@@ -12,9 +12,9 @@ import pytest
 
 from segue.contracts.v1 import router_pb2
 from segue.controller.protocol import DeclineReason, ErrorDelivery, Load, Pages, ResultStatus, StatusCode, Submission
+from segue.controller.routing import coverage
 from segue.service import version
 from segue.tunnel.grpc_carrier import dial
-from segue_router import no_coverage
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
 from tests.services.router.support.harness import Harness, Stream, eventually, request, running
@@ -100,7 +100,7 @@ async def test_a_request_is_held_without_a_worker_only_if_no_other_router_is_lef
     async with running(pool=NEVER) as harness, scripted_worker("late", Job.run) as late:
         await assert_unavailable(await submit_with_alternative(harness), "no worker serves", refused=True)
         held = await harness.ingress.submit()
-        await eventually(lambda: len(harness.router.uncovered) == 1, "held")
+        await eventually(lambda: harness.router.machine.uncovered == 1, "held")
         await harness.catalog.put(late.endpoint)
         await held.completed(4)
 
@@ -152,7 +152,10 @@ async def test_queued_requests_time_out_once_their_only_worker_is_unusable(cause
 @asynccontextmanager
 async def stream_beside(epoch: int | None, **pool: Any) -> AsyncIterator[tuple[Harness, Stream, Job]]:
     """Begin a stream on a worker with epoch 5. Then add one with other weights and the given epoch, if any."""
-    async with running(None, epoch=5, pool=NEVER | pool) as harness, AsyncExitStack() as stack:
+    async with (
+        running(None, epoch=5, pool=NEVER | pool, knobs={"coverage_check_ms": 20.0}) as harness,
+        AsyncExitStack() as stack,
+    ):
         stream = await harness.ingress.submit()
         job = await begin(harness, stream)
         if epoch is not None:
@@ -178,7 +181,7 @@ async def stop(harness: Harness) -> None:
 
 @pytest.fixture(autouse=True)
 def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(no_coverage, "REPLACED_WAIT_S", 0.02)
+    monkeypatch.setattr(coverage, "REPLACED_WAIT_S", 0.02)
 
 
 async def test_a_stream_ends_when_the_last_worker_with_its_weights_drains() -> None:
@@ -223,7 +226,7 @@ async def test_a_stream_waits_for_a_worker_that_restarts(other_epoch: int | None
     async with stream_beside(other_epoch) as (harness, stream, _):
         await (harness.worker.kill() if stays_listed else stop(harness))
         machine = harness.router.machine
-        await eventually(lambda: len(harness.router.uncovered) == 1, "held")
+        await eventually(lambda: harness.router.machine.uncovered == 1, "held")
         plans = machine._last_plan_id
         await eventually(lambda: machine._last_plan_id > plans + 5, "held for several times REPLACED_WAIT_S")
         harness.worker.epoch = 7

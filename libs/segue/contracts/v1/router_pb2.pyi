@@ -244,16 +244,14 @@ class WorkerStatus(_message.Message):
     def __init__(self, endpoint: _Optional[_Union[_registration_pb2.Endpoint, _Mapping]] = ..., heartbeat: _Optional[_Union[_worker_pb2.Heartbeat, _Mapping]] = ..., heartbeat_age_ms: _Optional[int] = ..., tunnels: _Optional[int] = ..., resident: _Optional[int] = ..., listed: _Optional[bool] = ..., held: _Optional[int] = ...) -> None: ...
 
 class ListWorkersResponse(_message.Message):
-    __slots__ = ("workers", "revision", "waiting", "held")
+    __slots__ = ("workers", "revision", "waiting")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
-    HELD_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[WorkerStatus]
     revision: int
     waiting: int
-    held: int
-    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., revision: _Optional[int] = ..., waiting: _Optional[int] = ..., held: _Optional[int] = ...) -> None: ...
+    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., revision: _Optional[int] = ..., waiting: _Optional[int] = ...) -> None: ...
 
 class GetPoolRequest(_message.Message):
     __slots__ = ()

@@ -20,25 +20,37 @@ from segue.controller.protocol import (
     Timings,
     Usage,
 )
+from segue.controller.router.events import DeadlineReached, OfferTimedOut, RouterEvent, WaitExpired
+from segue.controller.router.fair_queue import WaitReason
 from segue.controller.router.output import Output
-from segue.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix, TieBreak
+from segue.controller.routing.plan import DEFAULT_TIEBREAK, TieBreak
 
 
 class TimerKind(Enum):
     """Selects the event that the interpreter feeds when a timer fires."""
 
-    OFFER = "offer"  # OfferTimedOut(AssignmentId(request_id, number))
-    DEADLINE = "deadline"  # DeadlineReached(request_id, origin=number)
-    HOLD = "hold"  # HoldExpired(request_id, plan_id=number)
+    OFFER = "offer"
+    DEADLINE = "deadline"
+    WAIT = "wait"
 
 
 @dataclass(frozen=True, slots=True)
 class TimerId:
-    """Identifies a timer. `number` is the attempt (OFFER), the origin (DEADLINE) or the plan id (HOLD)."""
+    """Identifies a timer. `number` is the attempt (OFFER), the origin (DEADLINE) or the plan id (WAIT)."""
 
     kind: TimerKind
     request_id: str
     number: int
+
+    def event(self) -> RouterEvent:
+        """Return the event to feed when the timer fires."""
+        match self.kind:
+            case TimerKind.OFFER:
+                return OfferTimedOut(AssignmentId(self.request_id, self.number))
+            case TimerKind.DEADLINE:
+                return DeadlineReached(self.request_id, self.number)
+            case TimerKind.WAIT:
+                return WaitExpired(self.request_id, self.number)
 
 
 class Outcome(Enum):
@@ -93,7 +105,6 @@ class Decision:
     avoid: tuple[str, ...] = ()  # Workers ranked last because they recently failed this request.
     revision: int = 0  # Catalog revision of the chunk lookup, or 0 if cached facts were used.
     tiebreak: TieBreak = DEFAULT_TIEBREAK
-    held_ms: float = 0.0  # Time spent waiting for another request's prefill.
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,9 +117,7 @@ class PlanRequested:
         avoid: Workers to rank last because they recently failed this request.
         query_catalog: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
         skip_fast_path: Do not reduce the plan to GPU hits, because all candidates of a fast-path plan have failed.
-        held: The prefix that the request waited for, if any.
-        has_alternative: The ingress can try another router, so the request should not wait for a worker here.
-        delay_ms: Time to wait first, after a worker crash. Crash reports should be shared before the answer.
+        waited_for: Why the request was last queued. After a quarantine, crash reports should be shared first.
     """
 
     request_id: str
@@ -118,9 +127,7 @@ class PlanRequested:
     avoid: tuple[str, ...]
     query_catalog: bool
     skip_fast_path: bool = False
-    held: HeldPrefix | None = None
-    has_alternative: bool = False
-    delay_ms: float = 0.0
+    waited_for: WaitReason | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,20 +78,11 @@ class OfferTimedOut:
 
 
 @dataclass(frozen=True, slots=True)
-class HoldExpired:
-    """A request reached the time limit that plan `plan_id` set on waiting for another request's prefill."""
+class WaitExpired:
+    """The time is up for which a request was queued after plan `plan_id`."""
 
     request_id: str
     plan_id: int
-
-
-@dataclass(frozen=True, slots=True)
-class PrefixesReported:
-    """A heartbeat showed that awaited prefixes can now be fetched, or are no longer being computed."""
-
-    worker: str
-    epoch: int
-    prefixes: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,20 +103,14 @@ class RequestCancelled:
 
 @dataclass(frozen=True, slots=True)
 class CapacityFreed:
-    """A worker has room for `slots` more assignments. This is sent for every heartbeat that shows room.
-
-    Requests that found no worker are woken only with `wake_uncovered`, as when a model gains or loses its workers.
-    """
+    """A worker has room for `slots` more assignments. This is sent for every heartbeat that shows room."""
 
     slots: int = 1
-    wake_uncovered: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class CoverageCheckDue:
-    """A request that found no worker may have waited long enough. It is planned again, if it is still queued."""
-
-    request_id: str
+class CoverageChanged:
+    """A model has gained its first ready worker or lost its last one, or the rules for such a model have changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,11 +148,10 @@ RouterEvent = (
     | CrashReported
     | RouteDropped
     | OfferTimedOut
-    | HoldExpired
-    | PrefixesReported
+    | WaitExpired
     | DeadlineReached
     | RequestCancelled
     | CapacityFreed
-    | CoverageCheckDue
+    | CoverageChanged
     | RoomFound
 )

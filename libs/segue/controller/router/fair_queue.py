@@ -1,4 +1,6 @@
-"""A bounded, weighted fair queue for requests that wait for worker capacity.
+"""The router's only queue: it is bounded and weighted fair, and each entry has a reason to wait.
+
+Entries are dequeued by their *blocker*, which is their `WaitReason` or, for an offer slot, the worker process.
 
 It uses start-time fair queueing. A *flow* is one tenant's requests for one model. Each flow has a virtual time that
 advances by cost / weight when one of its requests is served, and the flow with the lowest virtual time goes next. A
@@ -15,9 +17,25 @@ fill the queue without keeping others out, and the total stays below `max_size` 
 from __future__ import annotations
 
 from bisect import insort
+from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, field
+from enum import StrEnum
 
-_FlowKey = tuple[str, str]  # Model and tenant.
+from segue.controller.protocol import Process
+
+
+class WaitReason(StrEnum):
+    """Why a request is queued, and what wakes it."""
+
+    CAPACITY = "capacity"  # No worker has room. A heartbeat or the end of another request wakes it.
+    OFFER_SLOT = "offer-slot"  # Its best worker has too many unanswered offers. The next answer wakes it.
+    NO_WORKER = "no-worker"  # Its model has no ready worker. A change of coverage or a timer wakes it.
+    QUARANTINE = "quarantine"  # It may have crashed a worker. A timer wakes it.
+
+
+Blocker = WaitReason | Process
+FlowKey = tuple[str, str]  # Model and tenant.
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -29,6 +47,7 @@ class Waiter:
         key: The request id.
         cost: Input plus maximum output tokens, so that tenants share work rather than request counts.
         admitted: Whether the request was admitted before, which exempts it from the size limit.
+        process: For an offer slot, the worker process.
     """
 
     uninterrupted: bool
@@ -39,18 +58,28 @@ class Waiter:
     tenant: str = field(compare=False)
     cost: float = field(compare=False)
     admitted: bool = field(compare=False, default=False)
+    reason: WaitReason = field(compare=False, default=WaitReason.CAPACITY)
+    process: Process | None = field(compare=False, default=None)
 
     @property
-    def flow(self) -> _FlowKey:
+    def flow(self) -> FlowKey:
         return self.model, self.tenant
+
+    @property
+    def blocker(self) -> Blocker:
+        return self.process or self.reason
 
 
 @dataclass(slots=True)
 class _Flow:
     weight: float
     virtual_time: float
-    waiters: list[Waiter] = field(default_factory=list)
-    checked_out: dict[str, float] = field(default_factory=dict)  # Cost by request id.
+    waiters: dict[Blocker, list[Waiter]] = field(default_factory=dict)  # No list is empty.
+    checked_out: dict[str, Waiter] = field(default_factory=dict)  # By request id.
+
+    @property
+    def size(self) -> int:
+        return sum(map(len, self.waiters.values()))
 
 
 class FairQueue:
@@ -59,32 +88,34 @@ class FairQueue:
     def __init__(self, max_size: int, weights: dict[str, float] | None = None) -> None:
         self._max_size = max_size
         self._weights = weights or {}
-        self._flows: dict[_FlowKey, _Flow] = {}
+        self._flows: dict[FlowKey, _Flow] = {}
         self._by_key: dict[str, Waiter] = {}
+        self.counts: Counter[Blocker] = Counter()  # Has only the blockers of queued requests.
         self._virtual_time = 0.0  # The virtual time of the flow that was served last.
-        self._idle: dict[_FlowKey, float] = {}  # Virtual times of idle flows that are still ahead of their share.
+        self._idle: dict[FlowKey, float] = {}  # Virtual times of idle flows that are still ahead of their share.
 
     def __len__(self) -> int:
         return len(self._by_key)
 
-    def __contains__(self, key: str) -> bool:
-        return key in self._by_key
+    def get(self, key: str) -> Waiter | None:
+        """Return a request's entry, or None if it is not queued."""
+        return self._by_key.get(key)
 
-    def has_waiters(self, model: str) -> bool:
-        """Return whether any request for the model is queued."""
-        return any(key[0] == model and flow.waiters for key, flow in self._flows.items())
+    def lacks_capacity(self, model: str) -> bool:
+        """Return whether any request for the model waits for capacity."""
+        return any(key[0] == model and WaitReason.CAPACITY in flow.waiters for key, flow in self._flows.items())
 
     def add(self, waiter: Waiter) -> bool:
         """Queue a request, or return False if `max_size` requests would be ahead of it."""
-        own = len(self._flows[waiter.flow].waiters) if waiter.flow in self._flows else 0
-        ahead = sum(min(len(flow.waiters), own + 1) for flow in self._flows.values())
+        own = self._flows[waiter.flow].size if waiter.flow in self._flows else 0
+        ahead = sum(min(flow.size, own + 1) for flow in self._flows.values())
         if ahead >= self._max_size and not waiter.admitted:
             return False
         self._insert(waiter)
         return True
 
     def restore(self, waiter: Waiter) -> None:
-        """Return a checked-out request to its previous position, ignoring the size limit."""
+        """Put a checked-out request back, possibly with another reason, ignoring the size limit."""
         self._insert(waiter)
         del self._flows[waiter.flow].checked_out[waiter.key]
 
@@ -92,37 +123,32 @@ class FairQueue:
         """Make a checkout final and charge the request's cost to its flow."""
         flow = self._flows[waiter.flow]
         self._virtual_time = max(self._virtual_time, flow.virtual_time)
-        flow.virtual_time += flow.checked_out.pop(waiter.key) / flow.weight
+        flow.virtual_time += flow.checked_out.pop(waiter.key).cost / flow.weight
         self._remove_flow_if_idle(waiter.flow)
 
-    def take(self) -> Waiter | None:
-        """Check out and commit the next request, if there is one."""
-        waiter = self.checkout(set())
-        if waiter is not None:
-            self.commit(waiter)
-        return waiter
-
-    def checkout(self, skip: set[str]) -> Waiter | None:
-        """Tentatively remove the next request whose key is not in `skip`. `commit` or `restore` must follow.
+    def checkout(self, blocker: Blocker, skip: Collection[str] = ()) -> Waiter | None:
+        """Tentatively remove the blocker's next request that is not in `skip`. `commit` or `restore` must follow.
 
         The requests in `skip` found no worker. A flow with fewer of them goes first whatever its virtual time, so that
         one flow's blocked requests cannot use up the tries of the others.
         """
-        best: tuple[int, float, _FlowKey] | None = None
+        best: tuple[int, float, FlowKey] | None = None
         chosen: Waiter | None = None
         for key, flow in self._flows.items():
-            skipped = next((index for index, waiter in enumerate(flow.waiters) if waiter.key not in skip), None)
+            waiters = flow.waiters.get(blocker, ())
+            skipped = next((index for index, waiter in enumerate(waiters) if waiter.key not in skip), None)
             if skipped is None:
                 continue
-            rank = (skipped, flow.virtual_time + sum(flow.checked_out.values()) / flow.weight, key)
+            pending = sum(waiter.cost for waiter in flow.checked_out.values())
+            rank = (skipped, flow.virtual_time + pending / flow.weight, key)
             if best is None or rank < best:
-                best, chosen = rank, flow.waiters[skipped]
+                best, chosen = rank, waiters[skipped]
         return None if chosen is None else self.checkout_key(chosen.key)
 
     def checkout_key(self, key: str) -> Waiter:
         """Check out a particular queued request, whatever its position."""
         chosen = self._by_key[key]
-        self._flows[chosen.flow].checked_out[chosen.key] = chosen.cost
+        self._flows[chosen.flow].checked_out[chosen.key] = chosen
         self._remove(chosen)
         return chosen
 
@@ -138,14 +164,21 @@ class FairQueue:
         if flow is None:
             virtual_time = max(self._idle.pop(waiter.flow, 0.0), self._virtual_time)
             flow = self._flows[waiter.flow] = _Flow(self._weights.get(waiter.tenant, 1.0), virtual_time)
-        insort(flow.waiters, waiter)
+        insort(flow.waiters.setdefault(waiter.blocker, []), waiter)
+        self.counts[waiter.blocker] += 1
 
     def _remove(self, waiter: Waiter) -> None:
         del self._by_key[waiter.key]
-        self._flows[waiter.flow].waiters.remove(waiter)
+        waiters, blocker = self._flows[waiter.flow].waiters, waiter.blocker
+        waiters[blocker].remove(waiter)
+        if not waiters[blocker]:
+            del waiters[blocker]
+        self.counts[blocker] -= 1
+        if not self.counts[blocker]:
+            del self.counts[blocker]
         self._remove_flow_if_idle(waiter.flow)
 
-    def _remove_flow_if_idle(self, key: _FlowKey) -> None:
+    def _remove_flow_if_idle(self, key: FlowKey) -> None:
         flow = self._flows[key]
         if flow.waiters or flow.checked_out:
             return

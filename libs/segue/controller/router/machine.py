@@ -8,8 +8,7 @@ Each request moves through these phases:
     ACCEPTED   The worker has reserved KV cache capacity and is restoring or prefilling.
     STREAMING  The attempt's delta has arrived and bound it: further tokens bypass the machine (see `output`). After a
                failure the request is planned again with its tokens appended (a resume).
-    WAITING    No worker has capacity, so the request is in the fair queue.
-    HELD       The best worker has too many unanswered offers, or the request's prefix is being prefilled elsewhere.
+    WAITING    The request is in the fair queue, for one of the reasons in `fair_queue.WaitReason`.
     DONE       The final delivery is sent and the request is forgotten.
 
 An event is handled in three steps. Guards (fences) ignore it unless it concerns the active attempt of a live request.
@@ -36,8 +35,8 @@ submission gets:
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Collection
 from dataclasses import replace
 from enum import StrEnum
 
@@ -89,14 +88,12 @@ from segue.controller.router.effects import (
 )
 from segue.controller.router.events import (
     CapacityFreed,
-    CoverageCheckDue,
+    CoverageChanged,
     CrashReported,
     DeadlineReached,
     DeltaReceived,
-    HoldExpired,
     OfferTimedOut,
     Planned,
-    PrefixesReported,
     ReplyReceived,
     RequestCancelled,
     ResultReceived,
@@ -104,16 +101,16 @@ from segue.controller.router.events import (
     RouteDropped,
     RouterEvent,
     Submitted,
+    WaitExpired,
     WorkerConnected,
 )
-from segue.controller.router.fair_queue import FairQueue, Waiter
+from segue.controller.router.fair_queue import FairQueue, Waiter, WaitReason
 from segue.controller.router.offer_windows import OfferWindows
 from segue.controller.router.output import UNBOUND, Output
 from segue.controller.router.quarantine import CrashHistory, Quarantine, Verdict, prompt_key
 from segue.controller.router.state import Attempt, Phase, RequestState
-from segue.controller.routing.bursts import PrefixHolds
 from segue.controller.routing.handover import Movable
-from segue.controller.routing.plan import Demand, HeldPrefix, Hold, ObstacleKind
+from segue.controller.routing.plan import Demand, Obstacle, ObstacleKind
 
 
 class Trigger(StrEnum):
@@ -123,9 +120,6 @@ class Trigger(StrEnum):
     PLAN_BLOCKED = "plan-blocked"  # No worker can take the request now, but waiting may help.
     PLAN_IMPOSSIBLE = "plan-impossible"
     WOKEN = "woken"
-    WINDOW_OPEN = "window-open"  # The chosen worker can take another offer.
-    PREFIX_UPDATED = "prefix-updated"  # The awaited prefix is ready, or its prefill was abandoned.
-    HOLD_EXPIRED = "hold-expired"
     REPLY_ACCEPTED = "reply-accepted"
     REPLY_DECLINED = "reply-declined"
     OFFER_TIMEOUT = "offer-timeout"
@@ -143,7 +137,7 @@ class Trigger(StrEnum):
 
 
 # After a failed attempt, the request tries the next candidate, is planned again, queues or fails.
-_RETRY_OR_END = frozenset({Phase.OFFERED, Phase.HELD, Phase.PLANNING, Phase.WAITING, Phase.DONE})
+_RETRY_OR_END = frozenset({Phase.OFFERED, Phase.PLANNING, Phase.WAITING, Phase.DONE})
 _DONE = frozenset({Phase.DONE})
 
 # (current phase, trigger) -> the phases that may follow.
@@ -152,10 +146,6 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
     (Phase.PLANNING, Trigger.PLAN_BLOCKED): frozenset({Phase.WAITING, Phase.PLANNING, Phase.DONE}),
     (Phase.PLANNING, Trigger.PLAN_IMPOSSIBLE): _DONE,
     (Phase.WAITING, Trigger.WOKEN): frozenset({Phase.PLANNING, Phase.DONE}),
-    **{
-        (Phase.HELD, trigger): frozenset({Phase.PLANNING, Phase.DONE})
-        for trigger in (Trigger.WINDOW_OPEN, Trigger.PREFIX_UPDATED, Trigger.HOLD_EXPIRED)
-    },
     (Phase.OFFERED, Trigger.REPLY_ACCEPTED): frozenset({Phase.ACCEPTED}),
     (Phase.OFFERED, Trigger.REPLY_DECLINED): _RETRY_OR_END,
     (Phase.OFFERED, Trigger.OFFER_TIMEOUT): _RETRY_OR_END,
@@ -177,7 +167,7 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
     },
     **{
         (phase, trigger): _DONE
-        for phase in (Phase.PLANNING, Phase.WAITING, Phase.HELD, Phase.OFFERED, Phase.ACCEPTED, Phase.STREAMING)
+        for phase in (Phase.PLANNING, Phase.WAITING, Phase.OFFERED, Phase.ACCEPTED, Phase.STREAMING)
         for trigger in (Trigger.CANCELLED, Trigger.DEADLINE)
     },
 }
@@ -186,6 +176,7 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
 # These declines indicate overload rather than a bad plan, so they do not count towards `max_attempts`.
 CAPACITY_DECLINES = frozenset({DeclineReason.INSUFFICIENT_PAGES, DeclineReason.QUEUE_FULL, DeclineReason.DRAINING})
 
+_UNCOVERED = frozenset({ObstacleKind.NO_WORKER, ObstacleKind.REPLACED})
 _MAX_LAST_ATTEMPT = 1 << 31  # Later attempt numbers must still fit their 32-bit field.
 _MAX_OFFER_TIMEOUT_FACTOR = 8
 _HANDOVER_BACKOFF_MS = 2_000.0  # A request that has returned to its draining worker runs there at least this long.
@@ -208,19 +199,17 @@ class RouterMachine:
         self._weights = dict(knobs.tenant_weights)
         self._queue = FairQueue(knobs.max_queue_size, self._weights)
         self._backlog = Backlog(self._weights)
-        self._holds = PrefixHolds()
-        self._failed_leaders: list[Process] = []  # Processes that abandoned a shared prefill during this event.
-        self._windows = OfferWindows(knobs.max_inflight_offers, knobs.max_queue_size, self._weights)
+        self._windows = OfferWindows(knobs.max_inflight_offers, self._queue)
         self._requests: dict[str, RequestState] = {}
         self._by_process: dict[Process, dict[str, None]] = {}  # Ordered sets of the request ids active on each.
         self._arrivals = 0
         self._last_plan_id = 0
         self._woken_this_round: set[str] = set()
-        self._uncovered: set[str] = set()  # Queued requests whose model has no worker.
         self._effects: list[RouterEffect] = []
         self._transitions: list[tuple[RequestState, Phase, Trigger]] = []
         self._now = 0.0
         self.reached: Counter[tuple[Phase, Trigger, Phase]] = Counter()  # Read by the simulator's coverage.
+        self.uncovered_refused = 0  # Requests that failed because their model had no worker for too long.
 
     # --- Queries ---
 
@@ -234,19 +223,19 @@ class RouterMachine:
         return len(self._queue)
 
     @property
-    def held(self) -> int:
-        """The number of requests that wait for an offer slot or for another request's prefill."""
-        return len(self._windows) + len(self._holds)
-
-    @property
-    def awaited_prefixes(self) -> Collection[str]:
-        """The prefixes that held requests wait for. The interpreter reports changes as `PrefixesReported`."""
-        return self._holds.prefixes
+    def uncovered(self) -> int:
+        """The number of requests whose model has no ready worker."""
+        return sum(state.no_worker_since_ms is not None for state in self._requests.values())
 
     def phase(self, request_id: str) -> Phase:
         """Return the request's phase, or DONE if it is unknown."""
         state = self._requests.get(request_id)
         return state.phase if state else Phase.DONE
+
+    def wait_reason(self, request_id: str) -> WaitReason | None:
+        """Return why the request is queued, or None if it is not."""
+        waiter = self._queue.get(request_id)
+        return waiter.reason if waiter else None
 
     def phases(self) -> dict[Phase, int]:
         """Return the number of requests in each phase."""
@@ -277,7 +266,7 @@ class RouterMachine:
         Raises:
             ControllerBugError: If a plan is malformed or an action violates the transition table.
         """
-        self._now, self._effects, self._transitions, self._failed_leaders = now_ms, [], [], []
+        self._now, self._effects, self._transitions = now_ms, [], []
         match event:
             case Submitted():
                 self._on_submitted(event)
@@ -291,10 +280,8 @@ class RouterMachine:
                 self._on_result(event)
             case OfferTimedOut():
                 self._on_offer_timeout(event)
-            case HoldExpired():
-                self._on_hold_expired(event)
-            case PrefixesReported():
-                self._on_prefixes_reported(event)
+            case WaitExpired():
+                self._on_wait_expired(event)
             case WorkerConnected():
                 self._share(self._quarantine.worker_reconnected((event.worker, event.epoch), now_ms))
             case CrashReported():
@@ -308,13 +295,13 @@ class RouterMachine:
             case DeadlineReached():
                 self._on_deadline(event)
             case CapacityFreed():
-                self._start_wake_round(event.slots, wake_uncovered=event.wake_uncovered)
-            case CoverageCheckDue():
-                if event.request_id in self._uncovered:
-                    self._wake(self._queue.checkout_key(event.request_id), wakes_left=0)
+                self._start_wake_round(event.slots)
+            case CoverageChanged():
+                self._on_coverage_changed()
             case RoomFound():
                 self._on_room_found(event)
-        self._wake_held()
+        while (waiter := self._windows.wake_next()) is not None:
+            self._wake(waiter)
         for state, before, trigger in self._transitions:
             self.reached[before, trigger, state.phase] += 1
             if state.phase not in TABLE[before, trigger]:
@@ -369,32 +356,29 @@ class RouterMachine:
                 raise ControllerBugError(state.phase.value, "Planned", "neither candidates nor an obstacle")
             if not self._begin_or_fence(state, Trigger.PLAN_RANKED, event) or not self._admit(state, plan.demand):
                 return
-            state.plan, state.obstacle = plan, None
+            state.plan, state.obstacle, state.no_worker_since_ms = plan, None, None
             state.ranked = plan.ranked[: self.knobs.ranked_recorded]
             state.remaining = list(range(len(state.ranked)))
             state.planned_ms, state.planned_at_index, state.planned_avoid = self._now, state.delivered, state.avoid
             state.records, state.out_of_capacity = [], True
-            if plan.hold is not None and self._hold_for_prefix(state, plan.hold):
-                state.ranked, state.remaining = (), []
-                return
             is_new = state.last is None and state.waiter is None and not state.interrupted
-            if is_new and self._queue.has_waiters(state.request.model):
+            if is_new and self._queue.lacks_capacity(state.request.model):
                 state.ranked, state.remaining = (), []
-                if self._enqueue(state):
+                if self._enqueue(state, WaitReason.CAPACITY):
                     self._start_wake_round()
             else:
                 self._offer_next(state)
             return
-        state.obstacle = plan.obstacle
-        code = _fatal_status(state, plan.obstacle.kind)
-        if code is not None:
+        state.obstacle = obstacle = plan.obstacle
+        if (error := self._fatal_error(state, obstacle)) is not None:
             if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
-                error = self._error(state.request.request_id, code, plan.obstacle.detail, state)
-                self._end_request(state, replace(error, refused=plan.obstacle.kind is ObstacleKind.REFUSED))
+                self._end_request(state, error)
         elif self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event) and self._admit(state, plan.demand):
-            self._enqueue(state)
-            if state.phase is Phase.WAITING and plan.obstacle.kind is ObstacleKind.NO_WORKER:
-                self._uncovered.add(event.request_id)
+            if obstacle.kind in _UNCOVERED:
+                self._wait_for_worker(state, obstacle)
+            else:
+                state.no_worker_since_ms = None
+                self._enqueue(state, WaitReason.CAPACITY)
 
     def _on_reply(self, event: ReplyReceived) -> None:
         reply = event.reply
@@ -542,18 +526,19 @@ class RouterMachine:
             )
             self._offer_next(state)
 
-    def _on_hold_expired(self, event: HoldExpired) -> None:
+    def _on_wait_expired(self, event: WaitExpired) -> None:
         state = self._find_request(event, event.request_id)
         if state is None or self.fence.stops(RouterFence.STALE_PLAN, event.plan_id != state.plan_id, event):
             return
-        if self._begin_or_fence(state, Trigger.HOLD_EXPIRED, event):
-            self._replan_held(state, expired=True)
+        if not self.fence.stops(RouterFence.WRONG_PHASE, not state.has_wait_timer, event):
+            self._wake(self._queue.checkout_key(event.request_id))
 
-    def _on_prefixes_reported(self, event: PrefixesReported) -> None:
-        for request_id in self._holds.waiting_for((event.worker, event.epoch), event.prefixes):
-            state = self._requests[request_id]
-            if self._begin_or_fence(state, Trigger.PREFIX_UPDATED, event):
-                self._replan_held(state)
+    def _on_coverage_changed(self) -> None:
+        """Plan all requests that lack a worker or capacity again, because either may have become the other."""
+        self._woken_this_round = set()
+        for reason in (WaitReason.NO_WORKER, WaitReason.CAPACITY):
+            while (waiter := self._queue.checkout(reason)) is not None:
+                self._wake(waiter)
 
     def _on_room_found(self, event: RoomFound) -> None:
         active_there = self._by_process.get((event.worker, event.epoch), {})
@@ -594,7 +579,6 @@ class RouterMachine:
         """Retry the process's requests elsewhere. If it crashed, count that against them and their prompts."""
         lost = event.loss is not Loss.RETIRED
         process = (event.worker, event.epoch)
-        self._failed_leaders.append(process)
         affected = [self._requests[key] for key in self._by_process.get(process, {})]
         crashed = lost and not event.draining
         # An unanswered offer was sent after the worker had fallen silent, so it cannot be the cause.
@@ -663,7 +647,7 @@ class RouterMachine:
     # --- Actions ---
 
     def _request_plan(self, state: RequestState, *, query_catalog: bool, skip_fast_path: bool = False) -> None:
-        """Request a new plan, or end the request if it is complete, cannot be resumed or is out of retries."""
+        """Request a new plan, unless the request is complete, cannot be resumed, is out of retries or must wait."""
         finish_reason = state.finished_early()
         if finish_reason is not None:
             self._complete(state, finish_reason)
@@ -676,15 +660,15 @@ class RouterMachine:
         elif state.failed_attempts >= self.knobs.max_attempts:
             text = f"{state.failed_attempts} attempts failed, the last one: {state.last_failure}; try again later"
             self._fail(state, StatusCode.UNAVAILABLE, text)
+        elif state.plan_delay_ms:
+            delay_ms, state.plan_delay_ms = state.plan_delay_ms, 0.0
+            self._enqueue(state, WaitReason.QUARANTINE, timeout_ms=delay_ms)
         else:
             self._last_plan_id += 1
             state.plan_id = self._last_plan_id
             state.plans += 1
             state.phase = Phase.PLANNING
             request = state.attempt_request(self._now)
-            held = state.held
-            if held is not None:
-                held = replace(held, remaining_wait_ms=max(0.0, state.held_at_ms + held.remaining_wait_ms - self._now))
             self._effects.append(
                 PlanRequested(
                     request.request_id,
@@ -694,12 +678,39 @@ class RouterMachine:
                     state.avoid,
                     query_catalog,
                     skip_fast_path,
-                    held,
-                    state.has_alternative,
-                    state.plan_delay_ms,
+                    state.waiter.reason if state.waiter else None,
                 )
             )
-            state.plan_delay_ms = 0.0
+
+    def _fatal_error(self, state: RequestState, obstacle: Obstacle) -> ErrorDelivery | None:
+        """Return the error with which a request fails when it has no candidate, or None if it should wait."""
+        request_id, kind = state.request.request_id, obstacle.kind
+        if kind is ObstacleKind.REFUSED or (kind in _UNCOVERED and state.has_alternative):
+            return replace(self._error(request_id, StatusCode.UNAVAILABLE, obstacle.detail, state), refused=True)
+        if kind is ObstacleKind.TOO_LONG and state.sliced and not state.output.tokens:
+            return self._error(request_id, StatusCode.OUT_OF_RANGE, obstacle.detail, state)
+        # A stream that has begun was feasible once, so it waits until its deadline for a suitable worker.
+        if kind.code is None or state.delivered:
+            return None
+        return self._error(request_id, kind.code, obstacle.detail, state)
+
+    def _wait_for_worker(self, state: RequestState, obstacle: Obstacle) -> None:
+        """Queue a request whose model has no ready worker, or fail it if it has waited as long as it may."""
+        if state.no_worker_since_ms is None:
+            state.no_worker_since_ms = self._now
+        remaining_ms = state.no_worker_since_ms + obstacle.max_wait_ms - self._now
+        if remaining_ms > 0:
+            timeout_ms = min(remaining_ms, self.knobs.coverage_check_ms if state.fingerprint else math.inf)
+            self._enqueue(state, WaitReason.NO_WORKER, timeout_ms=timeout_ms)
+        elif obstacle.kind is ObstacleKind.REPLACED:
+            model = state.request.model
+            text = f"the weights or the tokenizer of model {model!r} have been replaced; send the request again"
+            self._fail(state, StatusCode.UNAVAILABLE, text)
+        else:
+            self.uncovered_refused += 1
+            waited_s = obstacle.max_wait_ms / 1_000
+            text = f"no worker can be reached that serves its model (waited {waited_s:g} s); try again later"
+            self._fail(state, StatusCode.UNAVAILABLE, text)
 
     def _admit(self, state: RequestState, demand: Demand | None) -> bool:
         """Add a planned request to the backlog. If its first wait is too long, shed it and return False."""
@@ -727,8 +738,8 @@ class RouterMachine:
         if busy := self._quarantine.busy_processes(state.crashes, self._now):
             state.remaining = [i for i in state.remaining if processes[i] not in busy]
         if state.out_of_capacity and any(record.outcome is Outcome.DECLINED for record in state.records):
-            # A held request gets a new plan. If all workers are full, it would go from one hold to the next and never
-            # reach the queue, and such requests would keep each other's offer windows full.
+            # A wait for an offer slot ends in a new plan. If all workers are full, the request would go from one such
+            # wait to the next, and such requests would keep each other's offer windows full.
             request_id = state.request.request_id
             state.remaining = [i for i in state.remaining if self._windows.can_offer(request_id, processes[i])]
         exhausted = not state.remaining
@@ -738,7 +749,7 @@ class RouterMachine:
             self._record_decision(state)
             was_fast_path = state.plan.is_fast_path
             if exhausted and state.out_of_capacity and not must_fail and not was_fast_path:
-                self._enqueue(state)
+                self._enqueue(state, WaitReason.CAPACITY)
             else:
                 self._request_plan(state, query_catalog=True, skip_fast_path=was_fast_path)
             return
@@ -746,7 +757,8 @@ class RouterMachine:
         candidate = option.candidate
         process = processes[state.remaining[0]]
         if not self._windows.can_offer(state.request.request_id, process):
-            self._hold_for_offer_slot(state, process)
+            self._record_decision(state)
+            self._enqueue(state, WaitReason.OFFER_SLOT, process)
             return
         choice = state.remaining.pop(0)
         state.attempt_number += 1
@@ -777,65 +789,13 @@ class RouterMachine:
             SendOffer(candidate.worker, offer, state.output),
         ]
 
-    def _hold_for_offer_slot(self, state: RequestState, process: Process) -> None:
-        """Hold the request until the process answers an earlier offer, or fail it if too many are held."""
-        self._windows.release_slot(state.request.request_id)
-        if self._windows.hold(_waiter(state), process):
-            state.phase = Phase.HELD
-            return
-        text = f"{self.knobs.max_queue_size} requests already wait for the chosen worker; try again later"
-        self._record_decision(state)
-        self._fail(state, StatusCode.RESOURCE_EXHAUSTED, text)
-
-    def _hold_for_prefix(self, state: RequestState, hold: Hold) -> bool:
-        """Hold the request while other workers prefill its prefix. Return False if too many are held."""
-        if len(self._holds) >= self.knobs.max_queue_size:
-            return False
-        request_id = state.request.request_id
-        self._windows.release_slot(request_id)
-        if state.held is None:
-            state.held = HeldPrefix(hold.prefix, hold.tokens, hold.max_wait_ms)
-            state.held_at_ms = self._now
-        else:
-            state.held = replace(state.held, prefix=hold.prefix, tokens=hold.tokens)
-        self._holds.add(request_id, hold)
-        state.phase = Phase.HELD
-        self._effects.append(SetTimer(TimerId(TimerKind.HOLD, request_id, state.plan_id), hold.wait_ms))
-        if self._leave_queue(state):  # Pass the unused slot on.
-            self._wake_next(state.wakes_left)
-        return True
-
-    def _replan_held(self, state: RequestState, *, expired: bool = False) -> None:
-        """Plan a held request again because its prefix is ready, late or abandoned. It may be held again."""
-        self._remove_hold(state, expired=expired)
-        state.held_ms = self._now - state.held_at_ms
-        self._request_plan(state, query_catalog=False)
-
-    def _remove_hold(self, state: RequestState, *, expired: bool = False) -> None:
-        request_id = state.request.request_id
-        if self._holds.remove(request_id) and not expired:
-            self._effects.append(CancelTimer(TimerId(TimerKind.HOLD, request_id, state.plan_id)))
-
-    def _wake_held(self) -> None:
-        """Plan the held requests whose awaited prefill was abandoned or whose worker has a free offer slot."""
-        for process in self._failed_leaders:
-            for held_id in self._holds.led_by(process):
-                state = self._requests[held_id]
-                if self._begin_transition(state, Trigger.PREFIX_UPDATED):
-                    self._replan_held(state)
-        while (request_id := self._windows.wake_next()) is not None:
-            state = self._requests[request_id]
-            if not self._begin_transition(state, Trigger.WINDOW_OPEN):
-                raise ControllerBugError(state.phase.value, Trigger.WINDOW_OPEN.value, "it is not held")
-            self._record_decision(state)
-            self._request_plan(state, query_catalog=state.plan.is_fast_path)
-
     def _accept(self, state: RequestState) -> None:
         state.plan = replace(state.plan, prompt=NO_PROMPT)  # The fleet has it, and a stream may run for minutes.
         attempt = _active_attempt(state)
         self._windows.answered((attempt.candidate.worker, attempt.candidate.epoch))
         state.phase, state.admitted, state.way_back = Phase.ACCEPTED, True, None
         self._leave_queue(state)
+        state.wakes_left = 0
         timer = TimerId(TimerKind.OFFER, attempt.assignment.request_id, attempt.assignment.attempt)
         self._effects += [CancelTimer(timer), OfferAccepted(attempt.assignment)]
 
@@ -894,8 +854,6 @@ class RouterMachine:
                 attempt.timings,
             )
         )
-        if state.plan.is_leader and not delivered:
-            self._failed_leaders.append((candidate.worker, candidate.epoch))
         if state.phase is Phase.OFFERED:
             self._windows.answered((candidate.worker, candidate.epoch))
             self._effects.append(CancelTimer(TimerId(TimerKind.OFFER, assignment.request_id, assignment.attempt)))
@@ -907,55 +865,70 @@ class RouterMachine:
             state.remaining = []
             state.out_of_capacity = False
 
-    def _enqueue(self, state: RequestState) -> bool:
-        """Put the request in the fair queue. If the queue is full, fail the request and return False."""
-        waiter, state.waiter = state.waiter, None
-        self._windows.release_slot(state.request.request_id)
-        if waiter is not None:
-            state.phase = Phase.WAITING
-            self._queue.restore(waiter)
-            self._woken_this_round.add(waiter.key)
-            self._wake_next(state.wakes_left)
-            return True
-        if self._queue.add(_waiter(state)):
-            state.phase = Phase.WAITING
-            return True
-        text = f"{self.knobs.max_queue_size} requests already wait for capacity; try again later"
-        self._fail(state, StatusCode.RESOURCE_EXHAUSTED, text)
-        return False
+    def _enqueue(
+        self, state: RequestState, reason: WaitReason, process: Process | None = None, timeout_ms: float = math.inf
+    ) -> bool:
+        """Queue the request, and wake it after `timeout_ms` at the latest. If the queue is full, fail it instead.
 
-    def _leave_queue(self, state: RequestState) -> bool:
-        """Commit the request's checkout from the fair queue, and return whether it was checked out."""
+        Returns:
+            Whether the request is queued.
+        """
+        request_id, waiter = state.request.request_id, _waiter(state, reason, process)
+        self._windows.release_slot(request_id)
+        if state.waiter is not None:
+            self._queue.restore(waiter)
+            self._woken_this_round.add(request_id)
+        elif not self._queue.add(waiter):
+            text = f"{self.knobs.max_queue_size} requests already wait at the router; try again later"
+            self._fail(state, StatusCode.RESOURCE_EXHAUSTED, text)
+            return False
+        state.phase, state.waiter, state.has_wait_timer = Phase.WAITING, None, timeout_ms < math.inf
+        if state.has_wait_timer:
+            self._effects.append(SetTimer(TimerId(TimerKind.WAIT, request_id, state.plan_id), timeout_ms))
+        if reason is not WaitReason.OFFER_SLOT:  # That request has found room, and is about to use it.
+            self._pass_turn(state)
+        return True
+
+    def _leave_queue(self, state: RequestState) -> None:
+        """Take the request out of the queue for good. If it is checked out, this charges its tenant."""
         waiter, state.waiter = state.waiter, None
         if waiter is not None:
             self._queue.commit(waiter)
-        return waiter is not None
+        self._queue.discard(state.request.request_id)
+        self._woken_this_round.discard(state.request.request_id)
+        self._cancel_wait_timer(state)
 
-    def _start_wake_round(self, slots: int = 1, *, wake_uncovered: bool = False) -> None:
-        """Wake one queued request per free slot.
+    def _cancel_wait_timer(self, state: RequestState) -> None:
+        if state.has_wait_timer:
+            state.has_wait_timer = False
+            self._effects.append(CancelTimer(TimerId(TimerKind.WAIT, state.request.request_id, state.plan_id)))
 
-        Every queued request is eligible again. Those without a worker need `wake_uncovered`, because they
-        would use up the tries of other models' requests.
-        """
-        self._woken_this_round = set() if wake_uncovered else set(self._uncovered)
-        for _ in range(min(slots, len(self._queue) - len(self._woken_this_round))):
+    def _start_wake_round(self, slots: int = 1) -> None:
+        """Wake one request per free slot. Every request that waits for capacity is eligible again."""
+        self._woken_this_round = set()
+        for _ in range(min(slots, self._queue.counts[WaitReason.CAPACITY])):
             self._wake_next(self.knobs.wake_passes)
+
+    def _pass_turn(self, state: RequestState) -> None:
+        """If the request was woken for a free slot that it will not use, let the next one try."""
+        wakes_left, state.wakes_left = state.wakes_left, 0
+        self._wake_next(wakes_left)
 
     def _wake_next(self, wakes_left: int) -> None:
         """Let the next queued request try a free slot. At most `wakes_left` requests may still try it."""
-        waiter = self._queue.checkout(self._woken_this_round) if wakes_left > 0 else None
-        if waiter is not None:
-            self._wake(waiter, wakes_left - 1)
+        if wakes_left > 0 and (waiter := self._queue.checkout(WaitReason.CAPACITY, self._woken_this_round)):
+            self._requests[waiter.key].wakes_left = wakes_left - 1
+            self._wake(waiter)
 
-    def _wake(self, waiter: Waiter, wakes_left: int) -> None:
-        """Plan a checked-out request again. If it stays blocked, `wakes_left` more requests may try."""
-        self._woken_this_round.add(waiter.key)
-        self._uncovered.discard(waiter.key)
+    def _wake(self, waiter: Waiter) -> None:
+        """Plan a checked-out request again."""
         state = self._requests[waiter.key]
         if not self._begin_transition(state, Trigger.WOKEN):
             raise ControllerBugError(state.phase.value, Trigger.WOKEN.value, "a queued request that does not wait")
-        state.waiter, state.wakes_left = waiter, wakes_left
-        self._request_plan(state, query_catalog=state.plan.is_fast_path)
+        self._cancel_wait_timer(state)
+        state.waiter = waiter
+        # A lost worker may have stored the tokens that it generated since the last lookup.
+        self._request_plan(state, query_catalog=state.plan.is_fast_path or waiter.reason is WaitReason.QUARANTINE)
 
     def _note_interruption(self, state: RequestState, process: Process) -> None:
         """Tell the quarantine that the process may have crashed under the request, and delay the retry if it asks."""
@@ -979,11 +952,9 @@ class RouterMachine:
         attempt.usage, attempt.timings = result.usage, result.timings
 
     def _abandon(self, state: RequestState, outcome: Outcome, detail: str) -> None:
-        """Cancel the active attempt and leave the queue, because the request is ending."""
+        """Cancel the active attempt, if any, because the request is ending."""
         if state.active is not None:
             self._end_attempt(state, outcome, detail, cancel=True)
-        self._queue.discard(state.request.request_id)
-        self._uncovered.discard(state.request.request_id)
 
     def _complete(self, state: RequestState, reason: FinishReason) -> None:
         if state.active is not None:
@@ -1021,17 +992,17 @@ class RouterMachine:
         self._backlog.discard(state.request)
         if state.output.tokens:
             self._backlog.learn(state.request, len(state.output.tokens))
-        self._windows.discard(request_id)
-        self._remove_hold(state)
+        self._windows.release_slot(request_id)
+        self._leave_queue(state)
         state.phase = Phase.DONE
         del self._requests[request_id]
         self._effects += [
             CancelTimer(TimerId(TimerKind.DEADLINE, request_id, state.origin)),
             Deliver(state.origin, delivery),
         ]
-        if self._leave_queue(state):  # Pass the unused slot on.
-            self._wake_next(state.wakes_left)
-        elif state.last is not None and len(self._queue):  # The request may have freed capacity on its worker.
+        if state.wakes_left:
+            self._pass_turn(state)
+        elif state.last is not None:  # The request may have freed capacity on its worker.
             self._start_wake_round()
 
     def _record_decision(self, state: RequestState) -> None:
@@ -1041,27 +1012,17 @@ class RouterMachine:
         state.records = []
 
 
-def _waiter(state: RequestState) -> Waiter:
-    """Build the request's entry for a fair queue."""
+def _waiter(state: RequestState, reason: WaitReason, process: Process | None) -> Waiter:
+    """Build the request's entry for the queue."""
     request = state.request
     cost = float(len(request.tokens) + request.predicted_limit)
     order = (not state.interrupted, -request.priority, state.arrival)
-    return Waiter(*order, request.request_id, request.model, request.tenant, cost, state.admitted)
+    return Waiter(*order, request.request_id, request.model, request.tenant, cost, state.admitted, reason, process)
 
 
 def _may_hand_over(state: RequestState, now_ms: float) -> bool:
     is_due = state.handed_over_ms is None or now_ms >= state.handed_over_ms + _HANDOVER_BACKOFF_MS
     return state.phase in (Phase.ACCEPTED, Phase.STREAMING) and state.resumable and state.way_back is None and is_due
-
-
-def _fatal_status(state: RequestState, obstacle: ObstacleKind) -> StatusCode | None:
-    """Return the status with which a request fails when it has no candidate, or None if it should wait."""
-    if obstacle is ObstacleKind.TOO_LONG and state.sliced and not state.output.tokens:
-        return StatusCode.OUT_OF_RANGE
-    if obstacle in (ObstacleKind.REFUSED, ObstacleKind.REPLACED):
-        return obstacle.code
-    # A stream that has begun was feasible once, so it waits until its deadline for a suitable worker.
-    return None if state.delivered else obstacle.code
 
 
 def _active_attempt(state: RequestState) -> Attempt:

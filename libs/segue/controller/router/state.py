@@ -22,7 +22,7 @@ from segue.controller.router.effects import AttemptRecord, Decision
 from segue.controller.router.fair_queue import Waiter
 from segue.controller.router.output import Output
 from segue.controller.router.quarantine import CrashHistory
-from segue.controller.routing.plan import HeldPrefix, Obstacle, Plan
+from segue.controller.routing.plan import Obstacle, Plan
 
 NO_USAGE, NO_TIMINGS, NO_PLAN = Usage(), Timings(), Plan()
 
@@ -32,7 +32,6 @@ class Phase(StrEnum):
 
     PLANNING = "planning"
     WAITING = "waiting"
-    HELD = "held"
     OFFERED = "offered"
     ACCEPTED = "accepted"
     STREAMING = "streaming"
@@ -97,7 +96,7 @@ class RequestState:
     active: Attempt | None = None
     last: Attempt | None = None  # The most recent attempt, even if it has ended.
     last_failure: str = ""
-    plan_delay_ms: float = 0.0  # Applies to the next plan only.
+    plan_delay_ms: float = 0.0  # The time for which it is quarantined before its next plan.
     # The current plan.
     plans: int = 0  # The number of plans that were requested.
     plan_id: int = 0
@@ -109,14 +108,12 @@ class RequestState:
     remaining: list[int] = field(default_factory=list)  # Indices into `ranked` that are still to be tried.
     records: list[AttemptRecord] = field(default_factory=list)
     out_of_capacity: bool = False  # Whether every attempt of this plan failed for lack of capacity.
-    # Waiting for capacity.
+    # Waiting in the queue.
     obstacle: Obstacle | None = None
     waiter: Waiter | None = None  # Set while the request is checked out of the fair queue.
     wakes_left: int = 0  # How many more queued requests may try the slot if this one cannot use it.
-    # Waiting for another request's prefill.
-    held: HeldPrefix | None = None  # Its wait budget counts from `held_at_ms`.
-    held_at_ms: float = 0.0  # Start of the first hold.
-    held_ms: float = 0.0  # Total time held before the current plan.
+    has_wait_timer: bool = False
+    no_worker_since_ms: float | None = None
     # Leaving a draining worker.
     handed_over_ms: float | None = None  # When the latest handover was requested.
     way_back: RankedCandidate | None = None  # The draining worker, until it fails the request or any worker accepts.
@@ -212,5 +209,4 @@ class RequestState:
             avoid=self.planned_avoid,
             revision=self.plan.revision,
             tiebreak=self.plan.tiebreak,
-            held_ms=self.held_ms,
         )

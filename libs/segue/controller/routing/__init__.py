@@ -1,16 +1,18 @@
 """Routing: choose the worker and cached prefix with the lowest predicted time to first token (TTFT).
 
-`planner.plan_request` runs these steps and returns a `plan.Plan`:
+`steps.plan_steps` is the entry point. It asks its caller for catalog entries where they could matter, and calls
+`planner.plan_request`, which runs these steps and returns a `plan.Plan`:
 
 1. `match` finds how much of the prompt's KV cache each worker holds.
 2. `filters` removes workers that cannot run the request. Add a new hard constraint there.
 3. `score` predicts TTFT for a shortlist of workers, and adds a penalty for recomputing a prefix on a busy one.
    `restore` prices loading from RAM, SSD, peers and S3.
 4. `pick` orders the candidates and breaks near ties.
-5. `bursts` holds or spreads requests that share a new prefix.
+5. `bursts` spreads requests that share a new prefix.
 6. `demand` estimates the request's device time, from which the router predicts queue waits.
 
 `fast_path` plans a prompt that is mostly on a device from its end alone, and without the catalog.
+`coverage` decides how long a request may wait while its model has no worker.
 `handover` chooses the requests of a draining worker for which other workers have room.
 
 The steps read a `fleet.Fleet`, the router's view of its workers. It contains the `prefix_index` of their devices, the

@@ -89,7 +89,7 @@ def plan_on_device(
     }
     # Removing candidates can move the edge of the near tie, so the hits are ranked again.
     ranked = rank(request.request_id, list(hits), avoid, plan.tiebreak)
-    if plan.hold is not None or not ranked or ranked[0] != plan.ranked[0].candidate:
+    if not ranked or ranked[0] != plan.ranked[0].candidate:
         return None
     return replace(plan, ranked=tuple(hits[hit] for hit in ranked), is_fast_path=True)
 

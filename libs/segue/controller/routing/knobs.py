@@ -13,8 +13,8 @@ class RoutingKnobs:
         shortlist_size: Workers per model variant that are scored exactly.
         max_ranked: Candidates kept in a plan.
         settle_ms: A heartbeat received this long after an offer was accepted is assumed to include that assignment.
-        prefix_copies: Workers that may prefill the same long prefix at once. Further requests wait for them.
-        coalesce_min_prefill_ms: Prefill time from which a prefix counts as long, and so is worth waiting for.
+        prefix_copies: Workers that share a burst if its prefix cannot be fetched quickly. Each prefills it.
+        coalesce_min_prefill_ms: Prefill time from which a prefix counts as long, so that the rules for bursts apply.
         burst_min_requests: Requests that follow a new prefix to its worker before later ones are spread.
         burst_window_ms: How long a prefix counts as new after it is first sent to a worker.
     """

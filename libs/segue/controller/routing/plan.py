@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from enum import Enum
 
 from segue.controller.feedback import NO_PROMPT, PlannedPrompt
-from segue.controller.protocol import Process, Pruned, RankedCandidate, StatusCode
+from segue.controller.protocol import Pruned, RankedCandidate, StatusCode
 
 
 class ObstacleKind(Enum):
@@ -15,10 +16,9 @@ class ObstacleKind(Enum):
     UNKNOWN_MODEL = "unknown-model"
     TOO_LONG = "too-long"
     NO_WORKER = "no-worker"  # No worker of the model is reachable, or all of them are draining.
-    NO_COVERAGE = "no-coverage"  # Like NO_WORKER, but the pool's policy forbids waiting any longer.
+    REPLACED = "replaced"  # Like NO_WORKER, but the weights or tokenizer that the request needs seem to be replaced.
     NO_CAPACITY = "no-capacity"
     REFUSED = "refused"  # This router cannot serve the request, but another one may.
-    REPLACED = "replaced"  # The model variant that began the stream will not return.
 
     @property
     def code(self) -> StatusCode | None:
@@ -29,9 +29,7 @@ class ObstacleKind(Enum):
 _FATAL_STATUS = {
     ObstacleKind.UNKNOWN_MODEL: StatusCode.NOT_FOUND,
     ObstacleKind.TOO_LONG: StatusCode.INVALID_ARGUMENT,
-    ObstacleKind.NO_COVERAGE: StatusCode.UNAVAILABLE,
     ObstacleKind.REFUSED: StatusCode.UNAVAILABLE,
-    ObstacleKind.REPLACED: StatusCode.UNAVAILABLE,
 }
 
 
@@ -41,6 +39,7 @@ class Obstacle:
 
     kind: ObstacleKind
     detail: str
+    max_wait_ms: float = math.inf  # How long the request may be without a worker; see `coverage`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,34 +60,6 @@ class TieBreak:
 
 
 DEFAULT_TIEBREAK = TieBreak()
-
-
-@dataclass(frozen=True, slots=True)
-class Hold:
-    """An instruction to wait for a prefix that other workers are prefilling, instead of prefilling it again.
-
-    Attributes:
-        prefix: Hash of the prefix's last chunk.
-        tokens: Length of the prefix.
-        leaders: The worker processes that are prefilling it, or have it only in GPU pages, which peers cannot read.
-        wait_ms: Time after which the request is planned again if the leaders report nothing.
-        max_wait_ms: Limit on all of the request's holds together: the time it would need to prefill alone.
-    """
-
-    prefix: str
-    tokens: int
-    leaders: tuple[Process, ...]
-    wait_ms: float
-    max_wait_ms: float
-
-
-@dataclass(frozen=True, slots=True)
-class HeldPrefix:
-    """The prefix for which a request was held and how much longer it may wait; an input to its next plan."""
-
-    prefix: str
-    tokens: int
-    remaining_wait_ms: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,8 +89,6 @@ class Plan:
         obstacle: Why there is no candidate.
         is_fast_path: Only GPU hits or only the preferred worker are ranked. If they all decline, a full plan is made.
         revision: The etcd revision of the catalog lookup; 0 if only cached entries were used.
-        hold: Set if the request should wait instead of being offered now.
-        is_leader: The best candidate prefills a prefix so long that other requests may be held for it.
         tiebreak: How near ties were ordered.
         demand: Set if any worker serves the model, even if none has room now.
         prompt: Passed to the fleet with each offer, until one is accepted.
@@ -130,8 +99,6 @@ class Plan:
     obstacle: Obstacle | None = None
     is_fast_path: bool = False
     revision: int = 0
-    hold: Hold | None = None
-    is_leader: bool = False
     tiebreak: TieBreak = DEFAULT_TIEBREAK
     demand: Demand | None = None
     prompt: PlannedPrompt = field(default=NO_PROMPT, repr=False)

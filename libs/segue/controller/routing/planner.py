@@ -1,6 +1,6 @@
 """The routing pipeline: match the prompt, filter the workers, score a shortlist, and pick an order.
 
-`plan_request` is the entry point. A continuing conversation reaches it through `fast_path`.
+`plan_request` runs it. A continuing conversation reaches it through `fast_path`.
 
 Planning only reads the fleet. A plan affects later ones once it leads to an offer (`feedback.LoadAssumed`).
 """
@@ -18,7 +18,7 @@ from segue.controller.routing.filters import FILTERS, filter_workers
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import PrefixMatch, Variant
 from segue.controller.routing.pick import favor_least_used, rank
-from segue.controller.routing.plan import DEFAULT_TIEBREAK, HeldPrefix, Obstacle, ObstacleKind, Plan
+from segue.controller.routing.plan import DEFAULT_TIEBREAK, Obstacle, ObstacleKind, Plan
 from segue.controller.routing.score import Scorer, penalize_recomputation, shortlist, worker_terms
 
 
@@ -28,7 +28,6 @@ def plan_request(
     fleet: Fleet,
     now_ms: float,
     avoid: Collection[str] = (),
-    held: HeldPrefix | None = None,
 ) -> Plan:
     """Rank the ways to run a request, or explain why there is none.
 
@@ -38,16 +37,15 @@ def plan_request(
         fleet: The router's view of the workers.
         now_ms: The router's clock.
         avoid: Workers that recently failed this request. They rank last.
-        held: The prefix for which the request has already waited, if any.
     """
     if preferred := _plan_on_preferred_worker(request, variants, fleet, now_ms, avoid):
         return preferred
-    plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, held, claimable=())
+    plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, claimable=())
     if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_CAPACITY:
         return plan
     # Every worker is full, but one may make room if another tenant has more than its share.
     if claimable := fleet.claimable_workers(request.tenant_tag, now_ms):
-        plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, held, claimable)
+        plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, claimable)
     return plan
 
 
@@ -57,7 +55,6 @@ def _plan_on_all_workers(
     fleet: Fleet,
     now_ms: float,
     avoid: Collection[str],
-    held: HeldPrefix | None,
     claimable: Collection[str],
 ) -> Plan:
     knobs = fleet.knobs
@@ -77,7 +74,7 @@ def _plan_on_all_workers(
         workers = worker_terms(views, match.prompt_tokens, now_ms)
         if not scorers:
             fastest = min([terms.prefill_ms_per_token for terms in workers])
-            tiebreak = initial_tiebreak(match, held, fastest, knobs.coalesce_min_prefill_ms)
+            tiebreak = initial_tiebreak(match, fastest, knobs.coalesce_min_prefill_ms)
         shortlisted = shortlist(workers, match, knobs.shortlist_size, avoid, tiebreak.key or request.request_id)
         pruned["shortlist"] += len(workers) - len(shortlisted)
         scorer = scorers[match.fingerprint] = Scorer(match, fleet, now_ms, pruned)
@@ -94,14 +91,12 @@ def _plan_on_all_workers(
     kept = ranked[: knobs.max_ranked]
     pruned["rank"] += len(ranked) - len(kept)
 
-    # In a prefix burst, the request may wait for other workers' prefill (hold) or go to a less used worker (spread).
+    # In a prefix burst, the request may go to a less used worker.
     fingerprint = ranked[0].fingerprint
     same_variant = [candidate for candidate in ranked if candidate.fingerprint == fingerprint]
-    policy = BurstPolicy(scorers[fingerprint].match, same_variant, held, fleet, now_ms)
-    burst, hold = policy.burst(tiebreak), policy.hold()
-    if hold is not None:
-        pruned["held"] += sum(candidate.cached_tokens < hold.tokens for candidate in same_variant)
-    elif burst is not None and (spread := policy.spread(burst)):
+    policy = BurstPolicy(scorers[fingerprint].match, same_variant, fleet, now_ms)
+    burst = policy.burst(tiebreak)
+    if burst is not None and (spread := policy.spread(burst)):
         kept = _distinct_workers_first(ranked)[: knobs.max_ranked]
         tiebreak = favor_least_used(kept, avoid, spread, burst.counts)
 
@@ -112,10 +107,8 @@ def _plan_on_all_workers(
     return Plan(
         offers,
         _pruned_counts(pruned),
-        hold=hold,
-        is_leader=policy.is_leader(),
         tiebreak=tiebreak,
-        demand=estimate_demand(scorers[kept[0].fingerprint].match, fleet, None if hold else kept[0]),
+        demand=estimate_demand(scorers[kept[0].fingerprint].match, fleet, kept[0]),
         prompt=PlannedPrompt(chunks, burst, claimant=request.tenant_tag if claimable else None),
     )
 

@@ -33,9 +33,9 @@ from segue.controller.router.effects import (
     TimerId,
     TimerKind,
 )
+from segue.controller.router.fair_queue import WaitReason
 from segue.controller.router.machine import RouterMachine
 from segue.controller.router.state import Phase
-from segue.controller.routing.plan import Hold
 from segue.simulation.checks.invariants import Invariant
 from segue.simulation.checks.tokens import check_delivery
 from segue.simulation.core.schedule import RequestSpec
@@ -73,8 +73,6 @@ class TrackedRequest:
     last_attempt: int = 0
     plan_id: int = 0
     planning: bool = False
-    hold: Hold | None = None  # The prefix hold that the latest plan asked for.
-    max_hold_ms: float | None = None
 
 
 class RouterChecker:
@@ -92,7 +90,6 @@ class RouterChecker:
         self._specs = specs
         self._by_origin: dict[int, TrackedRequest] = {}
         self._timers: set[TimerId] = set()
-        self._holds: dict[TimerId, Hold] = {}
         self._had_interruption: set[Process] = set()
 
     def phase_for(self, event: events.RouterEvent) -> Phase:
@@ -120,8 +117,6 @@ class RouterChecker:
                 affected.add(effect.offer.assignment.request_id)
         if isinstance(event, events.RequestCancelled | events.DeadlineReached) and event.request_id in self.requests:
             raise Invariant.TERMINATION.violated(f"{event} did not end its request")
-        if isinstance(event, WorkerUnavailable) and self._is_awaited((event.worker, event.epoch)):
-            raise Invariant.TERMINATION.violated(f"a request still waits for a prefill on lost worker {event.worker}")
         for request_id in sorted(affected):
             if request_id in self.requests and (reason := self._stall_reason(request_id)):
                 raise Invariant.TERMINATION.violated(f"{request_id} is {self._machine.phase(request_id)} but {reason}")
@@ -164,14 +159,14 @@ class RouterChecker:
                 applies = sender == (event.assignment, event.worker, event.epoch)
             case events.OfferTimedOut():
                 applies = unanswered and event.assignment == assignment
-            case events.HoldExpired():
-                applies = TimerId(TimerKind.HOLD, request_id, event.plan_id) in self._timers
+            case events.WaitExpired():
+                applies = TimerId(TimerKind.WAIT, request_id, event.plan_id) in self._timers
             case events.RequestCancelled() | events.DeadlineReached():
                 applies = request is not None and event.origin in (None, request.origin)
             case WorkerUnavailable():
                 process = (event.worker, event.epoch)
                 applies = bool(self._attempts_on(process))
-                if not applies and (process in self._had_interruption or self._is_awaited(process)):
+                if not applies and process in self._had_interruption:
                     return _Expected.ANYTHING
             case _:
                 return _Expected.ANYTHING
@@ -208,15 +203,12 @@ class RouterChecker:
                 self.requests.setdefault(request_id, request)
             case events.Planned():
                 self.requests[request_id].planning = False
-                self.requests[request_id].hold = event.plan.hold
             case events.RouteDropped():
                 self._had_interruption.add((event.worker, event.epoch))
             case events.ResultReceived(worker, result) if result.status is ResultStatus.FAILED:
                 self._had_interruption.add((worker, result.epoch))
             case events.OfferTimedOut():
-                self._remove_timer(TimerId(TimerKind.OFFER, request_id, event.assignment.attempt))
-            case events.HoldExpired():
-                self._remove_timer(TimerId(TimerKind.HOLD, request_id, event.plan_id))
+                self._timers.discard(TimerId(TimerKind.OFFER, request_id, event.assignment.attempt))
 
     def _record_effect(self, effect: RouterEffect) -> None:
         match effect:
@@ -224,10 +216,8 @@ class RouterChecker:
                 self._record_delivery(effect)
             case SetTimer():
                 self._timers.add(effect.timer)
-                if effect.timer.kind is TimerKind.HOLD:
-                    self._record_hold(effect)
             case CancelTimer():
-                self._remove_timer(effect.timer)
+                self._timers.discard(effect.timer)
             case PlanRequested():
                 request = self.requests[effect.request_id]
                 request.plan_id, request.planning = effect.plan_id, True
@@ -267,17 +257,6 @@ class RouterChecker:
         if request.streaming and usage.cached_tokens + usage.computed_tokens != request.spec.prompt_tokens:
             raise Invariant.EXACT_TOKENS.violated(f"cached and computed tokens do not add up in {delivery}")
 
-    def _record_hold(self, effect: SetTimer) -> None:
-        request = self.requests[effect.timer.request_id]
-        hold, request.hold = request.hold, None
-        if hold is None:
-            raise Invariant.FENCING.violated(f"{effect.timer} was set although the plan has no hold")
-        if request.max_hold_ms is None:
-            request.max_hold_ms = hold.max_wait_ms
-        if effect.after_ms > request.max_hold_ms:
-            raise Invariant.TERMINATION.violated(f"{effect} exceeds the {request.max_hold_ms} ms that prefill takes")
-        self._holds[effect.timer] = hold
-
     def _stall_reason(self, request_id: str) -> str:
         """Return why a live request might never make progress, or an empty string."""
         request, attempt = self.requests[request_id], self.active.get(request_id)
@@ -292,24 +271,21 @@ class RouterChecker:
             return f"has {'an' if attempt else 'no'} active attempt"
         if phase is Phase.OFFERED and TimerId(TimerKind.OFFER, request_id, request.last_attempt) not in self._timers:
             return "has no offer timer"
-        # A prefix hold ends by its timer. An offer slot opens when another request is answered or planned.
-        if phase is Phase.HELD and not (
-            any(timer.request_id == request_id for timer in self._holds)
-            or any(not other.accepted for other in self.active.values())
+        reason = self._machine.wait_reason(request_id)
+        if (phase is Phase.WAITING) != (reason is not None):
+            return f"is {'' if reason else 'not '}queued"
+        # Every heartbeat wakes requests that wait for capacity. The other reasons each need an event of their own.
+        if reason in (WaitReason.NO_WORKER, WaitReason.QUARANTINE):
+            return "" if TimerId(TimerKind.WAIT, request_id, request.plan_id) in self._timers else "has no wait timer"
+        if reason is WaitReason.OFFER_SLOT and not (
+            any(not other.accepted for other in self.active.values())
             or any(other.planning for other in self.requests.values())
         ):
-            return "no timer, offer or plan can release it"
+            return "no offer or plan can free a slot for it"
         return ""
-
-    def _remove_timer(self, timer: TimerId) -> None:
-        self._timers.discard(timer)
-        self._holds.pop(timer, None)
 
     def _attempts_on(self, process: Process) -> list[ActiveAttempt]:
         return [attempt for attempt in self.active.values() if (attempt.worker, attempt.epoch) == process]
-
-    def _is_awaited(self, process: Process) -> bool:
-        return any(process in hold.leaders for hold in self._holds.values())
 
 
 def _continues(request: TrackedRequest, new: Delta | TokenRun) -> bool:
@@ -344,7 +320,7 @@ def _request_id(event: events.RouterEvent) -> str:
             return event.reply.assignment.request_id
         case events.ResultReceived():
             return event.result.assignment.request_id
-        case events.Planned() | events.HoldExpired() | events.RequestCancelled() | events.DeadlineReached():
+        case events.Planned() | events.WaitExpired() | events.RequestCancelled() | events.DeadlineReached():
             return event.request_id
         case events.Submitted():
             return event.submission.request.request_id

@@ -35,7 +35,7 @@ class FaultKind(Enum):
     STRAY_PLAN = "stray-plan"  # Its last plan is delivered again.
     STRAY_CANCEL = "stray-cancel"  # A cancel and a deadline arrive for another submission of a live request id.
     BAD_ROUTER_MESSAGE = "bad-router-message"  # It receives message `n` of `faults.bad_messages`.
-    WAKE = "wake"  # It is notified of `n` free slots that may not exist, and one request's coverage check is due.
+    WAKE = "wake"  # It is notified of `n` free slots that may not exist, and of a change of coverage.
 
     # On the worker `target`.
     DRAIN = "drain"  # It drains with a grace period of `duration_ms`.
@@ -116,6 +116,7 @@ class WorkerSpec:
         advertised_context: A false context length to report in heartbeats, or 0 to report `context`.
         max_requests: Maximum number of assignments, running or queued.
         reports_lane: Whether the engine emits the optional `LaneGranted` event.
+        start_ms: When the worker first starts, as an autoscaler would start it.
     """
 
     name: str
@@ -134,6 +135,7 @@ class WorkerSpec:
     reserve_ms: float = 1.0
     queue_margin_ms: float = 200.0
     reports_lane: bool = True
+    start_ms: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +164,7 @@ class Settings:
     max_attempts: int = 6
     max_queue_size: int = 64
     max_queue_wait_ms: float = 15_000.0
+    no_coverage_wait_ms: float = 60_000.0
     prompt_quarantine_ms: float = 60_000.0
     checkpoints: bool = True
     settle_ms: float = 3_000.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from segue.controller.router.events import CapacityFreed, CoverageCheckDue, DeadlineReached, RequestCancelled
+from segue.controller.router.events import CapacityFreed, CoverageChanged, DeadlineReached, RequestCancelled
 from segue.simulation.core.schedule import OBJECT_STORE, Fault, FaultKind
 from segue.simulation.faults import bad_messages
 from segue.simulation.nodes.cluster import Cluster
@@ -84,13 +84,12 @@ def _inject_router_fault(cluster: Cluster, router: RouterNode, fault: Fault) -> 
         case FaultKind.CANCEL_BY_ID:
             router.feed(RequestCancelled(fault.target))
         case FaultKind.WAKE:
-            if request_ids := list(router.checker.requests):
-                router.feed(CoverageCheckDue(request_ids[fault.n % len(request_ids)]))
-            router.feed(CapacityFreed(max(1, fault.n), wake_uncovered=True))
+            router.feed(CapacityFreed(max(1, fault.n)))
+            router.feed(CoverageChanged())
         case FaultKind.BAD_PLAN:
             router.planner.defects.append(PlanDefect(fault.n % len(PlanDefect)))
         case FaultKind.STRAY_TIMER if router.cancelled_timers:
-            router.fire_timer(router.cancelled_timers[fault.n % len(router.cancelled_timers)])
+            router.feed(router.cancelled_timers[fault.n % len(router.cancelled_timers)].event())
         case FaultKind.STRAY_PLAN if router.last_plan is not None:
             router.feed(router.last_plan)
         case FaultKind.STRAY_CANCEL if router.checker.requests:

@@ -66,7 +66,7 @@ def generate(seed: int) -> Schedule:
         replace(_stray_event(rng, settings), at_ms=_busy_time(rng, requests)) for _ in range(rng.randint(6, 14))
     ]
     if burst and rng.random() < 0.3:
-        # Prefill takes longer than predicted, so requests that wait for it run into their timers and deadlines.
+        # Prefill takes longer than predicted, so requests that wait for it run into their deadlines.
         unsorted += [Fault(0.0, FaultKind.SLOW, worker.name, "prefill", 1_000.0, n=4) for worker in settings.workers]
     faults = tuple(sorted(unsorted, key=lambda fault: fault.at_ms))
     return Schedule(f"seed-{seed}", settings, requests, faults, seed=seed)
@@ -101,6 +101,8 @@ def _settings(rng: random.Random, large_cache: bool) -> Settings:
                 reports_lane=rng.random() < 0.9,
             )
         )
+    if rng.random() < 0.15:  # The model is scaled to zero at first.
+        workers = [replace(worker, start_ms=round(rng.uniform(100, 1_000))) for worker in workers]
     return Settings(
         workers=tuple(workers),
         routers=rng.choice((1, 2, 2, 3)),
@@ -112,6 +114,7 @@ def _settings(rng: random.Random, large_cache: bool) -> Settings:
         coalesce_min_prefill_ms=rng.choice((20.0, 60.0, 300.0)),
         max_queue_size=rng.choice((1, 2, 8, 64)),
         max_attempts=rng.choice((3, 6)),
+        no_coverage_wait_ms=rng.choice((0.0, 100.0, 3_000.0, 3_000.0)),
         heartbeat_ms=300.0,
         expiry_ms=900.0,
         settle_ms=900.0,

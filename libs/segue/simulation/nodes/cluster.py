@@ -23,9 +23,14 @@ class Cluster:
         self._processes: list[SimulatedProcess] = [*self.workers.values(), *self.routers.values()]
 
     def start(self) -> None:
-        """Start every process and schedule the arrival of every request."""
-        for process in self._processes:
-            process.start()
+        """Start every process, now or at its time, and schedule the arrival of every request."""
+        for worker in self.workers.values():
+            if worker.spec.start_ms:
+                self.env.queue.at(worker.spec.start_ms, worker.start)
+            else:
+                worker.start()
+        for router in self.routers.values():
+            router.start()
         self.ingress.start()
 
     def check_idle(self) -> None:

@@ -6,9 +6,10 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from segue.controller.catalog_facts import CrashReport
+from segue.controller.catalog_facts import CrashReport, Endpoint
 from segue.simulation.checks.coverage import Coverage
 from segue.simulation.checks.invariants import Invariant
+from segue.simulation.core import workload
 from segue.simulation.core.event_log import LogEntry
 from segue.simulation.core.event_queue import EventQueue
 from segue.simulation.core.network import Network
@@ -57,6 +58,11 @@ class Environment:
         """Register a new process of `worker` and return its epoch."""
         self.epochs[worker] = max(self.epochs.values(), default=0) + 1
         return self.epochs[worker]
+
+    def endpoints(self) -> list[Endpoint]:
+        """Return the endpoint map, which lists the workers that are running."""
+        running = (worker.name for worker in self.network.workers if worker.alive)
+        return [Endpoint(name, self.epochs[name], name, models=(workload.FINGERPRINT,)) for name in running]
 
     def record(self, role: str, node: str, event: object, effects: Sequence[object]) -> None:
         """Log and count an event that a machine handled. `role` is "router" or "worker"."""

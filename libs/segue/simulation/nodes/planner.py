@@ -1,26 +1,28 @@
 """The planner of a simulated router: production routing over the simulated catalog.
 
-Like the real planner, it skips the catalog lookup when a worker has the prefix on its device, and falls back to
-cached chunk facts when the lookup times out.
+Like the real planner, it falls back to cached chunk facts when a lookup times out.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from enum import IntEnum
 
-from segue.controller.protocol import GenerationRequest, RankedCandidate, Tier
+from segue.controller.protocol import RankedCandidate, Tier
 from segue.controller.router.effects import PlanRequested
+from segue.controller.routing.coverage import Coverage
 from segue.controller.routing.fact_cache import FactCache
-from segue.controller.routing.fast_path import device_prefix, plan_on_device, rest_is_new
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.knobs import FactKnobs
 from segue.controller.routing.match import Variant
 from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
-from segue.controller.routing.planner import plan_request
+from segue.controller.routing.steps import HasMore, LookUp, plan_steps
+from segue.pool.policy import PoolPolicy
 from segue.simulation.core import workload
-from segue.simulation.nodes.environment import Environment
+from segue.simulation.nodes.process import SimulatedProcess
 
+_PLAN_MS = 0.1
 _LOOKUP_TIMEOUT_MS = 50.0
 _FACT_KNOBS = FactKnobs(ttl_ms=500.0)
 
@@ -39,43 +41,51 @@ class PlanDefect(IntEnum):
 class Planner:
     """Answers the `PlanRequested` effects of one router process. Each entry of `defects` corrupts one plan."""
 
-    def __init__(self, env: Environment, fleet: Fleet) -> None:
-        self.env, self.fleet = env, fleet
+    def __init__(self, router: SimulatedProcess, fleet: Fleet, deliver: Callable[[PlanRequested, Plan], None]) -> None:
+        self.env = env = router.env
+        self.fleet, self._router, self._deliver = fleet, router, deliver
+        policy = PoolPolicy(no_coverage_wait_s=env.settings.no_coverage_wait_ms / 1_000)
+        self.coverage = Coverage(fleet, lambda: policy, may_call=lambda _: False)
         self.facts = FactCache(_FACT_KNOBS)
         self.defects: list[PlanDefect] = []
         self._model = workload.model(max(spec.advertised_context or spec.context for spec in env.settings.workers))
         self._model_resolved = False
 
-    def latency_ms(self, effect: PlanRequested) -> float:
-        """Return how long planning takes, which depends on whether it waits for the catalog."""
-        if not effect.query_catalog or (self._model_resolved and self._device_tokens(effect)):
-            return 0.1
-        catalog_ms = 2 * self.env.settings.catalog_ms
-        unavailable = self.env.storage.catalog.unavailable_until > self.env.queue.now + catalog_ms
-        return _LOOKUP_TIMEOUT_MS if unavailable else catalog_ms
+    def plan(self, effect: PlanRequested) -> None:
+        """Start planning. The result is delivered later, after the catalog's answers."""
+        request, queue = effect.request, self.env.queue
+        variant = Variant(self._model, workload.hash_chain(request.tokens[: request.processed]))
+        variants = [variant] if request.model == workload.MODEL_NAME else []
+        steps = plan_steps(
+            request, variants, self.fleet, lambda: queue.now, effect.avoid, skip_fast_path=effect.skip_fast_path
+        )
+        self._router.call_later(_PLAN_MS, self._advance, effect, steps)
 
-    def plan(self, effect: PlanRequested) -> Plan:
-        """Rank the workers with the information that is available now."""
-        request = effect.request
-        catalog_available = self.env.storage.catalog.unavailable_until <= self.env.queue.now
-        self._model_resolved = self._model_resolved or catalog_available
+    def _advance(self, effect: PlanRequested, steps: Iterator[HasMore | LookUp | Plan]) -> None:
+        catalog_ms = 2 * self.env.settings.catalog_ms
+        is_available = self.env.storage.catalog.unavailable_until <= self.env.queue.now
+        self._model_resolved = self._model_resolved or is_available
         if not self._model_resolved:
             # A real router refuses, and its ingress tries again. Waiting for a heartbeat stands in for that.
-            return Plan(obstacle=Obstacle(ObstacleKind.NO_CAPACITY, "no catalog has answered yet"))
-        if request.model != workload.MODEL_NAME:
-            return plan_request(request, (), self.fleet, self.env.queue.now, effect.avoid)
-        variant = self._variant(request)
-        on_device = self._device_tokens(effect) if effect.query_catalog else 0
-        if on_device and (
-            plan := plan_on_device(request, [variant], [on_device], self.fleet, self.env.queue.now, effect.avoid)
-        ):
-            return self._apply_defect(plan)
-        if effect.query_catalog and not on_device and catalog_available:
-            variant = self._with_catalog_entries(variant)
+            self._deliver(effect, Plan(obstacle=Obstacle(ObstacleKind.NO_CAPACITY, "no catalog has answered yet")))
+        elif isinstance(step := next(steps), Plan):
+            self.coverage.set_endpoints(self.env.endpoints())
+            plan = self.coverage.apply(step, effect.request, effect.fingerprint, [workload.FINGERPRINT], effect.avoid)
+            self._deliver(effect, self._apply_defect(plan))
         else:
-            variant = self._with_cached_entries(variant)
-        plan = plan_request(request, (variant,), self.fleet, self.env.queue.now, effect.avoid, held=effect.held)
-        return self._apply_defect(plan)
+            delay_ms = 0.0 if not effect.query_catalog else catalog_ms if is_available else _LOOKUP_TIMEOUT_MS
+            self._router.call_later(delay_ms, self._answer, effect, steps, step, effect.query_catalog and is_available)
+
+    def _answer(
+        self, effect: PlanRequested, steps: Iterator[HasMore | LookUp | Plan], step: HasMore | LookUp, is_fresh: bool
+    ) -> None:
+        look_up = self._with_catalog_entries if is_fresh else self._with_cached_entries
+        if isinstance(step, LookUp):
+            step.variants = [look_up(variant) for variant in step.variants]
+        elif effect.query_catalog:
+            variant = look_up(step.variant)
+            step.answer = any(entry and entry.chunk.end > step.tokens for entry in (*variant.entries, variant.tail))
+        self._advance(effect, steps)
 
     def _with_catalog_entries(self, variant: Variant) -> Variant:
         """Look up the prompt's chunks in the catalog, and cache the result."""
@@ -91,18 +101,6 @@ class Planner:
             return replace(variant, entries=entries)
         tails = (self.facts.entry(workload.FINGERPRINT, link.hash) for link in reversed(variant.chain.tails()))
         return replace(variant, entries=entries, tail=next((tail for tail in tails if tail is not None), None))
-
-    def _device_tokens(self, effect: PlanRequested) -> int:
-        """Return the prefix for the fast path, or 0. A held request has none, because it waits to fetch from a peer."""
-        request = effect.request
-        if effect.skip_fast_path or effect.held is not None or request.model != workload.MODEL_NAME:
-            return 0
-        variant = self._variant(request)
-        tokens = device_prefix(request, variant, self.fleet, self.env.queue.now, effect.avoid)
-        return tokens if tokens and rest_is_new(request, variant, self.fleet, tokens) else 0
-
-    def _variant(self, request: GenerationRequest) -> Variant:
-        return Variant(self._model, workload.hash_chain(request.tokens[: request.processed]))
 
     def _apply_defect(self, plan: Plan) -> Plan:
         if not self.defects:

@@ -39,14 +39,13 @@ from segue.controller.router.effects import (
     SetTimer,
     ShareCrash,
     TimerId,
-    TimerKind,
 )
 from segue.controller.router.machine import RouterMachine
 from segue.controller.router.output import Output
-from segue.controller.routing.bursts import updated_prefixes
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.handover import fitting_elsewhere
 from segue.controller.routing.knobs import RoutingKnobs
+from segue.controller.routing.plan import Plan
 from segue.controller.wire.codec import read_run
 from segue.controller.wire.convert import from_proto
 from segue.simulation.checks.crashes import CrashChecker
@@ -80,7 +79,7 @@ class RouterNode(SimulatedProcess):
         self.fleet = Fleet(
             RoutingKnobs(prefix_copies=settings.prefix_copies, coalesce_min_prefill_ms=settings.coalesce_min_prefill_ms)
         )
-        self.planner = Planner(self.env, self.fleet)
+        self.planner = Planner(self, self.fleet, self._deliver_plan)
         self.checker = RouterChecker(self.machine, self.env.requests)
         self._crash_checker = CrashChecker(knobs.max_worker_losses)
         self._heartbeat_checker = HeartbeatChecker()
@@ -107,7 +106,6 @@ class RouterNode(SimulatedProcess):
         counts = {
             "requests": len(self.machine),
             "queued": self.machine.waiting,
-            "held": self.machine.held,
             "attempts": len(self.checker.active),
             "timers": len(self._timers),
             "routes": len(self._routes),
@@ -206,8 +204,6 @@ class RouterNode(SimulatedProcess):
                     self.fleet.observe(effect, self.env.queue.now)
                     if heartbeat.snapshot:
                         self.feed(events.WorkerConnected(heartbeat.worker, heartbeat.epoch))
-                    if prefixes := updated_prefixes(heartbeat, self.machine.awaited_prefixes):
-                        self.feed(events.PrefixesReported(heartbeat.worker, heartbeat.epoch, prefixes))
                     self._replan_if_coverage_changed()
                     if heartbeat.handing_over:
                         process = (heartbeat.worker, heartbeat.epoch)
@@ -230,23 +226,13 @@ class RouterNode(SimulatedProcess):
         ready = (view for view in self.fleet.views().values() if not view.draining)
         before, self._covered = self._covered, any(workload.FINGERPRINT in view.heartbeat.models for view in ready)
         if before != self._covered and self.machine.waiting:
-            self.feed(events.CapacityFreed(self.machine.waiting, wake_uncovered=True))
+            self.feed(events.CoverageChanged())
 
     # --- State machine ---
 
     def feed(self, event: events.RouterEvent) -> None:
         """Pass an event to the machine and apply its effects."""
         self._inbox.feed(event)
-
-    def fire_timer(self, timer: TimerId) -> None:
-        """Feed the event of a timer, whether or not the timer is still set."""
-        match timer.kind:
-            case TimerKind.OFFER:
-                self.feed(events.OfferTimedOut(AssignmentId(timer.request_id, timer.number)))
-            case TimerKind.HOLD:
-                self.feed(events.HoldExpired(timer.request_id, timer.number))
-            case TimerKind.DEADLINE:
-                self.feed(events.DeadlineReached(timer.request_id, timer.number))
 
     def _handle(self, event: events.RouterEvent) -> None:
         phase_before = self.checker.phase_for(event)
@@ -272,7 +258,7 @@ class RouterNode(SimulatedProcess):
                 if self._timers.pop(effect.timer, None) is not None:
                     self.cancelled_timers.append(effect.timer)
             case PlanRequested():
-                self.call_later(effect.delay_ms + self.planner.latency_ms(effect), self._deliver_plan, effect)
+                self.planner.plan(effect)
             case ShareCrash():
                 self.env.share_crash(replace(effect.report, router=self._id))
             case SendOffer():
@@ -295,11 +281,11 @@ class RouterNode(SimulatedProcess):
         self._outputs[tunnel_id, offer.assignment] = effect.output
         self.send(tunnel_id, offer)
 
-    def _deliver_plan(self, effect: PlanRequested) -> None:
-        self.last_plan = events.Planned(effect.request_id, effect.plan_id, self.planner.plan(effect))
+    def _deliver_plan(self, effect: PlanRequested, plan: Plan) -> None:
+        self.last_plan = events.Planned(effect.request_id, effect.plan_id, plan)
         self.feed(self.last_plan)
 
     def _on_timer_due(self, effect: SetTimer) -> None:
         if self._timers.get(effect.timer) is effect:
             del self._timers[effect.timer]
-            self.fire_timer(effect.timer)
+            self.feed(effect.timer.event())

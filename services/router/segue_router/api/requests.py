@@ -59,19 +59,17 @@ class _Requester:
 
 
 class ActiveRequests:
-    """The submitted requests that have not finished yet. `on_finished` receives the id of each one that does."""
+    """The submitted requests that have not finished yet."""
 
     def __init__(
         self,
         feed: Callable[[RouterEvent], None],
         spans: RequestSpans,
         metrics: RouterMetrics,
-        on_finished: Callable[[str], None],
     ) -> None:
         self._feed = feed
         self._spans = spans
         self._metrics = metrics
-        self._on_finished = on_finished
         self._requesters: dict[int, _Requester] = {}
         self._origin_by_request_id: dict[str, int] = {}
         self._origins = count(1)
@@ -146,7 +144,6 @@ class ActiveRequests:
                 log.warning("request may have crashed workers", tenant=requester.tenant, reason=delivery.message)
             if self._origin_by_request_id.get(requester.request_id) == effect.origin:
                 del self._origin_by_request_id[requester.request_id]
-                self._on_finished(requester.request_id)
             requester.sink.deliver(delivery)
         if not self._requesters:
             self._idle.set()

@@ -41,7 +41,6 @@ def to_record(decision: Decision, router: str, decided_ms: int) -> decisions_pb2
         facts_revision=decision.revision,
         avoid=decision.avoid,
         spread=bool(decision.tiebreak.window_ms or decision.tiebreak.min_cached_tokens),
-        held_ms=decision.held_ms,
     )
     for option in decision.ranked:
         message = to_proto(option.candidate)

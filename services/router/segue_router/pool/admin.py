@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import grpc
 from pydantic import ValidationError
@@ -12,7 +12,6 @@ from segue.contracts.v1 import router_pb2
 from segue.pool.policy import PoolPolicy
 from segue.service.errors import ServiceError
 from segue.service.logs import get_logger
-from segue_router.no_coverage import NoCoverageHandler
 from segue_router.pool.status import policy_to_strings, status_to_proto
 from segue_router.pool.worker_pool import WorkerPool
 from segue_router.workers.monitor import WorkerMonitor
@@ -41,10 +40,10 @@ class InvalidPolicyError(ServiceError):
 class PoolAdmin:
     """Implements GetPool, DrainEndpoint, SwapGeneration and SetPoolPolicy."""
 
-    def __init__(self, workers: WorkerPool, monitor: WorkerMonitor, uncovered: NoCoverageHandler) -> None:
+    def __init__(self, workers: WorkerPool, monitor: WorkerMonitor, replan_waiting: Callable[[], None]) -> None:
         self._pool = workers.pool
         self._monitor = monitor
-        self._uncovered = uncovered
+        self._replan_waiting = replan_waiting
 
     def get(self) -> router_pb2.GetPoolResponse:
         """Return the pool's state, counters and settings."""
@@ -67,7 +66,7 @@ class PoolAdmin:
         log.info("endpoint drain changed by operator", worker=worker, address=address, drained=not request.resume)
         self._pool.drain(worker, address, drained=not request.resume)
         self._monitor.update_routable(self._pool)
-        self._uncovered.reevaluate()
+        self._replan_waiting()
         writers = self._pool.status().pool.writers
         routes = sum(view.bound for view in writers if view.worker == worker and address in ("", view.address))
         return router_pb2.DrainEndpointResponse(endpoints=len(keys), routes=routes)
@@ -91,7 +90,7 @@ class PoolAdmin:
             log.info("pool policy changed by operator", **dict(sorted(request.knobs.items())))
             self._pool.set_policy(policy)
             self._monitor.update_routable(self._pool)
-            self._uncovered.reevaluate()
+            self._replan_waiting()
         return router_pb2.SetPoolPolicyResponse(policy=policy_to_strings(policy))
 
 

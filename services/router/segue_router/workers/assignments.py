@@ -43,7 +43,6 @@ from segue.tunnel import (
     TooManyRoutesError,
 )
 from segue_router.clock import Spawn, now_ms
-from segue_router.no_coverage import NoCoverageHandler
 from segue_router.tracing import RequestSpans
 from segue_router.workers.direct_calls import DirectCallError, DirectCalls
 from segue_router.workers.heartbeat_order import HeartbeatOrder
@@ -96,7 +95,6 @@ class Assignments:
         spans: RequestSpans,
         feed: Callable[[RouterEvent], None],
         pool: TunnelPool,
-        no_coverage: NoCoverageHandler,
         direct_calls: DirectCalls,
         spawn: Spawn,
         heartbeat_order: HeartbeatOrder,
@@ -107,7 +105,6 @@ class Assignments:
         self._spans = spans
         self._feed = feed
         self._pool = pool
-        self._no_coverage = no_coverage
         self._direct_calls = direct_calls
         self._spawn = spawn
         self._heartbeat_order = heartbeat_order
@@ -168,7 +165,9 @@ class Assignments:
             if assignment.closed.is_set():
                 return
             target = WorkerTarget(assignment.worker, offer.epoch)
-            match self._no_coverage.action_for_offer(target):
+            # If the worker has just lost its tunnels, `bind` waits for one, unless the policy says otherwise.
+            action = self._pool.policy.no_coverage
+            match NoCoverage.HOLD if action is NoCoverage.HOLD or self._pool.can_bind(target) else action:
                 case NoCoverage.DIRECT:
                     await self._relay_direct_call(assignment, offer)
                     return

@@ -29,9 +29,8 @@ from segue.controller.discovery import (
 from segue.controller.errors import WireError
 from segue.controller.knobs import DiscoveryKnobs
 from segue.controller.protocol import ElectTunnel, Heartbeat, SnapshotRequest
-from segue.controller.router.events import CapacityFreed, PrefixesReported, RoomFound, RouterEvent, WorkerConnected
+from segue.controller.router.events import CapacityFreed, CoverageChanged, RoomFound, RouterEvent, WorkerConnected
 from segue.controller.router.machine import RouterMachine
-from segue.controller.routing.bursts import updated_prefixes
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.handover import fitting_elsewhere
 from segue.controller.wire.codec import TunnelCodec
@@ -177,14 +176,12 @@ class WorkerMonitor:
         emit("worker unavailable", worker=event.worker, epoch=event.epoch, reason=event.loss.value)
 
     def _on_heartbeat(self, pool: TunnelPool, accepted: HeartbeatAccepted) -> None:
-        """Update the fleet, and wake the requests that wait for a prefix or for capacity."""
+        """Update the fleet, and wake the requests that wait for capacity."""
         heartbeat = accepted.heartbeat
         self._reported_lost_epochs.pop(heartbeat.worker, None)
         self.fleet.observe(accepted, now_ms())
         if heartbeat.snapshot:
             self._feed(WorkerConnected(heartbeat.worker, heartbeat.epoch))
-        if prefixes := updated_prefixes(heartbeat, self._machine.awaited_prefixes):
-            self._feed(PrefixesReported(heartbeat.worker, heartbeat.epoch, prefixes))
         self.fleet.withhold(heartbeat.worker, not pool.can_bind(WorkerTarget(heartbeat.worker)))
         view = self.fleet.view(heartbeat.worker)
         if view is not None and (view.draining or not self._covered.issuperset(_coverage(heartbeat))):
@@ -201,7 +198,7 @@ class WorkerMonitor:
         ready = (view for view in self.fleet.views().values() if not view.draining)
         before, self._covered = self._covered, {pair for view in ready for pair in _coverage(view.heartbeat)}
         if before != self._covered and self._machine.waiting:
-            self._feed(CapacityFreed(self._machine.waiting, wake_uncovered=True))
+            self._feed(CoverageChanged())
 
     def _identify_tunnels(self, pool: TunnelPool, worker: str) -> None:
         """Tell the pool which epoch each of the worker's tunnels reaches.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import TypeVar
 
 from segue.controller.discovery import Loss, WorkerUnavailable
@@ -25,6 +26,7 @@ from segue.controller.protocol import (
     Usage,
 )
 from segue.controller.router import effects, events
+from segue.controller.router.fair_queue import WaitReason
 from segue.controller.router.machine import RouterMachine
 from segue.controller.routing.plan import Demand, Obstacle, ObstacleKind, Plan
 
@@ -59,20 +61,40 @@ class Driver:
         obstacle: ObstacleKind | None = None,
         request_id: str = "",
         demand: Demand | None = None,
+        max_wait_ms: float = math.inf,
     ) -> None:
-        """Answer the latest plan request, optionally the latest one for `request_id`."""
+        """Answer the latest plan request, optionally the latest one for `request_id`. A quarantine ends first."""
+        request_id = request_id or self._latest_to_plan()
+        if self.quarantine_ms(request_id):
+            self.feed(self.wait_timer(request_id).timer.event())
         plan_request = next(
-            planned
-            for planned in reversed(self.all(effects.PlanRequested))
-            if not request_id or planned.request_id == request_id
+            planned for planned in reversed(self.all(effects.PlanRequested)) if planned.request_id == request_id
         )
         ranked = tuple(RankedCandidate(candidate) for candidate in candidates)
-        plan_obstacle = Obstacle(obstacle, "obstacle detail") if obstacle else None
+        plan_obstacle = Obstacle(obstacle, "obstacle detail", max_wait_ms) if obstacle else None
         self.feed(
             events.Planned(
                 plan_request.request_id, plan_request.plan_id, Plan(ranked, (), plan_obstacle, demand=demand)
             )
         )
+
+    def wait_timer(self, request_id: str = "r") -> effects.SetTimer:
+        """Return the latest timer that was set for the request's wait in the queue."""
+        timers = (each for each in reversed(self.all(effects.SetTimer)) if each.timer.kind is effects.TimerKind.WAIT)
+        return next(each for each in timers if each.timer.request_id == request_id)
+
+    def quarantine_ms(self, request_id: str = "r") -> float:
+        """Return the time for which the request is quarantined before its next plan, or 0."""
+        is_quarantined = self.machine.wait_reason(request_id) is WaitReason.QUARANTINE
+        return self.wait_timer(request_id).after_ms if is_quarantined else 0.0
+
+    def _latest_to_plan(self) -> str:
+        for effect in reversed(self.log):
+            if isinstance(effect, effects.PlanRequested):
+                return effect.request_id
+            if isinstance(effect, effects.SetTimer) and self.quarantine_ms(effect.timer.request_id):
+                return effect.timer.request_id
+        raise AssertionError("no request needs a plan")
 
     @property
     def offer(self) -> Offer:

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.controller.router.fair_queue import FairQueue, Waiter
+from segue.controller.router.fair_queue import FairQueue, Waiter, WaitReason
 
 
 def waiter(
@@ -26,9 +26,15 @@ def waiter(
     return Waiter(not interrupted, -priority, arrival, key, model, tenant, cost, admitted=interrupted)
 
 
+def take(queue: FairQueue) -> Waiter | None:
+    if (entry := queue.checkout(WaitReason.CAPACITY)) is not None:
+        queue.commit(entry)
+    return entry
+
+
 def drain(queue: FairQueue) -> list[str]:
     taken = []
-    while (entry := queue.take()) is not None:
+    while (entry := take(queue)) is not None:
         taken.append(entry.key)
     return taken
 
@@ -48,7 +54,7 @@ def test_tenants_share_tokens_by_weight() -> None:
         queue.add(waiter(f"big{number}", "big", number, cost=50))
     served = Counter[str]()
     for _ in range(400):
-        entry = queue.take()
+        entry = take(queue)
         assert entry is not None
         served[entry.tenant] += int(entry.cost)
     assert 1.8 <= served["gold"] / served["many"] <= 2.2
@@ -60,9 +66,9 @@ def test_flooding_tenant_does_not_delay_another() -> None:
     for number in range(500):
         queue.add(waiter(f"f{number}", "flood", number))
     for _ in range(100):
-        queue.take()
+        take(queue)
     queue.add(waiter("late", "quiet", 10_000))
-    assert "late" in {queue.take().key for _ in range(2)}  # type: ignore[union-attr]
+    assert "late" in {take(queue).key for _ in range(2)}  # type: ignore[union-attr]
 
 
 def test_idle_tenant_earns_no_credit() -> None:
@@ -72,10 +78,10 @@ def test_idle_tenant_earns_no_credit() -> None:
     for number in range(200):
         queue.add(waiter(f"b{number}", "busy", number))
     for _ in range(100):
-        queue.take()
+        take(queue)
     for number in range(50):
         queue.add(waiter(f"i{number}", "idle", number))
-    served = Counter(queue.take().tenant for _ in range(40))  # type: ignore[union-attr]
+    served = Counter(take(queue).tenant for _ in range(40))  # type: ignore[union-attr]
     assert abs(served["idle"] - served["busy"]) <= 2
 
 
@@ -85,11 +91,11 @@ def test_restored_checkouts_do_not_change_the_order(steps: list[tuple[str, int, 
     for number, (tenant, cost, tries, served) in enumerate(steps):
         for queue in (reference, retried):
             queue.add(waiter(str(number), tenant, number, cost=cost))
-        for entry in [retried.checkout(set()) for _ in range(tries)]:
+        for entry in [retried.checkout(WaitReason.CAPACITY) for _ in range(tries)]:
             if entry is not None:
                 retried.restore(entry)
         if served:
-            assert retried.take() == reference.take()
+            assert take(retried) == take(reference)
     assert drain(retried) == drain(reference)
 
 
@@ -125,10 +131,10 @@ def test_blocked_requests_do_not_use_up_the_tries_of_another_tenant_or_model(oth
     for number in range(20):
         queue.add(waiter(f"blocked{number}", arrival=number))
     queue.add(waiter("next", **other))
-    first = queue.checkout(set())
+    first = queue.checkout(WaitReason.CAPACITY)
     assert first is not None and first.key == "blocked0"
     queue.restore(first)
-    second = queue.checkout({first.key})
+    second = queue.checkout(WaitReason.CAPACITY, {first.key})
     assert second is not None and second.key == "next"
 
 
@@ -152,7 +158,7 @@ def test_random_operations_match_a_reference_model(steps: list[tuple[str, str, i
                 queued[entry.key] = entry
         elif action == "take":
             skip = {min(queued)} if queued and priority == 0 else set()
-            taken = queue.checkout(skip)
+            taken = queue.checkout(WaitReason.CAPACITY, skip)
             assert (taken is None) == (not set(queued) - skip)
             if taken is not None:
                 assert taken.key not in skip
@@ -169,4 +175,4 @@ def test_random_operations_match_a_reference_model(steps: list[tuple[str, str, i
             key = max(queued)
             queue.discard(key)
             del queued[key]
-        assert len(queue) == len(queued) and all(key in queue for key in queued)
+        assert len(queue) == len(queued) and all(queue.get(key) for key in queued)

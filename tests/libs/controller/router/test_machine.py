@@ -33,6 +33,7 @@ from segue.controller.protocol import (
     Usage,
 )
 from segue.controller.router import effects, events
+from segue.controller.router.fair_queue import WaitReason
 from segue.controller.router.state import Phase
 from segue.controller.routing.plan import ObstacleKind, Plan
 from tests.libs.controller.builders import request
@@ -318,11 +319,10 @@ def test_attempt_limit_resets_after_progress() -> None:
     [
         (ObstacleKind.UNKNOWN_MODEL, StatusCode.NOT_FOUND),
         (ObstacleKind.TOO_LONG, StatusCode.INVALID_ARGUMENT),
-        (ObstacleKind.NO_COVERAGE, StatusCode.UNAVAILABLE),
         (ObstacleKind.NO_WORKER, None),
         (ObstacleKind.NO_CAPACITY, None),
         (ObstacleKind.REFUSED, StatusCode.UNAVAILABLE),
-        (ObstacleKind.REPLACED, StatusCode.UNAVAILABLE),
+        (ObstacleKind.REPLACED, None),
     ],
 )
 def test_impossible_request_fails_and_blocked_request_queues(kind: ObstacleKind, code: StatusCode | None) -> None:
@@ -391,24 +391,31 @@ def test_requests_without_a_worker_do_not_use_up_another_models_slot() -> None:
     enqueue(driver, "warm")
     driver.feed(events.CapacityFreed(1))
     assert (driver.machine.phase("held"), driver.machine.phase("warm")) == (Phase.WAITING, Phase.PLANNING)
-    driver.feed(events.CapacityFreed(1, wake_uncovered=True))
+    driver.feed(events.CoverageChanged())
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="held")
     driver.feed(events.CapacityFreed(1))
     assert driver.machine.phase("held") is Phase.PLANNING
 
 
-def test_a_coverage_check_wakes_only_its_own_request() -> None:
+@pytest.mark.parametrize(
+    ("kind", "message"), [(ObstacleKind.NO_WORKER, "waited 60 s"), (ObstacleKind.REPLACED, "have been replaced")]
+)
+def test_a_request_without_a_worker_fails_when_its_own_time_is_up(kind: ObstacleKind, message: str) -> None:
     driver = Driver()
-    for name in ("first", "due"):
+    for name in ("due", "other"):
         driver.submit(replace(request(name), model="cold"))
-        driver.plan(obstacle=ObstacleKind.NO_WORKER)
-    enqueue(driver, "warm")
-    driver.feed(events.CoverageCheckDue("due"))
-    assert driver.machine.phase("due") is Phase.PLANNING
-    for name in ("due", "warm", "unknown"):
-        assert driver.feed(events.CoverageCheckDue(name)) == []
-    driver.plan(obstacle=ObstacleKind.NO_COVERAGE, request_id="due")
-    assert driver.machine.phase("due") is Phase.DONE and driver.machine.waiting == 2
+        driver.plan(obstacle=kind, max_wait_ms=60_000)
+    driver.now, outdated = 45_000, driver.wait_timer("due")
+    driver.feed(events.CoverageChanged())
+    for name in ("due", "other"):
+        driver.plan(obstacle=kind, max_wait_ms=60_000, request_id=name)
+    assert driver.wait_timer("due").after_ms == 15_000 and driver.feed(outdated.timer.event()) == []
+    driver.now = 60_000
+    driver.feed(driver.wait_timer("due").timer.event())
+    assert driver.last(effects.PlanRequested).waited_for is WaitReason.NO_WORKER
+    driver.plan(obstacle=kind, max_wait_ms=60_000, request_id="due")
+    assert isinstance(driver.terminal, ErrorDelivery) and message in driver.terminal.message
+    assert driver.machine.waiting == driver.machine.uncovered == 1
 
 
 def test_new_request_does_not_overtake_queued_requests() -> None:

@@ -80,7 +80,7 @@ def test_two_crashes_in_prefill_quarantine_only_that_prompt_of_that_tenant(answe
         if answered:
             driver.reply()
         driver.lose()
-        assert driver.last(effects.PlanRequested).delay_ms == SETTLE_MS
+        assert driver.quarantine_ms() == SETTLE_MS
     assert failure(driver) is StatusCode.INTERNAL
     assert len(driver.all(effects.SendOffer)) == 2
 
@@ -97,7 +97,7 @@ def test_a_stream_that_advances_resumes_at_once_and_fails_at_its_fifth_crash() -
     driver = started()
     for worker in "abc":
         crash(driver, worker, tokens=1)
-        assert driver.last(effects.PlanRequested).delay_ms == 0
+        assert driver.quarantine_ms() == 0
     crash(driver, "d", tokens=1)
     assert refusal(driver) is None
     crash(driver, "e", tokens=1)
@@ -162,8 +162,7 @@ def test_a_quarantine_ends_waiting_requests_but_not_the_next_slice_of_a_healthy_
     crash(driver, "b")
     driver.now += 400
     driver.plan(candidate_on("healthy"), request_id="waiting")
-    postponed = driver.last(effects.PlanRequested)  # Its client must not get ahead of the crash reports.
-    assert (postponed.request_id, postponed.delay_ms) == ("waiting", SETTLE_MS - 400)
+    assert driver.quarantine_ms("waiting") == SETTLE_MS - 400  # Its client must not get ahead of the crash reports.
     assert failure(driver, "waiting") is StatusCode.FAILED_PRECONDITION
     driver.submit(replace(POISON, request_id="slice", tokens=(*POISON.tokens, 7)), origin=3, delivered=1)
     assert failure(driver, "slice") is None
@@ -202,7 +201,7 @@ def test_losing_the_tunnels_of_one_worker_in_turn_is_no_strike() -> None:
     break_off(driver, "dropped")
     driver.plan(candidate_on("a"))
     driver.lose()
-    assert driver.last(effects.PlanRequested).delay_ms == 0
+    assert driver.quarantine_ms() == 0
     assert driver.last(effects.ShareCrash).report.strikes == ()
 
 
@@ -265,7 +264,7 @@ def test_a_worker_that_declined_a_suspect_is_not_offered_all_the_others() -> Non
         driver.submit(request(name, 10 + origin), origin)
         run(driver, "first", request_id=name)
     driver.lose()
-    driver.log = list(driver.all(effects.PlanRequested))
+    driver.log = [effect for effect in driver.log if not isinstance(effect, effects.SendOffer)]
     for name in names:
         driver.plan(candidate_on("a"), candidate_on("b"), request_id=name)
         while driver.machine.phase(name) is Phase.OFFERED:

@@ -38,7 +38,7 @@ _NOT_ADMISSION_CHECKS = {
 # The (phase, trigger) pairs that can occur and that only the absence of a table row stops.
 _ILLEGAL = {
     "router": [
-        *product(("waiting", "held", "offered", "accepted"), ("plan-ranked", "plan-blocked", "plan-impossible")),
+        *product(("waiting", "offered", "accepted"), ("plan-ranked", "plan-blocked", "plan-impossible")),
         *product(("streaming",), ("plan-ranked", "plan-blocked", "delta")),
         *product(("accepted", "streaming"), ("reply-accepted", "reply-declined", "offer-timeout")),
     ],

@@ -400,17 +400,16 @@ async def test_request_without_a_tunnel_fails_as_unavailable(knobs: dict[str, An
         end = await (await harness.ingress.submit()).end()
         assert isinstance(end, ErrorDelivery) and end.code is StatusCode.UNAVAILABLE and end.retry_after_ms > 0
         assert "no worker can be reached" in end.message
-        assert len(harness.router.uncovered) == 0 and harness.metric("uncovered_refused_total") == 1
+        assert harness.router.machine.uncovered == 0 and harness.metric("uncovered_refused_total") == 1
 
 
-async def test_held_requests_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("segue_router.no_coverage.MAX_HELD", 2)
-    async with running(pool={"no_coverage_wait_s": TIMEOUT_S}) as harness:
+async def test_held_requests_are_limited() -> None:
+    async with running(pool={"no_coverage_wait_s": TIMEOUT_S}, max_queue_size=2) as harness:
         held = [await harness.ingress.submit() for _ in range(2)]
-        await eventually(lambda: len(harness.router.uncovered) == 2, "held")
+        await eventually(lambda: harness.router.machine.uncovered == 2, "held")
         end = await (await harness.ingress.submit()).end()
-        assert isinstance(end, ErrorDelivery) and end.code is StatusCode.UNAVAILABLE and end.retry_after_ms > 0
-        assert len(harness.router.uncovered) == 2
+        assert isinstance(end, ErrorDelivery) and end.code is StatusCode.RESOURCE_EXHAUSTED and end.retry_after_ms > 0
+        assert harness.router.machine.uncovered == 2
         for stream in held:
             stream.cancel()
             await stream.end()
@@ -419,7 +418,7 @@ async def test_held_requests_are_limited(monkeypatch: pytest.MonkeyPatch) -> Non
 async def test_held_request_runs_when_a_worker_appears() -> None:
     async with running(pool={"no_coverage_wait_s": TIMEOUT_S}) as harness, scripted_worker("late", Job.run) as late:
         stream, cancelled = await harness.ingress.submit(), await harness.ingress.submit()
-        await eventually(lambda: len(harness.router.uncovered) == 2, "held")
+        await eventually(lambda: harness.router.machine.uncovered == 2, "held")
         cancelled.cancel()
         await cancelled.end()
         await harness.catalog.put(late.endpoint)
@@ -497,7 +496,7 @@ async def test_direct_call_skips_a_drained_worker() -> None:
         await eventually(listed, "the pool tracks the worker")
         await harness.stub.DrainEndpoint(message, timeout=TIMEOUT_S)
         stream = await harness.ingress.submit(request(8, 5))
-        await eventually(lambda: len(harness.router.uncovered) == 1, "held")
+        await eventually(lambda: harness.router.machine.uncovered == 1, "held")
         assert not worker.requests
         message.resume = True
         await harness.stub.DrainEndpoint(message, timeout=TIMEOUT_S)
@@ -510,13 +509,13 @@ async def test_held_requests_react_to_policy_and_map_changes() -> None:
         running(pool={"no_coverage_wait_s": 10 * TIMEOUT_S}, offer_timeout_ms=20_000) as harness,
     ):
         held = [await harness.ingress.submit(request(8, 5)) for _ in range(2)]
-        await eventually(lambda: len(harness.router.uncovered) == 2, "held")
+        await eventually(lambda: harness.router.machine.uncovered == 2, "held")
         await set_policy(harness, no_coverage="fail")
         for stream in held:
             assert isinstance(await stream.end(), ErrorDelivery)
         await set_policy(harness, no_coverage="direct")
         stream = await harness.ingress.submit(request(8, 5))
-        await eventually(lambda: len(harness.router.uncovered) == 1, "held because the map is empty")
+        await eventually(lambda: harness.router.machine.uncovered == 1, "held because the map is empty")
         await harness.catalog.put(
             registration_pb2.Endpoint(worker="w9", epoch=1, address=address, family="ipv4", models=[FINGERPRINT])
         )

@@ -220,7 +220,7 @@ async def test_unanswered_offers_per_worker_are_limited() -> None:
         while answered < 20:
             due = min(20, answered + 3)
             await eventually(lambda due=due: len(harness.worker.jobs) == due, "offered")  # type: ignore[misc]
-            await eventually(lambda due=due: machine.held == 20 - due, "the others are held")  # type: ignore[misc]
+            await eventually(lambda due=due: machine.waiting == 20 - due, "the others are held")  # type: ignore[misc]
             harness.worker.jobs[answered].run()
             answered += 1
         for stream in streams:
@@ -354,7 +354,7 @@ async def test_without_a_worker_a_request_waits_for_one() -> None:
         await eventually(lambda: harness.router.machine.waiting == 1, "waiting")
         assert harness.metric("num_requests_waiting") == harness.metric("active", phase="waiting") == 1
         listed = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest())
-        assert (listed.waiting, listed.held) == (1, 0)
+        assert listed.waiting == 1
         async with scripted_worker("late", Job.run) as late:
             await harness.catalog.put(late.endpoint)
             end = await stream.completed(4)

@@ -29,12 +29,11 @@ from segue.controller.protocol import (
     TierCost,
     Timings,
 )
-from segue.controller.routing.fast_path import device_prefix, plan_on_device, rest_is_new
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.knobs import RoutingKnobs
 from segue.controller.routing.match import Variant
-from segue.controller.routing.plan import HeldPrefix, Plan
-from segue.controller.routing.planner import plan_request
+from segue.controller.routing.plan import Plan
+from segue.controller.routing.steps import LookUp, plan_steps
 from segue.simulation.traces.cache import ClusterStorage
 from segue.simulation.traces.costs import Costs, TierSet, Transfer
 from segue.simulation.traces.policies.base import Policy, WorkerReport
@@ -52,7 +51,7 @@ _ANY_LENGTH = 1 << 30
 
 
 class SeguePolicy(Policy):
-    """Sends each request to the best candidate of the fast path, or else of `plan_request`."""
+    """Sends each request to the best candidate of `plan_steps`."""
 
     def __init__(self, workers: int, seed: int, costs: Costs, tiers: TierSet, storage: ClusterStorage) -> None:
         self._fleet = Fleet(RoutingKnobs(settle_ms=costs.report_delay_ms))
@@ -74,23 +73,19 @@ class SeguePolicy(Policy):
             self.on_report(WorkerReport(worker), 0.0)
 
     def choose(self, index: int, request: TraceRequest, now_ms: float) -> int:
-        return self.assign(index, self.plan(index, request, now_ms), now_ms)
-
-    def plan(self, index: int, request: TraceRequest, now_ms: float, held: HeldPrefix | None = None) -> Plan:
-        """Rank the workers for the request at this position in the trace."""
         # Routing needs only the number of tokens, because the hashes come from the trace.
         tokens = TokenIds.from_bytes(bytes(request.input_tokens * TOKEN_BYTES))
         generation = GenerationRequest(self._request_id(index), "m", tokens, len(tokens), max(1, request.output_tokens))
         chain = chains.Chain(_ROOT_HASH, 0, tuple(_chunks(request)), chunking=_CHUNKING)
-        if held is None and (plan := self._plan_on_device(generation, Variant(_MODEL, chain), now_ms)):
-            return plan
-        variant = Variant(_MODEL, chain, tuple(self._catalog_entries(request, chain, now_ms)))
-        return plan_request(generation, [variant], self._fleet, now_ms, held=held)
-
-    def assign(self, index: int, plan: Plan, now_ms: float) -> int:
-        """Record that the plan's best candidate has accepted the request, and return its worker's index."""
-        assignment, best = AssignmentId(self._request_id(index), 1), plan.ranked[0].candidate
-        self._fleet.account(LoadAssumed(assignment, best, plan.prompt), now_ms)
+        steps = plan_steps(generation, [Variant(_MODEL, chain)], self._fleet, lambda: now_ms)
+        while not isinstance(step := next(steps), Plan):
+            entries = tuple(self._catalog_entries(request, chain, now_ms))
+            if isinstance(step, LookUp):
+                step.variants = [Variant(_MODEL, chain, entries)]
+            else:
+                step.answer = len(entries) * BLOCK_TOKENS > step.tokens
+        assignment, best = AssignmentId(generation.request_id, 1), step.ranked[0].candidate
+        self._fleet.account(LoadAssumed(assignment, best, step.prompt), now_ms)
         self._fleet.account(OfferAccepted(assignment), now_ms + 2 * self._costs.network_ms)
         self._running[index] = (assignment, best)
         return self._worker_ids.index(best.worker)
@@ -146,12 +141,6 @@ class SeguePolicy(Policy):
             bytes_per_token=_BYTES_PER_TOKEN,
             max_num_batched_tokens=costs.max_num_batched_tokens,
         )
-
-    def _plan_on_device(self, request: GenerationRequest, variant: Variant, now_ms: float) -> Plan | None:
-        tokens = device_prefix(request, variant, self._fleet, now_ms)
-        if not tokens or not rest_is_new(request, variant, self._fleet, tokens):
-            return None
-        return plan_on_device(request, [variant], [tokens], self._fleet, now_ms)
 
     def _request_id(self, index: int) -> str:
         return f"{self._seed}-{index}"
