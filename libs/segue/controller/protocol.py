@@ -167,6 +167,11 @@ class GenerationRequest:
         return len(self.tokens) > self.output_start
 
     @property
+    def total_tokens(self) -> int:
+        """The input plus the longest possible output, for which a worker reserves KV cache."""
+        return len(self.tokens) + self.max_new_tokens
+
+    @property
     def predicted_limit(self) -> int:
         """`max_new_tokens` for predicting waits. An unsliced answer's limit is often the whole context, and unused."""
         return min(self.max_new_tokens, _PREDICTED_SLICE_TOKENS) if self.unresumable else self.max_new_tokens
@@ -322,6 +327,8 @@ class Offer:
     tenant_weight: float = 0.0  # 0 means 1.
     suspect: int = 0  # The prompt's key if it may have crashed a worker; see `router.quarantine`.
     shared_tokens: int = 0  # Where a model with recurrent state should store it; see worker.proto.
+    overdue_ms: int = 0
+    save_room: bool = False  # See `worker.saved_room`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -354,6 +361,23 @@ class Pages:
 
 
 @dataclass(frozen=True, slots=True)
+class SavedRoom:
+    """Room that a worker keeps for an overdue request (`worker.saved_room`). `tenant` is a `tenant_tag`."""
+
+    request_id: str
+    tenant: str
+    priority: int = 0
+    all_tenants: bool = False
+    spare_tokens: int = 0
+
+    def holds_back(self, request: GenerationRequest) -> bool:
+        """Return whether the worker declines a request in order to keep this room."""
+        if request.request_id == self.request_id or request.total_tokens <= self.spare_tokens:
+            return False
+        return request.priority <= self.priority if request.tenant_tag == self.tenant else self.all_tenants
+
+
+@dataclass(frozen=True, slots=True)
 class Load:
     """A worker's queue time, its assignment counts, and the page counts of its largest layer group."""
 
@@ -364,6 +388,7 @@ class Load:
     pages: Pages = Pages()
     dominant_tenant: str = ""  # The `tenant_tag` of the tenant that holds the most for its weight.
     queue_full: bool = False
+    saved: tuple[SavedRoom, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

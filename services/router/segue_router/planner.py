@@ -149,7 +149,15 @@ class Planner:
         """Plan the request, waiting at most `budget_s` in total for the catalog."""
         request, deadline_ms = effect.request, now_ms() + budget_s * 1_000
         variants, revision = _hash_prompt(models, request), 0
-        steps = plan_steps(request, variants, self._fleet, now_ms, effect.avoid, skip_fast_path=effect.skip_fast_path)
+        steps = plan_steps(
+            request,
+            variants,
+            self._fleet,
+            now_ms,
+            effect.avoid,
+            skip_fast_path=effect.skip_fast_path,
+            save_room=effect.save_room,
+        )
         if isinstance(step := next(steps), Plan):
             self._metrics.record_lookup("covered")
         while not isinstance(step, Plan):

@@ -35,7 +35,7 @@ class TunnelMessage(_message.Message):
     def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., offer_reply: _Optional[_Union[OfferReply, _Mapping]] = ..., delta: _Optional[_Union[Delta, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., elect: _Optional[_Union[ElectTunnel, _Mapping]] = ..., hand_over: _Optional[_Union[HandOver, _Mapping]] = ..., run: _Optional[_Union[_common_pb2.TokenRun, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
-    __slots__ = ("assignment", "epoch", "request", "fingerprint", "candidate", "chain", "tenant_weight", "suspect", "shared_tokens")
+    __slots__ = ("assignment", "epoch", "request", "fingerprint", "candidate", "chain", "tenant_weight", "suspect", "shared_tokens", "overdue_ms", "save_room")
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
@@ -45,6 +45,8 @@ class Offer(_message.Message):
     TENANT_WEIGHT_FIELD_NUMBER: _ClassVar[int]
     SUSPECT_FIELD_NUMBER: _ClassVar[int]
     SHARED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    OVERDUE_MS_FIELD_NUMBER: _ClassVar[int]
+    SAVE_ROOM_FIELD_NUMBER: _ClassVar[int]
     assignment: _common_pb2.AssignmentId
     epoch: int
     request: _common_pb2.GenerationRequest
@@ -54,7 +56,9 @@ class Offer(_message.Message):
     tenant_weight: float
     suspect: int
     shared_tokens: int
-    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_chunks_pb2.ChunkEntry, _Mapping]]] = ..., tenant_weight: _Optional[float] = ..., suspect: _Optional[int] = ..., shared_tokens: _Optional[int] = ...) -> None: ...
+    overdue_ms: int
+    save_room: bool
+    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., fingerprint: _Optional[str] = ..., candidate: _Optional[_Union[_common_pb2.Candidate, _Mapping]] = ..., chain: _Optional[_Iterable[_Union[_chunks_pb2.ChunkEntry, _Mapping]]] = ..., tenant_weight: _Optional[float] = ..., suspect: _Optional[int] = ..., shared_tokens: _Optional[int] = ..., overdue_ms: _Optional[int] = ..., save_room: _Optional[bool] = ...) -> None: ...
 
 class Cancel(_message.Message):
     __slots__ = ("assignment", "epoch")
@@ -89,7 +93,7 @@ class OfferReply(_message.Message):
     def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., accepted: _Optional[bool] = ..., reason: _Optional[_Union[_common_pb2.DeclineReason, str]] = ..., detail: _Optional[str] = ..., load: _Optional[_Union[Load, _Mapping]] = ...) -> None: ...
 
 class Load(_message.Message):
-    __slots__ = ("queue_ms", "active", "decoding", "waiting", "pages", "dominant_tenant", "queue_full")
+    __slots__ = ("queue_ms", "active", "decoding", "waiting", "pages", "dominant_tenant", "queue_full", "saved")
     QUEUE_MS_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     DECODING_FIELD_NUMBER: _ClassVar[int]
@@ -97,6 +101,7 @@ class Load(_message.Message):
     PAGES_FIELD_NUMBER: _ClassVar[int]
     DOMINANT_TENANT_FIELD_NUMBER: _ClassVar[int]
     QUEUE_FULL_FIELD_NUMBER: _ClassVar[int]
+    SAVED_FIELD_NUMBER: _ClassVar[int]
     queue_ms: float
     active: int
     decoding: int
@@ -104,7 +109,22 @@ class Load(_message.Message):
     pages: Pages
     dominant_tenant: str
     queue_full: bool
-    def __init__(self, queue_ms: _Optional[float] = ..., active: _Optional[int] = ..., decoding: _Optional[int] = ..., waiting: _Optional[int] = ..., pages: _Optional[_Union[Pages, _Mapping]] = ..., dominant_tenant: _Optional[str] = ..., queue_full: _Optional[bool] = ...) -> None: ...
+    saved: _containers.RepeatedCompositeFieldContainer[SavedRoom]
+    def __init__(self, queue_ms: _Optional[float] = ..., active: _Optional[int] = ..., decoding: _Optional[int] = ..., waiting: _Optional[int] = ..., pages: _Optional[_Union[Pages, _Mapping]] = ..., dominant_tenant: _Optional[str] = ..., queue_full: _Optional[bool] = ..., saved: _Optional[_Iterable[_Union[SavedRoom, _Mapping]]] = ...) -> None: ...
+
+class SavedRoom(_message.Message):
+    __slots__ = ("request_id", "tenant", "priority", "all_tenants", "spare_tokens")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    PRIORITY_FIELD_NUMBER: _ClassVar[int]
+    ALL_TENANTS_FIELD_NUMBER: _ClassVar[int]
+    SPARE_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    request_id: str
+    tenant: str
+    priority: int
+    all_tenants: bool
+    spare_tokens: int
+    def __init__(self, request_id: _Optional[str] = ..., tenant: _Optional[str] = ..., priority: _Optional[int] = ..., all_tenants: _Optional[bool] = ..., spare_tokens: _Optional[int] = ...) -> None: ...
 
 class Pages(_message.Message):
     __slots__ = ("total", "free", "reserved", "loading", "resident", "evicting", "evictable")

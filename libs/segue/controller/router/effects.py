@@ -20,7 +20,7 @@ from segue.controller.protocol import (
     Timings,
     Usage,
 )
-from segue.controller.router.events import DeadlineReached, OfferTimedOut, RouterEvent, WaitExpired
+from segue.controller.router.events import DeadlineReached, OfferTimedOut, RequestOverdue, RouterEvent, WaitExpired
 from segue.controller.router.fair_queue import WaitReason
 from segue.controller.router.output import Output
 from segue.controller.routing.plan import DEFAULT_TIEBREAK, TieBreak
@@ -32,11 +32,12 @@ class TimerKind(Enum):
     OFFER = "offer"
     DEADLINE = "deadline"
     WAIT = "wait"
+    OVERDUE = "overdue"
 
 
 @dataclass(frozen=True, slots=True)
 class TimerId:
-    """Identifies a timer. `number` is the attempt (OFFER), the origin (DEADLINE) or the plan id (WAIT)."""
+    """Identifies a timer. `number` is the attempt (OFFER), the plan id (WAIT) or else the origin."""
 
     kind: TimerKind
     request_id: str
@@ -51,6 +52,8 @@ class TimerId:
                 return DeadlineReached(self.request_id, self.number)
             case TimerKind.WAIT:
                 return WaitExpired(self.request_id, self.number)
+            case TimerKind.OVERDUE:
+                return RequestOverdue(self.request_id, self.number)
 
 
 class Outcome(Enum):
@@ -118,6 +121,7 @@ class PlanRequested:
         query_catalog: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
         skip_fast_path: Do not reduce the plan to GPU hits, because all candidates of a fast-path plan have failed.
         waited_for: Why the request was last queued. After a quarantine, crash reports should be shared first.
+        save_room: The request is overdue, so the plan should name a worker that saves room for it.
     """
 
     request_id: str
@@ -128,6 +132,7 @@ class PlanRequested:
     query_catalog: bool
     skip_fast_path: bool = False
     waited_for: WaitReason | None = None
+    save_room: bool = False
 
 
 @dataclass(frozen=True, slots=True)

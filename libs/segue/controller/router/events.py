@@ -86,6 +86,14 @@ class WaitExpired:
 
 
 @dataclass(frozen=True, slots=True)
+class RequestOverdue:
+    """The submission `origin` has been its tenant's oldest blocked request for too long. This event repeats."""
+
+    request_id: str
+    origin: int
+
+
+@dataclass(frozen=True, slots=True)
 class DeadlineReached:
     """The deadline of the submission identified by `origin` passed."""
 
@@ -149,6 +157,7 @@ RouterEvent = (
     | RouteDropped
     | OfferTimedOut
     | WaitExpired
+    | RequestOverdue
     | DeadlineReached
     | RequestCancelled
     | CapacityFreed

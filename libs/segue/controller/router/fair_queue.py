@@ -30,7 +30,7 @@ class WaitReason(StrEnum):
 
     CAPACITY = "capacity"  # No worker has room. A heartbeat or the end of another request wakes it.
     OFFER_SLOT = "offer-slot"  # Its best worker has too many unanswered offers. The next answer wakes it.
-    NO_WORKER = "no-worker"  # Its model has no ready worker. A change of coverage or a timer wakes it.
+    NO_WORKER = "no-worker"  # No ready worker suits it. A change of coverage or a timer wakes it.
     QUARANTINE = "quarantine"  # It may have crashed a worker. A timer wakes it.
 
 
@@ -104,6 +104,14 @@ class FairQueue:
     def lacks_capacity(self, model: str) -> bool:
         """Return whether any request for the model waits for capacity."""
         return any(key[0] == model and WaitReason.CAPACITY in flow.waiters for key, flow in self._flows.items())
+
+    def oldest(self, key: FlowKey) -> Waiter | None:
+        """Return a flow's oldest request of the highest priority that lacks capacity, even if it is checked out."""
+        if (flow := self._flows.get(key)) is None:
+            return None
+        waiters = (*flow.waiters.get(WaitReason.CAPACITY, ()), *flow.checked_out.values())
+        blocked = (waiter for waiter in waiters if waiter.reason is WaitReason.CAPACITY)
+        return min(blocked, key=lambda waiter: (waiter.negative_priority, waiter.arrival), default=None)
 
     def add(self, waiter: Waiter) -> bool:
         """Queue a request, or return False if `max_size` requests would be ahead of it."""

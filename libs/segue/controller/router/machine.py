@@ -22,6 +22,9 @@ request whose predicted wait is too long is shed (see `backlog`). A request that
 whose worker failed, except that nothing counts against it. An `unresumable` request is retried only until its first
 token, and fails if it is interrupted later.
 
+Passing the slot on could starve a large request. Each tenant's oldest blocked request therefore becomes *overdue* after
+`overdue_ms`. It is then offered once a second to a worker that saves room for it (see `worker.saved_room`).
+
 A draining worker is asked to pause a request only when another worker has room for it (a *handover*). The draining
 worker is then the last candidate of each plan, so that the request returns there if the room has gone.
 
@@ -96,6 +99,7 @@ from segue.controller.router.events import (
     Planned,
     ReplyReceived,
     RequestCancelled,
+    RequestOverdue,
     ResultReceived,
     RoomFound,
     RouteDropped,
@@ -104,7 +108,7 @@ from segue.controller.router.events import (
     WaitExpired,
     WorkerConnected,
 )
-from segue.controller.router.fair_queue import FairQueue, Waiter, WaitReason
+from segue.controller.router.fair_queue import FairQueue, FlowKey, Waiter, WaitReason
 from segue.controller.router.offer_windows import OfferWindows
 from segue.controller.router.output import UNBOUND, Output
 from segue.controller.router.quarantine import CrashHistory, Quarantine, Verdict, prompt_key
@@ -180,6 +184,7 @@ _UNCOVERED = frozenset({ObstacleKind.NO_WORKER, ObstacleKind.REPLACED})
 _MAX_LAST_ATTEMPT = 1 << 31  # Later attempt numbers must still fit their 32-bit field.
 _MAX_OFFER_TIMEOUT_FACTOR = 8
 _HANDOVER_BACKOFF_MS = 2_000.0  # A request that has returned to its draining worker runs there at least this long.
+_SAVE_ROOM_INTERVAL_MS = 1_000.0  # An offer carries the whole prompt. Saved room lasts three times as long.
 _MAX_RETRY_AFTER_MS = 60_000  # The official clients ignore a longer one.
 # A queue this short is a burst, such as one agent's parallel requests on a slow device, and is never shed.
 MIN_REQUESTS_AHEAD = 16
@@ -205,6 +210,7 @@ class RouterMachine:
         self._arrivals = 0
         self._last_plan_id = 0
         self._woken_this_round: set[str] = set()
+        self._oldest: dict[FlowKey, RequestState] = {}  # The requests that are overdue, or will be next.
         self._effects: list[RouterEffect] = []
         self._transitions: list[tuple[RequestState, Phase, Trigger]] = []
         self._now = 0.0
@@ -282,6 +288,8 @@ class RouterMachine:
                 self._on_offer_timeout(event)
             case WaitExpired():
                 self._on_wait_expired(event)
+            case RequestOverdue():
+                self._on_overdue(event)
             case WorkerConnected():
                 self._share(self._quarantine.worker_reconnected((event.worker, event.epoch), now_ms))
             case CrashReported():
@@ -374,11 +382,11 @@ class RouterMachine:
             if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
                 self._end_request(state, error)
         elif self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event) and self._admit(state, plan.demand):
-            if obstacle.kind in _UNCOVERED:
-                self._wait_for_worker(state, obstacle)
-            else:
+            if obstacle.kind is ObstacleKind.NO_CAPACITY:
                 state.no_worker_since_ms = None
                 self._enqueue(state, WaitReason.CAPACITY)
+            else:
+                self._wait_for_worker(state, obstacle)
 
     def _on_reply(self, event: ReplyReceived) -> None:
         reply = event.reply
@@ -533,6 +541,16 @@ class RouterMachine:
         if not self.fence.stops(RouterFence.WRONG_PHASE, not state.has_wait_timer, event):
             self._wake(self._queue.checkout_key(event.request_id))
 
+    def _on_overdue(self, event: RequestOverdue) -> None:
+        state = self._find_request(event, event.request_id)
+        if state is None or self.fence.stops(RouterFence.OTHER_ORIGIN, event.origin != state.origin, event):
+            return
+        if not self.fence.stops(RouterFence.WRONG_PHASE, state.oldest_since_ms is None, event):
+            state.save_room = True
+            self._effects.append(SetTimer(_overdue_timer(state), _SAVE_ROOM_INTERVAL_MS))
+            if self.wait_reason(event.request_id) is WaitReason.CAPACITY:
+                self._wake(self._queue.checkout_key(event.request_id))
+
     def _on_coverage_changed(self) -> None:
         """Plan all requests that lack a worker or capacity again, because either may have become the other."""
         self._woken_this_round = set()
@@ -679,6 +697,7 @@ class RouterMachine:
                     query_catalog,
                     skip_fast_path,
                     state.waiter.reason if state.waiter else None,
+                    state.save_room,
                 )
             )
 
@@ -695,12 +714,12 @@ class RouterMachine:
         return self._error(request_id, kind.code, obstacle.detail, state)
 
     def _wait_for_worker(self, state: RequestState, obstacle: Obstacle) -> None:
-        """Queue a request whose model has no ready worker, or fail it if it has waited as long as it may."""
+        """Queue a request that no ready worker suits, or fail it if it has waited as long as it may."""
         if state.no_worker_since_ms is None:
             state.no_worker_since_ms = self._now
         remaining_ms = state.no_worker_since_ms + obstacle.max_wait_ms - self._now
         if remaining_ms > 0:
-            timeout_ms = min(remaining_ms, self.knobs.coverage_check_ms if state.fingerprint else math.inf)
+            timeout_ms = min(remaining_ms, self.knobs.coverage_check_ms if state.delivered else math.inf)
             self._enqueue(state, WaitReason.NO_WORKER, timeout_ms=timeout_ms)
         elif obstacle.kind is ObstacleKind.REPLACED:
             model = state.request.model
@@ -770,6 +789,9 @@ class RouterMachine:
         self._windows.release_slot(request.request_id)
         self._windows.sent(process)
         weight, suspect = self._weights.get(request.tenant, 0.0), self._quarantine.suspect(state.crashes, self._now)
+        oldest_ms = 0.0 if state.oldest_since_ms is None else self._now - state.oldest_since_ms
+        save_room = candidate.worker == state.plan.save_room_on
+        state.save_room = state.save_room and not save_room
         offer = Offer(
             assignment,
             candidate.epoch,
@@ -780,6 +802,8 @@ class RouterMachine:
             weight,
             suspect,
             option.shared_tokens,
+            overdue_ms=round(oldest_ms) if save_room or oldest_ms >= self.knobs.overdue_ms else 0,
+            save_room=save_room,
         )
         self._quarantine.attempt_started(state.crashes, process)
         timer = TimerId(TimerKind.OFFER, request.request_id, assignment.attempt)
@@ -886,6 +910,9 @@ class RouterMachine:
         if state.has_wait_timer:
             self._effects.append(SetTimer(TimerId(TimerKind.WAIT, request_id, state.plan_id), timeout_ms))
         if reason is not WaitReason.OFFER_SLOT:  # That request has found room, and is about to use it.
+            oldest = self._oldest.get(state.flow, state)
+            if oldest.request.priority < state.request.priority or oldest is state:
+                self._choose_oldest(state.flow)
             self._pass_turn(state)
         return True
 
@@ -897,6 +924,20 @@ class RouterMachine:
         self._queue.discard(state.request.request_id)
         self._woken_this_round.discard(state.request.request_id)
         self._cancel_wait_timer(state)
+        if state.oldest_since_ms is not None:
+            self._choose_oldest(state.flow)
+
+    def _choose_oldest(self, flow: FlowKey) -> None:
+        """Start the clock of the flow's oldest blocked request, unless it is running, and stop that of any other."""
+        waiter, previous = self._queue.oldest(flow), self._oldest.get(flow)
+        state = self._requests[waiter.key] if waiter else None
+        if previous is not None and previous is not state:
+            del self._oldest[flow]
+            previous.oldest_since_ms, previous.save_room = None, False
+            self._effects.append(CancelTimer(_overdue_timer(previous)))
+        if state is not None and state is not previous:
+            self._oldest[flow], state.oldest_since_ms = state, self._now
+            self._effects.append(SetTimer(_overdue_timer(state), self.knobs.overdue_ms))
 
     def _cancel_wait_timer(self, state: RequestState) -> None:
         if state.has_wait_timer:
@@ -1018,6 +1059,10 @@ def _waiter(state: RequestState, reason: WaitReason, process: Process | None) ->
     cost = float(len(request.tokens) + request.predicted_limit)
     order = (not state.interrupted, -request.priority, state.arrival)
     return Waiter(*order, request.request_id, request.model, request.tenant, cost, state.admitted, reason, process)
+
+
+def _overdue_timer(state: RequestState) -> TimerId:
+    return TimerId(TimerKind.OVERDUE, state.request.request_id, state.origin)
 
 
 def _may_hand_over(state: RequestState, now_ms: float) -> bool:

@@ -19,7 +19,7 @@ from segue.controller.protocol import (
     Usage,
 )
 from segue.controller.router.effects import AttemptRecord, Decision
-from segue.controller.router.fair_queue import Waiter
+from segue.controller.router.fair_queue import FlowKey, Waiter
 from segue.controller.router.output import Output
 from segue.controller.router.quarantine import CrashHistory
 from segue.controller.routing.plan import Obstacle, Plan
@@ -114,6 +114,8 @@ class RequestState:
     wakes_left: int = 0  # How many more queued requests may try the slot if this one cannot use it.
     has_wait_timer: bool = False
     no_worker_since_ms: float | None = None
+    oldest_since_ms: float | None = None  # Set while it is the oldest blocked request of its tenant and model.
+    save_room: bool = False  # Whether its next plan should ask a worker to save room.
     # Leaving a draining worker.
     handed_over_ms: float | None = None  # When the latest handover was requested.
     way_back: RankedCandidate | None = None  # The draining worker, until it fails the request or any worker accepts.
@@ -126,6 +128,10 @@ class RequestState:
     def interrupted(self) -> bool:
         """Whether the stream was paused or lost its worker or router. The end of a slice is no interruption."""
         return self.request.interrupted or bool(self.output.tokens)
+
+    @property
+    def flow(self) -> FlowKey:
+        return self.request.model, self.request.tenant
 
     @property
     def resumable(self) -> bool:

@@ -53,6 +53,12 @@ def has_queue_room(view: WorkerView, match: PrefixMatch) -> bool:
     return not view.load.queue_full or view.worker in match.claimable
 
 
+def leaves_saved_room(view: WorkerView, match: PrefixMatch) -> bool:
+    """Accept a worker unless the request would take the room that it is saving for an overdue one."""
+    saved = view.load.saved
+    return not saved or view.worker in match.claimable or not any(room.holds_back(match.request) for room in saved)
+
+
 def has_capacity(view: WorkerView, match: PrefixMatch) -> bool:
     """Accept a worker that has enough pages now, counting those that it can share with a cached prefix."""
     if match.total_tokens <= (view.free_pages + view.load.pages.evictable) * view.heartbeat.page_tokens:
@@ -64,6 +70,7 @@ FILTERS = (
     Filter("draining", is_not_draining),
     Filter("context", fits_context, is_length_limit=True),
     Filter("too-large", fits_kv_cache, is_length_limit=True),
+    Filter("saved-room", leaves_saved_room),
     Filter("queue-full", has_queue_room),
     Filter("capacity", has_capacity),
 )

@@ -30,7 +30,7 @@ class _Room:
 
     def take(self, movable: Movable) -> bool:
         request, heartbeat = movable.request, self.heartbeat
-        tokens = len(request.tokens) + request.max_new_tokens
+        tokens = request.total_tokens
         fits = (
             self.requests > 0
             and tokens <= min(self.tokens, heartbeat.max_context or tokens)

@@ -112,7 +112,7 @@ class PrefixMatch:
         local_tokens: The end of each worker's last chunk or page in its own GPU, RAM or SSD.
         shared_tokens: For a model with recurrent state, the longest prefix that any worker has computed or is
             computing, whether or not it can be reused. Otherwise 0.
-        claimable: Workers that count as having room, because they may pause another tenant's answers.
+        claimable: Workers that count as having room, because they may pause another tenant's answers or save room.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class PrefixMatch:
         self.variant = variant
         self.fingerprint = variant.model.fingerprint
         self.prompt_tokens = len(request.tokens)
-        self.total_tokens = self.prompt_tokens + request.max_new_tokens
+        self.total_tokens = request.total_tokens
         self.bytes_per_token = sum(group.bytes_per_token for group in variant.model.groups)
         self.state_bytes = sum(group.page_bytes for group in variant.model.groups if group.recurrent)
         self.stored = _stored_chunks(request, variant, fleet.held)

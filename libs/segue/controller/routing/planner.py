@@ -9,15 +9,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 
 from segue.controller.feedback import PlannedPrompt
 from segue.controller.protocol import Candidate, GenerationRequest, Pruned
 from segue.controller.routing.bursts import BurstPolicy, burst_tokens, initial_tiebreak
 from segue.controller.routing.demand import estimate_demand
 from segue.controller.routing.filters import FILTERS, filter_workers
-from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.fleet import Fleet, WorkerView
 from segue.controller.routing.match import PrefixMatch, Variant
-from segue.controller.routing.pick import favor_least_used, rank
+from segue.controller.routing.pick import favor_least_used, rank, rendezvous_hash
 from segue.controller.routing.plan import DEFAULT_TIEBREAK, Obstacle, ObstacleKind, Plan
 from segue.controller.routing.score import Scorer, penalize_recomputation, shortlist, worker_terms
 
@@ -47,6 +48,32 @@ def plan_request(
     if claimable := fleet.claimable_workers(request.tenant_tag, now_ms):
         plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, claimable)
     return plan
+
+
+def with_saved_room(
+    plan: Plan, request: GenerationRequest, variants: Sequence[Variant], fleet: Fleet, now_ms: float
+) -> Plan:
+    """Choose one worker to save room for an overdue request, and add it as the last candidate if it is not in `plan`.
+
+    A worker that is saving room for the request goes on. Otherwise the choice is the least contended one.
+    """
+    matches = [PrefixMatch(request, variant, fleet, claimable=fleet.views()) for variant in variants]
+    views = [view for match in matches for view in filter_workers(fleet.views().values(), match)[0]]
+
+    def preference(view: WorkerView) -> tuple[bool, int, int, int]:
+        is_saving = any(room.request_id == request.request_id for room in view.load.saved)
+        available = view.free_pages + view.load.pages.evictable
+        return is_saving, -len(view.load.saved), available, rendezvous_hash(request.request_id, view.worker)
+
+    if (view := max(views, key=preference, default=None)) is None:
+        return plan
+    if all(option.candidate.worker != view.worker for option in plan.ranked):
+        forced = _plan_on_worker(view, matches, fleet, now_ms, Counter())
+        if forced is None:
+            return plan
+        ranked = (*plan.ranked[: fleet.knobs.max_ranked - 1], forced.ranked[0])
+        plan = replace(plan if plan.ranked else forced, ranked=ranked, pruned=plan.pruned)
+    return replace(plan, save_room_on=view.worker)
 
 
 def _plan_on_all_workers(
@@ -120,18 +147,25 @@ def _plan_on_preferred_worker(
     view = fleet.views().get(request.preferred_worker)
     if view is None or view.worker in avoid:
         return None
-    for variant in variants:
-        match = PrefixMatch(request, variant, fleet)
+    matches = [PrefixMatch(request, variant, fleet) for variant in variants]
+    plan = _plan_on_worker(view, matches, fleet, now_ms, Counter({"not-preferred": len(fleet.views()) - 1}))
+    return plan and replace(plan, is_fast_path=True)
+
+
+def _plan_on_worker(
+    view: WorkerView, matches: Sequence[PrefixMatch], fleet: Fleet, now_ms: float, pruned: Counter[str]
+) -> Plan | None:
+    """Rank one worker's candidates for the first variant with which it passes the filters."""
+    for match in matches:
         views, _ = filter_workers([view], match)
         if not views:
             continue
-        pruned = Counter({"not-preferred": len(fleet.views()) - 1})
         scorer = Scorer(match, fleet, now_ms, pruned)
         (terms,) = worker_terms(views, match.prompt_tokens, now_ms)
-        if ranked := rank(request.request_id, list(scorer.candidates(terms))):
-            prompt = PlannedPrompt({match.fingerprint: variant.chain.chunks})
+        if ranked := rank(match.request.request_id, list(scorer.candidates(terms))):
+            prompt = PlannedPrompt({match.fingerprint: match.variant.chain.chunks})
             offers, demand = tuple(map(scorer.with_chain, ranked)), estimate_demand(match, fleet, ranked[0])
-            return Plan(offers, _pruned_counts(pruned), is_fast_path=True, demand=demand, prompt=prompt)
+            return Plan(offers, _pruned_counts(pruned), demand=demand, prompt=prompt)
     return None
 
 
@@ -157,7 +191,7 @@ def _obstacle(request: GenerationRequest, variants: Sequence[Variant], rejected:
     if not variants:
         detail = f"model {request.model!r} is not known: list the served names with ListModels"
         return Obstacle(ObstacleKind.UNKNOWN_MODEL, detail)
-    tokens = len(request.tokens) + request.max_new_tokens
+    tokens = request.total_tokens
     max_context = max(variant.model.max_context for variant in variants)
     if max_context and tokens > max_context:
         detail = f"{tokens} tokens (prompt plus output) exceed the model's context of {max_context}: shorten either"

@@ -14,7 +14,7 @@ from segue.controller.routing.fast_path import device_prefix, plan_on_device, re
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import Variant
 from segue.controller.routing.plan import Plan
-from segue.controller.routing.planner import plan_request
+from segue.controller.routing.planner import plan_request, with_saved_room
 
 
 @dataclass(slots=True)
@@ -41,6 +41,7 @@ def plan_steps(
     avoid: Collection[str] = (),
     *,
     skip_fast_path: bool = False,
+    save_room: bool = False,
 ) -> Iterator[HasMore | LookUp | Plan]:
     """Yield the questions for the catalog, and last the plan. The fleet may change while a question is open.
 
@@ -51,7 +52,9 @@ def plan_steps(
         clock: Returns the router's time in ms.
         avoid: Workers that recently failed this request. They rank last.
         skip_fast_path: Rank all workers, even if one has most of the prompt on its device.
+        save_room: The request is overdue, so one worker should save room for it if all of them decline.
     """
+    skip_fast_path = skip_fast_path or save_room
     on_device = [] if skip_fast_path else [device_prefix(request, each, fleet, clock(), avoid) for each in variants]
     if any(on_device):
         tokens, variant = max(zip(on_device, variants, strict=True), key=lambda pair: pair[0])
@@ -63,4 +66,5 @@ def plan_steps(
             return
     lookup = LookUp(variants)
     yield lookup
-    yield plan_request(request, lookup.variants, fleet, clock(), avoid)
+    plan = plan_request(request, lookup.variants, fleet, clock(), avoid)
+    yield with_saved_room(plan, request, lookup.variants, fleet, clock()) if save_room else plan

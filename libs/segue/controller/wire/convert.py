@@ -42,6 +42,7 @@ PROTOS: dict[type, type[Message]] = {
     protocol.Cancel: worker_pb2.Cancel,
     protocol.HandOver: worker_pb2.HandOver,
     protocol.Pages: worker_pb2.Pages,
+    protocol.SavedRoom: worker_pb2.SavedRoom,
     protocol.Load: worker_pb2.Load,
     protocol.OfferReply: worker_pb2.OfferReply,
     protocol.Delta: worker_pb2.Delta,

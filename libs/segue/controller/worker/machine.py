@@ -16,7 +16,7 @@ or copy would be a use after free. Nothing runs in CLAIMING and WAITING, so a ca
 The engine gets only as many assignments as it has lanes. `shares.TenantShares` chooses which of the WAITING ones is
 next, and which assignments to *pause* for a tenant that has less than its share. A pause is a cancel whose result is
 PAUSED, after which the router resumes the request. An offer that needs the paused assignments' pages is CLAIMING until
-they are released.
+they are released. An overdue request that can claim nothing gets room saved for it instead (see `saved_room`).
 
 A draining worker declines offers. While it is `handing_over`, it pauses each assignment for which a router has found
 room elsewhere, and accepts that request again if the other workers decline it after all.
@@ -36,6 +36,7 @@ Whatever routers and tunnels do, the machine guarantees:
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from enum import StrEnum
 
@@ -54,6 +55,7 @@ from segue.controller.protocol import (
     Pages,
     Result,
     ResultStatus,
+    SavedRoom,
     Tier,
     TokenLogprobs,
     TokenRun,
@@ -92,6 +94,7 @@ from segue.controller.worker.events import (
     TunnelLost,
     WorkerEvent,
 )
+from segue.controller.worker.saved_room import Tickets
 from segue.controller.worker.shares import MIN_RUN_TOKENS, Resource, TenantShares
 from segue.controller.worker.state import AssignmentState, Phase
 
@@ -187,6 +190,7 @@ class WorkerMachine:
         self._assignments: dict[AssignmentId, AssignmentState] = {}
         self._shares = TenantShares(knobs)
         self._claims: list[AssignmentState] = []  # The CLAIMING assignments, oldest first.
+        self._tickets = Tickets()
         self._arrivals = 0
         # The highest attempt seen per (request id, tunnel), oldest first. The tunnel is part of the key because a
         # router that takes over a request numbers its attempts from 1 again.
@@ -214,13 +218,14 @@ class WorkerMachine:
         """Return the tenant salt of each current assignment."""
         return {assignment: state.offer.request.tenant_salt for assignment, state in self._assignments.items()}
 
-    def load(self, queue_ms: float, pages: Pages) -> Load:
+    def load(self, queue_ms: float, pages: Pages, now_ms: float) -> Load:
         """Combine the engine's queue time and page counts with the machine's assignment counts."""
         phases = [state.phase for state in self._assignments.values()]
         waiting = sum(phase in _NOT_STARTED for phase in phases)
         queue_full = len(phases) >= self.knobs.max_requests
         dominant = self._shares.dominant_tenant(Resource.ASSIGNMENTS if queue_full else Resource.KV_TOKENS)
-        return Load(queue_ms, len(phases), phases.count(Phase.DECODING), waiting, pages, dominant, queue_full)
+        decoding, saved = phases.count(Phase.DECODING), self._saved_room(pages, now_ms)
+        return Load(queue_ms, len(phases), decoding, waiting, pages, dominant, queue_full, saved)
 
     # --- Events ---
 
@@ -276,7 +281,7 @@ class WorkerMachine:
                 self._handed_over.clear()
                 self._assignments.clear()
                 self._attempts.clear()
-                self._shares, self._claims = TenantShares(self.knobs), []
+                self._shares, self._claims, self._tickets = TenantShares(self.knobs), [], Tickets()
             case _:
                 self._on_local_event(event)
         self._fill_lanes()
@@ -355,7 +360,7 @@ class WorkerMachine:
         victims = self._victims(state, Resource.ASSIGNMENTS, shortfall=1) if is_full else []
         if refusal is not None and not victims:
             reason, detail = refusal
-            self._decline(offer, event.tunnel, reason, detail, event.queue_ms, event.pages)
+            self._decline(state, reason, detail, event.queue_ms, event.pages)
             return
         self._assignments[offer.assignment] = state
         if victims:
@@ -375,9 +380,8 @@ class WorkerMachine:
             return DeclineReason.MODEL_NOT_LOADED, f"{offer.fingerprint[:16]} is not loaded"
         if not request.suits_tokenizer(self.tokenizer):
             return DeclineReason.MODEL_NOT_LOADED, f"tokenizer {request.tokenizer[:16]} is not loaded"
-        total_tokens = len(request.tokens) + request.max_new_tokens
-        if total_tokens > context:
-            return DeclineReason.CONTEXT_EXCEEDED, f"{total_tokens} tokens exceed the context of {context}"
+        if request.total_tokens > context:
+            return DeclineReason.CONTEXT_EXCEEDED, f"{request.total_tokens} tokens exceed the context of {context}"
         if request.deadline_ms <= 0:
             return DeclineReason.DEADLINE_PASSED, "the deadline has passed"
         known = max(self._attempts.get((request.request_id, tunnel), 0) for tunnel in (event.tunnel, _ANY_TUNNEL))
@@ -388,6 +392,8 @@ class WorkerMachine:
         # The router offers a paused request again at once, and it must not take back the pages that it is giving up.
         if any(paused.request.tenant == request.tenant for claim in self._claims for paused in claim.paused_for_it):
             return DeclineReason.INSUFFICIENT_PAGES, "room is being made for another tenant"
+        if any(room.holds_back(request) for room in self._saved_room(event.pages, self._now)):
+            return DeclineReason.INSUFFICIENT_PAGES, "room is saved for an overdue request"
         if len(self._assignments) >= self.knobs.max_requests:
             return DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active"
         if self._has_other_suspect(offer):
@@ -398,9 +404,30 @@ class WorkerMachine:
         saved_ms = candidate.cached_tokens * candidate.prefill_ms_per_token if candidate.tier < Tier.PEER else 0.0
         margin = max(self.knobs.queue_margin_ratio * predicted, self.knobs.queue_margin_ms, saved_ms)
         # A stream that has begun is not sent on, because it would wait for another plan and lose its cached prefix.
-        if event.queue_ms > predicted + margin and not (request.resumed or self.draining):
+        if event.queue_ms > predicted + margin and not (request.resumed or offer.overdue_ms or self.draining):
             return DeclineReason.QUEUE_LONGER, f"the queue is {event.queue_ms:.0f} ms, predicted {predicted:.0f}"
         return None
+
+    def _saved_room(self, pages: Pages, now_ms: float) -> tuple[SavedRoom, ...]:
+        if self.draining:
+            return ()
+        has_spare_assignment = len(self._assignments) + 1 < self.knobs.max_requests
+        return self._tickets.saved(self._available_tokens(pages) if has_spare_assignment else 0, now_ms)
+
+    def _available_tokens(self, pages: Pages) -> float:
+        """Return the tokens that free and evictable pages hold. An engine that reports no pages has no limit."""
+        return (pages.free + pages.evictable) * self.knobs.page_tokens if pages.total else math.inf
+
+    def _save_room(self, state: AssignmentState, pages: Pages) -> None:
+        """Give a declined offer its tenant's ticket, unless the worker is idle and so has no room left to gain."""
+        if all(other is state for other in self._assignments.values()):
+            return
+        request, page_tokens = state.offer.request, self.knobs.page_tokens
+        tokens = request.total_tokens
+        if state.offer.assignment in self._assignments:  # The engine refused, so it needs more than is available.
+            tokens = max(tokens, (pages.free + pages.evictable + 1) * page_tokens)
+        capacity_tokens = pages.total * page_tokens or math.inf
+        self._tickets.issue(state.offer, tokens, capacity_tokens, request.tenant in self._shares, self._now)
 
     def _has_other_suspect(self, offer: Offer) -> bool:
         return bool(offer.suspect) and any(
@@ -419,7 +446,7 @@ class WorkerMachine:
                     self._transition(state, Trigger.REFUSED, Phase.CLAIMING)
                     self._claim(state, victims)
                     return
-            self._decline(state.offer, state.tunnel, event.reason, event.detail, event.queue_ms, event.pages)
+            self._decline(state, event.reason, event.detail, event.queue_ms, event.pages)
         self._remove(state, release=False, trigger=Trigger.REFUSED)
 
     def _victims(self, state: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
@@ -460,11 +487,14 @@ class WorkerMachine:
             del self._attempts[next(iter(self._attempts))]
 
     def _decline(
-        self, offer: Offer, tunnel: int, reason: DeclineReason, detail: str, queue_ms: float, pages: Pages
+        self, state: AssignmentState, reason: DeclineReason, detail: str, queue_ms: float, pages: Pages
     ) -> None:
         self.declines[reason] += 1
-        load = self.load(queue_ms, pages)
-        self._effects.append(Reply(tunnel, OfferReply(offer.assignment, self.epoch, False, reason, detail, load)))
+        if state.offer.save_room and reason in (DeclineReason.INSUFFICIENT_PAGES, DeclineReason.QUEUE_FULL):
+            self._save_room(state, pages)
+        load = self.load(queue_ms, pages, self._now)
+        reply = OfferReply(state.offer.assignment, self.epoch, False, reason, detail, load)
+        self._effects.append(Reply(state.tunnel, reply))
 
     # --- Guards ---
 
@@ -550,7 +580,8 @@ class WorkerMachine:
         restore = bool(offer.chain) and offer.chain[-1].chunk.end > event.resident_tokens
         self._transition(state, Trigger.RESERVED, Phase.RESTORING if restore else Phase.WAITING)
         self._shares.add(state)
-        load = self.load(event.queue_ms, event.pages)
+        self._tickets.redeem(offer, self._now)
+        load = self.load(event.queue_ms, event.pages, self._now)
         self._effects.append(Reply(state.tunnel, OfferReply(offer.assignment, self.epoch, True, load=load)))
         if restore:
             self._effects.append(StartRestore(offer, event.resident_tokens))

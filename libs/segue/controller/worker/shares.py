@@ -116,6 +116,9 @@ class TenantShares:
         self._tenants: dict[str, _Tenant] = {}
         self._turns = count()
 
+    def __contains__(self, tenant: str) -> bool:
+        return tenant in self._tenants
+
     def add(self, state: AssignmentState) -> None:
         """Count an assignment whose offer was accepted."""
         name = state.offer.request.tenant
@@ -209,9 +212,13 @@ def _queue_order(state: AssignmentState) -> tuple[bool, int, int]:
     return not (request.interrupted or state.offer.suspect), -request.priority, state.arrival
 
 
-def _pause_order(state: AssignmentState) -> tuple[bool, int, int]:
-    """The greatest is paused first: an assignment without a lane, then the lowest priority, then the newest."""
-    return state.phase in (Phase.RESTORING, Phase.WAITING), -state.offer.request.priority, state.arrival
+def _pause_order(state: AssignmentState) -> tuple[bool, bool, int, int]:
+    """The greatest is paused first: an assignment without a lane, then the lowest priority, then the newest.
+
+    An overdue request is paused last until it has run, or the room that was saved for it would be lost at once.
+    """
+    has_had_turn = not state.offer.overdue_ms or state.generated_tokens >= MIN_RUN_TOKENS
+    return has_had_turn, state.phase in (Phase.RESTORING, Phase.WAITING), -state.offer.request.priority, state.arrival
 
 
 def _weight(state: AssignmentState) -> float:

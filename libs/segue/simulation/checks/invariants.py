@@ -32,6 +32,9 @@ class Invariant(StrEnum):
     FAIRNESS = "fairness"
     """No lane is idle, or held beyond a tenant's share, while a request waits. A lone tenant is never paused."""
 
+    STARVATION = "starvation"
+    """Every request that fits a worker gets its first token within the schedule's bound, if it has one."""
+
     DURABILITY = "durability"
     """The catalog lists only chunks that were stored durably."""
 

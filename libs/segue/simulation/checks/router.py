@@ -161,6 +161,8 @@ class RouterChecker:
                 applies = unanswered and event.assignment == assignment
             case events.WaitExpired():
                 applies = TimerId(TimerKind.WAIT, request_id, event.plan_id) in self._timers
+            case events.RequestOverdue():
+                applies = TimerId(TimerKind.OVERDUE, request_id, event.origin) in self._timers
             case events.RequestCancelled() | events.DeadlineReached():
                 applies = request is not None and event.origin in (None, request.origin)
             case WorkerUnavailable():
@@ -321,6 +323,8 @@ def _request_id(event: events.RouterEvent) -> str:
         case events.ResultReceived():
             return event.result.assignment.request_id
         case events.Planned() | events.WaitExpired() | events.RequestCancelled() | events.DeadlineReached():
+            return event.request_id
+        case events.RequestOverdue():
             return event.request_id
         case events.Submitted():
             return event.submission.request.request_id

@@ -24,6 +24,7 @@ from segue.controller.worker.effects import (
     Stop,
     WorkerEffect,
 )
+from segue.controller.worker.saved_room import TICKET_MS
 from segue.simulation.checks.invariants import Invariant, ViolationError
 from segue.simulation.core import workload
 from segue.simulation.core.schedule import WorkerSpec
@@ -58,9 +59,12 @@ class WorkerChecker:
         self._epoch = 0
         self._draining = False
         self._handed_over: set[str] = set()
+        self._may_save_until_ms: dict[str, float] = {}  # By the id of a request that was declined with `save_room`.
+        self._asked_to_save: set[AssignmentId] = set()
 
-    def check(self, event: events.WorkerEvent, effects: list[WorkerEffect]) -> None:
+    def check(self, event: events.WorkerEvent, effects: list[WorkerEffect], now_ms: float) -> None:
         """Check the machine's reaction to `event` and update the model. Raises `ViolationError`."""
+        self._record_saved_room(event, effects, now_ms)
         cancelled = [key for key, state in self.assignments.items() if self._cancels(event, key, state)]
         match event:
             case events.OfferReceived():
@@ -104,6 +108,19 @@ class WorkerChecker:
         if not all(before[key].pausable for key in _pauses(effects)):
             raise Invariant.UNRESUMABLE.violated(f"{event} paused an unresumable answer among {_pauses(effects)}")
         self._check_shares({before[key].tenant for key in _pauses(effects) if key not in cancelled})
+
+    def _record_saved_room(self, event: events.WorkerEvent, effects: list[WorkerEffect], now_ms: float) -> None:
+        """Note for which requests the worker may be saving room, and check that its replies list no others."""
+        if isinstance(event, events.OfferReceived) and event.offer.save_room:
+            self._asked_to_save.add(event.offer.assignment)
+        self._may_save_until_ms = {key: until for key, until in self._may_save_until_ms.items() if now_ms < until}
+        for reply in (effect.reply for effect in effects if isinstance(effect, Reply)):
+            if reply.accepted:
+                self._may_save_until_ms.pop(reply.assignment.request_id, None)
+            elif reply.assignment in self._asked_to_save:
+                self._may_save_until_ms[reply.assignment.request_id] = now_ms + TICKET_MS
+            if any(room.request_id not in self._may_save_until_ms for room in reply.load.saved):
+                raise Invariant.FAIRNESS.violated(f"{self._spec.name} saves room that no router needs: {reply}")
 
     def _check_shares(self, paused_tenants: set[str]) -> None:
         live = [state for state in self.assignments.values() if not state.closed]
@@ -149,7 +166,7 @@ class WorkerChecker:
         margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
         if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD):
             margin_ms = max(margin_ms, offer.candidate.cached_tokens * offer.candidate.prefill_ms_per_token)
-        is_new = len(offer.request.tokens) == offer.request.output_start and not self._draining
+        is_new = len(offer.request.tokens) == offer.request.output_start and not (self._draining or offer.overdue_ms)
         suspects = {state.suspect for state in self.assignments.values()}
         has_other_suspect = bool(offer.suspect and suspects - {0, offer.suspect})
         conditions = {
@@ -174,8 +191,9 @@ class WorkerChecker:
             case [Reply(reply=reply) as decline] if reply.assignment == offer.assignment and not reply.accepted:
                 # An attempt that has already ended is a duplicate too, but this model does not remember those.
                 reasons.append(DeclineReason.DUPLICATE)
-                if any(not (other.accepted or other.reserving) for other in self.assignments.values()):
-                    reasons.append(DeclineReason.INSUFFICIENT_PAGES)  # Room is being made for another offer.
+                is_claimed = any(not (other.accepted or other.reserving) for other in self.assignments.values())
+                if is_claimed or self._may_save_until_ms.keys() - {offer.request.request_id}:
+                    reasons.append(DeclineReason.INSUFFICIENT_PAGES)  # Room is being made or saved for another offer.
                 if reply.reason in reasons:
                     return [effect for effect in effects if effect is not decline]
         raise self._violation(f"{event} has decline reasons {reasons} but was answered with {answers}")

@@ -146,6 +146,7 @@ class Settings:
         tunnels: Tunnels from each router to each worker.
         tokens_per_delta: Tokens that the engine reports at a time, or 0 for the whole output at once.
         settle_ms: Time to keep running after the last request and fault, before checking for leaks.
+        start_within_ms: If not 0, every request that fits a worker must get a token this soon after its arrival.
     """
 
     workers: tuple[WorkerSpec, ...]
@@ -164,10 +165,12 @@ class Settings:
     max_attempts: int = 6
     max_queue_size: int = 64
     max_queue_wait_ms: float = 15_000.0
+    overdue_ms: float = 2_000.0
     no_coverage_wait_ms: float = 60_000.0
     prompt_quarantine_ms: float = 60_000.0
     checkpoints: bool = True
     settle_ms: float = 3_000.0
+    start_within_ms: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,6 +114,7 @@ def _settings(rng: random.Random, large_cache: bool) -> Settings:
         coalesce_min_prefill_ms=rng.choice((20.0, 60.0, 300.0)),
         max_queue_size=rng.choice((1, 2, 8, 64)),
         max_attempts=rng.choice((3, 6)),
+        overdue_ms=rng.choice((10.0, 100.0, 2_000.0)),
         no_coverage_wait_ms=rng.choice((0.0, 100.0, 3_000.0, 3_000.0)),
         heartbeat_ms=300.0,
         expiry_ms=900.0,

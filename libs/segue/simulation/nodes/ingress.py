@@ -71,6 +71,8 @@ class Ingress:
         for call in self.calls.values():
             self._env.queue.at(call.spec.at_ms, self._submit, call)
             self._env.queue.at(call.spec.at_ms + call.spec.deadline_ms + _DEADLINE_GRACE_MS, self._time_out, call)
+            if bound_ms := self._env.settings.start_within_ms:
+                self._env.queue.at(call.spec.at_ms + bound_ms, self._check_started, call)
 
     def ttfts_ms(self) -> tuple[float, ...]:
         """Return the time to first token of every request that received a token."""
@@ -153,6 +155,13 @@ class Ingress:
                 self._finish(call, "cancelled", delivery.served)
             case ErrorDelivery():
                 self._finish(call, delivery.code.name, delivery.served)
+
+    def _check_started(self, call: Call) -> None:
+        tokens, settings = call.spec.prompt_tokens + call.spec.max_new_tokens, self._env.settings
+        fits = any(tokens <= min(worker.context, worker.pages * worker.page_tokens) for worker in settings.workers)
+        if fits and call.ttft_ms is None and not call.cancelled:
+            state = call.outcome or "waiting"
+            raise Invariant.STARVATION.violated(f"{call.spec.name} is {state} after {settings.start_within_ms} ms")
 
     def _time_out(self, call: Call) -> None:
         if call.stream is not None:

@@ -57,7 +57,13 @@ class Planner:
         variant = Variant(self._model, workload.hash_chain(request.tokens[: request.processed]))
         variants = [variant] if request.model == workload.MODEL_NAME else []
         steps = plan_steps(
-            request, variants, self.fleet, lambda: queue.now, effect.avoid, skip_fast_path=effect.skip_fast_path
+            request,
+            variants,
+            self.fleet,
+            lambda: queue.now,
+            effect.avoid,
+            skip_fast_path=effect.skip_fast_path,
+            save_room=effect.save_room,
         )
         self._router.call_later(_PLAN_MS, self._advance, effect, steps)
 

@@ -70,6 +70,7 @@ class RouterNode(SimulatedProcess):
             max_attempts=settings.max_attempts,
             max_queue_size=settings.max_queue_size,
             max_queue_wait_ms=settings.max_queue_wait_ms,
+            overdue_ms=settings.overdue_ms,
             prompt_quarantine_ms=settings.prompt_quarantine_ms,
         )
         self.machine = RouterMachine(knobs, fence=coverage.fence)

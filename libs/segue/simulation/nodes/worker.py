@@ -173,7 +173,7 @@ class WorkerNode(SimulatedProcess):
         else:
             effects = self.machine.handle(event, self.env.queue.now)
         self.env.record("worker", self.name, event, effects)
-        self._checker.check(event, effects)
+        self._checker.check(event, effects, self.env.queue.now)
         for effect in effects:
             self._apply(effect)
 
@@ -244,7 +244,7 @@ class WorkerNode(SimulatedProcess):
         for prefix_hash, progress in self.engine.inflight_prefixes().items():
             if prefix_hash not in on_device:
                 prefixes[prefix_hash, Tier.INFLIGHT] = progress
-        load = self.machine.load(self.engine.queue_ms(), self.cache.pages())
+        load = self.machine.load(self.engine.queue_ms(), self.cache.pages(), self.env.queue.now)
         for stream in streams:
             if stream.tunnel_id in self.tunnels:
                 heartbeat = stream.next_heartbeat(self.machine.epoch, self.machine.draining, load, prefixes, held)

@@ -154,7 +154,8 @@ class Interpreter:
 
     def decline_unknown_field(self, offer: Offer, detail: str, sink: ResponseSink) -> None:
         """Decline an offer that could not be decoded in full, and so must not reach the state machine."""
-        load, reason = self.machine.load(self._engine.queue_ms(), self._page_counts()), DeclineReason.UNKNOWN_FIELD
+        load = self.machine.load(self._engine.queue_ms(), self._page_counts(), time.monotonic() * 1e3)
+        reason = DeclineReason.UNKNOWN_FIELD
         sink.send(
             OfferReply(offer.assignment, self.machine.epoch, False, reason, f"{detail}; upgrade the worker", load)
         )

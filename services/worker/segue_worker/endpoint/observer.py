@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import time
 from dataclasses import dataclass
 from typing import cast
 
@@ -79,7 +80,7 @@ class Observer:
 
     def load(self) -> Load:
         """Return the current queue time, assignment counts and page counts."""
-        return self._machine.load(self._engine.queue_ms(), self._engine.stats().largest_group)
+        return self._machine.load(self._engine.queue_ms(), self._engine.stats().largest_group, time.monotonic() * 1e3)
 
     def heartbeat(
         self, sequence: int, cursor: ResidencyCursor, *, next_page: bool = True

@@ -429,6 +429,19 @@ def test_new_request_does_not_overtake_queued_requests() -> None:
     assert driver.offer.request.request_id == "first"
 
 
+@pytest.mark.parametrize("kind", [ObstacleKind.UNKNOWN_MODEL, ObstacleKind.TOO_LONG])
+def test_a_started_stream_waits_for_a_worker_that_suits_it(kind: ObstacleKind) -> None:
+    driver = Driver()
+    driver.submit(request("r"))
+    driver.plan(candidate_on("a"))
+    driver.delta(1)
+    driver.lose()
+    driver.plan(obstacle=kind)
+    assert driver.machine.wait_reason("r") is WaitReason.NO_WORKER
+    driver.feed(driver.wait_timer().timer.event())
+    assert driver.machine.phase("r") is Phase.PLANNING
+
+
 def test_interrupted_stream_goes_first_in_the_queue() -> None:
     driver = Driver()
     driver.submit(request("stream"))
@@ -437,7 +450,7 @@ def test_interrupted_stream_goes_first_in_the_queue() -> None:
     driver.delta(1)
     enqueue(driver, "first", priority=9)
     driver.lose()
-    driver.plan(obstacle=ObstacleKind.UNKNOWN_MODEL, request_id="stream")  # A started stream waits.
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="stream")
     driver.log.clear()
     driver.feed(events.CapacityFreed(1))
     assert driver.last(effects.PlanRequested).request_id == "stream"

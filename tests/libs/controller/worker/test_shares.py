@@ -2,98 +2,15 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from dataclasses import replace
-from typing import Any
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.controller.inbox import Inbox
-from segue.controller.knobs import WorkerKnobs
-from segue.controller.protocol import AssignmentId, Cancel, DeclineReason, FinishReason, Offer, Pages, ResultStatus
-from segue.controller.worker import effects, events
-from segue.controller.worker.machine import WorkerMachine
+from segue.controller.protocol import AssignmentId, Cancel, DeclineReason, Pages
+from segue.controller.worker import events
 from segue.controller.worker.shares import MIN_RUN_TOKENS
 from segue.controller.worker.state import Phase
-from tests.libs.controller.builders import make_offer, request
-
-
-class Device:
-    """Interprets the machine for an engine whose pages hold one token each and are never shared."""
-
-    def __init__(self, lanes: int = 8, tokens: int = 10**9, max_requests: int = 64) -> None:
-        self.machine = WorkerMachine(7, {"f": 10**6}, WorkerKnobs(max_requests, lanes, page_tokens=1))
-        self.offers: dict[AssignmentId, Offer] = {}
-        self.started: list[AssignmentId] = []
-        self.paused: list[AssignmentId] = []
-        self.declined: dict[AssignmentId, DeclineReason] = {}
-        self._tokens = tokens
-        self._reserved: dict[AssignmentId, int] = {}
-        self._stopping: list[AssignmentId] = []
-        self.feed = Inbox(self._handle).feed
-
-    def offer(
-        self, tenant: str, prompt: int = 10, budget: int = 990, weight: float = 1.0, suspect: int = 0, **fields: Any
-    ) -> AssignmentId:
-        name = f"{tenant}{len(self.offers)}"
-        generation = replace(request(name, prompt, budget, tenant=tenant, deadline_ms=1_000), **fields)
-        offer = make_offer(name, request=generation, tenant_weight=weight, suspect=suspect)
-        self.offers[offer.assignment] = offer
-        self.feed(events.OfferReceived(offer, 1, 0.0, self._pages()))
-        return offer.assignment
-
-    def fill(self, tenant: str, count: int, **options: Any) -> list[AssignmentId]:
-        return [self.offer(tenant, **options) for _ in range(count)]
-
-    def step(self) -> None:
-        """Let the stopped jobs quiesce."""
-        while self._stopping:
-            self.feed(events.Quiesced(self._stopping.pop()))
-
-    def decode(self, assignment: AssignmentId, tokens: int = 1) -> None:
-        if self.machine.phase(assignment) is Phase.QUEUED:
-            self.feed(events.PrefillDone(assignment, 1))
-        if not self.machine.next_run(assignment, (0,) * tokens):
-            self.feed(events.TokensSampled(assignment, (0,) * tokens))
-
-    def finish(self, assignment: AssignmentId) -> None:
-        self.decode(assignment)
-        self.feed(events.Finished(assignment, FinishReason.STOP))
-        self.feed(events.Quiesced(assignment))
-
-    def running(self) -> list[AssignmentId]:
-        return [key for key in self.started if self.machine.phase(key) in (Phase.QUEUED, Phase.DECODING)]
-
-    def lanes(self) -> Counter[str]:
-        return Counter(self.offers[key].request.tenant for key in self.running())
-
-    def _pages(self) -> Pages:
-        return Pages(self._tokens, free=self._tokens - sum(self._reserved.values()))
-
-    def _handle(self, event: events.WorkerEvent) -> None:
-        for effect in self.machine.handle(event, 0.0):
-            match effect:
-                case effects.Reserve(offer):
-                    self.feed(self._reserve(offer))
-                case effects.StartRun():
-                    self.started.append(effect.assignment)
-                case effects.Stop():
-                    self._stopping.append(effect.assignment)
-                case effects.Release():
-                    del self._reserved[effect.assignment]
-                case effects.EmitResult(result=result) if result.status is ResultStatus.PAUSED:
-                    self.paused.append(result.assignment)
-                case effects.Reply(reply=reply) if not reply.accepted:
-                    self.declined[reply.assignment] = reply.reason
-
-    def _reserve(self, offer: Offer) -> events.WorkerEvent:
-        needed = len(offer.request.tokens) + offer.request.max_new_tokens
-        if needed > self._pages().free:
-            return events.ReservationRefused(offer.assignment, DeclineReason.INSUFFICIENT_PAGES, "", 0.0, self._pages())
-        self._reserved[offer.assignment] = needed
-        return events.ReservationMade(offer.assignment, 0, 0.0, self._pages())
+from tests.libs.controller.worker.device import Device
 
 
 def test_a_lone_tenant_uses_everything_and_is_never_paused() -> None:
@@ -228,7 +145,7 @@ def test_a_shared_prompt_counts_once() -> None:
     device = Device(lanes=32)
     device.fill("choices", 16, prompt=10_240, budget=100)
     single = device.offers[device.offer("single", prompt=20_000)].request
-    assert device.machine.load(0.0, Pages()).dominant_tenant == single.tenant_tag
+    assert device.machine.load(0.0, Pages(), 0.0).dominant_tenant == single.tenant_tag
 
 
 def test_a_full_queue_makes_room_for_another_tenant() -> None:
@@ -238,7 +155,7 @@ def test_a_full_queue_makes_room_for_another_tenant() -> None:
     light = device.offer("b", prompt=50_000)
     assert device.paused == [heavy[5], heavy[1]] and light in device.running()
     device.offer("a")
-    load = device.machine.load(0.0, Pages())
+    load = device.machine.load(0.0, Pages(), 0.0)
     assert load.queue_full and load.dominant_tenant == device.offers[heavy[0]].request.tenant_tag
 
 

@@ -1,0 +1,115 @@
+"""A scripted interpreter for tests of how the worker machine divides its capacity."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+from segue.controller.inbox import Inbox
+from segue.controller.knobs import WorkerKnobs
+from segue.controller.protocol import (
+    AssignmentId,
+    DeclineReason,
+    FinishReason,
+    Load,
+    Offer,
+    Pages,
+    ResultStatus,
+)
+from segue.controller.worker import effects, events
+from segue.controller.worker.machine import WorkerMachine
+from segue.controller.worker.state import Phase
+from tests.libs.controller.builders import make_offer, request
+
+
+class Device:
+    """Interprets the machine for an engine whose pages hold one token each and are never shared."""
+
+    def __init__(self, lanes: int = 8, tokens: int = 10**9, max_requests: int = 64) -> None:
+        self.machine = WorkerMachine(7, {"f": 10**6}, WorkerKnobs(max_requests, lanes, page_tokens=1))
+        self.offers: dict[AssignmentId, Offer] = {}
+        self.started: list[AssignmentId] = []
+        self.paused: list[AssignmentId] = []
+        self.declined: dict[AssignmentId, DeclineReason] = {}
+        self.now = 0.0
+        self._tokens = tokens
+        self._reserved: dict[AssignmentId, int] = {}
+        self._stopping: list[AssignmentId] = []
+        self.feed = Inbox(self._handle).feed
+
+    def offer(
+        self,
+        tenant: str,
+        prompt: int = 10,
+        budget: int = 990,
+        weight: float = 1.0,
+        suspect: int = 0,
+        overdue_ms: int = 0,
+        name: str = "",
+        **fields: Any,
+    ) -> AssignmentId:
+        name = name or f"{tenant}{len(self.offers)}"
+        generation = replace(request(name, prompt, budget, tenant=tenant, deadline_ms=1_000), **fields)
+        offer = make_offer(name, request=generation, tenant_weight=weight, suspect=suspect)
+        attempt = 1 + sum(key.request_id == name for key in self.offers)
+        offer = replace(
+            offer, assignment=AssignmentId(name, attempt), overdue_ms=overdue_ms, save_room=bool(overdue_ms)
+        )
+        self.offers[offer.assignment] = offer
+        self.feed(events.OfferReceived(offer, 1, 0.0, self._pages()))
+        return offer.assignment
+
+    def fill(self, tenant: str, count: int, **options: Any) -> list[AssignmentId]:
+        return [self.offer(tenant, **options) for _ in range(count)]
+
+    def step(self) -> None:
+        """Let the stopped jobs quiesce."""
+        while self._stopping:
+            self.feed(events.Quiesced(self._stopping.pop()))
+
+    def decode(self, assignment: AssignmentId, tokens: int = 1) -> None:
+        if self.machine.phase(assignment) is Phase.QUEUED:
+            self.feed(events.PrefillDone(assignment, 1))
+        if not self.machine.next_run(assignment, (0,) * tokens):
+            self.feed(events.TokensSampled(assignment, (0,) * tokens))
+
+    def finish(self, assignment: AssignmentId) -> None:
+        self.decode(assignment)
+        self.feed(events.Finished(assignment, FinishReason.STOP))
+        self.feed(events.Quiesced(assignment))
+
+    def load(self) -> Load:
+        return self.machine.load(0.0, self._pages(), self.now)
+
+    def running(self) -> list[AssignmentId]:
+        return [key for key in self.started if self.machine.phase(key) in (Phase.QUEUED, Phase.DECODING)]
+
+    def lanes(self) -> Counter[str]:
+        return Counter(self.offers[key].request.tenant for key in self.running())
+
+    def _pages(self) -> Pages:
+        return Pages(self._tokens, free=self._tokens - sum(self._reserved.values()))
+
+    def _handle(self, event: events.WorkerEvent) -> None:
+        for effect in self.machine.handle(event, self.now):
+            match effect:
+                case effects.Reserve(offer):
+                    self.feed(self._reserve(offer))
+                case effects.StartRun():
+                    self.started.append(effect.assignment)
+                case effects.Stop():
+                    self._stopping.append(effect.assignment)
+                case effects.Release():
+                    del self._reserved[effect.assignment]
+                case effects.EmitResult(result=result) if result.status is ResultStatus.PAUSED:
+                    self.paused.append(result.assignment)
+                case effects.Reply(reply=reply) if not reply.accepted:
+                    self.declined[reply.assignment] = reply.reason
+
+    def _reserve(self, offer: Offer) -> events.WorkerEvent:
+        needed = len(offer.request.tokens) + offer.request.max_new_tokens
+        if needed > self._pages().free:
+            return events.ReservationRefused(offer.assignment, DeclineReason.INSUFFICIENT_PAGES, "", 0.0, self._pages())
+        self._reserved[offer.assignment] = needed
+        return events.ReservationMade(offer.assignment, 0, 0.0, self._pages())
