@@ -7,7 +7,7 @@ import json
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 from typing import Any
 
@@ -125,3 +125,36 @@ async def test_overload_is_shed_from_the_heavy_tenant_only(tmp_path: Path) -> No
         for request in heavy:
             request.cancel()
         await deployment.assert_no_leaks()
+
+
+@pytest.mark.parametrize("small_tenant", ["heavy", "light"])
+async def test_a_large_request_starts_while_small_ones_keep_the_worker_busy(tmp_path: Path, small_tenant: str) -> None:
+    settings = {"max_context": "32768", "lanes": "16", "echo_prefill_ms": "0.001", "echo_decode_ms": "40"}
+    async with deploy_for_tenants(tmp_path, "echo", **settings) as cluster:
+        status = (await worker_status(cluster)).observation
+        capacity = status.load.pages.total * status.page_tokens
+
+        async def small_requests(client: int) -> None:
+            for turn in count():
+                prompt = random_prompt(capacity // 16 - 64, seed=1_000 * client + turn)
+                (await complete(cluster, small_tenant, prompt, max_tokens=32 + client)).raise_for_status()
+
+        async def large_requests() -> None:
+            for turn in count():
+                prompt = random_prompt(capacity // 4 - 64, seed=100_000 + turn)
+                (await complete(cluster, "heavy", prompt, max_tokens=2)).raise_for_status()
+                if has_saved.is_set():  # On a machine that stalls, an earlier one may find the worker empty.
+                    return
+
+        has_saved = asyncio.Event()
+        async with asyncio.TaskGroup() as tasks:
+            clients = [tasks.create_task(small_requests(client)) for client in range(16)]
+            large = tasks.create_task(large_requests())
+            async for _ in poll("the worker saves room", interval_s=0.01):
+                if (await worker_status(cluster)).observation.load.saved:
+                    break
+            has_saved.set()
+            await large
+            for client in clients:
+                client.cancel()
+        await cluster.assert_no_leaks()

@@ -910,8 +910,9 @@ class RouterMachine:
         if state.has_wait_timer:
             self._effects.append(SetTimer(TimerId(TimerKind.WAIT, request_id, state.plan_id), timeout_ms))
         if reason is not WaitReason.OFFER_SLOT:  # That request has found room, and is about to use it.
-            oldest = self._oldest.get(state.flow, state)
-            if oldest.request.priority < state.request.priority or oldest is state:
+            oldest = self._oldest.get(state.flow)
+            is_outranked = oldest is None or oldest.request.priority < state.request.priority
+            if is_outranked or (oldest is state and reason is not WaitReason.CAPACITY):
                 self._choose_oldest(state.flow)
             self._pass_turn(state)
         return True
