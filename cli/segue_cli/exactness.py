@@ -21,8 +21,6 @@ from segue.controller.protocol import TokenLogprobs
 
 LOGIT_TOLERANCE = 1e-4
 """Largest difference between two float32 logits or log-probabilities that counts as a tie."""
-SAMPLING_TOLERANCE = 5e-5
-"""How far such a logit difference can move a boundary of the cumulative distribution."""
 
 _SCRIPT = Path(__file__).with_name("reference.py")
 _CHECK_TIMEOUT_S = 600.0
@@ -137,13 +135,11 @@ def _encode(generation: Generation) -> bytes:
 
 
 def _apply_tolerances(generation: Generation, reply: Mapping[str, Any]) -> Comparison:
-    sampled = bool(generation.sampling and generation.sampling.get("temperature"))
-    tolerance = SAMPLING_TOLERANCE if sampled else LOGIT_TOLERANCE
     # The comparisons are negated so that NaN counts as an error.
     errors = [
         "output token {index} is {token}, expected {expected} (off by {distance:g})".format_map(mismatch)
         for mismatch in reply["mismatches"]
-        if not mismatch["distance"] <= tolerance
+        if not mismatch["distance"] <= LOGIT_TOLERANCE
     ]
     if not reply["logprob_gap"] <= LOGIT_TOLERANCE:
         errors.append(f"a log-probability is off by {reply['logprob_gap']:g}")

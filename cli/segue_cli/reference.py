@@ -16,36 +16,28 @@ Fields of an input line:
 Fields of a result line:
     tokens, argmax: The number of output tokens, and how many of them have the largest raw logit.
     mismatches: `{index, token, expected, distance}` wherever the reference chooses another token. The distance is a
-        logit difference for greedy decoding. For sampling, it is how far the random number missed the token's
-        interval of the cumulative distribution.
-    max_gap: The largest such distance for greedy decoding, and 0 for sampling.
+        logit difference. For sampling, the logits include their Gumbel noise.
     logprob_gap: The largest error of a reported log-probability.
 """
 
+import hashlib
 import json
 import math
+import struct
 import sys
 
 import numpy as np
 import torch
 from transformers import AutoModelForCausalLM
 
-# Multipliers and key increments of Philox4x32-10 (Salmon et al., "Parallel random numbers", 2011).
-M0, M1 = 0xD2511F53, 0xCD9E8D57
-W0, W1 = 0x9E3779B9, 0xBB67AE85
-MASK = 0xFFFFFFFF
 
-
-def philox_uniform(seed: int, position: int, choice: int) -> float:
-    """Return the random number in [0, 1) for a position, made of 53 bits of Philox's first two output words."""
-    counter = [position & MASK, position >> 32, choice & MASK, choice >> 32]
-    key = [seed & MASK, (seed >> 32) & MASK]
-    for _ in range(10):
-        high0, low0 = divmod(M0 * counter[0], 1 << 32)
-        high1, low1 = divmod(M1 * counter[2], 1 << 32)
-        counter = [high1 ^ counter[1] ^ key[0], low1, high0 ^ counter[3] ^ key[1], low0]
-        key = [(key[0] + W0) & MASK, (key[1] + W1) & MASK]
-    return (((counter[0] << 32) | counter[1]) >> 11) * 2.0**-53
+def uniform_noise(seed: int, position: int, choice: int, vocab: int) -> np.ndarray:
+    """Return a number in (0, 1) for each token: 52 bits of each output of SplitMix64, which a hash seeds."""
+    state = np.frombuffer(hashlib.sha256(struct.pack("<QQQ", seed, position, choice)).digest(), "<u8")[0]
+    bits = state + np.arange(1, vocab + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
+    bits = (bits ^ (bits >> 30)) * np.uint64(0xBF58476D1CE4E5B9)
+    bits = (bits ^ (bits >> 27)) * np.uint64(0x94D049BB133111EB)
+    return (((bits ^ (bits >> 31)) >> 12) + 0.5) / 2**52
 
 
 def adjust_logits(logits: np.ndarray, sampling: dict, prompt: list[int], output: list[int]) -> np.ndarray:
@@ -109,19 +101,15 @@ def compare(model: torch.nn.Module, generation: dict) -> dict:
         input_ids = torch.tensor([prompt + output[:-1]])
         logits = model(input_ids=input_ids, logits_to_keep=len(output)).logits[0].float().numpy()
 
-    max_gap, mismatches = 0.0, []
+    mismatches = []
     for index, token in enumerate(output):
         adjusted = adjust_logits(logits[index], sampling, prompt, output[:index])
         if sampling.get("temperature"):
-            probs = sampling_probabilities(adjusted, sampling)
-            uniform = philox_uniform(sampling["seed"], len(prompt) + index, generation.get("choice", 0))
-            cumulative = np.cumsum(probs)
-            expected = int(np.searchsorted(cumulative, uniform * cumulative[-1], side="right"))
-            distance = float(min(abs(uniform - cumulative[token]), abs(uniform - (cumulative[token] - probs[token]))))
-        else:
-            expected = int(np.argmax(adjusted))
-            distance = float(adjusted[expected] - adjusted[token])
-            max_gap = max(max_gap, distance)
+            uniform = uniform_noise(sampling["seed"], len(prompt) + index, generation.get("choice", 0), len(adjusted))
+            noisy = adjusted - sampling["temperature"] * np.log(-np.log(uniform))
+            adjusted = np.where(sampling_probabilities(adjusted, sampling) > 0, noisy, -np.inf)
+        expected = int(np.argmax(adjusted))
+        distance = float(adjusted[expected] - adjusted[token])
         if expected != token:
             mismatches.append({"index": index, "expected": expected, "token": token, "distance": distance})
     return {
@@ -129,7 +117,6 @@ def compare(model: torch.nn.Module, generation: dict) -> dict:
         "tokens": len(output),
         "argmax": int((logits.argmax(axis=-1) == output).sum()),
         "mismatches": mismatches,
-        "max_gap": max_gap,
         "logprob_gap": max(map(logprob_gap, logits, output, generation.get("logprobs") or []), default=0.0),
     }
 

@@ -59,8 +59,7 @@ AS_CALL: Json = {
 
 
 def request(prompt: str, form: Json = AS_ANSWER) -> Json:
-    # Batching changes the last bits of fp32 logits. Among hundreds of equally likely tokens, that can change a draw.
-    return {"model": "tiny", "input": prompt, "temperature": 0.75, "extra_body": {"seed": 11, "top_k": 3}, **form}
+    return {"model": "tiny", "input": prompt, "temperature": 0.75, "extra_body": {"seed": 11}, **form}
 
 
 @dataclass

@@ -85,8 +85,7 @@ async def test_a_short_request_pauses_a_long_answer_which_stays_the_same(
     cluster: Deployment, requests: int, choices: int, prompt_tokens: int
 ) -> None:
     async def long_answers() -> list[list[int]]:
-        # A pause changes the rounding. Among all tokens, one of these thousands of draws would be a floating-point tie.
-        fields = {"n": choices, "max_tokens": SLICE_TOKENS + 8, "temperature": 1.0, "top_k": 4, "seed": 5}
+        fields = {"n": choices, "max_tokens": SLICE_TOKENS + 8, "temperature": 1.0, "seed": 5}
         prompts = [random_prompt(prompt_tokens, seed) for seed in range(requests)]
         responses = await asyncio.gather(*(complete(cluster, "heavy", prompt, **fields) for prompt in prompts))
         return [

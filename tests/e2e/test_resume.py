@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
+from pathlib import Path
 
 import pytest
 
-from segue_cli.demo.admin_client import read_metric
+from segue_cli.demo.admin_client import describe, read_metric
 from segue_cli.embedded.children import Child
+from segue_cli.embedded.polling import poll
 from segue_cli.exactness import ReferenceModel
-from tests.e2e.support import deploy_tiny
+from tests.e2e.support import deploy_tiny, print_log, random_prompt
 from tests.e2e.workload import run_workload
-from tests.support.deployment import Deployment
+from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
+from tests.support.random_models import write_random_model
+from tests.support.streams import RecordedStream, record_stream
 
 
 async def kill(child: Child) -> None:
@@ -34,6 +39,29 @@ async def test_streams_resume_on_another_worker(deployment: Deployment, referenc
             assert (
                 resumed["cached_tokens"] + resumed["computed_tokens"] == served["prompt_tokens"] + resumed["resumed_at"]
             )
+
+
+@pytest.mark.slow
+async def test_seeded_answers_from_a_large_vocabulary_are_the_same_after_a_kill(tmp_path: Path) -> None:
+    model = write_random_model(tmp_path, vocab_size=49_152)
+    settings = {"worker_settings": RELAXED_WORKER_SETTINGS, "router_settings": RELAXED_ROUTER_SETTINGS}
+    async with deploy(str(model), threads=1, restart=False, sink=print_log, **settings) as deployment:
+
+        async def answers() -> list[RecordedStream]:
+            fields = {"temperature": 1.0, "max_tokens": 300, "ignore_eos": True}
+            streams = (record_stream(deployment, random_prompt(40, seed), fields | {"seed": seed}) for seed in range(6))
+            return await asyncio.gather(*streams)
+
+        expected = await answers()
+        disturbed = asyncio.create_task(answers())
+        async for _ in poll("a worker is in the middle of several answers", interval_s=0.005):
+            victim = await deployment.admin.busiest_worker()
+            if (await describe(victim.target)).observation.load.decoding >= 2:
+                break
+        await kill(victim.child)
+        actual = await disturbed
+    assert any(stream.served["attempt_details"][-1]["resumed_at"] for stream in actual), "no stream was resumed"
+    assert [stream.tokens for stream in actual] == [stream.tokens for stream in expected]
 
 
 @pytest.mark.slow

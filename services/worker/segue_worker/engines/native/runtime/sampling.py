@@ -6,7 +6,11 @@ The steps run in a fixed order, and ties always go to the lowest token id:
 2. The frequency and presence penalties apply to tokens in the output, as in OpenAI's API.
 3. The logit bias is added, and the tokens that the grammar or `min_tokens` forbids are masked.
 4. At temperature 0 the largest logit wins. Otherwise a float64 softmax is truncated by top-k, top-p and then min-p.
-5. A random number that depends only on the seed, position and choice index selects from the cumulative distribution.
+5. Each remaining weight is divided by its token's own exponential noise, and the largest quotient wins.
+
+Step 5 is the Gumbel-max trick. Another batch or worker rounds the logits differently, which changes its result only if
+the two best quotients almost tie. A lookup in the cumulative distribution would not do: rounding moves each of its
+boundaries, in a large vocabulary often by more than a token's width.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from torch import Tensor
 
 from segue.controller.protocol import Sampling
 from segue_worker.engines.native.runtime.errors import NotFiniteError
-from segue_worker.engines.native.runtime.philox import uniform
+from segue_worker.engines.native.runtime.noise import uniform
 
 _SHORTLIST = 2048  # top_p tries this many tokens before it sorts the whole vocabulary.
 
@@ -77,7 +81,10 @@ class Sampler:
         if sampling.temperature == 0.0:
             return int(adjusted.argmax())
         scaled = (adjusted.double() - max_logit) / sampling.temperature
-        return inverse_cdf(_truncate(scaled.exp_(), sampling), uniform(sampling.seed, position, self._choice))
+        weights = _truncate(scaled.exp_(), sampling)
+        ids = weights.nonzero().flatten()
+        noise = uniform(sampling.seed, position, self._choice, ids).log_().neg_()
+        return int(ids[weights.index_select(0, ids).div_(noise).argmax()])
 
     def _adjust_logits(self, logits: Tensor, allowed: Tensor | None) -> Tensor:
         """Return a copy of the logits with the penalties, the bias and the mask applied."""
@@ -99,16 +106,6 @@ class Sampler:
         if allowed is not None:
             adjusted.masked_fill_(~allowed.to(device), float("-inf"))
         return adjusted
-
-
-def inverse_cdf(weights: Tensor, quantile: float) -> int:
-    """Return the first token id at which the cumulative float64 weight exceeds `quantile` of the total."""
-    cumulative = weights.cumsum(0)
-    target = torch.tensor([quantile], dtype=torch.float64, device=weights.device) * cumulative[-1]
-    index = int(torch.searchsorted(cumulative, target, right=True))
-    if index < len(weights):
-        return index
-    return int(torch.nonzero(weights)[-1])  # Rounding made the target equal to the total weight.
 
 
 def _truncate(weights: Tensor, sampling: Sampling) -> Tensor:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -14,8 +15,8 @@ from hypothesis import strategies as st
 from segue.controller.protocol import Sampling
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.native.runtime.errors import NotFiniteError
-from segue_worker.engines.native.runtime.philox import uniform
-from segue_worker.engines.native.runtime.sampling import Sampler, inverse_cdf
+from segue_worker.engines.native.runtime.noise import uniform
+from segue_worker.engines.native.runtime.sampling import Sampler
 from segue_worker.engines.validation import validate_sampling
 from tests.services.worker.engines.native.harness import Harness, ModelPair
 
@@ -43,10 +44,10 @@ def reference_probs(logits: Row, tokens: Sequence[int], output_start: int, sampl
     return probs / probs.sum()
 
 
-def agrees(probs: Row, token: int, quantile: float, tolerance: float) -> bool:
-    """Return whether `quantile` lies in the token's interval of the cumulative distribution."""
-    high = float(probs[: token + 1].sum())
-    return probs[token] > 0 and high - probs[token] - tolerance <= quantile <= high + tolerance
+def agrees(probs: Row, token: int, key: tuple[int, int, int], tolerance: float) -> bool:
+    """Return whether the token wins, or almost wins, with the noise of `key`: a seed, a position and a choice."""
+    scores = probs / -np.log(uniform(*key, torch.arange(len(probs))).numpy())
+    return bool(scores[token] >= scores.max() * (1 - tolerance))
 
 
 SAMPLINGS = st.builds(
@@ -74,7 +75,7 @@ def test_all_parameters_agree_with_numpy(sampling: Sampling, seed: int, tokens: 
     sampler = Sampler(sampling, tokens, start, choice)
     token = sampler.sample(torch.from_numpy(logits), len(tokens))
     probs = reference_probs(logits.astype(np.float64), tokens, start, sampling)
-    assert agrees(probs, token, uniform(sampling.seed, len(tokens), choice), 1e-5)
+    assert agrees(probs, token, (sampling.seed, len(tokens), choice), 1e-5)
 
 
 def test_ties_go_to_the_lowest_token_id() -> None:
@@ -88,14 +89,21 @@ def test_ties_go_to_the_lowest_token_id() -> None:
     assert Sampler(biased).sample(logits, 0) == 20, "greedy takes the lowest id of equals"
 
 
-@given(st.lists(st.floats(0.0, 1.0), min_size=1, max_size=30), st.floats(0.0, 1.0, exclude_max=True))
-def test_a_token_without_weight_is_never_sampled(weights: list[float], quantile: float) -> None:
-    row = torch.tensor([*weights, 0.5, 0.0], dtype=torch.float64)
-    token = inverse_cdf(row, quantile)
-    assert row[token] > 0
-    total = float(row.sum())
-    assert float(row[:token].sum()) <= quantile * total * (1 + 1e-12) + 1e-300
-    assert inverse_cdf(row, 1.0 - 2.0**-53) == int(torch.nonzero(row)[-1])
+def test_a_token_without_weight_is_never_sampled() -> None:
+    sampler, allowed = Sampler(Sampling(temperature=2.0)), torch.arange(32) % 8 == 3
+    assert {sampler.sample(torch.zeros(32), position, allowed) for position in range(100)} == {3, 11, 19, 27}
+
+
+@pytest.mark.parametrize("limits", [{}, {"top_p": 0.95}, {"top_k": 100_000}, {"min_p": 0.1}], ids=str)
+def test_rounding_does_not_change_the_draws_from_a_large_vocabulary(limits: dict[str, Any]) -> None:
+    rng = np.random.default_rng(0)
+    logits = torch.from_numpy(rng.normal(0, 0.5, 150_000).astype(np.float32))
+    # An error in a hidden state moves similar tokens, which have nearby ids, in the same direction.
+    rounded = logits + torch.linspace(-1e-4, 1e-4, len(logits))
+    sampler = Sampler(Sampling(temperature=1.0, seed=1, **limits))
+    draws = [sampler.sample(logits, position) for position in range(8)]
+    assert len(set(draws)) == len(draws)
+    assert [sampler.sample(rounded, position) for position in range(8)] == draws
 
 
 @pytest.mark.slow
@@ -160,7 +168,7 @@ def test_sampled_and_resumed_outputs_match_the_reference(tiny: ModelPair, harnes
     for index, token in enumerate(output):
         before = [*prompt, *output[:index]]
         probs = reference_probs(logits[len(before) - 1], before, len(prompt), sampling)
-        assert agrees(probs, token, uniform(sampling.seed, len(before), 2), 1e-4), index
+        assert agrees(probs, token, (sampling.seed, len(before), 2), 1e-4), index
     resumed = harness.job("resumed", [*prompt, *output[:17]], 23, sampling, choice=2, output_start=len(prompt))
     assert harness.run(resumed) == output[17:]
     other = harness.run(harness.job("other choice", prompt, 40, sampling, choice=3))
