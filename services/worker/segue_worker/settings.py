@@ -93,8 +93,9 @@ class WorkerSettings(ServiceSettings):
         None,
         ge=1,
         le=3_600,
-        description="Seconds that the engine may make no progress before the worker exits; "
-        "unset: 30, or 120 with vLLM, which compiles some kernels at their first use",
+        description="Seconds that the engine may make no progress before the worker exits, or a single stream "
+        "before it moves to another worker; unset: 30, or 120 with vLLM, which compiles some "
+        "kernels at their first use",
     )
 
     vllm_python: Annotated[str, VLLM] = Field(

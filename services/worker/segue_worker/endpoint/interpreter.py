@@ -60,6 +60,7 @@ from segue.controller.worker.events import (
 )
 from segue.controller.worker.machine import WorkerMachine
 from segue.controller.worker.state import Phase
+from segue.service.logs import get_logger
 from segue.supervision import report_crash
 from segue_worker.endpoint.fault_injection import crash_if_triggered
 from segue_worker.endpoint.heartbeats import HeartbeatSender
@@ -81,6 +82,8 @@ from segue_worker.engines.base import (
 )
 from segue_worker.kv_transfer.base import Checkpointer
 from segue_worker.kv_transfer.restore.manager import RestoreManager
+
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +124,7 @@ class Interpreter:
         self._checkpointer = checkpointer
         self._heartbeats = heartbeats
         self._watchdog = watchdog
+        watchdog.on_stall = self._fail_stalled
         self._crash_on = crash_on
         self._admitted: dict[AssignmentId, _Admitted] = {}
         self._sinks: dict[AssignmentId, ResponseSink] = {}
@@ -260,6 +264,12 @@ class Interpreter:
         elif self.machine.phase(assignment) is not Phase.FENCED:  # The machine did not ask for this cancellation.
             self._inbox.feed(RunFailed(assignment, "the engine shut down"))
         self._inbox.feed(Quiesced(assignment))
+
+    def _fail_stalled(self, assignment: AssignmentId, problem: str) -> None:
+        """Let the router resume the stream at once. The job's pages are still released only after it has ended."""
+        log.warning("failing a stalled stream", request_id=assignment.request_id, problem=problem)
+        self._inbox.feed(RunFailed(assignment, problem))
+        self._engine.cancel(assignment)
 
     # --- State machine effects ---
 

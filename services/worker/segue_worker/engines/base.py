@@ -37,7 +37,7 @@ device step.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
@@ -117,6 +117,7 @@ class EngineStats:
         layers_started: Model layers begun since startup, which shows that a slow step is moving. 0 if unknown.
         draft_tokens: Tokens that speculative decoding has proposed since startup.
         accepted_tokens: Those of them that the model has confirmed.
+        delayed_jobs: Jobs that may now wait for any length of time while others generate, without having stalled.
     """
 
     pages: Mapping[str, Pages]
@@ -127,6 +128,7 @@ class EngineStats:
     layers_started: int = 0
     draft_tokens: int = 0
     accepted_tokens: int = 0
+    delayed_jobs: Container[AssignmentId] = ()
 
     @property
     def largest_group(self) -> Pages:

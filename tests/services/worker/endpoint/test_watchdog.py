@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 
-from segue.controller.protocol import AssignmentId
+from segue.controller.protocol import AssignmentId, ResultStatus
 from segue.controller.worker.machine import Phase
 from segue.silence import STEPS
 from segue_worker.endpoint.watchdog import EngineWatchdog
-from segue_worker.engines.base import JobEnded
+from segue_worker.engines.base import EngineEvent, EngineStats, JobEnded, PrefillProgress, TokensGenerated
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.harness import connect, running, until
@@ -102,6 +103,107 @@ async def test_a_stuck_copy_to_the_device_is_a_hang() -> None:
         copied.set()
         await exchange.finish()
         assert is_healthy(worker.watchdog, TIMEOUT_S)
+
+
+class Streams:
+    """A watchdog whose engine has begun the streams "a", "b" and "c", in that order. Checks are a second apart."""
+
+    def __init__(self) -> None:
+        self.engine = Mock(pending_calls=tuple, prefill_costs=tuple, decode_costs=tuple)
+        self.engine.describe.return_value.max_num_batched_tokens = 1
+        self.engine.stats.return_value = EngineStats({}, {})
+        self.watchdog = EngineWatchdog(self.engine, timeout_s=10)
+        self.stalled: list[str] = []
+        self.watchdog.on_stall = lambda assignment, _: self.stalled.append(assignment.request_id)
+        self._now_s = 0
+        for name in "abc":
+            self.watchdog.job_submitted(job(name))
+        self.run("abc", 1)
+
+    def run(self, flowing: str, seconds: int, *events: EngineEvent) -> str | None:
+        """Generate a token of each flowing stream in every second, and return the first hang."""
+        for _ in range(seconds):
+            self.watchdog.observe([*(TokensGenerated(job(name), (7,)) for name in flowing), *events])
+            self._now_s += 1
+            if hang := self.watchdog.check(self._now_s):
+                return hang
+        return None
+
+
+def job(name: str) -> AssignmentId:
+    return AssignmentId(name, 1)
+
+
+def test_a_stream_that_later_ones_overtake_stalls_once() -> None:
+    streams = Streams()
+    assert streams.run("ac", 11) is None and not streams.stalled
+    assert streams.run("ac", 1) is None and streams.stalled == ["b"]
+    assert streams.run("ac", 100) is None and streams.stalled == ["b"]
+
+
+def test_a_short_job_between_two_checks_overtakes_too() -> None:
+    streams = Streams()
+    streams.run("ab", 1)
+    streams.watchdog.job_submitted(job("d"))
+    streams.run("abd", 1, JobEnded(job("d")))
+    assert streams.run("ab", 10) is None and streams.stalled == ["c"]
+
+
+def test_the_latest_streams_may_be_preempted_until_the_earlier_ones_have_ended() -> None:
+    streams = Streams()
+    streams.run("ac", 1)  # The token of "c" is from the last step of "b".
+    assert streams.run("a", 100) is None and not streams.stalled
+    streams.run("a", 1, JobEnded(job("a")))
+    assert streams.run("", 15) is None and streams.stalled == ["b", "c"]
+    assert streams.run("", 10), "an engine that cannot end them is hung"
+
+
+def test_a_hung_engine_stalls_no_single_stream() -> None:
+    streams = Streams()
+    assert streams.run("", 11) and not streams.stalled
+
+
+def test_streams_may_wait_for_a_long_prefill_and_a_prompt_for_later_streams() -> None:
+    streams = Streams()
+    for name in "de":
+        streams.watchdog.job_submitted(job(name))
+    streams.run("a", 1)
+    assert streams.run("", 100, PrefillProgress(job("e"), 1)) is None
+    assert streams.run("abce", 100) is None and not streams.stalled
+
+
+@pytest.mark.parametrize("stats", [EngineStats({}, {}, preemptions=1), EngineStats({}, {}, delayed_jobs={job("a")})])
+def test_a_delay_that_the_engine_reports_is_no_stall(stats: EngineStats) -> None:
+    streams = Streams()
+    streams.run("bc", 5)
+    streams.engine.stats.return_value = stats
+    assert streams.run("bc", 100) is None and not streams.stalled
+    streams.engine.stats.return_value = replace(stats, delayed_jobs=())
+    streams.run("abc", 1)
+    assert streams.run("bc", 12) is None and streams.stalled == ["a"]
+
+
+async def test_a_stalled_stream_fails_alone_and_frees_its_pages() -> None:
+    async with running(paused=True) as worker, connect(worker) as router:
+        stalled, flowing = [await router.offer(PROMPT[start : start + 10], max_new_tokens=20) for start in (0, 20)]
+        await worker.engine.step(3)
+        assert worker.phase(stalled) is worker.phase(flowing) is Phase.DECODING
+        deliver = worker.interpreter.on_engine_events
+
+        def lose_tokens(events: Sequence[EngineEvent]) -> None:
+            lost = stalled.offer.assignment
+            deliver([event for event in events if event.assignment != lost or isinstance(event, JobEnded)])
+
+        worker.engine._sink = lose_tokens
+        for count in range(4):
+            assert worker.watchdog.check(count * TIMEOUT_S) is None
+            await worker.engine.step()
+        result = await stalled.finish()
+        assert result.status is ResultStatus.FAILED and "not this one for 30 s" in result.error
+        assert result.usage.generated_tokens == len(stalled.tokens) > 0
+        worker.engine.resume()
+        assert (await flowing.finish()).status is ResultStatus.COMPLETED
+        await worker.wait_idle()
 
 
 async def test_a_stalled_event_loop_does_not_use_up_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -102,11 +102,11 @@ def restricted(body: Json, mask: Mask) -> Json:
     return body | {"structured_outputs": {"grammar": to_lark(f"start: <[{','.join(ranges)}]>", body["stop_token_ids"])}}
 
 
-def read_event(event: Mapping[str, Any], request: GenerationRequest, *, first: bool) -> Step:
+def read_event(event: Mapping[str, Any], request: GenerationRequest, vocab: int, *, first: bool) -> Step:
     """Convert one event of a job's stream. `first` says that no earlier event had tokens.
 
     Raises:
-        ServerError: If the server gave up on the request, or the event is malformed.
+        ServerError: If the server gave up on the request, or the event is malformed or has a token outside `vocab`.
     """
     try:
         if not event["choices"]:
@@ -116,14 +116,17 @@ def read_event(event: Mapping[str, Any], request: GenerationRequest, *, first: b
         if (reason := _FINISH_REASONS.get(choice.get("finish_reason"))) is None:
             raise ServerError(f"the vLLM server ended the request with finish reason {choice['finish_reason']!r}")
         tokens, sampling = tuple(choice["token_ids"]), request.sampling
-        if not all(type(token) is int and 0 <= token < 1 << 31 for token in tokens):
-            raise ValueError("invalid token id")
         echoed = len(request.tokens) if first and tokens and request.scores_prompt else 0
         rows = range(echoed, echoed + len(tokens)) if sampling.logprobs else ()
         logprobs = tuple(_logprobs(choice["logprobs"], row, sampling.logprobs) for row in rows)
         prompt = [_logprobs(choice["logprobs"], row, sampling.prompt_logprobs) for row in range(1, echoed)]
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
         raise ServerError(f"the server's answer is not in vLLM's format ({type(error).__name__})") from None
+    ids = (*tokens, *(token for entry in (*logprobs, *prompt) for token in entry.top_ids))
+    if not all(type(token) is int and 0 <= token < vocab for token in ids):
+        raise ServerError(
+            f"the vLLM server sent a token id outside the vocabulary of {vocab}; check that it runs the worker's model"
+        )
     prompt_logprobs = PromptLogprobs(
         tuple(entry.logprob for entry in prompt),
         tuple(token for entry in prompt for token in entry.top_ids),

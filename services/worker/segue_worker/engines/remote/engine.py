@@ -141,6 +141,8 @@ class RemoteEngine:
         self._salt_suffixes: dict[str, str] = {}  # By purged owner.
         self._prefilling: set[_Job] = set()
         self._decoding: set[_Job] = set()
+        # These wait for the shared grammar threads, or in the server's queue, where a redraw starts at the back.
+        self._delayed: set[AssignmentId] = set()
         self._last_prefill_end = 0.0
         self._reserved_pages = 0
         self._prefilled_tokens = 0
@@ -272,7 +274,8 @@ class RemoteEngine:
         """Report room for every request to fill the context, so that pages never limit routing."""
         total = _MAX_REQUESTS * self._pages(self._info.model.max_context)
         pages = Pages(total, free=max(0, total - self._reserved_pages), reserved=self._reserved_pages)
-        return EngineStats({self._info.layout.groups[0].name: pages}, {}, prefilled_tokens=self._prefilled_tokens)
+        groups = {self._info.layout.groups[0].name: pages}
+        return EngineStats(groups, {}, prefilled_tokens=self._prefilled_tokens, delayed_jobs=self._delayed)
 
     def pending_calls(self) -> Collection[PendingCall]:
         return ()
@@ -334,6 +337,7 @@ class RemoteEngine:
     def _on_job_done(self, job: _Job, task: asyncio.Task[JobEnded]) -> None:
         self._prefilling.discard(job)
         self._decoding.discard(job)
+        self._delayed.discard(job.assignment)
         if task.cancelled():
             self._emit(JobEnded(job.assignment, cancelled=True))
         elif (error := task.exception()) is not None:  # `spawn` reports it as a crash.
@@ -364,17 +368,19 @@ class RemoteEngine:
         """Emit the tokens of one request. Return its finish reason and cache hits, or neither at a forbidden token."""
         body["cache_salt"] += job.salt_suffix
         last, cached_tokens, start = Step(), None, len(job.output)
+        self._delayed.add(job.assignment)
         async with aclosing(self._client.complete(body)) as events:
             async for event in events:
                 if job.cancelled:  # The HTTP client can swallow a cancellation that arrives as it connects.
                     raise asyncio.CancelledError
-                step = read_event(event, request, first=not job.output)
+                step = read_event(event, request, self._info.model.vocab_size, first=not job.output)
                 if step.cached_tokens is not None:
                     cached_tokens = step.cached_tokens
                 if count := len(step.tokens):
                     if last.finish_reason or len(job.output) + count > start + body["max_tokens"]:
                         raise ServerError("the vLLM server generated more tokens than were requested")
                     if job.grammar is not None:
+                        self._delayed.add(job.assignment)
                         count = await asyncio.wrap_future(job.grammar.consume_allowed(step.tokens))
                     if count:
                         self._record_tokens(job, step.tokens[:count], is_alone)
@@ -383,6 +389,7 @@ class RemoteEngine:
                             job, replace(step, tokens=step.tokens[:count], logprobs=step.logprobs[:count])
                         )
                         return FinishReason.UNSPECIFIED, None
+                    self._delayed.discard(job.assignment)
                 if step.finish_reason:
                     last = step  # Held back, because a router completes the request once it has the last token.
                 else:

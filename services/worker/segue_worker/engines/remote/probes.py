@@ -161,7 +161,8 @@ class Prober:
     async def _run(self, request: GenerationRequest) -> list[Step]:
         body = request_body(request, self._vocab, seeded=True) | {"model": self._model}
         async with asyncio.timeout(self._timeout_s):
-            steps = [read_event(event, request, first=False) async for event in self._client.complete(body)]
+            events = self._client.complete(body)
+            steps = [read_event(event, request, self._vocab, first=False) async for event in events]
         if not _tokens(steps):
             raise ServerError("it generated no token")
         return steps

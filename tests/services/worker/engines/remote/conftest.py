@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -17,6 +18,8 @@ from tests.services.worker.engines.remote.scripted_server import ScriptedServer,
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("weightless")
     write_tiny_without_weights(folder)
+    config = folder / "config.json"  # Like many models, this one has more logits than its tokenizer has tokens.
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"vocab_size": 640}))
     assert not list(folder.glob("*.safetensors"))
     return folder
 

@@ -73,9 +73,24 @@ def test_an_echo_supplies_the_prompts_logprobs_at_their_own_width() -> None:
         "top_logprobs": [None, {"token_id:6": -3.0} | best, {"token_id:7": None} | best, {"token_id:8": -4.0} | best],
     }
     event = {"choices": [{"token_ids": [8], "logprobs": table}]}
-    step = read_event(event, replace(REQUEST, sampling=sampling), first=True)
+    step = read_event(event, replace(REQUEST, sampling=sampling), 100, first=True)
     assert step.logprobs == (TokenLogprobs(-4.0, (20, 21), (-0.5, -1.0)),)
     assert step.prompt_logprobs == PromptLogprobs((-3.0, MIN_LOGPROB), (20, 20), (-0.5, -0.5))
+
+
+@pytest.mark.parametrize("token", [-1, 100, 10**9])
+@pytest.mark.parametrize("place", ["output", "logprobs", "prompt logprobs"])
+def test_a_token_id_outside_the_vocabulary_is_the_servers_error(place: str, token: int) -> None:
+    def read(token: int) -> None:
+        ids = {"output": 8, "logprobs": 8, "prompt logprobs": 8} | {place: token}
+        top = [{f"token_id:{ids[name]}": -1.0} for name in ("prompt logprobs", "prompt logprobs", "logprobs")]
+        table = {"token_logprobs": [None, -1.0, -1.0, -1.0], "top_logprobs": [None, *top]}
+        request = replace(REQUEST, sampling=Sampling(logprobs=2, prompt_logprobs=2))
+        read_event({"choices": [{"token_ids": [ids["output"]], "logprobs": table}]}, request, 100, first=True)
+
+    read(99)
+    with pytest.raises(ServerError, match="outside the vocabulary of 100"):
+        read(token)
 
 
 def test_subgrammars_are_inlined_and_any_stop_token_may_follow() -> None:

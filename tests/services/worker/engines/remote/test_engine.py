@@ -94,6 +94,7 @@ async def test_a_broken_stream_fails_only_its_job(driver: Driver, server: Script
         "finish reason 'abort'": lambda call: call.finish(reason="abort"),
         "status 500": lambda call: call.event({"error": {"code": 500, "message": "secret"}}),
         "not in vLLM's format": lambda call: call.event("<html>"),
+        "outside the vocabulary of 640": lambda call: call.tokens(640),
         "more tokens than": lambda call: call.tokens(1, 2, 3, 4),
     }
     crashes: list[BaseException] = []
@@ -105,6 +106,20 @@ async def test_a_broken_stream_fails_only_its_job(driver: Driver, server: Script
             ended = await ending(driver, run)
             assert expected in ended.error and "secret" not in ended.error
             assert (run.tokens, ended.invalid, crashes) == ((7,), False, [])
+
+
+async def test_a_stream_is_delayed_until_the_server_answers_its_redraw(driver: Driver, server: ScriptedServer) -> None:
+    run, call = await start(driver, server, sampling=Sampling(grammar=CALLS), stop_token_ids=(1,), max_new_tokens=9)
+    call.tokens(4)
+    await until(lambda: run.tokens == (4,))
+    assert run.assignment not in driver.engine.stats().delayed_jobs
+    call.tokens(20)
+    for token in (10, 11):
+        call = await server.calls.get()
+        assert run.assignment in driver.engine.stats().delayed_jobs
+        (call.finish if call.body["max_tokens"] == 1 else call.tokens)(token)
+    await until(lambda: run.tokens == (4, 10, 11))
+    assert run.assignment not in driver.engine.stats().delayed_jobs
 
 
 async def test_a_refusal_is_invalid_and_quotes_no_input(driver: Driver, server: ScriptedServer) -> None:
@@ -162,7 +177,7 @@ async def test_a_resumed_answer_that_follows_its_grammar_is_one_request(driver: 
     assert run.tokens == (10, 12, 5, 51, 1) and "structured_outputs" not in call.body and server.calls.empty()
 
 
-@pytest.mark.parametrize("forbidden", [13, 1, 4, 9_999])
+@pytest.mark.parametrize("forbidden", [13, 1, 4, 600])
 async def test_a_forbidden_token_is_drawn_again(driver: Driver, server: ScriptedServer, forbidden: int) -> None:
     run, first = await resume_in_call(driver, server, logprobs=1, min_tokens=6)
     first.tokens(10, forbidden, 5, logprobs=scored(-1, -9, -9))
