@@ -87,6 +87,11 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     await _catch_up(cleaner, settings)
     service.spawn(cleaner.run(), "purges and retention")
     registration.before_return = cleaner.refresh
+    registration.on_cleanup_version = cleaner.note_version
+    if isinstance(storage, NullStorage):
+        service.spawn(client.watch_endpoints(registration.note_endpoints), "endpoint watch")
+    else:
+        storage.tiers.peers.on_map = registration.note_endpoints
     worker.interpreter.on_admitted = cleaner.note_request
     await service.start()
     await engine.warm_up()

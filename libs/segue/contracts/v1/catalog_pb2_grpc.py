@@ -401,7 +401,7 @@ class CatalogServicer:
     def GetCleanupRules(self, request, context):
         """Cleanup of workers' caches (cleanup.proto)
 
-        GetCleanupRules returns the purges and retention limits. Workers poll it, which reads one key if nothing changed.
+        GetCleanupRules returns the purges and retention limits. The endpoint map tells workers when to call it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -107,12 +107,14 @@ class KeepAliveRequest(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., lease_id: _Optional[int] = ...) -> None: ...
 
 class KeepAliveResponse(_message.Message):
-    __slots__ = ("ttl_ms", "latest_epoch")
+    __slots__ = ("ttl_ms", "latest_epoch", "cleanup_version")
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     LATEST_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    CLEANUP_VERSION_FIELD_NUMBER: _ClassVar[int]
     ttl_ms: int
     latest_epoch: int
-    def __init__(self, ttl_ms: _Optional[int] = ..., latest_epoch: _Optional[int] = ...) -> None: ...
+    cleanup_version: str
+    def __init__(self, ttl_ms: _Optional[int] = ..., latest_epoch: _Optional[int] = ..., cleanup_version: _Optional[str] = ...) -> None: ...
 
 class DeregisterRequest(_message.Message):
     __slots__ = ("worker", "epoch")
@@ -131,12 +133,14 @@ class WatchEndpointsRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class EndpointMap(_message.Message):
-    __slots__ = ("endpoints", "revision")
+    __slots__ = ("endpoints", "revision", "cleanup_version")
     ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
+    CLEANUP_VERSION_FIELD_NUMBER: _ClassVar[int]
     endpoints: _containers.RepeatedCompositeFieldContainer[Endpoint]
     revision: int
-    def __init__(self, endpoints: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
+    cleanup_version: str
+    def __init__(self, endpoints: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., revision: _Optional[int] = ..., cleanup_version: _Optional[str] = ...) -> None: ...
 
 class ResolveNameRequest(_message.Message):
     __slots__ = ("name",)

@@ -1,7 +1,8 @@
 """Tell workers what to delete from their own caches, and track how far each has carried out a purge.
 
-The catalog does not know what workers hold. They poll the *cleanup rules*, which are the purge records and the
-retention limits, and confirm their progress. A purge record is permanent, so a volume applies it whenever it returns.
+The catalog does not know what workers hold. They read the *cleanup rules*, which are the purge records and the
+retention limits, whenever the endpoint map or a keepalive shows a new version, and confirm their progress. A purge
+record is permanent, so a volume applies it whenever it returns.
 
 No clocks are compared. etcd's revisions order confirmations and purges, and an etcd lease measures a purge's age.
 """
@@ -17,7 +18,7 @@ from itertools import zip_longest
 from segue.contracts.v1 import cleanup_pb2, maintenance_pb2
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Get, GetPrefix, KeyValue, Put, Unchanged
-from segue_catalog.facts.retention import Retentions, new_cleanup_version
+from segue_catalog.facts.retention import Retentions, cleanup_version, new_cleanup_version
 from segue_catalog.facts.schema import Keys, encode_proto
 from segue_catalog.facts.validation import check_volume_id, check_worker_id
 from segue_catalog.facts.workers import read_endpoints
@@ -34,7 +35,7 @@ class Cleanup:
         self._keys = keys
         self._retentions = retentions
         self._now_ms = now_ms
-        # All workers ask for new rules within a second, so they share one reading.
+        # All workers ask for new rules at the same time, so they share one reading.
         self._reading = asyncio.Lock()
         self._rules = cleanup_pb2.CleanupRules()
         self._age_leases: list[int] = []  # In the order of the purges, newest first.
@@ -42,7 +43,7 @@ class Cleanup:
     async def rules(self, known_version: str) -> cleanup_pb2.CleanupRules:
         """Return the rules, or only their version if the caller has them."""
         # The version is read first, so that a concurrent change makes the caller read the rules again.
-        version = _version(await self._etcd.get(self._keys.cleanup_version))
+        version = cleanup_version(await self._etcd.get(self._keys.cleanup_version))
         if version == known_version:
             return cleanup_pb2.CleanupRules(version=version)
         async with self._reading:
@@ -83,7 +84,7 @@ class Cleanup:
         stored = cleanup_pb2.StoredConfirmation(progress=request, confirmed_ms=self._now_ms())
         key = self._keys.confirmation(request.worker, request.volume_id)
         version = await self._etcd.get(self._keys.cleanup_version)
-        if request.version == _version(version):  # Otherwise the worker confirms again after its next poll.
+        if request.version == cleanup_version(version):  # Otherwise the worker gets the new rules and confirms again.
             unchanged = Unchanged.since_read(self._keys.cleanup_version, version)
             await self._etcd.transact(compare=[unchanged], success=[Put(key, encode_proto(stored))])
 
@@ -112,10 +113,6 @@ class Cleanup:
             for kv in by_key.values()
             if (stopped := _progress(kv)).volume_id and reason(kv)
         ]
-
-
-def _version(stored: KeyValue | None) -> str:
-    return stored.value.decode() if stored else "initial"
 
 
 def _progress(confirmation: KeyValue) -> cleanup_pb2.ConfirmPurgesRequest:

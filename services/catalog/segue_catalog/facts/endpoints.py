@@ -2,6 +2,8 @@
 
 One etcd watch serves all subscribers. They have no queues: a subscriber receives the latest map whenever it is ready,
 so a slow one skips intermediate maps. While etcd is unavailable, the last known map is served.
+
+The map also carries the version of the cleanup rules, so that workers need not poll for purges.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdError, EtcdUnavailableError
 from segue_catalog.etcd.transaction import KeyValue
 from segue_catalog.etcd.watch import Changes, Lost, Resumed, Snapshot, watch_prefix
+from segue_catalog.facts.retention import cleanup_version
 from segue_catalog.facts.schema import Keys, last_part
 from segue_catalog.metrics import CatalogMetrics
 
@@ -27,6 +30,7 @@ class EndpointWatcher:
         self._etcd = etcd
         self._keys = keys
         self._endpoints: dict[bytes, registration_pb2.Endpoint] = {}
+        self._cleanup_version: KeyValue | None = None
         self._map: registration_pb2.EndpointMap | None = None
         self._changed = asyncio.Condition()
         self._closed = False
@@ -42,6 +46,7 @@ class EndpointWatcher:
                     match event:
                         case Snapshot(kvs, revision):
                             self._endpoints.clear()
+                            self._cleanup_version = None
                             await self._apply([(kv.key, kv) for kv in kvs], revision)
                         case Changes(changes, revision):
                             await self._apply(changes, revision)
@@ -89,14 +94,17 @@ class EndpointWatcher:
 
     async def _apply(self, changes: Iterable[tuple[bytes, KeyValue | None]], revision: int) -> None:
         for key, kv in changes:
-            if kv is None:
+            if key == self._keys.cleanup_version:
+                self._cleanup_version = kv
+            elif kv is None:
                 self._endpoints.pop(key, None)
             elif last_part(key) == "endpoint":  # The watched prefix also holds the epochs.
                 self._endpoints[key] = registration_pb2.Endpoint.FromString(kv.value)
         endpoints = [self._endpoints[key] for key in sorted(self._endpoints)]
-        if self._map is not None and list(self._map.endpoints) == endpoints:
+        version = cleanup_version(self._cleanup_version)
+        if self._map is not None and (list(self._map.endpoints), self._map.cleanup_version) == (endpoints, version):
             return
-        self._map = registration_pb2.EndpointMap(endpoints=endpoints, revision=revision)
+        self._map = registration_pb2.EndpointMap(endpoints=endpoints, revision=revision, cleanup_version=version)
         async with self._changed:
             self._changed.notify_all()
 

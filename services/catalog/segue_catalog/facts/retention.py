@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 
 from segue.contracts.v1 import maintenance_pb2
 from segue_catalog.etcd.client import EtcdClient
-from segue_catalog.etcd.transaction import Delete, Put
+from segue_catalog.etcd.transaction import Delete, KeyValue, Put
 from segue_catalog.facts.schema import Keys, encode_json, last_part
 from segue_catalog.facts.validation import check_owner
 
@@ -25,6 +25,11 @@ def new_cleanup_version(keys: Keys) -> Put:
     """Return the write that makes workers read the cleanup rules again and check their caches."""
     # Unlike a revision, a random value is not repeated after etcd has lost its data.
     return Put(keys.cleanup_version, uuid.uuid4().hex.encode())
+
+
+def cleanup_version(stored: KeyValue | None) -> str:
+    """Decode the version of the cleanup rules."""
+    return stored.value.decode() if stored else "initial"
 
 
 class Retentions:

@@ -9,13 +9,13 @@
     workers/<id>/epoch                         decimal number                             7 days from registration,
                                                                                           or while registered
     workers/<id>/endpoint                      protobuf Endpoint                          lease
+    workers/cleanup-version                    random text, see CleanupRules              permanent
     cache/chunks/<raw owner><raw hash>         protobuf StoredChunk                       until evicted or expired
     cache/ledger/<owner>/<random>              a change in bytes and in chunks            until merged
     cache/rounds/<2 digits of owner>           empty, see chunks/records.py               permanent
     cache/markers/<bucket>                     the bucket's ownership marker              permanent
     retentions/<owner>                         JSON {idle_hours, max_age_hours}           permanent
     purges/<owner>                             protobuf PurgeRecord                       permanent
-    cleanup-version                            random text, see CleanupRules              permanent
     confirmations/volumes/<volume>             protobuf StoredConfirmation                7 days
     confirmations/workers/<id>                 the same, for a worker without a volume    7 days
     response-bytes/<owner>                     JSON {used, written}                       while it has responses
@@ -128,7 +128,7 @@ class Keys:
 
     @property
     def cleanup_version(self) -> bytes:
-        return self._join("cleanup-version")
+        return self._join("workers", "cleanup-version")  # Here, the watch of the endpoints sees it too.
 
     def confirmation(self, worker: str, volume_id: str) -> bytes:
         """Return the key of a volume's confirmation, whichever worker uses it, or else that of the worker's."""

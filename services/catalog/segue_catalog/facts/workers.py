@@ -24,6 +24,7 @@ from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.etcd.transaction import Delete, Get, Put, Unchanged
 from segue_catalog.facts.access import retry_on_conflict
 from segue_catalog.facts.models import MAX_MODELS_PER_NAME, bundle_value, check_model, model_value, name_value
+from segue_catalog.facts.retention import cleanup_version
 from segue_catalog.facts.schema import Keys, encode_json, encode_proto, last_part
 from segue_catalog.facts.validation import check_at_most, check_hex, check_served_name, check_volume_id, check_worker_id
 
@@ -115,15 +116,18 @@ class WorkerRegistrar:
         worker, epoch, lease = request.worker, request.epoch, request.lease_id
         _check_process(worker, epoch)
         ttl_s = await self._etcd.extend_lease(lease)
-        result = await self._etcd.read([Get(self._keys.epoch(worker)), Get(self._keys.endpoint(worker))])
-        epochs, endpoints = result.reads
+        keys = (self._keys.epoch(worker), self._keys.endpoint(worker), self._keys.cleanup_version)
+        epochs, endpoints, versions = (await self._etcd.read([Get(key) for key in keys])).reads
         latest_epoch = int(epochs[0].value) if epochs else 0
         if latest_epoch <= epoch:
             if not ttl_s:
                 raise NotRegisteredError(worker, epoch, f"lease {lease} has expired")
             if not endpoints or endpoints[0].lease != lease:
                 raise NotRegisteredError(worker, epoch, f"lease {lease} holds no endpoint")
-        return registration_pb2.KeepAliveResponse(ttl_ms=ttl_s * 1_000, latest_epoch=latest_epoch)
+        version = cleanup_version(versions[0] if versions else None)
+        return registration_pb2.KeepAliveResponse(
+            ttl_ms=ttl_s * 1_000, latest_epoch=latest_epoch, cleanup_version=version
+        )
 
     async def deregister(self, request: registration_pb2.DeregisterRequest) -> registration_pb2.DeregisterResponse:
         """Remove the worker's endpoint if it belongs to the caller's epoch."""

@@ -18,7 +18,7 @@ async def remove_old_epochs(run: Run) -> Phase:
     """Delete the epochs older than `EPOCH_MS` of unregistered workers. Registering again restores an epoch."""
     async for page in run.etcd.scan(run.keys.workers):
         for kv in page:
-            _, worker, kind = run.keys.split(kv.key)
+            worker, kind = run.keys.split(kv.key)[-2:]
             if kind == "epoch" and int(kv.value) + EPOCH_MS <= run.now_ms and not run.dry_run:
                 unregistered = Unchanged(run.keys.endpoint(worker), 0)
                 await run.write([Unchanged.since_read(kv.key, kv), unregistered], [Delete(kv.key)])

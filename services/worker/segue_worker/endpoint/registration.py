@@ -5,7 +5,8 @@ worker id. If the lease expires, for example during a catalog outage, the worker
 the same epoch. If the catalog knows a larger epoch, another process has taken over the id and this one must exit.
 
 Before it registers, the worker publishes its model's bundle, from which ingresses take the tokenizer and chat template.
-It publishes the bundle again whenever the bucket has lost it. If the object store is down, the worker registers first.
+If the object store is down, the worker registers first. Of all workers with the same bundle, the first in the endpoint
+map keeps checking that the bucket has it, and otherwise publishes it again.
 """
 
 from __future__ import annotations
@@ -95,6 +96,7 @@ class Registration:
 
     Attributes:
         before_return: Awaited before the worker registers again after losing its lease. May raise `CatalogError`.
+        on_cleanup_version: Called with the version of the cleanup rules in each endpoint map and lease renewal.
     """
 
     def __init__(
@@ -104,12 +106,14 @@ class Registration:
         self.bundle = bundle
         self.reregistrations = 0
         self.before_return: Callable[[], Awaitable[None]] | None = None
+        self.on_cleanup_version: Callable[[str], None] = lambda version: None
         self._stub = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         self._catalog_address = catalog_address
         self._request = registration_pb2.RegisterRequest()
         self._lease: _Lease | None = None
         self._deregistered = False
         self._bundle_failures = 0
+        self._checks_bundle = True
 
     @property
     def registered(self) -> bool:
@@ -179,6 +183,13 @@ class Registration:
                 delay_s = _retry_delay_s(failures, min(_MAX_RETRY_S, lease.ttl_s / 2))
             await asyncio.sleep(delay_s)
 
+    def note_endpoints(self, endpoint_map: registration_pb2.EndpointMap) -> None:
+        """Take the catalog's latest endpoint map."""
+        digest = self.bundle.digest if self.bundle else ""
+        with_bundle = (endpoint.worker for endpoint in endpoint_map.endpoints if endpoint.bundle == digest)
+        self._checks_bundle = next(with_bundle, self.worker_id) == self.worker_id
+        self.on_cleanup_version(endpoint_map.cleanup_version)
+
     async def keep_bundle(self) -> None:
         """Publish the bundle again whenever it is missing, until cancelled. A slow upload must not delay `run`."""
         while True:
@@ -186,6 +197,8 @@ class Registration:
                 await asyncio.sleep(_retry_delay_s(self._bundle_failures, _MAX_RETRY_S))
             else:
                 await asyncio.sleep(_BUNDLE_CHECK_INTERVAL_S * random.uniform(0.7, 1.3))  # noqa: S311 - jitter
+                if not self._checks_bundle:
+                    continue
             try:
                 await self._try_publish_bundle()
             except grpc.aio.AioRpcError as error:
@@ -236,6 +249,7 @@ class Registration:
         if response.latest_epoch > lease.epoch:
             raise DuplicateWorkerError(self.worker_id, lease.epoch, response.latest_epoch)
         self._lease = _Lease(lease.epoch, lease.lease_id, response.ttl_ms / 1e3, requested_at)
+        self.on_cleanup_version(response.cleanup_version)
 
     def _lease_call_timeout_s(self) -> float:
         """A busy catalog serves calls in order of arrival. A retry would only lose its place behind other calls."""

@@ -139,7 +139,7 @@ async def test_purge_removes_what_a_worker_uploads_before_it_confirms() -> None:
     assert not cluster.chunks() and not cluster.orphans()
 
 
-async def test_workers_that_poll_together_share_one_reading_of_the_rules() -> None:
+async def test_workers_that_ask_together_share_one_reading_of_the_rules() -> None:
     cluster = MemoryCatalog()
     await cluster.purge(0)
     servicer = cluster.process(lambda: asyncio.sleep(0))

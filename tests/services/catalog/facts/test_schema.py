@@ -37,4 +37,4 @@ async def test_stored_keys_and_values_are_stable() -> None:
         "last-collection": f'{{"finished_ms":{now_ms},"orphan_cursor":""}}',
     }
     assert {key: stored.pop(key.encode()).decode() for key in expected} == expected
-    assert set(map(bytes.decode, stored)) == {f"models/{FINGERPRINT}", "workers/w/endpoint", "cleanup-version"}
+    assert set(map(bytes.decode, stored)) == {f"models/{FINGERPRINT}", "workers/w/endpoint", "workers/cleanup-version"}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -21,7 +22,7 @@ from segue_worker.endpoint.registration import (
     RegistrationRefusedError,
 )
 from segue_worker.engines.echo.model import echo_model
-from segue_worker.kv_transfer.catalog.client import CatalogUnavailableError
+from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogUnavailableError
 from tests.services.worker.harness import (
     TIMEOUT_S,
     until,
@@ -83,6 +84,33 @@ async def test_a_lost_bundle_is_published_again(catalog: Process, s3_config, mon
                 break
         keeping.cancel()
     await store.close()
+
+
+async def test_one_worker_checks_each_bundle_and_another_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue_worker.endpoint.registration._BUNDLE_CHECK_INTERVAL_S", 0)
+    bundle = pack({"tokenizer.json": b"{}"})
+    registration = Registration(Mock(), "catalog", "b", bundle)
+    monkeypatch.setattr(registration, "_publish_bundle", check := AsyncMock())
+    keeping = asyncio.create_task(registration.keep_bundle())
+    for first_bundle, expected in ((bundle.digest, False), ("another", True)):
+        endpoints = [{"worker": "a", "bundle": first_bundle}, {"worker": "b", "bundle": bundle.digest}]
+        registration.note_endpoints(registration_pb2.EndpointMap(endpoints=endpoints))
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert check.called == expected
+    keeping.cancel()
+
+
+async def test_a_renewal_announces_the_version_of_the_cleanup_rules(catalog: Process) -> None:
+    async with open_channel(catalog.target, Transport()) as channel, asyncio.TaskGroup() as tasks:
+        registration = Registration(channel, catalog.target, "unwatched")
+        versions: list[str] = []
+        registration.on_cleanup_version = versions.append
+        await register(registration)
+        renewing = tasks.create_task(registration.run())
+        rules = await CatalogClient(channel, TIMEOUT_S).cleanup_rules("")
+        await until(lambda: rules.version in versions)
+        renewing.cancel()
 
 
 async def test_a_newer_epoch_ends_lease_renewal(catalog: Process) -> None:

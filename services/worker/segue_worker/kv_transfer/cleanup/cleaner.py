@@ -1,4 +1,7 @@
-"""Polls the catalog's cleanup rules, carries out their purges on this worker, and confirms them.
+"""Follows the catalog's cleanup rules, carries out their purges on this worker, and confirms them.
+
+The rules are read when the catalog announces another version (`note_version`), and once an hour to renew the
+confirmation. Every endpoint map and keepalive has the current version, so the next one makes up for a lost one.
 
 A purge has three steps (`CacheCleaner._purge`):
 
@@ -37,7 +40,6 @@ if TYPE_CHECKING:  # Engines without storage run without the S3 client.
 
 log = get_logger(__name__)
 
-POLL_INTERVAL_S = 1.0
 _REFRESH_INTERVAL_S = 3_600.0
 _RELEASE_POLL_S = 0.1
 _NEXT_SLICE_S = 2.0
@@ -90,9 +92,9 @@ class CacheCleaner:
         self._running: dict[str, _Progress] = {}
         self._confirmed: cleanup_pb2.ConfirmPurgesRequest | None = None
         self._tasks = asyncio.TaskGroup()
-        self._polling = asyncio.Lock()
+        self._reading = asyncio.Lock()
         self._refresh_at = 0.0
-        self._progressed = asyncio.Event()
+        self._sync_due = asyncio.Event()
 
     async def catch_up(self) -> None:
         """Apply the purges that the SSD has missed. If it fails or hangs, their chunks are hidden, and `run` goes on.
@@ -125,9 +127,9 @@ class CacheCleaner:
                 self._tasks.create_task(self._eraser.delete_files(), name="file deletion")
             retry = RetryDelay()
             while True:
-                self._progressed.clear()
+                self._sync_due.clear()
                 try:
-                    await self._poll()
+                    await self._read_rules()
                     await self._confirm()
                 except CatalogError as error:
                     log.debug("cannot follow the catalog's purges; retrying", error=str(error))
@@ -135,8 +137,13 @@ class CacheCleaner:
                     continue
                 retry.reset()
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_INTERVAL_S):
-                        await self._progressed.wait()
+                    async with asyncio.timeout(self._refresh_at - time.monotonic()):
+                        await self._sync_due.wait()
+
+    def note_version(self, version: str) -> None:
+        """Have `run` read the rules if the catalog announces a version that this worker does not have."""
+        if version != self._version:
+            self._sync_due.set()
 
     async def refresh(self) -> None:
         """Put the chunks of all purges so far out of reach, without waiting for the disk. `run` must be running.
@@ -145,7 +152,8 @@ class CacheCleaner:
             CatalogUnavailableError: If that cannot be done now. The call may be repeated.
         """
         with suppress(CatalogRefusedError):
-            await self._poll()
+            await self._read_rules()
+        self._sync_due.set()  # New rules must be confirmed.
         try:
             async with asyncio.timeout(_HIDE_TIMEOUT_S):
                 while shown := [running for running in self._running.values() if not running.hidden.is_set()]:
@@ -159,10 +167,10 @@ class CacheCleaner:
             return
         if time.monotonic() - request.age_ms / 1e3 < purge.ordered_by:
             self._start_purge(owner, purge.serial)
-            self._progressed.set()
+            self._sync_due.set()
 
-    async def _poll(self) -> None:
-        async with self._polling:  # An older answer must not replace a newer one.
+    async def _read_rules(self) -> None:
+        async with self._reading:  # An older answer must not replace a newer one.
             rules = await self._catalog.cleanup_rules(self._version if time.monotonic() < self._refresh_at else "")
             if not rules.HasField("retentions"):
                 return
@@ -221,9 +229,10 @@ class CacheCleaner:
             await eraser.hide({owner})
 
             running.waiting_for = maintenance_pb2.PENDING_REASON_DISK
+            self._sync_due.set()
             await _erase_ssd(eraser, {owner: serial})
         del self._running[owner]
-        self._progressed.set()
+        self._sync_due.set()
         log.info("purged a tenant's cache", owner=owner)
 
 

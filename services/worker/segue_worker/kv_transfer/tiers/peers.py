@@ -28,10 +28,15 @@ _PROBE_RETRY_S = 1.0
 
 
 class PeerDirectory:
-    """Maps the ids of other workers to readable sources."""
+    """Maps the ids of other workers to readable sources.
+
+    Attributes:
+        on_map: Also receives each endpoint map, so that the worker needs only one watch.
+    """
 
     def __init__(self, client: PeerClient, own_id: str, clock: Callable[[], float] = time.monotonic) -> None:
         self.client = client
+        self.on_map: Callable[[registration_pb2.EndpointMap], None] = lambda endpoint_map: None
         self._own_id = own_id
         self._clock = clock
         self._peers: dict[str, Peer] = {}
@@ -62,6 +67,7 @@ class PeerDirectory:
         self._peers = peers | vanished
         if peers:
             self._peer_found.set()
+        self.on_map(endpoint_map)
 
     async def _measure(self) -> None:
         """Probe peers until one answers, because heartbeats advertise only measured tiers."""

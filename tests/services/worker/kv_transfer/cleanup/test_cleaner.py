@@ -57,6 +57,7 @@ class Cleaned:
         self.client = CatalogClient(worker._channel, TIMEOUT_S)
         eraser = worker.storage.eraser
         self.cleaner = CacheCleaner(worker.folder.name, self.client, eraser, self._purge_device, self.salts.copy)
+        worker.storage.tiers.peers.on_map = lambda latest: self.cleaner.note_version(latest.cleanup_version)
         self.task: asyncio.Task[None] | None = None
 
     def _purge_device(self, owner: str) -> list[AssignmentId]:
@@ -117,7 +118,6 @@ EVERYWHERE = {"ram", "ssd", "files"}
 
 @pytest.fixture
 async def start(start_worker, catalog, monkeypatch):
-    monkeypatch.setattr(cleaner_module, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(cleaner_module, "_RELEASE_POLL_S", 0.01)
     monkeypatch.setattr(cleaner_module, "_NEXT_SLICE_S", 0.0)
     monkeypatch.setattr(cleaner_module, "_CATCH_UP_STEP_S", TIMEOUT_S)
@@ -359,6 +359,24 @@ async def test_a_refresh_hides_what_was_purged_while_the_worker_was_cut_off(star
     assert node.places(SECRET) <= {"files"} and node.device_purges == [node.owner]
 
 
+async def test_rules_that_only_a_refresh_has_read_are_confirmed(start):
+    node = await start()
+    await until(lambda: node.cleaner._confirmed)
+    node.worker.storage.tiers.peers.on_map = Mock()
+    await node.catalog.servicer.retentions.set(
+        maintenance_pb2.SetRetentionRequest(retention=maintenance_pb2.Retention(owner=node.owner))
+    )
+    await node.cleaner.refresh()
+    version = (await node.catalog.servicer.cleanup.rules("")).version
+    await until(lambda: node.cleaner._confirmed and node.cleaner._confirmed.version == version)
+
+
+async def test_the_confirmation_is_renewed_without_any_announcement(start, catalog, monkeypatch):
+    monkeypatch.setattr(cleaner_module, "_REFRESH_INTERVAL_S", 0.01)
+    await start()
+    await until(lambda: catalog.metric("segue_catalog_rpc_seconds_count", method="ConfirmPurges", code="OK") > 3)
+
+
 @pytest.mark.parametrize("limit", ["idle_hours", "max_age_hours"])
 async def test_retention_removes_chunks_that_were_never_uploaded(start, catalog, limit):
     node = await start()
@@ -384,6 +402,7 @@ async def test_retention_goes_on_while_the_catalog_is_unavailable(start, monkeyp
     await node.cache(SECRET)
     await node.cleaner.refresh()
     with patch.object(node.client, "cleanup_rules", side_effect=CatalogUnavailableError("cut off", None)) as poll:
+        node.cleaner.note_version("newer")
         await until(lambda: poll.called)
         assert node.places(SECRET) == EVERYWHERE
         monkeypatch.setattr(eraser_module, "time", Mock(time=lambda: time.time() + 10_000 * HOUR_S))
