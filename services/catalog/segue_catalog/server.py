@@ -78,7 +78,8 @@ def create_servicer(
     max_chunks = min(settings.cache_budget_chunks, settings.etcd_quota_bytes // ETCD_BYTES_PER_CHUNK)
     records = ChunkRecords(etcd, keys, store.config.bucket, Budget(Usage(settings.cache_budget_bytes, max_chunks)))
     publisher = Publisher(records, store, models, metrics, now_ms=now_ms)
-    collector = Collector(records, store, metrics, policy, retentions.default, now_ms=now_ms)
+    retrying_records = ChunkRecords(etcd.retrying(), keys, records.bucket, records.budget)  # For long jobs.
+    collector = Collector(retrying_records, store, metrics, policy, retentions.default, now_ms=now_ms)
     ownership = BucketOwnership(etcd, keys, store)
     return CatalogServicer(
         etcd=etcd,
@@ -96,7 +97,7 @@ def create_servicer(
         usage=UsageRecorder(records, now_ms=now_ms),
         retentions=retentions,
         collector=collector,
-        upkeep=Upkeep(settings, records, publisher, collector, ownership, metrics, now_ms=now_ms),
+        upkeep=Upkeep(settings, etcd, retrying_records, publisher, collector, ownership, metrics, now_ms=now_ms),
         responses=responses,
         background=BackgroundResponses(
             holders, JournalStore(store), responses, settings.background_lease_s, now_ms=now_ms

@@ -12,7 +12,7 @@ from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from tests.services.catalog.support.etcd_servers import etcd_client
 from tests.services.catalog.support.factories import TOKENS, Tenant, hex_id
-from tests.services.catalog.support.server import RunningCatalog, catalog_settings, running_catalog
+from tests.services.catalog.support.server import RunningCatalog, empty_catalog
 
 
 @pytest.fixture
@@ -41,10 +41,7 @@ async def etcd(etcd_server: EtcdServer) -> AsyncIterator[EtcdClient]:
 
 @pytest.fixture
 async def catalog(etcd_server: EtcdServer, s3_server: MinioServer, prefix: str) -> AsyncIterator[RunningCatalog]:
-    settings = catalog_settings(etcd_server.endpoint, s3_server, prefix, s3_bucket=prefix.rstrip("/"))
-    async with running_catalog(settings) as running:
-        await running.store.ensure_bucket(create=True)
-        await running.servicer.upkeep.refresh_ownership()
+    async with empty_catalog(etcd_server.endpoint, s3_server, prefix.rstrip("/")) as running:
         yield running
 
 

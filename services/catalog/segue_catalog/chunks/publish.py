@@ -24,7 +24,14 @@ from segue.contracts.v1 import chunks_pb2
 from segue.s3.async_client import AsyncS3Client
 from segue.service.logs import get_logger
 from segue_catalog.chunks.budget import Usage
-from segue_catalog.chunks.records import RECORDS_PER_TRANSACTION, ChunkRecords, Record, has_object, remove_objects
+from segue_catalog.chunks.records import (
+    RECORDS_PER_TRANSACTION,
+    ChunkRecords,
+    Record,
+    has_object,
+    remove_objects,
+    stored_object,
+)
 from segue_catalog.errors import (
     BeingCollectedError,
     ChunkConflictError,
@@ -222,7 +229,7 @@ class _PublishCall:
         offered: dict[bytes, list[chunks_pb2.StoredObject]] = defaultdict(list)
         for chunk in self._chunks:
             if (record := self._record(chunk)).published:
-                offered[record.key] += map(_stored_object, chunk.receipts)
+                offered[record.key] += (stored_object(receipt, receipt.size) for receipt in chunk.receipts)
 
         async def drop(record: Record) -> None:
             others = (stored for stored in record.chunk.objects if not has_object(offered[record.key], stored))
@@ -248,7 +255,7 @@ class _PublishCall:
             if recorded != stated:
                 raise ChunkConflictError(requested.hash, field, recorded, stated)
         for receipt in requested.receipts:
-            offered = _stored_object(receipt)
+            offered = stored_object(receipt, receipt.size)
             if all(stored.group != receipt.group for stored in chunk.objects):
                 if has_object(chunk.condemned, offered):
                     raise BeingCollectedError(requested.hash, receipt.key)
@@ -281,10 +288,6 @@ class _PublishCall:
         if stat.size != receipt.size:
             problem = f"has {stat.size} bytes, but the receipt states {receipt.size}"
             raise NotDurableError(record.hash, receipt.group, receipt.key, problem)
-
-
-def _stored_object(receipt: chunks_pb2.Receipt) -> chunks_pb2.StoredObject:
-    return chunks_pb2.StoredObject(group=receipt.group, content_id=bytes.fromhex(receipt.content_id), size=receipt.size)
 
 
 def _check_chunk(chunk: chunks_pb2.Chunk, chunking: Chunking) -> None:

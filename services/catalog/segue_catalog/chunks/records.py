@@ -127,7 +127,7 @@ def decode_chunk(value: bytes) -> chunks_pb2.StoredChunk:
         return chunks_pb2.StoredChunk()
 
 
-def stored_object(key: ObjectKey, size: int) -> chunks_pb2.StoredObject:
+def stored_object(key: ObjectKey | chunks_pb2.Receipt, size: int) -> chunks_pb2.StoredObject:
     """Return the entry of a chunk's record for an object of `size` bytes."""
     return chunks_pb2.StoredObject(group=key.group, content_id=bytes.fromhex(key.content_id), size=size)
 

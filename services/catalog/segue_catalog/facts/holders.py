@@ -9,7 +9,7 @@ Each record is stored twice, by holder and by response, and both copies change i
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -221,6 +221,12 @@ class Holders:
             for stored in page:
                 if stored.value:
                     await self.mark_deleted(owner, last_part(stored.key))
+
+    async def scan_deleted(self) -> AsyncIterator[list[OwnedId]]:
+        """Yield the responses that are marked as deleted, in pages that may be empty."""
+        async for page in self._etcd.scan(self._keys.all_running_responses):
+            paths = (self._keys.split(stored.key) for stored in page if not stored.value)
+            yield [(owner, response_id) for *_, owner, response_id in paths]
 
     async def locate(self, responses: Sequence[OwnedId]) -> Located:
         """Look up the responses' records and their holders' pointers."""

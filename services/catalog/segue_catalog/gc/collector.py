@@ -68,8 +68,8 @@ class Collector:
         *,
         now_ms: Callable[[], int],
     ) -> None:
-        etcd, keys = records.etcd.retrying(), records.keys
-        self._records = ChunkRecords(etcd, keys, records.bucket, records.budget)
+        etcd, keys = records.etcd, records.keys
+        self._records = records
         self._store = store
         self._metrics = metrics
         self._policy = policy

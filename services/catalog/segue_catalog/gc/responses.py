@@ -12,7 +12,7 @@ from segue_catalog.facts.schema import last_part
 from segue_catalog.gc.run import CONCURRENT_REQUESTS, Phase, Run
 from segue_catalog.parallel import gather
 from segue_catalog.responses.journals import JOURNAL_KEY, JOURNALS_PREFIX, JournalStore
-from segue_catalog.responses.store import RESPONSE_KEY, RESPONSES_PREFIX
+from segue_catalog.responses.store import RESPONSE_KEY, RESPONSES_PREFIX, response_key
 
 _MAX_RECOUNT_ATTEMPTS = 64
 # This exceeds the time that storing a finished response can take.
@@ -69,8 +69,8 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
 
 async def remove_deleted_responses(run: Run) -> Phase:
     """Delete the objects of the responses that are marked as deleted, whose markers may expire before a listing."""
-    async for page in run.etcd.scan(run.keys.all_running_responses):
-        await run.delete([RESPONSES_PREFIX + "/".join(run.keys.split(kv.key)[-2:]) for kv in page if not kv.value])
+    async for page in Holders(run.etcd, run.keys).scan_deleted():
+        await run.delete([response_key(*response) for response in page])
         yield
 
 
@@ -110,7 +110,7 @@ async def purge_journals(run: Run, owner: str) -> Phase:
 
 
 async def _fence(run: Run, pointer: KeyValue) -> bool:
-    """Give a journal's pointer a new revision, or return False if it has one already.
+    """Give a journal's pointer a new revision, or return False if another write has changed the pointer.
 
     The commit of a journal that was written earlier then fails, and its holder writes another.
     """

@@ -14,10 +14,11 @@ from contextlib import suppress
 from segue.s3.errors import StoreError
 from segue.service.errors import ServiceError
 from segue.service.logs import get_logger
-from segue_catalog.chunks.budget import Ledger, Usage
+from segue_catalog.chunks.budget import Usage
 from segue_catalog.chunks.publish import Publisher
 from segue_catalog.chunks.records import ChunkRecords
 from segue_catalog.errors import BucketNotOwnedError
+from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdError
 from segue_catalog.etcd.transaction import Put
 from segue_catalog.facts.schema import encode_json
@@ -40,11 +41,15 @@ _EVICTION_PAUSE_FACTOR = 10
 
 
 class Upkeep:
-    """Runs the steps, each of which can also be called alone. `now_ms` returns the Unix time in milliseconds."""
+    """Runs the steps, each of which can also be called alone. `now_ms` returns the Unix time in milliseconds.
+
+    `records` should retry, because many tenants take hundreds of requests. `etcd` serves the lock and single requests.
+    """
 
     def __init__(
         self,
         settings: CatalogSettings,
+        etcd: EtcdClient,
         records: ChunkRecords,
         publisher: Publisher,
         collector: Collector,
@@ -53,12 +58,11 @@ class Upkeep:
         *,
         now_ms: Callable[[], int],
     ) -> None:
-        self.lock = CollectionLock(records.etcd, records.keys)
+        self.lock = CollectionLock(etcd, records.keys)
         self.ownership = ownership
         self._settings = settings
         self._records = records
-        self._etcd, self._budget = records.etcd, records.budget
-        self._ledger = Ledger(records.etcd.retrying(), records.keys)  # Many tenants take hundreds of requests.
+        self._etcd, self._budget = etcd, records.budget
         self._publisher = publisher
         self._collector = collector
         self._metrics = metrics
@@ -101,7 +105,7 @@ class Upkeep:
 
     async def measure_cache(self) -> None:
         """Read what all processes have stored, and how late the next collection is."""
-        usage = await self._ledger.read(merge=self.lock.held.is_set())
+        usage = await self._records.ledger.read(merge=self.lock.held.is_set())
         self._budget.set_total(sum(usage.values(), Usage()))
         total, limit = self._budget.total, self._budget.limit
         self._metrics.budget_ratio.labels("bytes").set(total.bytes / limit.bytes)

@@ -98,7 +98,7 @@ class ResponseStore:
 
     async def get(self, request: responses_pb2.GetResponseRequest) -> responses_pb2.GetResponseResponse:
         """Return a response's body, or raise `UnknownResponseError`."""
-        key = _object_key(request.owner, request.id)
+        key = response_key(request.owner, request.id)
         data = await self._store.read(key)
         if data is None or (stored := await self._decode(key, data)) is None:
             raise UnknownResponseError(request.id)
@@ -106,7 +106,7 @@ class ResponseStore:
 
     async def delete(self, request: responses_pb2.DeleteResponseRequest) -> responses_pb2.DeleteResponseResponse:
         """Delete a response, even an expired or corrupt one. For a background response, this can raise `EtcdError`."""
-        key = _object_key(request.owner, request.id)
+        key = response_key(request.owner, request.id)
         data = await self._store.read(key)
         if data is None:
             return responses_pb2.DeleteResponseResponse(removed=False)
@@ -128,7 +128,7 @@ class ResponseStore:
 
     async def _encode(self, request: responses_pb2.PutResponseRequest) -> tuple[str, bytes]:
         """Return the key and the content of a response's object."""
-        key, body, job = _object_key(request.owner, request.id), request.body, request.job
+        key, body, job = response_key(request.owner, request.id), request.body, request.job
         check_at_most("size of body", len(body), MAX_BODY_BYTES)
         check_at_most("size of job", len(job), _MAX_JOB_BYTES)
         stored = partial(responses_pb2.StoredResponse, key=key, stored_ms=self._now_ms(), body=body, job=job)
@@ -171,9 +171,10 @@ def check_response_id(owner: str, response_id: str) -> None:
 
 def spill_prefix(owner: str, response_id: str) -> str:
     """Return how the keys of a response's spills begin."""
-    return f"{_object_key(owner, response_id)}."
+    return f"{response_key(owner, response_id)}."
 
 
-def _object_key(owner: str, response_id: str) -> str:
+def response_key(owner: str, response_id: str) -> str:
+    """Return the key of a response's object."""
     check_response_id(owner, response_id)
     return f"{RESPONSES_PREFIX}{owner}/{response_id}"

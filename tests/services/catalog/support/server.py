@@ -193,6 +193,15 @@ async def running_catalog(settings: CatalogSettings) -> AsyncIterator[RunningCat
         await store.close()
 
 
+@asynccontextmanager
+async def empty_catalog(etcd: str, s3: MinioServer, name: str) -> AsyncIterator[RunningCatalog]:
+    """Serve a catalog that owns a new bucket and a new etcd prefix, both called `name`."""
+    async with running_catalog(catalog_settings(etcd, s3, f"{name}/", s3_bucket=name)) as running:
+        await running.store.ensure_bucket(create=True)
+        await running.servicer.upkeep.refresh_ownership()
+        yield running
+
+
 def listed_epochs(endpoint_map: registration_pb2.EndpointMap) -> dict[str, int]:
     return {endpoint.worker: endpoint.epoch for endpoint in endpoint_map.endpoints}
 

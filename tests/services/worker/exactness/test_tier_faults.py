@@ -6,17 +6,16 @@ import errno
 import os
 import random
 from dataclasses import replace
-from io import BytesIO
 from pathlib import Path
 from unittest.mock import Mock, patch
 
 import pytest
-from minio import Minio
 
 from segue.continuation import objects
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import Tier
 from tests.services.worker.exactness.model_worker import ModelWorker, Turn, run_worker
+from tests.services.worker.kv_transfer.support.faults import RawBucket
 from tests.support.fault_proxy import FaultProxy
 from tests.support.objects import encode_object
 
@@ -42,21 +41,6 @@ def damage_files(directory: Path, kind: str) -> None:
     files = sorted(directory.rglob("*.safetensors"))
     for file, body in zip(files, damage([file.read_bytes() for file in files], kind), strict=True):
         file.unlink() if kind == "deleted" else file.write_bytes(body)
-
-
-class Bucket:
-    """Direct access to the stored objects."""
-
-    def __init__(self, config) -> None:
-        self._client = Minio(config.endpoint, config.access_key, config.secret_key, secure=False)
-        self._name = config.bucket
-
-    def get(self, key: str) -> bytes:
-        with self._client.get_object(self._name, key) as response:
-            return response.read()
-
-    def put(self, key: str, body: bytes) -> None:
-        self._client.put_object(self._name, key, BytesIO(body), len(body))
 
 
 class Conversations:
@@ -109,26 +93,26 @@ async def test_a_corrupt_peer_falls_back_to_prefill(kind, folder, stores, conver
 
 @pytest.mark.parametrize("kind", DAMAGE)
 async def test_a_corrupt_object_store_falls_back_to_prefill(kind, folder, stores, conversations, s3_config) -> None:
-    bucket = Bucket(s3_config)
+    bucket = RawBucket(s3_config)
     async with run_worker(folder, stores) as worker:
         await conversations.store_and_evict(worker)
         for chain in conversations.chains.values():
             keys = [receipt.key for entry in chain for receipt in entry.chunk.receipts]
-            for key, body in zip(keys, damage([bucket.get(key) for key in keys], kind), strict=True):
-                bucket.put(key, body)
+            for key, body in zip(keys, damage([bucket.read(key) for key in keys], kind), strict=True):
+                bucket.write(key, body)
         assert await conversations.resume(worker) == set()
         assert worker.storage.counts.restore.corrupt > 0
 
 
-def forge_collision(bucket: Bucket, entry: ChunkEntry) -> ChunkEntry:
+def forge_collision(bucket: RawBucket, entry: ChunkEntry) -> ChunkEntry:
     """Store valid objects that have the chunk's hash but other tokens, and return an entry that points to them."""
     receipts, length = [], entry.chunk.end - entry.chunk.start
     for receipt in entry.chunk.receipts:
-        view = objects.view_object(bucket.get(receipt.key))
+        view = objects.view_object(bucket.read(receipt.key))
         zeros = dict.fromkeys(view.group.layers, bytes(length * view.group.tensor_bytes_per_token))
         with patch.object(objects, "node_hash", return_value=entry.chunk.hash):
             forged = encode_object(view.metadata, view.group, [7] * length, zeros, zeros)
-        bucket.put(forged.key.text, forged.to_bytes())
+        bucket.write(forged.key.text, forged.to_bytes())
         receipts.append(replace(receipt, key=forged.key.text, content_id=forged.content_id, size=forged.size))
     return replace(entry, chunk=replace(entry.chunk, receipts=tuple(receipts)))
 
@@ -137,7 +121,7 @@ async def test_a_hash_collision_falls_back_to_prefill(folder, stores, conversati
     async with run_worker(folder, stores) as worker:
         await conversations.store_and_evict(worker)
         for turn, chain in conversations.chains.items():
-            conversations.chains[turn] = tuple(forge_collision(Bucket(s3_config), entry) for entry in chain)
+            conversations.chains[turn] = tuple(forge_collision(RawBucket(s3_config), entry) for entry in chain)
         assert await conversations.resume(worker) == set()
         assert worker.storage.counts.restore.corrupt > 0
 

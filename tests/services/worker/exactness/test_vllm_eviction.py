@@ -17,7 +17,7 @@ from segue.controller.protocol import Tier
 from segue_catalog.gc.eviction import TARGET_RATIO
 from segue_catalog.gc.orphans import CHUNK_OBJECTS_PREFIX
 from tests.services.catalog.support.factories import hex_id
-from tests.services.catalog.support.server import RunningCatalog, catalog_settings, running_catalog
+from tests.services.catalog.support.server import RunningCatalog, empty_catalog
 from tests.services.worker.exactness.model_worker import Turn
 from tests.services.worker.exactness.test_vllm_restore import CASES, GREEDY, Answer, assert_exact
 from tests.services.worker.exactness.vllm_worker import VllmWorker, run_vllm_worker
@@ -36,12 +36,7 @@ OPTIONS = {"tenant_salt": SALT, "sampling": GREEDY}
 @pytest.fixture
 async def catalog(etcd_server, s3_server) -> AsyncIterator[RunningCatalog]:
     """A catalog with its own bucket, and with a clock that moves only when the test advances it."""
-    name = f"test-{hex_id(8)}"
-    async with running_catalog(
-        catalog_settings(etcd_server.endpoint, s3_server, f"{name}/", s3_bucket=name)
-    ) as running:
-        await running.store.ensure_bucket(create=True)
-        await running.servicer.upkeep.refresh_ownership()
+    async with empty_catalog(etcd_server.endpoint, s3_server, f"test-{hex_id(8)}") as running:
         running.clock.advance(0)
         yield running
 

@@ -11,7 +11,7 @@ import pytest
 from segue.contracts.v1 import registration_pb2
 from segue.controller.catalog_facts import ChunkEntry
 from segue.s3.settings import S3Config
-from tests.services.catalog.support.server import catalog_settings, running_catalog
+from tests.services.catalog.support.server import empty_catalog
 from tests.services.worker.kv_transfer.support.fake_engine import Model
 from tests.services.worker.kv_transfer.support.faults import RawBucket
 from tests.services.worker.kv_transfer.support.harness import TIMEOUT_S, StorageWorker, open_worker
@@ -32,10 +32,7 @@ def bucket(s3) -> RawBucket:
 @pytest.fixture
 async def catalog(etcd_server, s3_server, s3):
     """An empty catalog that runs on the test's event loop."""
-    settings = catalog_settings(etcd_server.endpoint, s3_server, f"{s3.bucket}/", s3_bucket=s3.bucket)
-    async with running_catalog(settings) as running:
-        await running.store.ensure_bucket(create=True)
-        await running.servicer.upkeep.refresh_ownership()
+    async with empty_catalog(etcd_server.endpoint, s3_server, s3.bucket) as running:
         yield running
 
 
