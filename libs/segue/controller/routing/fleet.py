@@ -201,7 +201,7 @@ class Fleet:
     def stale_workers(self, request_id: str) -> frozenset[str]:
         """Return the workers whose device pages a request must not count on, until one of its offers is accepted.
 
-        The index lists an evicted sequence at every page until the next heartbeat. Trying each shorter prefix in turn
+        The index lists an evicted sequence at every chunk until the next heartbeat. Trying each shorter prefix in turn
         would use up the request's attempts, and dropping them all would forget those that are still cached.
         """
         return self._stale_workers.get(request_id, frozenset())

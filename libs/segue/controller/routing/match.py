@@ -174,23 +174,16 @@ class PrefixMatch:
             if (holders := index.in_gpu(chunk.hash)) != previous:
                 previous = holders
                 self.gpu = dict.fromkeys(holders, Prefix(chunk.end, chunk.hash)) | self.gpu
-            if index.arrivals(chunk.hash):
-                self._match_inflight(Prefix(chunk.end, chunk.hash), index)
-        # A match may continue for some pages into the next chunk.
+            for worker, ready_ms in index.arrivals(chunk.hash).items():
+                if len(prefixes := self.inflight.setdefault(worker, [])) < _MAX_INFLIGHT_MATCHES:
+                    prefixes.append(Prefix(chunk.end, chunk.hash, ready_ms))
+        # A match may continue for some pages into the next chunk. Running prefills report only whole chunks.
         longest = sorted(set(self.gpu.values()), reverse=True)[:_MAX_TAIL_SEARCHES]
         for parent in dict.fromkeys([Prefix(chain.full_end, chain.head), *longest, Prefix(0, chain.base)]):
             for prefix in page_prefixes(self.request, parent, chain.chunking, index):
                 for worker in index.in_gpu(prefix.hash):
                     if self.gpu.get(worker, NO_PREFIX) < prefix:
                         self.gpu[worker] = prefix
-                self._match_inflight(prefix, index)
-        for prefixes in self.inflight.values():
-            prefixes.sort(reverse=True)
-            del prefixes[_MAX_INFLIGHT_MATCHES:]
-
-    def _match_inflight(self, prefix: Prefix, index: PrefixIndex) -> None:
-        for worker, ready_ms in index.arrivals(prefix.hash).items():
-            self.inflight.setdefault(worker, []).append(Prefix(prefix.tokens, prefix.hash, ready_ms))
 
 
 def page_prefixes(

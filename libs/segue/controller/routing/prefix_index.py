@@ -1,18 +1,17 @@
 """An inverted index from prefix hash to the workers that have that prefix on their device, built from heartbeats.
 
-GPU means the whole prefix is in device pages; it is advertised at chunk ends and at recently used page ends. INFLIGHT
-means a running prefill will reach that point. Copies in RAM and on SSD are in `tier_index`, and the catalog tracks S3.
+GPU means the whole prefix is in device pages; `segue.paging.advertised` says where workers report that. INFLIGHT means
+a running prefill will reach that point. Copies in RAM and on SSD are in `tier_index`, and the catalog tracks S3.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping
-from typing import Any
 
 from cachetools import LRUCache
 
-from segue.controller.protocol import Gone, Heartbeat, Resident, Tier
+from segue.controller.protocol import Gone, Heartbeat, Tier
 
 _MAX_OFFERED_PROMPTS = 65_536
 
@@ -21,23 +20,24 @@ class PrefixIndex:
     """Prefixes held by the live workers.
 
     Attributes:
-        ends: How many advertised prefixes end at each position. A prompt is hashed only at these positions when
+        ends: How many prefixes in device pages end at each position. A prompt is hashed only at these positions when
             looking for a match inside a chunk.
     """
 
     def __init__(self) -> None:
         self.ends: Counter[int] = Counter()
-        # Each table maps prefix hash -> worker -> detail.
-        self._gpu: dict[str, dict[str, None]] = {}
-        self._inflight: dict[str, dict[str, float]] = {}  # The time of arrival, as the worker reported it.
-        self._assumed: dict[str, dict[str, float]] = {}  # The same, as this router predicted it.
-        self._tables: dict[Tier, dict[str, dict[str, Any]]] = {Tier.GPU: self._gpu, Tier.INFLIGHT: self._inflight}
+        # Prefix hash -> workers. Most prefixes have one holder, and those of a heartbeat share one tuple.
+        self._gpu: dict[str, tuple[str, ...]] = {}
         self._lengths: dict[str, dict[str, int]] = {}  # worker -> prefix hash -> tokens
+        # Prefix hash -> worker -> time of arrival.
+        self._inflight: dict[str, dict[str, float]] = {}  # As the worker reported it.
+        self._assumed: dict[str, dict[str, float]] = {}  # As this router predicted it.
+        self._prefilling: dict[str, set[str]] = {}  # worker -> its keys in `_inflight`
         self._offered: LRUCache[str, None] = LRUCache(_MAX_OFFERED_PROMPTS)
 
     def count(self, worker: str) -> int:
         """Return the number of prefixes that one worker advertises."""
-        return len(self._lengths.get(worker, ()))
+        return len(self._lengths.get(worker, ())) + len(self._prefilling.get(worker, ()))
 
     def in_gpu(self, prefix: str) -> Collection[str]:
         """Return the workers that have the prefix in device pages."""
@@ -53,27 +53,42 @@ class PrefixIndex:
 
     def apply(self, heartbeat: Heartbeat, now_ms: float, reset: bool) -> None:
         """Apply a heartbeat's changes. With `reset`, they replace everything known about its worker."""
+        worker, alone = heartbeat.worker, (heartbeat.worker,)
         if reset:
-            self.forget(heartbeat.worker)
+            self.forget(worker)
         # Removals come first, because a prefix may be evicted and come back between two heartbeats.
         for gone in heartbeat.gone:
-            self.drop(heartbeat.worker, gone)
+            self.drop(worker, gone)
+        lengths, prefilling = self._lengths.setdefault(worker, {}), self._prefilling.setdefault(worker, set())
+        gpu, on_device = self._gpu, Tier.GPU  # This loop runs for each prefix of each worker when a router starts.
+        new_ends: list[int] = []
         for resident in heartbeat.resident:
-            self._add(heartbeat.worker, resident, now_ms)
+            if (prefix := resident.hash) in lengths:
+                continue
+            if resident.tier is on_device:
+                lengths[prefix] = resident.end
+                new_ends.append(resident.end)
+                gpu[prefix] = gpu.get(prefix, ()) + alone
+                if prefix in prefilling:
+                    self.drop(worker, Gone(prefix, Tier.INFLIGHT))
+            elif resident.tier is Tier.INFLIGHT:
+                prefilling.add(prefix)
+                self._inflight.setdefault(prefix, {})[worker] = now_ms + resident.arrival_ms
+        self.ends.update(new_ends)
 
     def drop(self, worker: str, gone: Gone) -> None:
         """Remove a prefix from one tier of a worker, if it is there."""
-        if not _discard(self._tables.get(gone.tier, {}), gone.hash, worker):
-            return
-        if not any(worker in table.get(gone.hash, ()) for table in self._tables.values()):
-            self._uncount_end(self._lengths[worker].pop(gone.hash))
+        if gone.tier is Tier.GPU and gone.hash in self._lengths.get(worker, ()):
+            self._remove_holder(gone.hash, self._lengths[worker].pop(gone.hash), worker)
+        elif gone.tier is Tier.INFLIGHT and _discard(self._inflight, gone.hash, worker):
+            self._prefilling[worker].remove(gone.hash)
 
     def forget(self, worker: str) -> None:
         """Remove every prefix that a worker has advertised."""
         for prefix, tokens in self._lengths.pop(worker, {}).items():
-            for table in self._tables.values():
-                _discard(table, prefix, worker)
-            self._uncount_end(tokens)
+            self._remove_holder(prefix, tokens, worker)
+        for prefix in self._prefilling.pop(worker, ()):
+            _discard(self._inflight, prefix, worker)
 
     def assume(self, worker: str, arrivals: Mapping[str, float]) -> list[str]:
         """Mark prefixes as in flight before a heartbeat confirms it. Return the newly marked ones, for `unassume`."""
@@ -89,28 +104,16 @@ class PrefixIndex:
         for prefix in prefixes:
             _discard(self._assumed, prefix, worker)
 
-    def _add(self, worker: str, resident: Resident, now_ms: float) -> None:
-        prefix = resident.hash
-        if resident.tier not in self._tables:
-            return
-        lengths = self._lengths.setdefault(worker, {})
-        if prefix not in lengths:
-            lengths[prefix] = resident.end
-            self.ends[resident.end] += 1
-        if resident.tier is Tier.GPU:
-            self._gpu.setdefault(prefix, {})[worker] = None
-            _discard(self._inflight, prefix, worker)
-        else:
-            self._inflight.setdefault(prefix, {})[worker] = now_ms + resident.arrival_ms
-
-    def _uncount_end(self, tokens: int) -> None:
-        """Update `ends` after a worker has lost a prefix from its last tier."""
+    def _remove_holder(self, prefix: str, tokens: int, worker: str) -> None:
+        holders = self._gpu.pop(prefix)
+        if len(holders) > 1:
+            self._gpu[prefix] = tuple(holder for holder in holders if holder != worker)
         self.ends[tokens] -= 1
         if not self.ends[tokens]:
             del self.ends[tokens]
 
 
-def _discard(table: dict[str, dict[str, Any]], prefix: str, worker: str) -> bool:
+def _discard(table: dict[str, dict[str, float]], prefix: str, worker: str) -> bool:
     """Remove a worker from a prefix's holders and return whether it was one."""
     holders = table.get(prefix)
     if holders is None or worker not in holders:

@@ -10,9 +10,11 @@ Decoding tolerates enum numbers and drops fields from newer versions, so check a
 from __future__ import annotations
 
 import typing
+from collections.abc import Iterable
 from dataclasses import fields, is_dataclass
 from enum import IntEnum
-from functools import lru_cache
+from functools import lru_cache, partial
+from operator import attrgetter
 from typing import Any, Literal, TypeVar
 
 from google.protobuf.message import Message
@@ -115,10 +117,21 @@ def from_proto(kind: type[T], message: Message, **envelope: Any) -> T:
         elif layout == "enum":
             values[name] = _enum_member(item_type, value)
         elif layout == "messages":
-            values[name] = tuple([from_proto(item_type, item) for item in value[:]])
+            values[name] = _from_protos(item_type, value[:])
         else:
             values[name] = tuple(sorted(value.items()))
     return kind(**values)
+
+
+def _from_protos(kind: Any, messages: list[Message]) -> tuple[Any, ...]:
+    """Convert the items of a repeated field. A snapshot has thousands of flat ones, which are read field by field."""
+    if kind not in _FLAT_KINDS:
+        return tuple([from_proto(kind, message) for message in messages])
+    columns: list[Iterable[Any]] = []
+    for name, (layout, item_type) in _FIELDS[kind].items():
+        column = map(attrgetter(name), messages)
+        columns.append(map(partial(_enum_member, item_type), column) if layout == "enum" else column)
+    return tuple(map(kind, *columns))
 
 
 def unknown_field(message: Message) -> str:
@@ -235,6 +248,7 @@ def _unset_values(kind: type) -> dict[str, Any]:
 _ACCEPTED_TYPES: dict[type, tuple[type, ...]] = {float: (float, int)}
 _FIELDS = {kind: _describe_fields(kind) for kind in PROTOS}
 _UNSET = {kind: _unset_values(kind) for kind in PROTOS}
+_FLAT_KINDS = {kind for kind in PROTOS if all(layout in ("scalar", "enum") for layout, _ in _FIELDS[kind].values())}
 _FIELDS_BY_DESCRIPTOR = {
     descriptor: (descriptor.name, *_FIELDS[kind][descriptor.name])
     for kind, proto in PROTOS.items()

@@ -32,13 +32,13 @@ def test_the_index_agrees_with_a_plain_set(operations: list[tuple[str, str, str,
         if operation == "snapshot":
             expected = {entry for entry in expected if entry[0] != worker}
         expected.add((worker, prefix, tier))
-        if tier is Tier.GPU:
+        if (worker, prefix, Tier.GPU) in expected:
             expected.discard((worker, prefix, Tier.INFLIGHT))
 
     actual = {(worker, prefix, tier) for prefix in PREFIXES for worker, tier in holders(index, prefix)}
     assert actual == expected
     assert index.count("a") == len({prefix for worker, prefix, _ in expected if worker == "a"})
-    assert set(index.ends) == {PREFIXES[prefix] for _, prefix, _ in expected}
+    assert set(index.ends) == {PREFIXES[prefix] for _, prefix, tier in expected if tier is Tier.GPU}
 
 
 def test_a_prefix_can_be_evicted_and_return_within_one_heartbeat() -> None:
