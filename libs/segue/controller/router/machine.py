@@ -1082,7 +1082,9 @@ def _measurement(attempt: Attempt, result: Result) -> AttemptMeasured:
     reported = result.timings
     rtt_ms = max(0.0, attempt.first_delta_ms - reported.ttft_ms) if attempt.first_delta_ms is not None else 0.0
     timings = replace(reported, first_token_ms=reported.first_token_ms + rtt_ms)
-    return AttemptMeasured(attempt.assignment, attempt.candidate, timings)
+    # A worker can reuse more than it advertises, which must not make its prefill look faster.
+    computed_tokens = result.usage.computed_tokens or attempt.candidate.compute_tokens
+    return AttemptMeasured(attempt.assignment, replace(attempt.candidate, compute_tokens=computed_tokens), timings)
 
 
 def _validate(submission: Submission) -> str:

@@ -594,17 +594,17 @@ def test_tenant_salt_is_not_in_any_repr() -> None:
     assert AssignmentId("r", 1) < AssignmentId("r", 2)
 
 
-def test_offer_measurement_and_record_carry_the_prediction() -> None:
+def test_offer_and_record_carry_the_prediction_and_the_measurement_corrects_it() -> None:
     driver = Driver()
     driver.submit(request("r"))
     plan_request = driver.last(effects.PlanRequested)
-    predicted = replace(candidate_on("a"), queue_ms=500.0)
+    predicted = replace(candidate_on("a"), queue_ms=500.0, compute_tokens=200)
     driver.feed(events.Planned(plan_request.request_id, plan_request.plan_id, Plan((RankedCandidate(predicted),))))
     assert driver.offer.candidate == predicted
     driver.reply()
     driver.delta(1, 2, 3, 4, index=0)
     driver.result(4)
-    assert driver.last(AttemptMeasured).candidate == predicted
+    assert driver.last(AttemptMeasured).candidate == replace(predicted, compute_tokens=5)
     assert driver.last(effects.RecordDecision).decision.ranked[0].candidate == predicted
 
 
