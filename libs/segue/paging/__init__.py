@@ -8,7 +8,8 @@ one `sequence.CachedSequence`. The sequence outlives the requests that computed 
     restore: Tracks the pages that are being filled from storage.
     accounting: Owns the state, and edits the page tables of each sequence in step with the two modules below.
     allocator: The free list, states and reference counts of one layer group's pages.
-    prefix_cache: Finds sequences by prefix hash, and journals changes for heartbeats.
+    prefix_cache: Finds sequences by prefix hash.
+    advertised: The prefixes that heartbeats report. The other engines use it too.
     integrity: Recounts all of that state, for tests and the simulator.
 
 `tables`, `ranges` and `errors` hold the values that the pool returns and raises.

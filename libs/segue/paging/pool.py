@@ -28,11 +28,11 @@ from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import AssignmentId, Pages
 from segue.paging.accounting import PageAccounting
 from segue.paging.admission import Admission, Allocation, AllocationRequest, PendingPrefix
+from segue.paging.advertised import ResidencyUpdate
 from segue.paging.allocator import PageState
 from segue.paging.errors import IntegrityError, PageStateError, UnknownReservationError
 from segue.paging.eviction import EvictionReason, ReloadCostFunction, default_reload_cost
 from segue.paging.integrity import find_inconsistencies
-from segue.paging.prefix_cache import PrefixChanges
 from segue.paging.ranges import CheckpointRange
 from segue.paging.restore import RestoreTracker
 from segue.paging.sequence import CachedSequence, Capture, Reservation
@@ -110,7 +110,6 @@ class PagePool:
             self._prefix_cache.add_turn_end(sequence)
             accounting.trim_idle_sequence(sequence)
             accounting.sync(sequence)
-            self._prefix_cache.touch(sequence)
             return ranges
 
     def discard(self, assignment: AssignmentId, now_s: float) -> None:
@@ -378,11 +377,11 @@ class PagePool:
         with self._lock:
             return {reason.value: count for reason, count in self._accounting.evicted_pages.items() if count}
 
-    def changes_since(self, version: int | None) -> PrefixChanges:
+    def changes_since(self, version: int | None) -> ResidencyUpdate:
         """Return the changes to the advertised prefixes after `version`, or a snapshot if it is None or too old."""
         with self._lock:
             self._accounting.index_all_progress()
-            return self._prefix_cache.journal.changes_since(version)
+            return self._prefix_cache.advertised.changes_since(version)
 
     def inflight_prefixes(self) -> list[InflightPrefix]:
         """Return the uncached chunk boundaries in admitted prompts, each measured from the request closest to it."""

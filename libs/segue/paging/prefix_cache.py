@@ -1,4 +1,4 @@
-"""Find the longest cached prefix of a prompt, and tell routers which prefixes are cached.
+"""Find the longest cached prefix of a prompt.
 
 A request can start from a cached sequence at two kinds of position, provided that every sliding window
 before that position is still mapped:
@@ -12,33 +12,23 @@ A hash only finds candidates; the tokens are always compared.
 A sequence's page boundaries within one chunk are a *run*. Sequences share the index entries of equal runs, so that a
 branch from a long prefix costs one entry for each chunk.
 
-Heartbeats advertise all chunk boundaries, and all turn ends rounded down to 16 tokens. The other page boundaries are up
-to 15 times as many, so they are advertised only near a sequence's start and end, and only the most recently used ones.
-`find` matches them either way.
+Routers are told only some of these positions (`advertised`), with turn ends rounded down to 16 tokens.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import OrderedDict, deque
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
 
 from segue.continuation.chain import node_hash
-from segue.continuation.chunking import TAIL_TOKENS
+from segue.continuation.chunking import TAIL_TOKENS, Chunking
+from segue.paging.advertised import AdvertisedPrefixes, page_boundaries
 from segue.paging.sequence import CachedSequence
 from segue.paging.sizing import GroupSpec, PageSizes, window_start
 from segue.token_ids import TokenIds
 
-MAX_ADVERTISED_PAGES = 8_192
-"""At about 140 bytes each, page boundaries add at most 1.2 MB to a snapshot, which must fit a 4 MiB frame."""
-
-EDGE_TOKENS = 1_024
-"""Prompts usually diverge this close to their start or end. Between those, only whole chunks are advertised."""
-
-_ANY_SEQUENCE = -1  # Takes the place of a sequence id for the advertised page boundaries.
-_JOURNAL_LENGTH = 16_384
 _MAX_TURN_ENDS = 16
 
 _RunKey = tuple[range, str]
@@ -58,65 +48,14 @@ class Match:
         return self.sequence.reservation is None and self.sequence.end == self.end
 
 
-@dataclass(frozen=True, slots=True)
-class PrefixChanges:
-    """Changes to the advertised prefixes, up to `version`.
-
-    Attributes:
-        added: The length in tokens and the model fingerprint of each new prefix, by hash.
-        removed: Hashes of the prefixes that are no longer advertised.
-        snapshot: If true, `added` is the complete set.
-    """
-
-    version: int
-    added: dict[str, tuple[int, str]]
-    removed: tuple[str, ...]
-    snapshot: bool = False
-
-
-class PrefixJournal:
-    """The advertised prefixes, with a numbered log of recent changes so that heartbeats can send differences."""
-
-    def __init__(self) -> None:
-        self._version = 0
-        self._log: deque[tuple[int, str]] = deque(maxlen=_JOURNAL_LENGTH)
-        # Hash -> sequence id -> (length, fingerprint). A prefix stays advertised while any sequence has it.
-        self._prefixes: dict[str, dict[int, tuple[int, str]]] = {}
-
-    def add(self, sequence_id: int, prefix_hash: str, end: int, fingerprint: str) -> None:
-        if prefix_hash not in self._prefixes:
-            self._record_change(prefix_hash)
-        self._prefixes.setdefault(prefix_hash, {})[sequence_id] = (end, fingerprint)
-
-    def remove(self, sequence_id: int, prefix_hash: str) -> None:
-        del self._prefixes[prefix_hash][sequence_id]
-        if not self._prefixes[prefix_hash]:
-            del self._prefixes[prefix_hash]
-            self._record_change(prefix_hash)
-
-    def changes_since(self, version: int | None) -> PrefixChanges:
-        """Return the changes after `version`, or a snapshot if it is None or outside the log."""
-        if version is None or not self._version - len(self._log) <= version <= self._version:
-            return PrefixChanges(self._version, self._describe(self._prefixes), (), snapshot=True)
-        changed = {prefix_hash for _, prefix_hash in takewhile(lambda entry: entry[0] > version, reversed(self._log))}
-        added = {prefix_hash for prefix_hash in changed if prefix_hash in self._prefixes}
-        return PrefixChanges(self._version, self._describe(added), tuple(sorted(changed - added)))
-
-    def _describe(self, hashes: Collection[str]) -> dict[str, tuple[int, str]]:
-        return {prefix_hash: next(iter(self._prefixes[prefix_hash].values())) for prefix_hash in hashes}
-
-    def _record_change(self, prefix_hash: str) -> None:
-        self._version += 1
-        self._log.append((self._version, prefix_hash))
-
-
 class PrefixCache:
     """An index from prefix hashes to the sequences that hold them. The caller holds the page pool's lock."""
 
     def __init__(self, groups: Sequence[GroupSpec], sizes: PageSizes) -> None:
         self._groups = tuple(groups)
         self._sizes = sizes
-        self.journal = PrefixJournal()
+        self._chunking = Chunking(sizes.chunk, sizes.page)
+        self.advertised = AdvertisedPrefixes(sizes.chunk)
         # Run -> sequence id -> sequence.
         self._runs: dict[_RunKey, dict[int, CachedSequence]] = {}
         # Hash of a page boundary -> the runs that contain it.
@@ -125,8 +64,8 @@ class PrefixCache:
         self._turn_ends: dict[str, dict[tuple[int, int], CachedSequence]] = {}
         # For sequences whose window has moved: hash of the chunk before their first indexed page -> sequence ids.
         self._window_starts: dict[str, set[int]] = {}
-        # Hashes of the advertised page boundaries, least recently used first.
-        self._recent_pages: OrderedDict[str, None] = OrderedDict()
+        # Hash of a turn end that routers can name -> the number of sequences that have it.
+        self._turn_end_hashes: Counter[str] = Counter()
 
     # --- Lookup ---
 
@@ -186,15 +125,11 @@ class PrefixCache:
         for index in range(len(sequence.page_hashes), count):
             sequence.page_hashes.append(self._prefix_hash(sequence, (index + 1) * page))
         first = bisect_left(range(count), True, key=lambda index: self._can_start_at(sequence, (index + 1) * page))
+        old = sequence.indexed_pages
         self._set_indexed_pages(sequence, range(first, count))
+        self._advertise(sequence, max(first, old.stop) if first >= old.start else first)
         for end in [end for end in sequence.turn_ends if not self._can_start_at(sequence, end)]:
             self._remove_turn_end(sequence, end)
-
-    def touch(self, sequence: CachedSequence) -> None:
-        """Mark a sequence's page boundaries as recently used. The earliest are shared most, so they expire last."""
-        pages, edge = sequence.indexed_pages, self._sizes.num_pages(EDGE_TOKENS)
-        for index in reversed([*pages[:edge], *pages[edge:][-edge:]]):
-            self._advertise_page(sequence, index)
 
     def remove(self, sequence: CachedSequence) -> None:
         self._set_indexed_pages(sequence, range(0))
@@ -208,7 +143,9 @@ class PrefixCache:
                 sequence.turn_ends.add(end)
                 self._turn_ends.setdefault(self._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
                 if end % TAIL_TOKENS == 0:
-                    self.journal.add(sequence.id, self._prefix_hash(sequence, end), end, sequence.namespace.fingerprint)
+                    prefix_hash = self._prefix_hash(sequence, end)
+                    self._turn_end_hashes[prefix_hash] += 1
+                    self.advertised.add(prefix_hash, end, sequence.namespace.fingerprint)
         for end in sorted(sequence.turn_ends)[:-_MAX_TURN_ENDS]:
             self._remove_turn_end(sequence, end)
 
@@ -219,7 +156,11 @@ class PrefixCache:
         if not self._turn_ends[parent]:
             del self._turn_ends[parent]
         if end % TAIL_TOKENS == 0:
-            self.journal.remove(sequence.id, self._prefix_hash(sequence, end))
+            prefix_hash = self._prefix_hash(sequence, end)
+            self._turn_end_hashes[prefix_hash] -= 1
+            if not self._turn_end_hashes[prefix_hash]:
+                del self._turn_end_hashes[prefix_hash]
+            self._withdraw_if_gone(prefix_hash)
 
     def _set_indexed_pages(self, sequence: CachedSequence, new: range) -> None:
         """Index exactly these page table indices of the sequence, in time proportional to the change."""
@@ -249,8 +190,6 @@ class PrefixCache:
             self._runs[key] = {}
             for index in run:
                 self._pages.setdefault(sequence.page_hashes[index], set()).add(key)
-                if index not in sequence.indexed_pages:
-                    self._advertise_page(sequence, index)
         self._runs[key][sequence.id] = sequence
 
     def _remove_run(self, sequence: CachedSequence, run: range) -> None:
@@ -264,21 +203,21 @@ class PrefixCache:
             self._pages[prefix_hash].remove(key)
             if not self._pages[prefix_hash]:
                 del self._pages[prefix_hash]
-                if prefix_hash in self._recent_pages or (index + 1) * self._sizes.page % self._sizes.chunk == 0:
-                    self._recent_pages.pop(prefix_hash, None)
-                    self.journal.remove(_ANY_SEQUENCE, prefix_hash)
+                self._withdraw_if_gone(prefix_hash)
 
-    def _advertise_page(self, sequence: CachedSequence, index: int) -> None:
-        prefix_hash, end = sequence.page_hashes[index], (index + 1) * self._sizes.page
-        if end % self._sizes.chunk == 0:
-            self.journal.add(_ANY_SEQUENCE, prefix_hash, end, sequence.namespace.fingerprint)
-        elif prefix_hash in self._recent_pages:
-            self._recent_pages.move_to_end(prefix_hash)
-        elif not EDGE_TOKENS <= end < len(sequence.tokens) - EDGE_TOKENS:
-            self._recent_pages[prefix_hash] = None
-            self.journal.add(_ANY_SEQUENCE, prefix_hash, end, sequence.namespace.fingerprint)
-            if len(self._recent_pages) > MAX_ADVERTISED_PAGES:
-                self.journal.remove(_ANY_SEQUENCE, self._recent_pages.popitem(last=False)[0])
+    def _advertise(self, sequence: CachedSequence, first_new: int) -> None:
+        """Advertise the chunks that end in the indexed pages from `first_new` on, and the request's page boundaries."""
+        pages, page, chunk = sequence.indexed_pages, self._sizes.page, self._sizes.chunk
+        ends = list(range(self._sizes.chunk_start(first_new * page) + chunk, pages.stop * page + 1, chunk))
+        if sequence.reservation is not None:
+            ends += page_boundaries(self._chunking, sequence.reservation.cached_tokens, sequence.prompt_end)
+        for end in ends:
+            if (index := end // page - 1) in pages:
+                self.advertised.add(sequence.page_hashes[index], end, sequence.namespace.fingerprint)
+
+    def _withdraw_if_gone(self, prefix_hash: str) -> None:
+        if prefix_hash not in self._pages and prefix_hash not in self._turn_end_hashes:
+            self.advertised.discard(prefix_hash)
 
     def _last_chunk_hash(self, sequence: CachedSequence, position: int) -> str:
         return sequence.parent_hash(position // self._sizes.chunk)
@@ -312,8 +251,9 @@ class PrefixCache:
             yield "the prefix cache and the sequences list different positions"
         if self._runs.keys() != {run for runs in self._pages.values() for run in runs} or not all(self._runs.values()):
             yield "the prefix cache has a run without pages or sequences"
-        if not self._recent_pages.keys() <= self._pages.keys():
-            yield "a page is advertised but not cached"
+        for prefix in self.advertised.changes_since(None).added:
+            if prefix.hash not in self._pages and prefix.hash not in self._turn_end_hashes:
+                yield f"a prefix of {prefix.end} tokens is advertised but not cached"
 
 
 def _run_key(sequence: CachedSequence, run: range) -> _RunKey:

@@ -1,11 +1,10 @@
-"""Which prefixes the page pool reuses, and which it advertises in heartbeats."""
+"""Which prefixes the page pool reuses."""
 
 from __future__ import annotations
 
 import pytest
 
 from segue.paging import pool, prefix_cache
-from segue.paging.prefix_cache import PrefixChanges, PrefixJournal
 from tests.libs.paging.fake_engine import OTHER_TENANT, FakeEngine, ids
 
 
@@ -33,15 +32,3 @@ def test_a_hash_collision_does_not_cause_a_false_match(monkeypatch: pytest.Monke
     engine = FakeEngine()
     engine.generate(ids(512))
     assert engine.reserve(ids(513, 1)).end == 0
-
-
-def test_the_journal_gives_differences_while_it_can_and_snapshots_otherwise(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prefix_cache, "_JOURNAL_LENGTH", 2)
-    journal = PrefixJournal()
-    journal.add(1, "a", 256, "model")
-    journal.add(1, "b", 512, "model")
-    journal.remove(1, "a")
-    assert journal.changes_since(1) == PrefixChanges(3, {"b": (512, "model")}, ("a",))
-    assert journal.changes_since(3) == PrefixChanges(3, {}, ())
-    for version in (None, 0, 4):
-        assert journal.changes_since(version) == PrefixChanges(3, {"b": (512, "model")}, (), snapshot=True)

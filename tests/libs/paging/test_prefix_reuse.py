@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 
 from segue.continuation.chain import root
 from segue.continuation.chunking import NATIVE_CHUNKING
-from segue.controller.protocol import Candidate, PrefillCost, Resident, Tier
+from segue.controller.protocol import Candidate, PrefillCost, Tier
 from segue.controller.routing.fast_path import device_prefix
 from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import make_variant
 from segue.controller.routing.planner import plan_request
-from segue.paging import prefix_cache
+from segue.paging import advertised
 from segue.paging.sequence import Namespace
 from tests.libs.controller.routing.support import MODEL, SALT, heartbeat, make_request, observe
 from tests.libs.paging.fake_engine import FakeEngine, ids
@@ -28,8 +28,8 @@ def namespace(salt: str) -> Namespace:
 class Worker:
     """A page pool, and a router that knows the prefixes that the pool advertises."""
 
-    def __init__(self, page_size: int = 16) -> None:
-        self._engine = FakeEngine(page_size=page_size)
+    def __init__(self, page_size: int = 16, windows: tuple[int, ...] = (0,)) -> None:
+        self._engine = FakeEngine(windows, page_size=page_size)
         self.pool = self._engine.pool
 
     def generate(self, prompt: tuple[int, ...], answer: tuple[int, ...] = (0,), salt: str = SALT) -> int:
@@ -38,8 +38,7 @@ class Worker:
 
     def fleet(self) -> Fleet:
         """Return this worker and three empty ones, idle and so fast that most choices between them are near ties."""
-        advertised = self.pool.changes_since(None).added.items()
-        resident = tuple(Resident(digest, end, Tier.GPU, model) for digest, (end, model) in advertised)
+        resident = self.pool.changes_since(None).added
         prefill = (PrefillCost(8_192, 0.005),)
         others = [heartbeat(name, prefill=prefill) for name in "abc"]
         return observe(Fleet(), heartbeat("holder", resident=resident, prefill=prefill), *others)
@@ -69,9 +68,29 @@ def test_at_most_one_page_of_a_resident_prefix_is_recomputed(
     second = ids(shared) + ids(suffix, 5_000)
     whole_pages = min(shared, len(second) - 1) // page * page
     choice, cached = worker.routed(second), worker.generate(second)
-    assert shared - page <= whole_pages <= choice.cached_tokens <= cached <= shared
+    assert shared - page <= whole_pages <= cached <= shared
+    assert max(whole_pages // 2, whole_pages // 256 * 256) <= choice.cached_tokens <= cached
     if whole_pages:
         assert (choice.worker, choice.tier) == ("holder", Tier.GPU)
+    assert worker.routed(second).cached_tokens >= whole_pages
+
+
+@pytest.mark.parametrize("system_tokens", [16, 47, 100, 255, 700])
+def test_conversations_that_share_a_short_system_prompt_are_routed_to_it(system_tokens: int) -> None:
+    worker = Worker()
+    first, second, third = (ids(system_tokens) + ids(600, 10_000 * number) for number in (1, 2, 3))
+    worker.generate(first)
+    choice = worker.routed(second)
+    assert (choice.worker, choice.tier) == ("holder", Tier.GPU) and choice.cached_tokens >= system_tokens // 2
+    assert worker.generate(second) == worker.routed(third).cached_tokens == system_tokens // 16 * 16
+
+
+@pytest.mark.parametrize("windows", [(0,), (0, 128)])
+def test_a_next_turn_is_matched_to_the_page_even_if_it_rewrites_the_answer(windows: tuple[int, ...]) -> None:
+    worker = Worker(windows=windows)
+    worker.generate(ids(1_125), ids(100, 1_125))
+    for shared in (1_225, 1_125, 1_119):  # The whole turn, its prompt, and that without a generation prompt.
+        assert worker.routed(ids(shared) + ids(40, 9_000)).cached_tokens == shared // 16 * 16
 
 
 def test_another_tenant_reuses_nothing() -> None:
@@ -83,14 +102,14 @@ def test_another_tenant_reuses_nothing() -> None:
 
 
 def test_only_recently_used_pages_are_advertised_but_all_are_reused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prefix_cache, "MAX_ADVERTISED_PAGES", 20)
+    monkeypatch.setattr(advertised, "MAX_TAILS", 12)
     worker = Worker()
     for first in (0, 1_000, 2_000):
         worker.generate(ids(256, first))
-    assert len(worker.pool.changes_since(None).added) == 3 + 20
+    assert len(worker.pool.changes_since(None).added) == 3 + 12
     assert worker.routed(ids(100)).cached_tokens == 0
     assert worker.generate(ids(100)) == 96
-    assert worker.routed(ids(50)).cached_tokens == 48
+    assert worker.routed(ids(100)).cached_tokens == 96
 
 
 def test_a_shared_template_page_does_not_skip_the_catalog_lookup() -> None:

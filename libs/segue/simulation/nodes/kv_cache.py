@@ -38,8 +38,8 @@ class KVCache:
         return self._pool.pages()[GROUP]
 
     def prefixes(self) -> dict[str, int]:
-        """Return the length of every cached prefix, by hash."""
-        return {prefix_hash: end for prefix_hash, (end, _) in self._pool.changes_since(None).added.items()}
+        """Return the length of every advertised prefix, by hash."""
+        return {prefix.hash: prefix.end for prefix in self._pool.changes_since(None).added}
 
     # --- Reservations ---
 

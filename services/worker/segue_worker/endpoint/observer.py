@@ -16,8 +16,7 @@ from segue.models.bundle import Bundle
 from segue_worker.engines.base import Engine
 from segue_worker.kv_transfer.base import JournalCursor, KVStorage
 
-# At about 140 bytes for each prefix, these limits keep a heartbeat well within a tunnel's frame of 4 MiB.
-_MAX_DEVICE_PREFIXES = 16_384
+# With a snapshot of the advertised prefixes, this keeps a heartbeat well within a tunnel's frame of 4 MiB.
 _MAX_INFLIGHT_PREFIXES = 4_096
 
 
@@ -115,7 +114,7 @@ class Observer:
             prefill=tuple(self._engine.prefill_costs()),
             decode=tuple(self._engine.decode_costs()),
             tiers=tuple(self._storage.tier_costs()),
-            resident=(*device.added[-_MAX_DEVICE_PREFIXES:], *inflight),
+            resident=(*device.added, *inflight),
             gone=tuple(gone),
             snapshot=device.snapshot,
             bytes_per_token=self.info.layout.bytes_per_token,

@@ -61,6 +61,7 @@ from segue.controller.protocol import (
     TierCost,
     TokenLogprobs,
 )
+from segue.paging.advertised import ResidencyUpdate as ResidencyUpdate
 from segue.paging.ranges import CheckpointRange as CheckpointRange
 from segue.token_ids import TokenIds
 
@@ -134,23 +135,6 @@ class EngineStats:
     def largest_group(self) -> Pages:
         """Page counts of the largest layer group, which routers treat as the worker's capacity."""
         return max(self.pages.values(), key=lambda pages: pages.total)
-
-
-@dataclass(frozen=True, slots=True)
-class ResidencyUpdate:
-    """Changes to the set of prefixes cached on the device.
-
-    Attributes:
-        version: The value to pass to the next `Engine.residency_since` call.
-        added: Prefixes that became available.
-        removed: Hashes of prefixes that were evicted.
-        snapshot: If true, `added` is the complete set and replaces all earlier updates.
-    """
-
-    version: int
-    added: tuple[Resident, ...]
-    removed: tuple[str, ...]
-    snapshot: bool
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import replace
 
 import pytest
 
 from segue.chunks.tiers.base import TierKind
 from segue.controller.protocol import (
     Heartbeat,
-    Resident,
     Tier,
 )
 from segue.controller.wire.codec import TunnelCodec
+from segue.paging.advertised import AdvertisedPrefixes
 from segue.tunnel import TunnelConfig
 from segue_worker.endpoint.observer import ResidencyCursor
 from segue_worker.engines.base import Engine
@@ -159,10 +158,11 @@ async def test_a_listing_is_paced_and_goes_on_after_an_election() -> None:
 
 
 async def test_the_snapshot_of_a_very_large_device_fits_a_frame() -> None:
-    prefixes = tuple(Resident(f"{end:064x}", end, Tier.GPU, FINGERPRINT) for end in range(35_000))
+    advertised = AdvertisedPrefixes(chunk_tokens=256)
+    for end in range(128, 128 * 35_000, 128):
+        advertised.add(f"{end:064x}", end, FINGERPRINT)
     async with running() as worker:
-        snapshot = replace(worker.engine.residency_since(None), added=prefixes)
-        worker.engine.residency_since = lambda version: snapshot
+        worker.engine.residency_since = advertised.changes_since
         heartbeat, _ = worker.observer.heartbeat(1, ResidencyCursor())
-    assert prefixes[-1] == heartbeat.resident[-1]
+    assert end == heartbeat.resident[-1].end
     assert len(TunnelCodec().encode(heartbeat)) < TunnelConfig().max_frame_bytes

@@ -82,7 +82,7 @@ async def test_describe_reports_identity_cached_prefixes_and_assignments() -> No
         assert (endpoint.worker, endpoint.epoch, endpoint.address) == ("w", EPOCH, worker.target)
         assert response.models[0].fingerprint == worker.model.fingerprint
         assert response.observation.snapshot
-        assert {prefix.end for prefix in response.observation.resident} == set(range(16, 289, 16))
+        assert {prefix.end for prefix in response.observation.resident} == {16, 32, 64, 128, 256, 272, 288}
         assert [pages.total for pages in response.pages.values()] == [256, 256]
         assert [assignment.request_id for assignment in response.assignments] == ["running"]
 

@@ -323,9 +323,7 @@ class PagedEngine(Engine):
             self._copies.remove(call)
 
     def residency_since(self, version: int | None) -> ResidencyUpdate:
-        changes = self.pool.changes_since(version)
-        added = tuple(Resident(digest, end, Tier.GPU, model) for digest, (end, model) in changes.added.items())
-        return ResidencyUpdate(changes.version, added, changes.removed, changes.snapshot)
+        return self.pool.changes_since(version)
 
     def inflight_prefixes(self) -> Sequence[Resident]:
         costs = self.prefill_costs()

@@ -64,7 +64,7 @@ from segue_worker.engines.grammar import Grammar, validate_grammar
 from segue_worker.engines.paged.scheduler import steps_until_free_lane
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.completions import Json, ServerError, Step, read_event, request_body, restricted
-from segue_worker.engines.remote.prefixes import MAX_CHUNKS, RecentPrefixes
+from segue_worker.engines.remote.prefixes import DEFAULT_CHUNKS, RecentPrefixes
 from segue_worker.engines.remote.probes import GRAMMAR_FLAG, Capabilities
 
 _HEALTH_INTERVAL_S = 1.0
@@ -134,8 +134,8 @@ class RemoteEngine:
         self._grammar_threads = ThreadPoolExecutor(_GRAMMAR_THREADS, thread_name_prefix="grammar")
         self._chunking = info.layout.chunking
         cache_tokens = capabilities.cache_tokens
-        capacity = MAX_CHUNKS if cache_tokens is None else cache_tokens // self._chunking.chunk_tokens
-        self._prefixes = RecentPrefixes(info.model.fingerprint, capacity)
+        capacity = DEFAULT_CHUNKS if cache_tokens is None else cache_tokens // self._chunking.chunk_tokens
+        self._prefixes = RecentPrefixes(info.model.fingerprint, self._chunking.chunk_tokens, capacity)
         self._costs = StepCosts(info.max_num_batched_tokens)
         self._jobs: dict[AssignmentId, _Job] = {}
         self._salt_suffixes: dict[str, str] = {}  # By purged owner.
@@ -287,7 +287,7 @@ class RemoteEngine:
         return self._costs.decode_table()
 
     def residency_since(self, version: int | None) -> ResidencyUpdate:
-        return self._prefixes.since(version)
+        return self._prefixes.advertised.changes_since(version)
 
     def inflight_prefixes(self) -> Sequence[Resident]:
         return ()

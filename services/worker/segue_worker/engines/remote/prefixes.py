@@ -6,61 +6,46 @@ routing: admission ignores it, and a response's cached tokens come from the serv
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Sequence
-from itertools import islice, takewhile
+from itertools import takewhile
 
 from segue.continuation.chain import Node
-from segue.controller.protocol import Resident, Tier
-from segue_worker.engines.base import ResidencyUpdate
+from segue.paging.advertised import MAX_CHUNKS, AdvertisedPrefixes
 
-MAX_CHUNKS = 8_192
-"""Two million tokens, whose snapshot still fits one heartbeat."""
+DEFAULT_CHUNKS = 8_192
+"""Two million tokens, for a server that does not report the size of its cache."""
 
 
 class RecentPrefixes:
     """The last `capacity` chunks that the server has computed or reused for this worker."""
 
-    def __init__(self, fingerprint: str, capacity: int) -> None:
+    def __init__(self, fingerprint: str, chunk_tokens: int, capacity: int) -> None:
         self._fingerprint = fingerprint
         self._capacity = min(capacity, MAX_CHUNKS)
-        self._ends: OrderedDict[str, int] = OrderedDict()  # By hash, least recently used first.
-        self._owners: dict[str, str] = {}  # By hash.
-        self._changes: deque[str] = deque(maxlen=MAX_CHUNKS)
-        self._version = 0
+        self._owners: OrderedDict[str, str] = OrderedDict()  # By hash, least recently used first.
+        self.advertised = AdvertisedPrefixes(chunk_tokens)
 
     def cached_tokens(self, chunks: Sequence[Node]) -> int:
         """Return the length of the longest listed prefix of a sequence."""
-        return max((chunk.end for chunk in takewhile(lambda chunk: chunk.hash in self._ends, chunks)), default=0)
+        return max((chunk.end for chunk in takewhile(lambda chunk: chunk.hash in self._owners, chunks)), default=0)
 
     def add(self, owner: str, chunks: Sequence[Node]) -> None:
         """List a sequence's chunks. Like vLLM, the list then forgets the sequence from its end."""
-        for chunk in reversed(chunks[: self._capacity]):
-            if chunk.hash not in self._ends:
-                self._ends[chunk.hash], self._owners[chunk.hash] = chunk.end, owner
-                self._changed(chunk.hash)
-            self._ends.move_to_end(chunk.hash)
-        while len(self._ends) > self._capacity:
-            self._remove(next(iter(self._ends)))
+        chunks = chunks[: self._capacity]
+        for chunk in reversed(chunks):
+            self._owners[chunk.hash] = owner
+            self._owners.move_to_end(chunk.hash)
+        while len(self._owners) > self._capacity:
+            self._remove(next(iter(self._owners)))
+        for chunk in chunks:
+            self.advertised.add(chunk.hash, chunk.end, self._fingerprint)
 
     def purge(self, owner: str) -> None:
         """Forget a tenant's chunks."""
         for key in [key for key, chunk_owner in self._owners.items() if chunk_owner == owner]:
             self._remove(key)
 
-    def since(self, version: int | None) -> ResidencyUpdate:
-        """Return the changes after `version`, or a snapshot if it is None or too old."""
-        count = -1 if version is None else self._version - version
-        snapshot = not 0 <= count <= len(self._changes)
-        changed = self._ends if snapshot else dict.fromkeys(islice(reversed(self._changes), count))
-        added = (Resident(key, self._ends[key], Tier.GPU, self._fingerprint) for key in changed if key in self._ends)
-        removed = (key for key in changed if key not in self._ends)
-        return ResidencyUpdate(self._version, tuple(added), tuple(removed), snapshot)
-
     def _remove(self, key: str) -> None:
-        del self._ends[key], self._owners[key]
-        self._changed(key)
-
-    def _changed(self, key: str) -> None:
-        self._changes.append(key)
-        self._version += 1
+        del self._owners[key]
+        self.advertised.discard(key)

@@ -2,8 +2,8 @@
 
 The host reports single pages by key, whereas routers and storage name whole prefixes by chunk hash. A tree of the pages
 that jobs have computed or restored connects the two. A prefix is *usable* if the full-attention groups have all of its
-pages and each sliding-window group has its last window. Recurrent state is a window of one page. Usable prefixes are
-advertised to routers.
+pages and each sliding-window group has its last window. Recurrent state is a window of one page. Routers are told
+those usable prefixes that `segue.paging.advertised` selects.
 
 vLLM leaves a state at the end of each prefill step and of each decoded page, and a state is as large as the attention
 KV of thousands of tokens. Only those at `Job.state_positions` and at the last chunk of a turn are checkpointed.
@@ -15,22 +15,20 @@ sliding windows, a page stays until neither it nor a descendant is cached.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
 
 from segue.continuation.chain import node_hash
-from segue.controller.protocol import AssignmentId, Resident, Tier
-from segue.paging.prefix_cache import EDGE_TOKENS, MAX_ADVERTISED_PAGES, PrefixJournal
+from segue.controller.protocol import AssignmentId
+from segue.paging.advertised import AdvertisedPrefixes, page_boundaries
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import CheckpointRange, EngineInfo, ResidencyUpdate
 from segue_worker.engines.vllm.host.protocol import PageKeys
 from segue_worker.engines.vllm.job import Job
 
-_MAX_ADVERTISED_CHUNKS = 12_288  # Together with the pages, a snapshot must fit a 4 MiB frame.
 _MAX_EVICTED_RANGES = 4_096
-_SEQUENCE_ID = 0  # The journal can track several holders of a prefix, but the tree has each prefix once.
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -106,10 +104,7 @@ class PrefixTree:
         self._by_key: dict[bytes, _Page] = {}
         self._by_hash: dict[str, _Page] = {}
         self._root_owners: dict[bytes, str] = {}  # By the key of each page without a parent.
-        self._journal = PrefixJournal()
-        # Advertised hashes, least recently used first.
-        self._advertised_chunks: OrderedDict[str, None] = OrderedDict()
-        self._advertised_tails: OrderedDict[str, None] = OrderedDict()
+        self._advertised = AdvertisedPrefixes(self._chunking.chunk_tokens)
         self._evicted_ranges: deque[CheckpointRange] = deque(maxlen=_MAX_EVICTED_RANGES)
 
     def __len__(self) -> int:
@@ -130,12 +125,10 @@ class PrefixTree:
         return next((count for count in counts if self._has_windows(keys, count)), 0) * self._page_size
 
     def has_chunk(self, chunk_hash: str) -> bool:
-        return chunk_hash in self._advertised_chunks
+        return chunk_hash in self._advertised
 
     def changes_since(self, version: int | None) -> ResidencyUpdate:
-        changes = self._journal.changes_since(version)
-        added = tuple(Resident(digest, end, Tier.GPU, model) for digest, (end, model) in changes.added.items())
-        return ResidencyUpdate(changes.version, added, changes.removed, changes.snapshot)
+        return self._advertised.changes_since(version)
 
     def _first_gap(self, keys: Sequence[bytes], first: int, stop: int) -> int:
         """Return the first page index in [first, stop) that a full-attention group lacks, or else `stop`."""
@@ -173,12 +166,11 @@ class PrefixTree:
         first = min(first, known)
         stop = self._first_gap(job.keys, first, stop)
         ranges, state_positions = [], job.state_positions()
-        middle = range(EDGE_TOKENS, job.request.output_start - EDGE_TOKENS)
-        for index in self._pages_to_visit(range(first, stop), known, middle):
+        boundaries = page_boundaries(self._chunking, job.start, job.request.output_start)
+        for index in self._pages_to_visit(range(first, stop), known, boundaries):
             page = self._by_key.get(job.keys[index]) or self._add(job, index)
             page.may_backfill, job.indexed_pages = True, index + 1
-            can_advertise = page.ends_chunk or (self._can_end_tail(page) and page.end not in middle)
-            if can_advertise and self._has_windows(job.keys, index + 1):
+            if (page.ends_chunk or page.end in boundaries) and self._has_windows(job.keys, index + 1):
                 self._advertise(page)
             if restored:
                 page.announced |= page.ends_chunk or page.end == job.computed
@@ -193,17 +185,13 @@ class PrefixTree:
         for key in [key for key, root_owner in self._root_owners.items() if root_owner == owner]:
             self._remove(self._by_key[key])
 
-    def _pages_to_visit(self, pages: range, known: int, middle: range) -> Sequence[int]:
-        """Omit from `pages` those of the first `known` that end inside a chunk and in the `middle` of the prompt."""
+    def _pages_to_visit(self, pages: range, known: int, boundaries: set[int]) -> list[int]:
+        """Omit from `pages` those of the first `known` that are not the last and end no chunk or boundary."""
         size, per_chunk = self._page_size, self._chunking.chunk_tokens // self._page_size
-        start, stop = max(pages.start, middle.start // size), min(known, pages.stop - 1, middle.stop // size - 1)
-        if start >= stop:
-            return pages
-        chunk_ends = range(start // per_chunk * per_chunk + per_chunk - 1, stop, per_chunk)
-        return [*range(pages.start, start), *chunk_ends, *range(stop, pages.stop)]
-
-    def _can_end_tail(self, page: _Page) -> bool:
-        return page.end % self._chunking.tail_tokens == 0
+        stop = max(pages.start, min(known, pages.stop - 1))
+        chunk_ends = range(pages.start // per_chunk * per_chunk + per_chunk - 1, stop, per_chunk)
+        inside = (end // size - 1 for end in boundaries if pages.start < end // size <= stop)
+        return sorted([*chunk_ends, *inside, *range(stop, pages.stop)])
 
     def _has_state(self, page: _Page) -> bool:
         return self._state_group is not None and page.key in self._cached[self._state_group]
@@ -268,27 +256,23 @@ class PrefixTree:
 
     def _advertise(self, page: _Page) -> None:
         self._ensure_hash(page)
-        advertised = self._advertised_chunks if page.ends_chunk else self._advertised_tails
-        advertised[page.hash] = None
-        advertised.move_to_end(page.hash)
-        self._journal.add(_SEQUENCE_ID, page.hash, page.end, self._fingerprint)
-        if len(advertised) > (_MAX_ADVERTISED_CHUNKS if page.ends_chunk else MAX_ADVERTISED_PAGES):
-            self._journal.remove(_SEQUENCE_ID, advertised.popitem(last=False)[0])
+        self._advertised.add(page.hash, page.end, self._fingerprint)
 
     def _withdraw(self, page: _Page) -> None:
-        advertised = self._advertised_chunks if page.ends_chunk else self._advertised_tails
-        if page.hash in advertised:
-            del advertised[page.hash]
-            self._journal.remove(_SEQUENCE_ID, page.hash)
+        self._advertised.discard(page.hash)
 
     # --- Checkpoints: see `KVConnector` ---
 
     def announce_end(self, job: Job) -> list[CheckpointRange]:
-        """Return what the next turn after an ended job needs and has no checkpoint: its tail, or its last state."""
+        """Advertise an ended job's turn end, and return what has no checkpoint there: its tail, or its last state."""
         step = self._chunking.tail_tokens // self._page_size
         pages = job.indexed_pages // step * step
         page = self._by_key.get(job.keys[pages - 1]) if pages else None
-        return self._announce_once(page, job, want_state=True) if page else []
+        if page is None:
+            return []
+        if self._has_windows(job.keys, pages):
+            self._advertise(page)
+        return self._announce_once(page, job, want_state=True)
 
     def keys_of(self, token_range: CheckpointRange) -> list[bytes]:
         """Return a range's page keys, or none if it was evicted. It follows only links that never change."""

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from segue.continuation.chain import plan
 from segue.continuation.chunking import Chunking
 from segue.controller.protocol import AssignmentId, GenerationRequest
+from segue.paging.advertised import page_boundaries
 from segue_worker.engines.vllm import prefixes
 from segue_worker.engines.vllm.job import Job
 from tests.services.worker.engines.vllm.scripted_host import PAGE, make_info, make_ready
@@ -53,21 +54,12 @@ def test_advertised_prefixes_are_usable_under_any_order_of_eviction(windows, rng
         index.apply(dict.fromkeys(names, job.keys), {})
         index.extend(job)
         before = advertised()
-        assert before >= set(hashes.values())
+        boundaries = page_boundaries(job.chunking, 0, job.computed)
+        assert before >= {digest for end, digest in hashes.items() if end in boundaries or end % 256 == 0}
         evict(min(len(cached), rng.randrange(4)))
         assert advertised() == {digest for digest in before if needs[digest] <= cached}
     evict(len(cached))
     assert not len(index) and not advertised()
-
-
-def test_a_snapshot_has_a_bounded_size(monkeypatch) -> None:
-    monkeypatch.setattr(prefixes, "MAX_ADVERTISED_PAGES", 3)
-    monkeypatch.setattr(prefixes, "_MAX_ADVERTISED_CHUNKS", 2)
-    info, job = make_info(make_ready()), computed_job([0] * 1_024)
-    index = prefixes.PrefixTree(info)
-    index.apply({info.layout.groups[0].name: job.keys}, {})
-    index.extend(job)
-    assert sorted(prefix.end for prefix in index.changes_since(None).added) == [768, 928, 960, 992, 1_024]
 
 
 def indexed(job: Job, windows: tuple[int | None, ...] = (None,)) -> tuple[prefixes.PrefixTree, list[str]]:
@@ -78,10 +70,38 @@ def indexed(job: Job, windows: tuple[int | None, ...] = (None,)) -> tuple[prefix
     return index, names
 
 
-def test_the_middle_of_a_long_prompt_is_advertised_only_in_chunks() -> None:
-    index, _ = indexed(computed_job([0] * 16_384))
-    ends = {prefix.end for prefix in index.changes_since(None).added}
-    assert ends == {*range(PAGE, 1_024, PAGE), *range(1_024, 15_360, 256), *range(15_360, 16_385, PAGE)}
+def advertised_tails(index: prefixes.PrefixTree) -> set[int]:
+    return {prefix.end for prefix in index.changes_since(None).added if prefix.end % 256}
+
+
+def test_few_positions_inside_chunks_are_advertised() -> None:
+    job = computed_job([0] * 16_390)
+    index, (name,) = indexed(job)
+    expected = {32, 64, 128, 16_352}
+    assert advertised_tails(index) == expected and len(index.changes_since(None).added) == 64 + len(expected)
+
+    job.append((1,) * 100)
+    job.computed = len(job.tokens) - 1
+    index.apply({name: job.keys}, {})
+    index.extend(job)
+    assert advertised_tails(index) == expected
+    index.announce_end(job)
+    assert advertised_tails(index) == {*expected, 16_480}
+
+    branch = computed_job([0] * 5_000 + [2] * 130)
+    branch.start = 4_992
+    index.apply({name: branch.keys}, {})
+    index.extend(branch)
+    index.apply({}, {name: job.keys[16_300 // PAGE :]})
+    assert advertised_tails(index) == {32, 64, 128, 4_992, 5_088}
+
+
+def test_a_turn_end_whose_window_is_evicted_is_not_advertised() -> None:
+    job = computed_job([0] * 1_000)
+    index, (_, window) = indexed(job, (None, 64))
+    index.apply({}, {window: job.keys[-1:]})
+    index.announce_end(job)
+    assert max(advertised_tails(index)) == 960
 
 
 def test_a_prefill_that_stops_in_the_middle_can_checkpoint_its_tail() -> None:
