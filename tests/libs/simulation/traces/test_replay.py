@@ -9,6 +9,7 @@ from functools import cache
 
 import pytest
 
+from segue.paging import advertised
 from segue.simulation.traces.cluster import ReplayConfig
 from segue.simulation.traces.costs import DEFAULT_COSTS, ReportError, TierSet
 from segue.simulation.traces.generator import AGENT, CHAT, generate_trace
@@ -63,6 +64,15 @@ def test_overloaded_workers_do_not_recompute_each_others_histories() -> None:
         if block not in burst_blocks
     )
     assert computed.total() < 1.05 * len(computed)
+
+
+def test_routing_finds_a_device_prefix_only_if_the_worker_advertises_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    config = ReplayConfig("segue", TierSet.LOCAL, ReportError.NONE, 0)
+    config = replace(config, costs=replace(DEFAULT_COSTS, ram_blocks=0, ssd_blocks=0))
+    requests = [TraceRequest(5_000.0 * turn, 600, 1, (0, turn)) for turn in range(1, 9)]
+    assert len({result.worker for result in replay(requests, config).finished}) == 1
+    monkeypatch.setattr(advertised, "MAX_CHUNKS", 0)
+    assert len({result.worker for result in replay(requests, config).finished}) > 1
 
 
 def test_a_trace_is_scaled_to_the_requested_load() -> None:

@@ -2,6 +2,7 @@
 
 Each full block of a prompt becomes one chunk, with the block id as its hash. As in production, heartbeats carry the
 contents of device pages, RAM and SSDs, and catalog entries carry those of the object store. Both arrive late.
+The device's prefixes pass through `AdvertisedPrefixes`. A trace has no positions inside blocks, so all are chunk ends.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from segue.controller.routing.knobs import RoutingKnobs
 from segue.controller.routing.match import Variant
 from segue.controller.routing.plan import Plan
 from segue.controller.routing.steps import LookUp, plan_steps
+from segue.paging.advertised import AdvertisedPrefixes, ResidencyUpdate
 from segue.simulation.traces.cache import ClusterStorage
 from segue.simulation.traces.costs import Costs, TierSet, Transfer
 from segue.simulation.traces.policies.base import Policy, WorkerReport
@@ -59,6 +61,8 @@ class SeguePolicy(Policy):
         self._costs = costs
         self._storage = storage
         self._worker_ids = [f"w{worker:04}" for worker in range(workers)]
+        self._advertised = [AdvertisedPrefixes(BLOCK_TOKENS) for _ in range(workers)]
+        self._versions = [0] * workers
         self._running: dict[int, tuple[AssignmentId, Candidate]] = {}
         self._transfers = {
             Tier.GPU: Transfer(costs.restore_ms_per_token, 0.0),
@@ -91,7 +95,8 @@ class SeguePolicy(Policy):
         return self._worker_ids.index(best.worker)
 
     def on_report(self, report: WorkerReport, now_ms: float) -> None:
-        self._fleet.observe(HeartbeatAccepted(self.heartbeat(report), reset=False, apply_resident=True), now_ms)
+        heartbeat = self.heartbeat(report)
+        self._fleet.observe(HeartbeatAccepted(heartbeat, reset=heartbeat.snapshot, apply_resident=True), now_ms)
 
     def on_finished(self, worker: int, job: Job, now_ms: float) -> None:
         assignment, candidate = self._running.pop(job.index)
@@ -107,7 +112,7 @@ class SeguePolicy(Policy):
         self._fleet.account(LoadReleased(assignment), now_ms)
 
     def heartbeat(self, report: WorkerReport) -> Heartbeat:
-        """Translate a simulated worker's report into the heartbeat that a real worker would send."""
+        """Translate a simulated worker's report into the next heartbeat that a real worker would send."""
         costs, errors, model = self._costs, report.errors, _MODEL.fingerprint
         # The index uses a prefix's length only to recognize partial chunks, so any whole number of chunks will do.
         resident = [
@@ -115,9 +120,10 @@ class SeguePolicy(Policy):
             for block, ready_in_ms in report.inflight
         ]
         # A block can be computed and evicted between two reports.
-        gone = [Gone(_hash(block), Tier.INFLIGHT) for block in report.device.evicted]
-        resident += [Resident(_hash(block), BLOCK_TOKENS, Tier.GPU, model) for block in report.device.added]
-        gone += [Gone(_hash(block), Tier.GPU) for block in report.device.evicted]
+        gone = [Gone(_hash(block), Tier.INFLIGHT) for block in (*report.device.added, *report.device.evicted)]
+        device = self._advertise(report)
+        resident += device.added
+        gone += [Gone(prefix_hash, Tier.GPU) for prefix_hash in device.removed]
         held = tuple(
             HeldObjects(tier, _GROUP.name, tuple(changes.added), tuple(changes.evicted))
             for tier, changes in ((Tier.RAM, report.ram), (Tier.SSD, report.ssd))
@@ -137,10 +143,21 @@ class SeguePolicy(Policy):
             ),
             resident=tuple(resident),
             gone=tuple(gone),
+            snapshot=device.snapshot,
             held=held,
             bytes_per_token=_BYTES_PER_TOKEN,
             max_num_batched_tokens=costs.max_num_batched_tokens,
         )
+
+    def _advertise(self, report: WorkerReport) -> ResidencyUpdate:
+        advertised = self._advertised[report.worker]
+        for block in report.device.evicted:
+            advertised.discard(_hash(block))
+        for block in report.device.added:
+            advertised.add(_hash(block), BLOCK_TOKENS, _MODEL.fingerprint)
+        update = advertised.changes_since(self._versions[report.worker])
+        self._versions[report.worker] = update.version
+        return update
 
     def _request_id(self, index: int) -> str:
         return f"{self._seed}-{index}"
