@@ -98,13 +98,11 @@ class _Reporter:
 class Cluster:
     """One router and its workers, good for a single `run`."""
 
-    worker_class = Worker
-
     def __init__(self, config: ReplayConfig, policy: Policy, storage: ClusterStorage) -> None:
         self._config = config
         self._costs = config.costs
         self._policy = policy
-        self._workers = [self.worker_class(config.costs, config.tiers, storage) for _ in range(config.workers)]
+        self._workers = [Worker(config.costs, config.tiers, storage) for _ in range(config.workers)]
         self._reporters = [_Reporter(index, worker, config) for index, worker in enumerate(self._workers)]
         self._events: list[tuple[float, int, Callable[[float], None]]] = []
         self._sequence = count()
@@ -159,12 +157,6 @@ class Cluster:
             self._result.finished.append(FinishedJob(job, worker, ttft_ms, work_ms))
 
     def _report_periodically(self, worker: int, now_ms: float) -> None:
-        self._report_once(worker, now_ms)
-        self._schedule(now_ms + self._costs.heartbeat_ms, partial(self._report_periodically, worker))
-
-    def _report_once(self, worker: int, now_ms: float) -> None:
         report = self._reporters[worker].report(now_ms)
-        self._schedule(now_ms + self._costs.report_delay_ms, partial(self._receive_report, report))
-
-    def _receive_report(self, report: WorkerReport, now_ms: float) -> None:
-        self._policy.on_report(report, now_ms)
+        self._schedule(now_ms + self._costs.report_delay_ms, partial(self._policy.on_report, report))
+        self._schedule(now_ms + self._costs.heartbeat_ms, partial(self._report_periodically, worker))
