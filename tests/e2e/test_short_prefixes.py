@@ -1,0 +1,50 @@
+"""A real router learns from a real worker's heartbeats about a shared prefix that is shorter than a chunk."""
+
+from __future__ import annotations
+
+import pytest
+
+from segue.contracts.v1 import registration_pb2
+from segue.controller.protocol import CompletedDelivery, Tier
+from segue.controller.wire.convert import to_proto
+from tests.services.router.support.harness import eventually, request
+from tests.services.router.support.harness import running as router_running
+from tests.services.worker.harness import EPOCH, SALT
+from tests.services.worker.harness import running as worker_running
+
+pytestmark = pytest.mark.slow
+
+SYSTEM_PROMPT = tuple(range(1, 101))
+
+
+async def test_different_conversations_find_a_short_system_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with worker_running(heartbeat_s=0.02) as worker, router_running() as harness:
+        monkeypatch.setattr("tests.services.router.support.harness.FINGERPRINT", worker.model.fingerprint)
+        model = to_proto(worker.model)
+        assert isinstance(model, registration_pb2.Model)
+        harness.catalog.names["m"] = [model]
+        await harness.catalog.put(
+            registration_pb2.Endpoint(
+                worker="w", epoch=EPOCH, address=worker.target, family="ipv4", models=[worker.model.fingerprint]
+            )
+        )
+        await eventually(lambda: harness.metric("workers") == 1, "the worker is known")
+        index = harness.router.monitor.fleet.index
+
+        def is_up_to_date() -> bool:
+            return index.count("w") == len(worker.engine.residency_since(None).added)
+
+        cached = []
+        for conversation in range(3):
+            prompt = SYSTEM_PROMPT + (110 + conversation,) * 60
+            stream = await harness.ingress.submit(request(len(prompt), tokens=prompt, tenant_salt=SALT))
+            end = await stream.end()
+            assert isinstance(end, CompletedDelivery)
+            cached.append(end.usage.cached_tokens)
+            await eventually(is_up_to_date, "the router knows the worker's prefixes")
+        await eventually(lambda: len(harness.decisions) == 3, "three decisions")
+        matched = [
+            [option.candidate.cached_tokens for option in decision.ranked if option.candidate.tier is Tier.GPU]
+            for decision in harness.decisions
+        ]
+        assert (cached, matched) == ([0, 96, 96], [[], [64], [96]])
