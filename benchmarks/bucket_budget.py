@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.support.report import write_report
-from segue.simulation.traces.trace_file import BLOCK_TOKENS, TraceRequest, read_trace
+from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest, read_trace
 from segue_catalog.gc.eviction import TARGET_RATIO
 from segue_catalog.gc.upkeep import TICK_S
 

@@ -13,17 +13,17 @@ from dataclasses import replace
 from unittest.mock import patch
 
 from benchmarks.support.report import spread, write_report
+from benchmarks.support.traces.cluster import ReplayConfig
+from benchmarks.support.traces.comparison import Grid, warmup_requests
+from benchmarks.support.traces.costs import ReportError, TierSet
+from benchmarks.support.traces.generator import CHAT, generate_trace
+from benchmarks.support.traces.replay import PolicyName, replay, scale_to_load, summarize
+from benchmarks.support.traces.trace_file import TraceRequest
 from segue.controller.routing import calibration, planner
 from segue.controller.routing.bursts import BurstPolicy
 from segue.controller.routing.calibration import OverheadEstimator
 from segue.controller.routing.plan import TieBreak
 from segue.simulation.metrics import collect_metrics
-from segue.simulation.traces.cluster import ReplayConfig
-from segue.simulation.traces.comparison import Grid, warmup_requests
-from segue.simulation.traces.costs import ReportError, TierSet
-from segue.simulation.traces.generator import CHAT, generate_trace
-from segue.simulation.traces.replay import PolicyName, replay, scale_to_load, summarize
-from segue.simulation.traces.trace_file import TraceRequest
 from segue.simulation.world import World
 from segue_cli.sim.files import load
 

@@ -16,7 +16,7 @@ from pkgutil import resolve_name
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock, patch
 
-from segue.simulation.traces.trace_file import TraceRequest
+from benchmarks.support.traces.trace_file import TraceRequest
 
 Function = Callable[..., Any]
 
@@ -161,6 +161,10 @@ RUNS = {
     ),
     "routing_decision": SmallRun("--workers 8 --prompts 1 --rounds 1", ("ms", "restore, 8 workers", "median")),
     "tenant_timing": SmallRun("--rounds 2", ("ttft_ms", "other_tenant", "median"), wrappers=_ECHO_DEPLOYMENT),
+    "trace_replay": SmallRun(
+        "chat --limit 20 --policy segue --tiers local --load 0.6 --error none --seeds 1",
+        ("cells", 0, "policies", "segue", "ttft_ms", "mean"),
+    ),
     "ttft_prediction": SmallRun("--requests 4", ("all", "requests"), wrappers=_ECHO_DEPLOYMENT),
     "tunnel": SmallRun("--rounds 1 --payloads 20", ("tunnel_with_stalled_route", "round_trip_p50_ms", "median")),
     # This benchmark would start vLLM four times, so one echo cluster stands in for both of its servers.

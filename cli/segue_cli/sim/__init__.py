@@ -1,5 +1,5 @@
-"""`segue sim`: commands for the simulators in `segue.simulation`.
+"""`segue sim`: commands for the fault simulator in `segue.simulation`.
 
-`run`, `fuzz` and `trace` implement one command each, and `app` registers them. `files` loads and saves schedules,
+`run` and `fuzz` implement one command each, and `app` registers them. `files` loads and saves schedules,
 `outputs` validates output paths, and `plots` draws the results.
 """

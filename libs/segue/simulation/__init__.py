@@ -1,7 +1,7 @@
-"""Deterministic simulators for the controller. They need no GPU, model, network or clock (see README.md).
+"""A deterministic fault simulator for the controller. It needs no GPU, model, network or clock (see README.md).
 
-The fault simulator runs the production state machines, routing and page pool under injected faults. Each of its layers
-imports only the ones listed before it:
+It runs the production state machines, routing and page pool under injected faults. Each of its layers imports
+only the ones listed before it:
 
 - `core/`: logical time, schedules, the network and storage.
 - `checks/`: the invariants and the checkers that enforce them.
@@ -9,6 +9,4 @@ imports only the ones listed before it:
 - `faults/`: fault injection.
 - `world` runs one schedule, and `metrics` summarizes the run. `scenarios/` has hand-written schedules.
 - `fuzz/`: random schedules and shrinking of failures.
-
-`traces/` is a separate simulator that compares routing policies on recorded traffic.
 """

@@ -10,6 +10,8 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from benchmarks.support.traces.generator import AGENT, CHAT, LogNormal, Shape, generate_trace
+from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest
 from segue.continuation.chain import root
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.controller.protocol import AssignmentId, Gone, Tier
@@ -19,8 +21,6 @@ from segue.paging.admission import AllocationRequest
 from segue.paging.pool import PagePool
 from segue.paging.sequence import Namespace
 from segue.paging.sizing import GroupSpec, PageSizes
-from segue.simulation.traces.generator import AGENT, CHAT, LogNormal, Shape, generate_trace
-from segue.simulation.traces.trace_file import BLOCK_TOKENS, TraceRequest
 from segue.token_ids import TokenIds
 from tests.libs.controller.routing.support import MODEL, SALT, heartbeat, make_request, observe
 

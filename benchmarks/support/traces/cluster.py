@@ -15,11 +15,11 @@ from heapq import heappop, heappush
 from itertools import count
 from time import perf_counter
 
-from segue.simulation.traces.cache import ClusterStorage
-from segue.simulation.traces.costs import DEFAULT_COSTS, Costs, ReportError, TierSet
-from segue.simulation.traces.policies.base import ErrorFactors, Policy, WorkerReport
-from segue.simulation.traces.trace_file import TraceRequest
-from segue.simulation.traces.worker import Job, Worker
+from benchmarks.support.traces.cache import ClusterStorage
+from benchmarks.support.traces.costs import DEFAULT_COSTS, Costs, ReportError, TierSet
+from benchmarks.support.traces.policies.base import ErrorFactors, Policy, WorkerReport
+from benchmarks.support.traces.trace_file import TraceRequest
+from benchmarks.support.traces.worker import Job, Worker
 
 
 @dataclass(frozen=True)

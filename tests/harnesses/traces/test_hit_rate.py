@@ -6,9 +6,9 @@ from statistics import fmean
 
 import pytest
 
-from segue.simulation.traces.generator import CHAT, generate_trace
-from segue.simulation.traces.hit_rate import untimed_hit_rate
-from segue.simulation.traces.trace_file import BLOCK_TOKENS, TraceRequest
+from benchmarks.support.traces.generator import CHAT, generate_trace
+from benchmarks.support.traces.hit_rate import untimed_hit_rate
+from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest
 
 # Two conversations of two turns each, with a shared first block: 14 blocks, of which 7 are distinct.
 PROMPTS = [(0, 1, 2), (0, 1, 2, 3), (0, 4, 5), (0, 4, 5, 6)]

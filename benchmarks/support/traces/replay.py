@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from segue.simulation.traces.cache import ClusterStorage
-from segue.simulation.traces.cluster import Cluster, ReplayConfig, ReplayResult
-from segue.simulation.traces.costs import ReportError, TierSet
-from segue.simulation.traces.policies import baselines
-from segue.simulation.traces.policies.base import Policy
-from segue.simulation.traces.policies.segue import SeguePolicy
-from segue.simulation.traces.trace_file import TraceRequest, scale_time
+from benchmarks.support.traces.cache import ClusterStorage
+from benchmarks.support.traces.cluster import Cluster, ReplayConfig, ReplayResult
+from benchmarks.support.traces.costs import ReportError, TierSet
+from benchmarks.support.traces.policies import baselines
+from benchmarks.support.traces.policies.base import Policy
+from benchmarks.support.traces.policies.segue import SeguePolicy
+from benchmarks.support.traces.trace_file import TraceRequest, scale_time
 
 _LOAD_TOLERANCE = 0.005
 _MAX_LOAD_ITERATIONS = 6

@@ -9,12 +9,12 @@ from functools import cache
 
 import pytest
 
+from benchmarks.support.traces.cluster import ReplayConfig
+from benchmarks.support.traces.costs import DEFAULT_COSTS, ReportError, TierSet
+from benchmarks.support.traces.generator import AGENT, CHAT, generate_trace
+from benchmarks.support.traces.replay import PolicyName, replay, scale_to_load, summarize
+from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest, scale_time
 from segue.paging import advertised
-from segue.simulation.traces.cluster import ReplayConfig
-from segue.simulation.traces.costs import DEFAULT_COSTS, ReportError, TierSet
-from segue.simulation.traces.generator import AGENT, CHAT, generate_trace
-from segue.simulation.traces.replay import PolicyName, replay, scale_to_load, summarize
-from segue.simulation.traces.trace_file import BLOCK_TOKENS, TraceRequest, scale_time
 from tests.support.hash_seeds import outputs_with_hash_seeds
 
 
@@ -84,7 +84,7 @@ def test_a_trace_is_scaled_to_the_requested_load() -> None:
 
 @pytest.mark.slow
 def test_a_replay_depends_on_its_seed_but_not_on_pythons_hash_seed() -> None:
-    code = "from tests.libs.simulation.traces.test_replay import replay_digest; print(replay_digest(3))"
+    code = "from tests.harnesses.traces.test_replay import replay_digest; print(replay_digest(3))"
     assert outputs_with_hash_seeds(code, ("0", "77")) == {replay_digest(3)} != {replay_digest(4)}
 
 

@@ -6,10 +6,10 @@ import random
 from abc import abstractmethod
 from collections.abc import Sequence
 
-from segue.simulation.traces.costs import Costs
-from segue.simulation.traces.policies.base import Policy, WorkerReport
-from segue.simulation.traces.trace_file import TraceRequest
-from segue.simulation.traces.worker import Job
+from benchmarks.support.traces.costs import Costs
+from benchmarks.support.traces.policies.base import Policy, WorkerReport
+from benchmarks.support.traces.trace_file import TraceRequest
+from benchmarks.support.traces.worker import Job
 
 
 class RoundRobin(Policy):

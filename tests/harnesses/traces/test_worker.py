@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from segue.simulation.traces.cache import ClusterStorage, TieredCache
-from segue.simulation.traces.costs import DEFAULT_COSTS, TierSet
-from segue.simulation.traces.trace_file import TraceRequest
-from segue.simulation.traces.worker import Job, Worker
+from benchmarks.support.traces.cache import ClusterStorage, TieredCache
+from benchmarks.support.traces.costs import DEFAULT_COSTS, TierSet
+from benchmarks.support.traces.trace_file import TraceRequest
+from benchmarks.support.traces.worker import Job, Worker
 
 
 def make_job(tokens: int, output: int = 1, at_ms: float = 0.0, first_block: int = 0) -> Job:

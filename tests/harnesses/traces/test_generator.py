@@ -9,9 +9,9 @@ from statistics import fmean, median
 
 import pytest
 
-from segue.simulation.traces.generator import AGENT, CHAT, SHAPES, Shape, generate_trace
-from segue.simulation.traces.hit_rate import untimed_hit_rate
-from segue.simulation.traces.trace_file import BLOCK_TOKENS, TraceRequest
+from benchmarks.support.traces.generator import AGENT, CHAT, SHAPES, Shape, generate_trace
+from benchmarks.support.traces.hit_rate import untimed_hit_rate
+from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest
 
 each_shape = pytest.mark.parametrize("shape", SHAPES.values(), ids=SHAPES.keys())
 

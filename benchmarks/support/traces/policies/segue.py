@@ -10,6 +10,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
+from benchmarks.support.traces.cache import ClusterStorage
+from benchmarks.support.traces.costs import Costs, TierSet, Transfer
+from benchmarks.support.traces.policies.base import Policy, WorkerReport
+from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest
+from benchmarks.support.traces.worker import Job
 from segue.continuation import chain as chains
 from segue.continuation.chunking import Chunking
 from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
@@ -36,11 +41,6 @@ from segue.controller.routing.match import Variant
 from segue.controller.routing.plan import Plan
 from segue.controller.routing.steps import LookUp, plan_steps
 from segue.paging.advertised import AdvertisedPrefixes, ResidencyUpdate
-from segue.simulation.traces.cache import ClusterStorage
-from segue.simulation.traces.costs import Costs, TierSet, Transfer
-from segue.simulation.traces.policies.base import Policy, WorkerReport
-from segue.simulation.traces.trace_file import BLOCK_TOKENS, TraceRequest
-from segue.simulation.traces.worker import Job
 from segue.token_ids import TOKEN_BYTES, TokenIds
 
 _ROOT_HASH = "f" * 64

@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from segue.simulation.traces.costs import Costs
+from benchmarks.support.traces.costs import Costs
 
 
 @dataclass(frozen=True, slots=True)

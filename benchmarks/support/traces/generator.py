@@ -2,7 +2,7 @@
 
 A fixed number of clients each run one conversation after another. Every conversation begins with the same system
 prompt, and every request repeats the conversation's previous input and appends to it. The shapes are fitted to
-statistics of recorded traffic (libs/segue/simulation/README.md, "Generated traces") over the first 1,000 requests.
+statistics of recorded traffic (README.md, "Generated traces") over the first 1,000 requests.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import random
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from segue.simulation.traces.trace_file import BLOCK_TOKENS, TraceRequest
+from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest
 
 DEFAULT_REQUESTS = 1_000
 

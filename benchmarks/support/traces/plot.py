@@ -1,4 +1,4 @@
-"""The figure of `segue sim trace --plot`: TTFT distributions, and a heat map of work per worker for each policy.
+"""The figure of `trace_replay --plot`: TTFT distributions, and a heat map of work per worker for each policy.
 
 The *report error* is how the costs that simulated workers report deviate from their true costs.
 """
@@ -9,10 +9,10 @@ from collections.abc import Sequence
 
 from matplotlib.figure import Figure
 
-from segue.simulation.traces.cluster import ReplayConfig
-from segue.simulation.traces.comparison import Grid, warmup_requests
-from segue.simulation.traces.replay import replay, scale_to_load
-from segue.simulation.traces.trace_file import TraceRequest
+from benchmarks.support.traces.cluster import ReplayConfig
+from benchmarks.support.traces.comparison import Grid, warmup_requests
+from benchmarks.support.traces.replay import replay, scale_to_load
+from benchmarks.support.traces.trace_file import TraceRequest
 
 _BINS = 60
 _MAX_LOAD = 0.85

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from segue.simulation.traces.trace_file import TraceError, read_trace
+from benchmarks.support.traces.trace_file import TraceError, read_trace
 
 
 def line(**changes: object) -> str:

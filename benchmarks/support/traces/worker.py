@@ -19,9 +19,9 @@ from collections import Counter
 from dataclasses import dataclass, field
 from heapq import heappop, heappush, nsmallest
 
-from segue.simulation.traces.cache import ClusterStorage, TieredCache
-from segue.simulation.traces.costs import Costs, TierSet, Transfer
-from segue.simulation.traces.trace_file import TraceRequest
+from benchmarks.support.traces.cache import ClusterStorage, TieredCache
+from benchmarks.support.traces.costs import Costs, TierSet, Transfer
+from benchmarks.support.traces.trace_file import TraceRequest
 
 _EPSILON = 1e-9
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from segue.simulation.traces.cache import BlockCache, CacheChanges, TieredCache
-from segue.simulation.traces.costs import DEFAULT_COSTS
+from benchmarks.support.traces.cache import BlockCache, CacheChanges, TieredCache
+from benchmarks.support.traces.costs import DEFAULT_COSTS
 
 
 def test_a_block_evicted_from_one_tier_stays_in_the_larger_ones() -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
-from segue.simulation.traces.cache import NO_CHANGES, CacheChanges
-from segue.simulation.traces.trace_file import TraceRequest
-from segue.simulation.traces.worker import Job
+from benchmarks.support.traces.cache import NO_CHANGES, CacheChanges
+from benchmarks.support.traces.trace_file import TraceRequest
+from benchmarks.support.traces.worker import Job
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,10 +13,10 @@ from concurrent.futures import Future, ProcessPoolExecutor, as_completed
 from dataclasses import dataclass, fields
 from itertools import product
 
-from segue.simulation.traces.cluster import ReplayConfig
-from segue.simulation.traces.costs import ReportError, TierSet
-from segue.simulation.traces.replay import PolicyName, Summary, replay, scale_to_load, summarize
-from segue.simulation.traces.trace_file import TraceRequest
+from benchmarks.support.traces.cluster import ReplayConfig
+from benchmarks.support.traces.costs import ReportError, TierSet
+from benchmarks.support.traces.replay import PolicyName, Summary, replay, scale_to_load, summarize
+from benchmarks.support.traces.trace_file import TraceRequest
 
 _WARMUP_SHARE = 0.25
 

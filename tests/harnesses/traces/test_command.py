@@ -1,4 +1,4 @@
-"""`segue sim trace`: its JSON, tables and plot."""
+"""The `trace_replay` benchmark: its JSON, tables and plot."""
 
 from __future__ import annotations
 
@@ -8,14 +8,19 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from segue.simulation.traces.comparison import Grid
-from segue.simulation.traces.costs import ReportError
-from segue.simulation.traces.generator import CHAT, generate_trace
-from segue.simulation.traces.replay import PolicyName
-from segue_cli.sim.app import app
-from segue_cli.sim.trace_plot import plot_trace
+from benchmarks.support.traces.comparison import Grid
+from benchmarks.support.traces.costs import ReportError
+from benchmarks.support.traces.generator import CHAT, generate_trace
+from benchmarks.support.traces.plot import plot_trace
+from benchmarks.support.traces.replay import PolicyName
+from benchmarks.trace_replay import app
 
-COMMAND = "trace chat --limit 20 --tiers +object --load 0.6 --seeds 2"
+COMMAND = "chat --limit 20 --tiers +object --load 0.6 --seeds 2"
+
+
+@pytest.fixture(autouse=True)
+def report_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("benchmarks.support.report.REPORTS", tmp_path)
 
 
 @pytest.mark.slow
@@ -38,13 +43,13 @@ def test_tables_fit_80_columns() -> None:
 def test_a_file_is_read_even_if_it_has_the_name_of_a_shape(tmp_path: Path) -> None:
     rows = [{"timestamp": ms, "input_length": 700, "output_length": 20, "hash_ids": [1, ms]} for ms in (100, 200)]
     (tmp_path / "chat").write_text("\n".join(map(json.dumps, rows)))
-    command = f"trace {tmp_path}/chat --policy segue --tiers local --load 0.6 --seeds 1 --json"
+    command = f"{tmp_path}/chat --policy segue --tiers local --load 0.6 --seeds 1 --json"
     assert json.loads(CliRunner().invoke(app, command).stdout)["untimed"]["unbounded"]["hit_rate"] == 0.25
 
 
 @pytest.mark.parametrize("source", ["missing/chat", "chats"])
 def test_the_error_for_a_missing_file_lists_the_shapes(source: str) -> None:
-    result = CliRunner().invoke(app, ["trace", source])
+    result = CliRunner().invoke(app, [source])
     assert result.exit_code == 2 and "(chat, agent)" in result.stderr
 
 

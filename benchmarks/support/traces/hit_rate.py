@@ -10,12 +10,12 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from segue.simulation.traces.cache import BlockCache, ClusterStorage
-from segue.simulation.traces.costs import DEFAULT_COSTS, TierSet
-from segue.simulation.traces.policies.base import WorkerReport
-from segue.simulation.traces.policies.segue import SeguePolicy
-from segue.simulation.traces.replay import max_over_mean
-from segue.simulation.traces.trace_file import TraceRequest
+from benchmarks.support.traces.cache import BlockCache, ClusterStorage
+from benchmarks.support.traces.costs import DEFAULT_COSTS, TierSet
+from benchmarks.support.traces.policies.base import WorkerReport
+from benchmarks.support.traces.policies.segue import SeguePolicy
+from benchmarks.support.traces.replay import max_over_mean
+from benchmarks.support.traces.trace_file import TraceRequest
 
 UNTIMED_POLICIES = ("unbounded", "round-robin", "longest-prefix", "balanced", "segue")
 _CACHE_BLOCKS = 5_859  # Three million tokens per worker.

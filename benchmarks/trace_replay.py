@@ -1,4 +1,4 @@
-"""`segue sim trace`: compare routing policies on a recorded or generated trace and simulated workers."""
+"""Compare routing policies on a recorded or generated trace and simulated workers (support/traces/README.md)."""
 
 from __future__ import annotations
 
@@ -10,16 +10,20 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from segue.simulation.traces.comparison import Grid, GridResult, compare
-from segue.simulation.traces.costs import ReportError, TierSet
-from segue.simulation.traces.generator import DEFAULT_REQUESTS, SHAPES, generate_trace
-from segue.simulation.traces.hit_rate import UNTIMED_POLICIES, HitRate, untimed_hit_rate
-from segue.simulation.traces.replay import PolicyName, Summary
-from segue.simulation.traces.trace_file import TraceError, TraceRequest, read_trace
+from benchmarks.support.report import save_report
+from benchmarks.support.traces.comparison import Grid, GridResult, compare
+from benchmarks.support.traces.costs import ReportError, TierSet
+from benchmarks.support.traces.generator import DEFAULT_REQUESTS, SHAPES, generate_trace
+from benchmarks.support.traces.hit_rate import UNTIMED_POLICIES, HitRate, untimed_hit_rate
+from benchmarks.support.traces.replay import PolicyName, Summary
+from benchmarks.support.traces.trace_file import TraceError, TraceRequest, read_trace
 from segue_cli.output import bar, print_json
 from segue_cli.sim import outputs
 
+app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
+
+@app.command()
 def trace(
     source: Annotated[
         str,
@@ -89,12 +93,14 @@ def trace(
         task = progress.add_task("replays", total=None, note="")
         results = compare(requests, grid, lambda done, total: progress.update(task, completed=done, total=total))
     hit_rates = {name: untimed_hit_rate(requests, name, workers) for name in UNTIMED_POLICIES}
+    document = _to_json(trace_name, results, hit_rates)
+    save_report("trace_replay", document)
     if as_json:
-        print_json(_to_json(trace_name, results, hit_rates))
+        print_json(document)
     else:
         _print_tables(results, hit_rates)
     if plot is not None:
-        from segue_cli.sim.trace_plot import plot_trace  # Importing matplotlib is slow.
+        from benchmarks.support.traces.plot import plot_trace  # Importing matplotlib is slow.
 
         plot_trace(trace_name, requests, grid).savefig(plot, dpi=110)
 
@@ -155,3 +161,12 @@ def _print_tables(results: Sequence[GridResult], hit_rates: Mapping[str, HitRate
     for name, untimed in hit_rates.items():
         table.add_row(name, f"{untimed.hit_rate:.3f}", f"{untimed.max_over_mean_work:.2f}")
     console.print("Untimed replay with one cache tier", table)
+
+
+def main() -> None:
+    """Run the command line."""
+    app()
+
+
+if __name__ == "__main__":
+    main()
