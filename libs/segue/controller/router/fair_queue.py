@@ -12,11 +12,12 @@ request tentatively. `commit` then charges its flow, or `restore` puts it back w
 
 The size limit applies to the requests that would be ahead of a new one if the flows took turns. One flow can therefore
 fill the queue without keeping others out, and the total stays below `max_size` times (1 + ln `max_size`).
+A flow's requests of negative priority, such as background responses, do not keep out its others, which can double that.
 """
 
 from __future__ import annotations
 
-from bisect import insort
+from bisect import bisect, insort
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -115,8 +116,10 @@ class FairQueue:
 
     def add(self, waiter: Waiter) -> bool:
         """Queue a request, or return False if `max_size` requests would be ahead of it."""
-        own = self._flows[waiter.flow].size if waiter.flow in self._flows else 0
-        ahead = sum(min(flow.size, own + 1) for flow in self._flows.values())
+        lists = self._flows[waiter.flow].waiters.values() if waiter.flow in self._flows else ()
+        # Only two classes are told apart, because ever higher priorities would otherwise never meet the limit.
+        own = sum(bisect(waiters, _is_background(waiter), key=_is_background) for waiters in lists)
+        ahead = own + sum(min(flow.size, own + 1) for key, flow in self._flows.items() if key != waiter.flow)
         if ahead >= self._max_size and not waiter.admitted:
             return False
         self._insert(waiter)
@@ -196,3 +199,8 @@ class FairQueue:
         }
         if flow.virtual_time > self._virtual_time:
             self._idle[key] = flow.virtual_time
+
+
+def _is_background(waiter: Waiter) -> bool:
+    """Return whether an entry sorts after all those of its flow that have the default priority."""
+    return waiter.uninterrupted and waiter.negative_priority > 0

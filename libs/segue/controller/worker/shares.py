@@ -10,6 +10,8 @@ out, a tenant may claim it from another under either of two rules:
    answer, whatever its size and the weights. Only a request without output may take the other's last assignment,
    and only after that has generated `MIN_RUN_TOKENS`, so two answers do not keep displacing each other.
 
+Within a tenant, a request of negative priority, such as a background response, gives up its lane to any other.
+
 An `unresumable` answer is never paused once it has a token, so a claim may have to wait for it to end.
 
 Only the worker can decide this, because a tenant's requests reach it through several routers.
@@ -164,6 +166,15 @@ class TenantShares:
                     self._tenants[name].turn = next(self._turns)
                     self._tenants[name].submit(state)
                     return state, victims
+        return None if has_free_lane else self._take_background_lane()
+
+    def _take_background_lane(self) -> tuple[AssignmentState, list[AssignmentState]] | None:
+        """Move a lane from a tenant's background work to its waiting request. No tenant's share changes."""
+        for tenant in self._tenants.values():
+            background = [state for state in tenant.submitted if _is_background(state) and state.pausable]
+            if background and (state := tenant.next_to_run(self._knobs.step_tokens)) and not _is_background(state):
+                tenant.submit(state)
+                return state, [max(background, key=_pause_order)]
         return None
 
     def victims(self, state: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
@@ -203,13 +214,18 @@ class TenantShares:
         return victims
 
 
-def _queue_order(state: AssignmentState) -> tuple[bool, int, int]:
-    """Order one tenant's assignments: interrupted streams first, then by priority, then by arrival.
+def _is_background(state: AssignmentState) -> bool:
+    """A crash suspect is exempt, for the reason in `_queue_order`."""
+    return state.offer.request.priority < 0 and not state.offer.suspect
+
+
+def _queue_order(state: AssignmentState) -> tuple[bool, bool, int, int]:
+    """Order one tenant's assignments: background work last, interrupted streams first, then by priority and arrival.
 
     A crash suspect counts as interrupted. The other suspects of that crash are declined until it has a token.
     """
     request = state.offer.request
-    return not (request.interrupted or state.offer.suspect), -request.priority, state.arrival
+    return _is_background(state), not (request.interrupted or state.offer.suspect), -request.priority, state.arrival
 
 
 def _pause_order(state: AssignmentState) -> tuple[bool, bool, int, int]:

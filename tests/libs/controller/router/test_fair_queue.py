@@ -46,6 +46,13 @@ def test_tenant_requests_are_ordered_by_priority_then_arrival() -> None:
     assert drain(queue) == ["b", "a", "c"]
 
 
+def test_requests_of_negative_priority_do_not_keep_out_the_others() -> None:
+    queue = FairQueue(2)
+    priorities = [-2, -2, -1, 0, 1, 2]
+    added = [queue.add(waiter(str(number), priority=priority)) for number, priority in enumerate(priorities)]
+    assert added == [True, True, False, True, True, False]
+
+
 def test_tenants_share_tokens_by_weight() -> None:
     queue = FairQueue(10_000, {"gold": 2.0})
     for number in range(600):

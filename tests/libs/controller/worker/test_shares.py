@@ -40,6 +40,22 @@ def test_priority_orders_and_protects_only_within_a_tenant() -> None:
     assert device.started[3:] == [stream, urgent, later]
 
 
+def test_background_work_gives_its_lanes_to_its_own_tenant_only() -> None:
+    device = Device(lanes=4)
+    other = device.offer("b", priority=-1)
+    unresumable = device.offer("a", priority=-1, unresumable=True)
+    device.decode(unresumable)
+    older, newer = device.fill("a", 2, priority=-1)
+    resumed = device.offer("a", priority=-1, interrupted=True)
+    assert not device.paused
+
+    first, second, third = device.fill("a", 3)
+    assert device.paused == [newer, older] and device.running() == [other, unresumable, first, second]
+    device.finish(first)
+    device.finish(second)
+    assert device.started[-2:] == [third, resumed]
+
+
 def test_an_unresumable_answer_is_paused_only_before_its_first_token() -> None:
     device = Device(lanes=4)
     silent, *begun = device.fill("a", 4, unresumable=True)
