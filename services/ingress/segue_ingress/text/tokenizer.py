@@ -194,6 +194,8 @@ class LocalTokenizer(ModelTokenizer):
             raise BundleError(str(error)) from error
         except InvalidTemplateError as error:
             raise BundleError(f"the chat template is invalid: {error}") from error
+        if self.template:
+            _check_renders(self.template)
         turn_end_ids = {i for i, token in added.items() if token.content in _TURN_END_TOKENS and token.special}
         call_format = self.template.call_format if self.template else "hermes"
         turn_end_ids |= {i for i, token in added.items() if token.content in CALL_FORMATS[call_format].turn_ends}
@@ -288,6 +290,21 @@ class LocalTokenizer(ModelTokenizer):
         if len(prefix) > _MAX_BOS_IDS:
             raise BundleError(f"the tokenizer prepends {len(prefix)} tokens, and the limit is {_MAX_BOS_IDS}")
         return [bos] if not prefix and files.add_bos and bos is not None else list(prefix)
+
+
+def _check_renders(template: ChatTemplate) -> None:
+    """Raise `BundleError` unless the template renders one user message. Some do so only if there is a tool."""
+    errors = []
+    for tools in ([], [Tool("probe")]):
+        try:
+            template.render(Conversation([Message("user", "Hello")], tools))
+            return
+        except (TemplateRenderError, ApiError) as error:
+            errors.append(error)
+    raise BundleError(
+        f"the chat template cannot render one user message ({errors[0]}); correct the workers' `chat_template` or "
+        "`default_chat_template_kwargs`"
+    )
 
 
 def _decode(tokenizer: LocalTokenizer, ids: list[int]) -> str:

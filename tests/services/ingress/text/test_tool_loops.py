@@ -102,7 +102,8 @@ async def test_the_choice_of_format_is_logged(
 
 
 async def test_a_refusal_that_no_rewrite_avoids_is_a_400(tmp_path: Path) -> None:
-    folder = write_folder(tmp_path, byte_level(), chat_template="{{ raise_exception('speak French') }}")
+    template = "{% if messages[-1].content == 'hi' %}{{ raise_exception('speak French') }}{% endif %}"
+    folder = write_folder(tmp_path, byte_level(), chat_template=template)
     async with running(folder, generates([])) as harness:
         response = await harness.chat()
     error = response.json()["error"]

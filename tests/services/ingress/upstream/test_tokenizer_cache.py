@@ -223,3 +223,19 @@ def test_a_worker_refuses_files_beyond_the_limits(tmp_path: Path) -> None:
     os.truncate(write_folder(tmp_path, byte_level()) / TOKENIZER, 65 << 20)
     with pytest.raises(ModelFilesError, match=r"tokenizer\.json: 68157440 bytes exceed"):
         read_bundle(tmp_path)
+
+
+@pytest.mark.parametrize("template", ["{{ raise_exception('no') }}", "{{ messages[0].content.absent() }}"])
+async def test_a_template_that_cannot_render_a_message_is_rejected(folder: Path, template: str) -> None:
+    async with running(folder, generates([50])) as harness:
+        broken = changed(folder, {CHAT_TEMPLATE: template})
+        await publish(harness, bad=[broken])
+        await assert_only_bad_is_unusable(harness, "cannot render one user message")
+        await publish(harness, bad=[broken, read_bundle(folder)])
+        assert (await harness.chat(model="bad")).status_code == 200
+
+
+async def test_a_model_without_a_template_serves_completions(tmp_path: Path) -> None:
+    async with running(write_folder(tmp_path, byte_level(), gemma=False), generates([50])) as harness:
+        assert (await harness.http.post("/v1/completions", json={"model": "m", "prompt": "hi"})).status_code == 200
+        assert (await harness.chat()).status_code == 400 and not harness.metric("models_broken")
