@@ -346,7 +346,7 @@ async def test_holder_that_was_frozen_past_its_lease_cannot_write(site: Site) ->
             break
     # In fp32 its own tokens are the right ones. Wrong ones in its name would show in the answer.
     wrong = background_pb2.Output(id=response_id, start=PAUSED_AT + 50, tokens=TokenIds([7] * 8).data)
-    write = background_pb2.SyncBackgroundRequest(holder=former_holder, outputs=[wrong], max_claims=1)
+    write = background_pb2.SyncBackgroundRequest(holder=former_holder, outputs=[wrong], max_claims=1, full_at_bytes=1)
     with pytest.raises(grpc.aio.AioRpcError) as refusal:
         await site.deployment.admin.catalog.SyncBackground(write, timeout=TIMEOUT_S)
     assert read_error(refusal.value).reason == "BACKGROUND_LEASE_LOST"

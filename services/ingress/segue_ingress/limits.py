@@ -75,11 +75,12 @@ class Reservation:
         """Whether the request holds so little, stored history included, that a pass over it may run inline."""
         return self._bytes <= _SMALL_REQUEST_BYTES
 
-    def add(self, size: int, *, uploading: bool = False) -> None:
+    def add(self, size: int, *, uploading: bool = False, overdraw: bool = False) -> None:
         """Reserve `size` more bytes. This never waits, because requests that each hold a part would deadlock.
 
         A tenant's requests are also kept from locking out each other. Large ones may fill three quarters of what other
         tenants leave. Those that are still `uploading` may stall, so they cannot use the last eighth of the share.
+        A poll may `overdraw` the budget by an eighth, so that it works on a full ingress.
 
         Raises:
             ApiError: 429 if other requests hold the memory, 413 if this request would not fit even alone.
@@ -99,6 +100,8 @@ class Reservation:
             )
         room, held = budget.room_for(self.tenant), budget.held_by(self.tenant)
         limit = min(limit_in(room), budget.share_of(room) * 7 // 8) if uploading else limit_in(room)
+        if overdraw:
+            limit = max(limit, budget.share_of(room) + budget.capacity // 8)
         if held + size > limit:
             raise overloaded(
                 f"This tenant's requests hold {held} of the {limit} bytes of memory that they may use now, and this "

@@ -78,18 +78,20 @@ class JournalEntry(_message.Message):
     def __init__(self, recent: _Optional[_Union[Output, _Mapping]] = ..., spill: _Optional[str] = ..., spilled_ms: _Optional[int] = ..., owner: _Optional[str] = ...) -> None: ...
 
 class RunningResponse(_message.Message):
-    __slots__ = ("owner", "id", "tenant", "holder", "cancelled")
+    __slots__ = ("owner", "id", "tenant", "holder", "cancelled", "memory_bytes")
     OWNER_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     CANCELLED_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     owner: str
     id: str
     tenant: str
     holder: str
     cancelled: bool
-    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ..., tenant: _Optional[str] = ..., holder: _Optional[str] = ..., cancelled: _Optional[bool] = ...) -> None: ...
+    memory_bytes: int
+    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ..., tenant: _Optional[str] = ..., holder: _Optional[str] = ..., cancelled: _Optional[bool] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
 
 class RenewBackgroundLeaseRequest(_message.Message):
     __slots__ = ("holder",)
@@ -116,14 +118,16 @@ class ReleaseBackgroundLeaseResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class StartBackgroundRequest(_message.Message):
-    __slots__ = ("holder", "tenant", "response")
+    __slots__ = ("holder", "tenant", "response", "memory_bytes")
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     holder: str
     tenant: str
     response: _responses_pb2.PutResponseRequest
-    def __init__(self, holder: _Optional[str] = ..., tenant: _Optional[str] = ..., response: _Optional[_Union[_responses_pb2.PutResponseRequest, _Mapping]] = ...) -> None: ...
+    memory_bytes: int
+    def __init__(self, holder: _Optional[str] = ..., tenant: _Optional[str] = ..., response: _Optional[_Union[_responses_pb2.PutResponseRequest, _Mapping]] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
 
 class StartBackgroundResponse(_message.Message):
     __slots__ = ("stored",)
@@ -132,14 +136,16 @@ class StartBackgroundResponse(_message.Message):
     def __init__(self, stored: _Optional[bool] = ...) -> None: ...
 
 class SyncBackgroundRequest(_message.Message):
-    __slots__ = ("holder", "outputs", "max_claims")
+    __slots__ = ("holder", "outputs", "max_claims", "full_at_bytes")
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     OUTPUTS_FIELD_NUMBER: _ClassVar[int]
     MAX_CLAIMS_FIELD_NUMBER: _ClassVar[int]
+    FULL_AT_BYTES_FIELD_NUMBER: _ClassVar[int]
     holder: str
     outputs: _containers.RepeatedCompositeFieldContainer[Output]
     max_claims: int
-    def __init__(self, holder: _Optional[str] = ..., outputs: _Optional[_Iterable[_Union[Output, _Mapping]]] = ..., max_claims: _Optional[int] = ...) -> None: ...
+    full_at_bytes: int
+    def __init__(self, holder: _Optional[str] = ..., outputs: _Optional[_Iterable[_Union[Output, _Mapping]]] = ..., max_claims: _Optional[int] = ..., full_at_bytes: _Optional[int] = ...) -> None: ...
 
 class SyncBackgroundResponse(_message.Message):
     __slots__ = ("held",)

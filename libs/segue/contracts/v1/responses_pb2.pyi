@@ -17,18 +17,20 @@ class StoredResponse(_message.Message):
     def __init__(self, key: _Optional[str] = ..., stored_ms: _Optional[int] = ..., body: _Optional[bytes] = ..., job: _Optional[bytes] = ...) -> None: ...
 
 class PutResponseRequest(_message.Message):
-    __slots__ = ("owner", "id", "body", "quota_bytes", "job")
+    __slots__ = ("owner", "id", "body", "quota_bytes", "job", "head_bytes")
     OWNER_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     BODY_FIELD_NUMBER: _ClassVar[int]
     QUOTA_BYTES_FIELD_NUMBER: _ClassVar[int]
     JOB_FIELD_NUMBER: _ClassVar[int]
+    HEAD_BYTES_FIELD_NUMBER: _ClassVar[int]
     owner: str
     id: str
     body: bytes
     quota_bytes: int
     job: bytes
-    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ..., body: _Optional[bytes] = ..., quota_bytes: _Optional[int] = ..., job: _Optional[bytes] = ...) -> None: ...
+    head_bytes: int
+    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ..., body: _Optional[bytes] = ..., quota_bytes: _Optional[int] = ..., job: _Optional[bytes] = ..., head_bytes: _Optional[int] = ...) -> None: ...
 
 class PutResponseResponse(_message.Message):
     __slots__ = ("stored",)
@@ -37,12 +39,14 @@ class PutResponseResponse(_message.Message):
     def __init__(self, stored: _Optional[bool] = ...) -> None: ...
 
 class GetResponseRequest(_message.Message):
-    __slots__ = ("owner", "id")
+    __slots__ = ("owner", "id", "head_only")
     OWNER_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
+    HEAD_ONLY_FIELD_NUMBER: _ClassVar[int]
     owner: str
     id: str
-    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
+    head_only: bool
+    def __init__(self, owner: _Optional[str] = ..., id: _Optional[str] = ..., head_only: _Optional[bool] = ...) -> None: ...
 
 class GetResponseResponse(_message.Message):
     __slots__ = ("body", "job")

@@ -24,12 +24,10 @@ from segue_catalog.etcd.transaction import (
     Exists,
     Get,
     GetPrefix,
-    GetRange,
     KeyValue,
     Operation,
     Put,
     Unchanged,
-    prefix_end,
 )
 from segue_catalog.facts.schema import Keys, encode_proto, last_part
 from segue_catalog.facts.validation import check_hex
@@ -144,10 +142,9 @@ class Holders:
         live, by_holder = {last_part(kv.key) for kv in leases}, {last_part(kv.key): kv for kv in pointers}
         return Holding(by_holder[holder], records), [kv for name, kv in by_holder.items() if name not in live]
 
-    async def read_expired(self, pointer: KeyValue, max_records: int) -> Holding:
-        """Return the first records of a holder without a lease. `max_records` must be positive."""
-        prefix = self._keys.held_responses(last_part(pointer.key))
-        (records,) = (await self._etcd.read([GetRange(prefix, prefix_end(prefix), max_records)])).reads
+    async def read_expired(self, pointer: KeyValue) -> Holding:
+        """Return the records of a holder without a lease."""
+        (records,) = (await self._etcd.read([GetPrefix(self._keys.held_responses(last_part(pointer.key)))])).reads
         return Holding(pointer, records)
 
     async def commit(self, holding: Holding, journal_key: str, claimed: Holding | None) -> bool:

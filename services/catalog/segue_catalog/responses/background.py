@@ -29,6 +29,7 @@ log = get_logger(__name__)
 
 _MAX_TENANT_BYTES = 1_024
 _MAX_READ_BYTES = 4 << 20  # A reply ends with the output that crosses this size.
+_CANCELLED_BYTES = 16 << 20  # A full holder claims cancelled responses until those that it holds reach this sum.
 
 
 class BackgroundResponses:
@@ -85,6 +86,7 @@ class BackgroundResponses:
         stored = (await self._responses.put(request.response)).stored
         if stored:
             record = pb.RunningResponse(owner=owner, id=response_id, tenant=request.tenant, holder=request.holder)
+            record.memory_bytes = request.memory_bytes
             try:
                 await self._holders.add(record)
             except BackgroundLeaseLostError:  # The client never learns the id, so it could not free these bytes.
@@ -108,7 +110,7 @@ class BackgroundResponses:
         )
         existing_spills = journals.spill_keys(previous) | journals.spill_keys(journal)
         claimed = None
-        if claim := await self._find_claim(expired, min(request.max_claims, MAX_CLAIMS)):
+        if claim := await self._find_claim(expired, request, list(held.values())):
             claimed, their_journal = claim
             held |= {response.id: response for response in claimed.responses}
             _copy_entries(their_journal, [response.id for response in claimed.responses], journal)
@@ -171,15 +173,17 @@ class BackgroundResponses:
             await self._holders.release(holding.holder)
         raise BackgroundConflictError
 
-    async def _find_claim(self, expired: Sequence[KeyValue], max_claims: int) -> tuple[Holding, pb.Journal] | None:
+    async def _find_claim(
+        self, expired: Sequence[KeyValue], request: pb.SyncBackgroundRequest, held: Sequence[pb.RunningResponse]
+    ) -> tuple[Holding, pb.Journal] | None:
         """Return some responses of a holder without a lease, and its journal. Remove a holder that has none left."""
         if not expired:
             return None
-        holding = await self._holders.read_expired(random.choice(expired), max(1, max_claims))  # noqa: S311
+        holding = await self._holders.read_expired(random.choice(expired))  # noqa: S311
         if not holding.records:
             await self._journals.remove_all_of(holding.holder)
             await self._holders.retire(holding)
-        elif max_claims:
+        elif (holding := _choose_claims(holding, request, held)).records:
             if (journal := await self._journals.read(holding.journal_key)) is not None:
                 return holding, journal
             # Starting these again could contradict the tokens that their readers have seen.
@@ -206,6 +210,26 @@ class BackgroundResponses:
         await self._holders.remove(request.holder, owner, response_id)
         if (await self._holders.locate([(owner, response_id)])).deleted:  # The write may have undone a deletion.
             await self._responses.delete(DeleteResponseRequest(owner=owner, id=response_id))
+
+
+def _choose_claims(expired: Holding, request: pb.SyncBackgroundRequest, held: Sequence[pb.RunningResponse]) -> Holding:
+    """Return the part of an expired holding for which the caller has room, cancelled responses first.
+
+    The last claim may cross `full_at_bytes`. New responses would otherwise take all room before a large one fits.
+    The sums come from the records, because the caller may have missed the reply with its previous claims.
+    """
+    held_bytes = sum(response.memory_bytes for response in held)
+    cancelled_bytes = sum(response.memory_bytes for response in held if response.cancelled)
+    chosen: list[KeyValue] = []
+    candidates = sorted(zip(expired.records, expired.responses, strict=True), key=lambda pair: not pair[1].cancelled)
+    for stored, response in candidates[:MAX_CLAIMS]:
+        has_room = len(chosen) < request.max_claims and held_bytes < request.full_at_bytes
+        if not (has_room or (response.cancelled and cancelled_bytes < _CANCELLED_BYTES)):
+            break
+        chosen.append(stored)
+        held_bytes += response.memory_bytes
+        cancelled_bytes += response.memory_bytes
+    return Holding(expired.pointer, chosen)
 
 
 def _copy_entries(source: pb.Journal, response_ids: Sequence[str], target: pb.Journal) -> None:

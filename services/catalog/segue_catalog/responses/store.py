@@ -1,7 +1,8 @@
 """Store the responses of `/v1/responses` in the bucket, so that any ingress can continue a conversation.
 
-Each response is one object, `responses/<owner>/<id>`: the BLAKE3-256 hash of a serialized `StoredResponse`, followed
-by that message. Its body and job belong to the ingress and are not interpreted here. Responses never refer to each
+Each response is one object, `responses/<owner>/<id>`: the length of its first part as a big-endian uint32, and two
+parts. Each is the BLAKE3-256 hash of a serialized `StoredResponse`, followed by that message. A poll reads only the
+first. The body and the job belong to the ingress and are not interpreted here. Responses never refer to each
 other, and etcd holds only each tenant's total size, so they can be deleted in any order and survive the loss of etcd.
 A background response is written twice, when it is accepted and when it has ended. In between, it has a record in etcd.
 """
@@ -38,6 +39,8 @@ MAX_BODY_BYTES = 8 << 20
 _MAX_JOB_BYTES = 16 << 20
 _RESPONSE_ID = re.compile(r"resp_[0-9a-f]{32}")
 _HASH_BYTES = 32
+_LENGTH_BYTES = 4
+_USUAL_HEAD_BYTES = 64 << 10  # A longer head takes a second read.
 _MAX_INLINE_BYTES = 1 << 20  # Copying and hashing this much takes about 2 ms.
 
 
@@ -97,12 +100,12 @@ class ResponseStore:
             await self._bytes.add(request.owner, len(data) - previous.size)
 
     async def get(self, request: responses_pb2.GetResponseRequest) -> responses_pb2.GetResponseResponse:
-        """Return a response's body, or raise `UnknownResponseError`."""
+        """Return a response's body and job, or only its head, or raise `UnknownResponseError`."""
         key = response_key(request.owner, request.id)
-        data = await self._store.read(key)
-        if data is None or (stored := await self._decode(key, data)) is None:
+        data = await (self._read_head(key) if request.head_only else self._store.read(key))
+        if data is None or (stored := await self._decode(key, data, head_only=request.head_only)) is None:
             raise UnknownResponseError(request.id)
-        return await _run(len(data), lambda: responses_pb2.GetResponseResponse(body=stored.body, job=stored.job))
+        return stored
 
     async def delete(self, request: responses_pb2.DeleteResponseRequest) -> responses_pb2.DeleteResponseResponse:
         """Delete a response, even an expired or corrupt one. For a background response, this can raise `EtcdError`."""
@@ -131,19 +134,46 @@ class ResponseStore:
         key, body, job = response_key(request.owner, request.id), request.body, request.job
         check_at_most("size of body", len(body), MAX_BODY_BYTES)
         check_at_most("size of job", len(job), _MAX_JOB_BYTES)
-        stored = partial(responses_pb2.StoredResponse, key=key, stored_ms=self._now_ms(), body=body, job=job)
-        return key, await _run(len(body) + len(job), lambda: seal(stored().SerializeToString()))
+        part = partial(responses_pb2.StoredResponse, key=key, stored_ms=self._now_ms())
 
-    async def _decode(self, key: str, data: bytes) -> responses_pb2.StoredResponse | None:
+        def encode() -> bytes:
+            head = seal(part(body=body[: request.head_bytes]).SerializeToString())
+            rest = seal(part(body=body[request.head_bytes :], job=job).SerializeToString())
+            return b"".join((len(head).to_bytes(_LENGTH_BYTES), head, rest))
+
+        return key, await _run(len(body) + len(job), encode)
+
+    async def _read_head(self, key: str) -> bytes | None:
+        """Return enough of an object's first bytes to contain its first part."""
+        length = _USUAL_HEAD_BYTES
+        # Each read starts at the beginning, because a background response is replaced when it ends.
+        while (data := await self._store.read(key, length=length)) and len(data) == length < _head_end(data):
+            length = _head_end(data)
+        return data
+
+    async def _decode(
+        self, key: str, data: bytes, *, head_only: bool = False
+    ) -> responses_pb2.GetResponseResponse | None:
         """Return the response in the object `key`, unless it is corrupt or expired."""
-        record = await _run(len(data), partial(unseal, data))
-        stored = (
-            None if record is None else await _run(len(data), partial(responses_pb2.StoredResponse.FromString, record))
+        reply, end = responses_pb2.GetResponseResponse(), _head_end(data)
+
+        def add_part(start: int, end: int) -> bool:
+            content = unseal(data[start:end])
+            if content is None or (stored := responses_pb2.StoredResponse.FromString(content)).key != key:
+                log.warning("a stored response is corrupt and counts as missing", key=key)
+                return False
+            reply.body += stored.body
+            reply.job = stored.job
+            return self._now_ms() < stored.stored_ms + self._retention_ms
+
+        is_valid = await _run(
+            len(data), lambda: add_part(_LENGTH_BYTES, end) and (head_only or add_part(end, len(data)))
         )
-        if stored is None or stored.key != key:
-            log.warning("a stored response is corrupt and counts as missing", key=key)
-            return None
-        return stored if self._now_ms() < stored.stored_ms + self._retention_ms else None
+        return reply if is_valid else None
+
+
+def _head_end(data: bytes) -> int:
+    return _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
 
 
 async def _run(size: int, work: Callable[[], T]) -> T:

@@ -107,7 +107,7 @@ class Exchange:
         self.errors = errors
         self.resources = ExitStack()
         self.resources.callback(self.memory.release)
-        self.resources.callback(self._release_slot)
+        self.resources.callback(self.release_slot)
         self.tenant_slot = self.resources.enter_context(ExitStack())
         self._context = context
         self._connection = connection_of(request.scope)
@@ -144,7 +144,7 @@ class Exchange:
             ApiError: 400 or 413 for an unacceptable body, 408 for a slow one, 429 if no slot or memory is free.
             ClientDisconnectedError: If the client disconnects during the upload.
         """
-        self._release_slot()
+        self.release_slot()
         raw = await read_body(self.request, int(self._context.settings.max_body_bytes), self.memory)
         self.take_slot()
         self._small_body = len(raw) <= _INLINE_BODY_BYTES
@@ -194,7 +194,8 @@ class Exchange:
             connection.on_lost = None
             context.interrupts.discard(interrupt)
 
-    def _release_slot(self) -> None:
+    def release_slot(self) -> None:
+        """Give back the `max_requests` slot. At the limit on connections, this one may then be evicted."""
         if self._has_slot:
             self._has_slot = False
             self._connection.assign(self._tenant, serving=False)

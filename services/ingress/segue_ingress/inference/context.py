@@ -9,6 +9,7 @@ from starlette.requests import Request
 from segue_ingress.errors import ApiError, bad_request
 from segue_ingress.http.endpoint import Exchange, HttpContext
 from segue_ingress.inference.demand import ModelDemand
+from segue_ingress.limits import Reservation
 from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenant, Tenants
 from segue_ingress.text.token_cache import TokenCache
@@ -42,17 +43,42 @@ class ApiContext(HttpContext):
         Raises:
             ApiError: 404 if the model is not served, 503 if its tokenizer cannot be loaded, 400 if the name is needed.
         """
-        if name:
+        return await self.directory.find(self._model_name(name))
+
+    async def wait_for_model(self, name: str | None, memory: Reservation) -> ServedModel:
+        """Like `find_model`, but hold the request if a model without workers has no usable bundle.
+
+        No router can hold a request without token ids. It counts as demand here instead, so that an autoscaler starts
+        a worker, which publishes its bundle.
+        """
+        listed = await self.directory.find_listed(name := self._model_name(name))
+        try:
             return await self.directory.find(name)
+        except ApiError:
+            if listed.has_workers:
+                raise
+        self.demand.check_room(memory.tenant, listed.name)
+        with self.demand.in_flight(memory.tenant, listed.name, memory.size):
+            await self.directory.wait_for_worker(name, self.settings.request_deadline_s)
+        try:
+            return await self.directory.find(name)
+        except ApiError:
+            self.demand.count_ended(listed.name, shed=True)
+            raise
+
+    def _model_name(self, name: str | None) -> str:
+        if name:
+            return name
         models = self.directory.list_models()
         if len(models) != 1:
             raise bad_request("Missing required parameter: 'model'.", "model", "missing_required_parameter")
-        return await self.directory.find(models[0].name)
+        return models[0].name
 
-    def authenticate(self, exchange: Exchange, *, generates: bool = False) -> Tenant:
+    def authenticate(self, exchange: Exchange, *, generates: bool = False, polls: bool = False) -> Tenant:
         """Return the tenant that owns the request's API key, and count the request against its limits until it ends.
 
         A handler calls this once, before it does any work. Per-minute limits apply only if the route `generates`.
+        One that only `polls` takes none of the ingress's slots, so that it works when they are all in use.
 
         Raises:
             ApiError: 401 if keys are configured and this one is missing or unknown, 429 if the tenant is at a limit
@@ -63,8 +89,9 @@ class ApiContext(HttpContext):
         quota = self.tenants.quota(tenant)
         if generates:
             quota.check_rates(0, exchange.response.headers)
-        exchange.tenant_slot.enter_context(quota.request_slot(exchange.response.headers, generates=generates))
-        exchange.take_slot()
+        exchange.tenant_slot.enter_context(quota.request_slot(exchange.response.headers))
+        if not polls:
+            exchange.take_slot()
         return tenant
 
     def tenant_id_of(self, request: Request) -> str:

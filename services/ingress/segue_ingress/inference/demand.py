@@ -2,7 +2,7 @@
 
 A request for a model without workers keeps its slot and memory for the minutes that a worker needs to start. If several
 models are served, such requests may therefore take only half of either. Each flow, which is one tenant's requests for
-one model, gets a `fair_share` of that half.
+one model, gets a `fair_share` of that half. Background responses have limits of their own, and take no part of it.
 """
 
 from __future__ import annotations
@@ -45,13 +45,15 @@ class ModelDemand:
         self._counters: defaultdict[str, DemandCounters] = defaultdict(DemandCounters)
         self._requests: _Usage = defaultdict(Counter)
         self._bytes: _Usage = defaultdict(Counter)
+        self._background: Counter[str] = Counter()
 
     def read(self) -> list[tuple[Sequence[str], DemandCounters]]:
         """Return the counters of exactly the models that are listed now."""
-        return [
-            ((model.name,), replace(self._counters[model.name], requests_in_flight=self._requests[model.name].total()))
+        in_flight = {
+            model.name: self._requests[model.name].total() + self._background[model.name]
             for model in self._directory.list_models()
-        ]
+        }
+        return [((name,), replace(self._counters[name], requests_in_flight=count)) for name, count in in_flight.items()]
 
     def check_room(self, tenant: str, model: str) -> None:
         """Shed a new request with `ApiError` (503) if it would be held, and its flow has used up its share."""
@@ -85,6 +87,15 @@ class ModelDemand:
         finally:
             self._requests[model][tenant] -= 1
             self._bytes[model][tenant] -= memory_bytes
+
+    @contextmanager
+    def in_background(self, model: str) -> Iterator[None]:
+        """Count a background response during the block."""
+        self._background[model] += 1
+        try:
+            yield
+        finally:
+            self._background[model] -= 1
 
     def count_ended(self, model: str, *, shed: bool) -> None:
         self._counters[model].requests["shed" if shed else "admitted"] += 1

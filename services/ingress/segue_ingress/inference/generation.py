@@ -55,7 +55,7 @@ async def prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request: 
 
 
 async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request: InferenceRequest) -> Generation:
-    model = await api.find_model(request.model)
+    model = await api.wait_for_model(request.model, exchange.memory)
     prompts = await tokenize_input(api, exchange.memory, tenant, model, request)
     quota = api.tenants.quota(tenant)
     quota.check_rates(sum(len(prompt.ids) for prompt in prompts), exchange.response.headers)

@@ -5,8 +5,8 @@ depend on the earlier responses. The repeated text is small beside the KV cache 
 Rate limits count tokens, so a record's size is bounded by its tokens. Otherwise a tiny request could copy megabytes
 that never reach the prompt.
 
-The stored form is one line of JSON, followed by the token ids as little-endian uint32. Records outlive releases, so
-its keys may be added to but not changed.
+The stored form is two lines of JSON, followed by the token ids as little-endian uint32. The first line, the *head*, is
+the response object, which is all that a poll reads. Records outlive releases, so keys may be added but not changed.
 """
 
 from __future__ import annotations
@@ -111,7 +111,9 @@ class TenantRecords:
         return owner(self.salt)
 
     def put_request(self, response_id: str, body: bytes, job: bytes = b"") -> PutResponseRequest:
-        return PutResponseRequest(owner=self.owner, id=response_id, body=body, job=job, quota_bytes=self.quota_bytes)
+        request = PutResponseRequest(owner=self.owner, id=response_id, body=body, job=job, quota_bytes=self.quota_bytes)
+        request.head_bytes = body.find(b"\n") + 1
+        return request
 
     async def check_quota(self) -> None:
         """Raise `ApiError` (429) if the tenant has no room for another response."""
@@ -138,10 +140,17 @@ class TenantRecords:
             ApiError: 404 if the tenant has no such response, 413 or 429 for lack of memory, 503 during an outage.
         """
         stored = await self._get(response_id, param)
-        header, _, ids = stored.body.partition(b"\n")
         self.memory.add(2 * stored.ByteSize())
-        self.memory.add(await offload(lambda: measure_json(header).kept(), inline=self.memory.is_small))
-        return await offload(lambda: _decode(header, ids, stored.job), inline=self.memory.is_small)
+        self.memory.add(await offload(lambda: parsed_bytes(stored.body), inline=self.memory.is_small))
+        return await offload(lambda: _decode(stored.body, stored.job), inline=self.memory.is_small)
+
+    async def load_response(self, response_id: str) -> Json:
+        """Read only the response object, even if the ingress's memory is full, or raise `ApiError` as `load` does."""
+        head = (await self._get(response_id, None, head_only=True)).body
+        self.memory.add(2 * len(head), overdraw=True)
+        self.memory.add(await offload(lambda: measure_json(head).kept(), inline=self.memory.is_small), overdraw=True)
+        response: Json = await offload(lambda: json.loads(head), inline=self.memory.is_small)
+        return response
 
     async def load_job(self, response_id: str) -> BackgroundJob:
         """Read only the job of a background response, or raise `ApiError` as `load` does."""
@@ -152,8 +161,9 @@ class TenantRecords:
         if not (_RESPONSE_ID.fullmatch(response_id) and await self.store.delete(self.salt, response_id)):
             raise not_found(response_id)
 
-    async def _get(self, response_id: str, param: str | None) -> GetResponseResponse:
-        stored = await self.store.get(self.salt, response_id) if _RESPONSE_ID.fullmatch(response_id) else None
+    async def _get(self, response_id: str, param: str | None, *, head_only: bool = False) -> GetResponseResponse:
+        is_valid = _RESPONSE_ID.fullmatch(response_id)
+        stored = await self.store.get(self.salt, response_id, head_only=head_only) if is_valid else None
         if stored is None:
             raise not_found(response_id, param)
         return stored
@@ -172,14 +182,12 @@ def encode_record(record: Record, tokens: int) -> bytes | None:
     """Serialize a record without its job. Return None if it is too large to read back, or for its `tokens`."""
     max_header_bytes = _BASE_BYTES + _BYTES_PER_USED_TOKEN * tokens
     turn = record.turn
-    header = to_json(
-        {
-            "response": record.response | {"output": [_without_logprobs(item) for item in record.response["output"]]},
-            "input": _without_old_reasoning(record.input, max_header_bytes // 2),
-            "turn": turn
-            and {"digest": turn.digest.hex(), "text_length": turn.text_length, "answer": turn.answer_tokens},
-        }
-    )
+    response = record.response | {"output": [_without_logprobs(item) for item in record.response["output"]]}
+    conversation = {
+        "input": _without_old_reasoning(record.input, max_header_bytes // 2),
+        "turn": turn and {"digest": turn.digest.hex(), "text_length": turn.text_length, "answer": turn.answer_tokens},
+    }
+    header = to_json(response) + b"\n" + to_json(conversation)
     if len(header) > max_header_bytes:
         return None
     data = header + b"\n" + (turn.ids.data if turn else b"")
@@ -190,12 +198,19 @@ def encode_record(record: Record, tokens: int) -> bytes | None:
     return data if len(data) <= _MAX_RECORD_BYTES else None
 
 
-def _decode(header: bytes, packed_ids: bytes, job: bytes) -> Record:
-    fields = json.loads(header)  # A schema at the nesting limit of the request parser is one level deeper here.
+def parsed_bytes(body: bytes) -> int:
+    """Return the memory that the JSON of an encoded record needs once it is parsed."""
+    return measure_json(body[: body.index(b"\n", body.index(b"\n") + 1)]).kept()
+
+
+def _decode(body: bytes, job: bytes) -> Record:
+    head, conversation, packed_ids = body.split(b"\n", 2)
+    # A schema at the nesting limit of the request parser can be one level deeper here.
+    response, fields = json.loads(head), json.loads(conversation)
     if turn := fields["turn"]:
         ids = TokenIds.from_bytes(packed_ids)
         turn = TurnTokens(bytes.fromhex(turn["digest"]), turn["text_length"], ids, turn["answer"])
-    return Record(fields["response"], fields["input"], turn, BackgroundJob.FromString(job) if job else None)
+    return Record(response, fields["input"], turn, BackgroundJob.FromString(job) if job else None)
 
 
 def _without_logprobs(item: Json) -> Json:

@@ -46,6 +46,7 @@ INCLUDE_LOGPROBS = "message.output_text.logprobs"
 _INCLUDE_PACKED_REASONING = "reasoning.encrypted_content"
 
 _CHAT_ONLY_FIELDS = ("n", "prompt_logprobs", "return_token_ids", "return_tokens_as_token_ids")
+_BACKGROUND_PRIORITY = 1  # Lower values start first, and other requests have 0.
 _ECHOED_FIELDS = (
     "background", "instructions", "max_output_tokens", "max_tool_calls", "metadata", "parallel_tool_calls",
     "previous_response_id", "prompt_cache_key", "safety_identifier", "store", "top_logprobs", "truncation", "user",
@@ -258,6 +259,9 @@ class ResponsesBody(GenerationBody):
         return replace(
             self.shared_request(conversation),
             input_param="input",
+            priority=_BACKGROUND_PRIORITY
+            if self.background and "priority" not in self.model_fields_set
+            else self.priority,
             max_tokens=0 if self.prompt_cache_options.prewarm else self.max_output_tokens,
             logprobs=self.top_logprobs if self._wants_logprobs else None,
             tool_choice=tool_choice,

@@ -53,6 +53,8 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     if body.store:
         await records.check_quota()
     history = await load_history(records, body.previous_response_id, body.input_items, response_id)
+    if body.truncation == "auto":  # Truncating needs the tokenizer before `prepare` could wait for it.
+        await exchange.run_while_connected(api.wait_for_model(body.model, exchange.memory))
     tokenize = partial(prepare, api, exchange, tenant)
     generation, history, tools = await _fit_context(api, exchange, body, history, tokenize, _leaves_room)
     parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
@@ -153,11 +155,14 @@ async def retrieve_response(api: ResponsesContext, exchange: Exchange) -> JsonRe
 
 
 async def _retrieve(api: ResponsesContext, exchange: Exchange) -> JsonResponse | Reader:
-    (records, record), query = await _load(api, exchange), exchange.request.query_params
+    query, response_id = exchange.request.query_params, exchange.request.path_params["response_id"]
+    polls = query.get("stream", "false").lower() in ("false", "0", "")
+    records = TenantRecords.of(api, api.authenticate(exchange, polls=polls), exchange.memory)
     if INCLUDE_LOGPROBS in query.getlist("include[]") + query.getlist("include"):
         raise _refusal("include", "log probabilities are not stored")
-    if query.get("stream", "false").lower() in ("false", "0", ""):
-        return JsonResponse(await background.current_response(api, records, record))
+    if polls:
+        return JsonResponse(await exchange.run_while_connected(background.current_response(api, records, response_id)))
+    record = await records.load(response_id)
     if record.job is None:
         raise _refusal("stream", "only a background response can be streamed again")
     if not _SEQUENCE_NUMBER.fullmatch(after := query.get("starting_after") or "-1"):
@@ -167,15 +172,15 @@ async def _retrieve(api: ResponsesContext, exchange: Exchange) -> JsonResponse |
 
 async def cancel_response(api: ResponsesContext, exchange: Exchange) -> JsonResponse:
     """Cancel a background response. One that has ended is returned as it is."""
-    records, record = await _load(api, exchange)
-    if record.job is None:
-        raise bad_request("Only a background response can be cancelled: close the connection to cancel any other.")
-    return JsonResponse(await background.cancel(api, records, record))
+    records = TenantRecords.of(api, api.authenticate(exchange, polls=True), exchange.memory)
+    response_id = exchange.request.path_params["response_id"]
+    return JsonResponse(await exchange.run_while_connected(background.cancel(api, records, response_id)))
 
 
 async def list_input_items(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """List the items that a stored response answered, including those of earlier turns."""
-    (_, record), query = await _load(api, exchange), exchange.request.query_params
+    records = TenantRecords.of(api, api.authenticate(exchange), exchange.memory)
+    record, query = await records.load(exchange.request.path_params["response_id"]), exchange.request.query_params
     order, limit, after = query.get("order") or "desc", query.get("limit") or "20", query.get("after")
     if order not in ("asc", "desc"):
         raise _invalid_query("order", order, "asc or desc")
@@ -199,11 +204,6 @@ async def delete_response(api: ApiContext, exchange: Exchange) -> JsonResponse:
     response_id = exchange.request.path_params["response_id"]
     await TenantRecords.of(api, api.authenticate(exchange), exchange.memory).delete(response_id)
     return JsonResponse({"id": response_id, "object": "response", "deleted": True})
-
-
-async def _load(api: ApiContext, exchange: Exchange) -> tuple[TenantRecords, Record]:
-    records = TenantRecords.of(api, api.authenticate(exchange), exchange.memory)
-    return records, await records.load(exchange.request.path_params["response_id"])
 
 
 def _refusal(param: str, reason: str) -> ApiError:

@@ -8,6 +8,9 @@ Output is generated in slices, and a slice starts only if the bucket holds more 
 Any number of requests and choices therefore overdraw the bucket by at most one slice, plus the prompts that were
 admitted while slices ran. An answer without allowance waits between two slices, where it holds nothing on a worker.
 An unresumable answer is a single slice, however long it may become.
+
+Background responses yield to the tenant's other requests. They use only the upper half of each bucket, which shortens
+their bursts and leaves their steady rate as it is, and they have `concurrent_requests` of their own.
 """
 
 from __future__ import annotations
@@ -65,6 +68,10 @@ class _Bucket:
             return 0.0
         return max(0.0, self._refill() + (units - self.limit)) * _MINUTE_S / self.limit
 
+    def with_reserve(self, units: int) -> int:
+        """Return what must be available before a background response may take `units`."""
+        return max(units, min(self.limit, units + self.limit // 2)) if self.limit else units
+
     def headers(self, unit: str) -> dict[str, str]:
         """Return OpenAI's rate limit headers. The reset time is the time until the bucket is full."""
         if self.limit is None:
@@ -88,8 +95,7 @@ class Quota:
 
     Attributes:
         running: The tenant's slots in use: one for each request, and one for each further choice that is running.
-        background: Its background responses on this ingress. They keep out only requests that generate, so that a
-            tenant at its limit can still read and cancel them.
+        background: Its background responses on this ingress.
     """
 
     def __init__(self, counters: RateLimitCounters, clock: Callable[[], float] = time.monotonic) -> None:
@@ -103,6 +109,7 @@ class Quota:
         # The requests that wait for allowance, each with one entry. Answers that have begun go first.
         self._continuing: deque[asyncio.Event] = deque()
         self._starting: deque[asyncio.Event] = deque()
+        self._yielding: deque[asyncio.Event] = deque()  # Background responses go last.
 
     @property
     def max_slice_tokens(self) -> int | None:
@@ -115,10 +122,9 @@ class Quota:
         self._tokens.set_limit(limits.tokens_per_minute)
         self._max_running = limits.concurrent_requests
 
-    def try_take_slot(self, *, generates: bool = True) -> bool:
+    def try_take_slot(self) -> bool:
         """Take one of the tenant's `concurrent_requests` if one is free, and return whether it did."""
-        taken = self.running + self.background if generates else self.running
-        if self._max_running is not None and taken >= self._max_running:
+        if self._max_running is not None and self.running >= self._max_running:
             return False
         self.running += 1
         return True
@@ -127,13 +133,13 @@ class Quota:
         self.running -= 1
 
     @contextmanager
-    def request_slot(self, headers: MutableMapping[str, str], *, generates: bool = True) -> Iterator[None]:
+    def request_slot(self, headers: MutableMapping[str, str]) -> Iterator[None]:
         """Hold a slot during the block, or set the rate limit `headers` and raise `ApiError` (429)."""
-        if not self.try_take_slot(generates=generates):
+        if not self.try_take_slot():
             headers.update(self._headers())
             message = (
-                f"The limit of {self._max_running} concurrent requests is reached, counting each running choice and "
-                "background response: try again when one has ended."
+                f"The limit of {self._max_running} concurrent requests is reached, counting each running choice: "
+                "try again when one has ended."
             )
             raise self._refusal("concurrency", message, _CONCURRENCY_RETRY_S)
         try:
@@ -141,16 +147,18 @@ class Quota:
         finally:
             self.release_slot()
 
-    def check_rates(self, prompt_tokens: int, headers: MutableMapping[str, str]) -> None:
+    def check_rates(self, prompt_tokens: int, headers: MutableMapping[str, str], *, background: bool = False) -> None:
         """Set the rate limit `headers` and raise `ApiError` (429) if a per-minute limit refuses such a request now."""
-        if refusal := self._rate_refusal(prompt_tokens):
+        if refusal := self._rate_refusal(prompt_tokens, background):
             headers.update(self._headers())
             if refusal.retry_after_s is None:
                 headers["x-should-retry"] = "false"  # The OpenAI and Anthropic clients otherwise retry every 429.
             raise refusal
 
     @contextmanager
-    def admit(self, prompt_tokens: int, headers: MutableMapping[str, str]) -> Iterator[Allowance]:
+    def admit(
+        self, prompt_tokens: int, headers: MutableMapping[str, str], *, background: bool = False
+    ) -> Iterator[Allowance]:
         """Charge one request and its prompt, and meter its output for the duration of the block.
 
         If the block raises `ApiError` before any output, the cluster did not serve the request, and it is refunded. A
@@ -159,11 +167,19 @@ class Quota:
         Args:
             prompt_tokens: The total length of the request's prompts, each counted once whatever `n` is.
             headers: The response's headers. The rate limit headers are set at admission and again at the end.
+            background: Whether the request starts a background response.
 
         Raises:
-            ApiError: 429 if a per-minute limit is reached. The refused request costs nothing.
+            ApiError: 429 if a limit is reached. The refused request costs nothing.
         """
-        self.check_rates(prompt_tokens, headers)
+        self.check_rates(prompt_tokens, headers, background=background)
+        if background and self._max_running is not None and self.background >= self._max_running:
+            headers.update(self._headers())
+            message = (
+                f"The limit of {self._max_running} concurrent requests also applies to background responses, and is "
+                "reached: try again when one has ended."
+            )
+            raise self._refusal("concurrency", message, _CONCURRENCY_RETRY_S)
         self._requests.charge(1)
         self._tokens.charge(prompt_tokens)
         headers.update(self._headers())
@@ -178,7 +194,7 @@ class Quota:
         finally:
             headers.update(self._headers())
 
-    def _rate_refusal(self, prompt_tokens: int) -> ApiError | None:
+    def _rate_refusal(self, prompt_tokens: int, background: bool) -> ApiError | None:
         """Return the error of the limit with the longest wait, so that a retry after that wait passes both limits."""
         if self._tokens.limit is not None and prompt_tokens > self._tokens.limit:
             return self._refusal(
@@ -187,26 +203,31 @@ class Quota:
                 "minute: shorten it, or ask the operator for a higher limit.",
             )
         # A new request would wait behind the answers that have run out of allowance, possibly until its deadline.
-        needed = prompt_tokens + (self._promised_tokens if self._continuing else 0)
-        requests_wait_s, tokens_wait_s = self._requests.wait_s(1), self._tokens.wait_s(needed)
+        requests, tokens = 1, prompt_tokens + (self._promised_tokens if self._continuing else 0)
+        if background:
+            requests, tokens = self._requests.with_reserve(requests), self._tokens.with_reserve(tokens)
+        requests_wait_s, tokens_wait_s = self._requests.wait_s(requests), self._tokens.wait_s(tokens)
         if tokens_wait_s > requests_wait_s:
             unit, limit, wait_s = "tokens", self._tokens.limit, tokens_wait_s
         elif requests_wait_s:
             unit, limit, wait_s = "requests", self._requests.limit, requests_wait_s
         else:
             return None
-        message = f"The limit of {limit} {unit} per minute is reached: try again in {_format_duration(wait_s)}."
+        note = ", of which background responses must leave half," if background else ""
+        message = f"The limit of {limit} {unit} per minute{note} is reached: try again in {_format_duration(wait_s)}."
         return self._refusal(unit, message, wait_s)
 
-    async def _wait_for_allowance(self, timeout_s: float, *, begun: bool) -> None:
+    async def _wait_for_allowance(self, timeout_s: float, *, begun: bool, background: bool) -> None:
         """Wait until a slice may start. The caller must add it to the promised tokens before it yields to the loop."""
-        queue, wake = self._continuing if begun else self._starting, asyncio.Event()
+        queue = self._yielding if background else self._continuing if begun else self._starting
+        wake = asyncio.Event()
         queue.append(wake)
         try:
             async with asyncio.timeout(timeout_s):
                 while True:
-                    is_next = wake is (self._continuing or self._starting)[0]
-                    wait_s = self._tokens.wait_s(self._promised_tokens)
+                    is_next = wake is (self._continuing or self._starting or self._yielding)[0]
+                    promised = self._promised_tokens
+                    wait_s = self._tokens.wait_s(promised + (self._tokens.with_reserve(0) if background else 0))
                     if is_next and not wait_s:
                         return
                     wake.clear()
@@ -224,7 +245,7 @@ class Quota:
             self._wake_next()
 
     def _wake_next(self) -> None:
-        if queue := self._continuing or self._starting:
+        if queue := self._continuing or self._starting or self._yielding:
             queue[0].set()
 
     def _refusal(self, limit: str, message: str, retry_after_s: float | None = None) -> ApiError:
@@ -242,9 +263,10 @@ class Allowance:
         output_tokens: The output that has been charged.
     """
 
-    def __init__(self, quota: Quota) -> None:
+    def __init__(self, quota: Quota, *, background: bool = False) -> None:
         self.output_tokens = 0
         self._quota = quota
+        self._background = background
         self._begun = False
         self._promised_by_choice: dict[int, int] = {}
         # One choice waits at a time, so that requests take turns and the timeout does not depend on `n`.
@@ -260,7 +282,7 @@ class Allowance:
         quota = self._quota
         if quota.max_slice_tokens is not None:
             async with self._waiting:
-                await quota._wait_for_allowance(timeout_s, begun=self._begun)
+                await quota._wait_for_allowance(timeout_s, begun=self._begun, background=self._background)
         self._begun = True
         self._promised_by_choice[choice] = tokens
         quota._promised_tokens += tokens

@@ -54,9 +54,13 @@ class BackgroundStoreClient:
         request = pb.ReleaseBackgroundLeaseRequest(holder=holder)
         await _reply(self._stub.ReleaseBackgroundLease(request, timeout=_LEASE_TIMEOUT_S))
 
-    async def sync(self, holder: str, outputs: Sequence[pb.Output], max_claims: int) -> Sequence[pb.RunningResponse]:
+    async def sync(
+        self, holder: str, outputs: Sequence[pb.Output], max_claims: int, full_at_bytes: int
+    ) -> Sequence[pb.RunningResponse]:
         """Store new output, and return all the responses that the holder has afterwards."""
-        request = pb.SyncBackgroundRequest(holder=holder, outputs=outputs, max_claims=max_claims)
+        request = pb.SyncBackgroundRequest(
+            holder=holder, outputs=outputs, max_claims=max_claims, full_at_bytes=full_at_bytes
+        )
         reply: pb.SyncBackgroundResponse = await _reply(self._stub.SyncBackground(request, timeout=TIMEOUT_S))
         return reply.held
 
@@ -69,9 +73,11 @@ class BackgroundStoreClient:
         reply: pb.ReadBackgroundResponse = await _reply(self._stub.ReadBackground(request, timeout=TIMEOUT_S))
         return reply
 
-    async def start(self, holder: str, tenant_id: str, response: PutResponseRequest) -> bool:
+    async def start(self, holder: str, tenant_id: str, response: PutResponseRequest, memory_bytes: int) -> bool:
         """Store a new response for a client, and give it to the holder. Return False if storing is disabled."""
-        request = pb.StartBackgroundRequest(holder=holder, tenant=tenant_id, response=response)
+        request = pb.StartBackgroundRequest(
+            holder=holder, tenant=tenant_id, response=response, memory_bytes=memory_bytes
+        )
         try:
             reply: pb.StartBackgroundResponse = await _reply(self._stub.StartBackground(request, timeout=TIMEOUT_S))
         except StoreCallError as error:

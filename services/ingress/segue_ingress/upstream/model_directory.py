@@ -21,7 +21,7 @@ from segue_ingress.errors import model_not_found, model_unusable
 from segue_ingress.text.token_cache import CacheScope
 from segue_ingress.text.tokenizer import ModelTokenizer
 from segue_ingress.upstream.model_names import ModelNames
-from segue_ingress.upstream.tokenizer_cache import LoadError, TokenizerCache
+from segue_ingress.upstream.tokenizer_cache import RETRY_FETCH_S, LoadError, TokenizerCache
 
 _RPC_TIMEOUT_S = 2.0
 _REFRESH_INTERVAL_S = 3.0
@@ -132,6 +132,18 @@ class ModelDirectory:
                 return ServedModel(**fields, tokenizer=tokenizer, bundle=bundle.digest)
             failures.append("its workers use another tokenizer than they published")
         raise model_unusable(model.name, failures[0])
+
+    async def wait_for_worker(self, name: str, timeout_s: float) -> None:
+        """Wait at most `timeout_s` until a model has a worker, or a bundle that is loaded. Raises as `find_listed`."""
+        give_up_at, tokenizers = time.monotonic() + timeout_s, self._tokenizers
+        while time.monotonic() < give_up_at:
+            model = await self.find_listed(name)
+            if any(tokenizers.is_loaded(bundle.digest) for bundle in model.bundles):
+                return
+            # This also outlasts the memory of a fetch that failed before the worker had published its bundle.
+            await asyncio.sleep(RETRY_FETCH_S)
+            if model.has_workers:
+                return
 
     async def find_tokenizer(self, name: str, bundle: str) -> ModelTokenizer:
         """Return the tokenizer of a bundle that the model `name` once had, or raise `ApiError` (503)."""

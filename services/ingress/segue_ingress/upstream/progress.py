@@ -93,9 +93,13 @@ class Progress:
         return min(self.usage.cached_tokens, len(self._prompt))
 
     def resume(self, tokens: Sequence[int], fingerprint: str, lost_workers: int) -> None:
-        """Start after the tokens of an earlier `Progress`, which may have been in another process."""
+        """Start after the tokens of an earlier `Progress`, which may have been in another process.
+
+        It queues like a later slice. As interrupted streams, all responses of a takeover would go before the
+        tenant's interactive requests.
+        """
         self.delivered, self.fingerprint, self.lost_workers = list(tokens), fingerprint, lost_workers
-        self._slice_start, self._interrupted = len(tokens), bool(tokens)
+        self._slice_start = len(tokens)
 
     def submission(self, remaining_ms: int) -> AttachMessage:
         """Build the message that starts or resumes the request on a router.

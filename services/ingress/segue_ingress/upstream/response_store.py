@@ -67,9 +67,11 @@ class ResponseStoreClient:
             raise self.failure("put", error.details()) from None
         return result.stored
 
-    async def get(self, salt: str, response_id: str) -> responses_pb2.GetResponseResponse | None:
-        """Return a response, or None if the tenant has none with this id."""
-        request = responses_pb2.GetResponseRequest(owner=owner(salt), id=response_id)
+    async def get(
+        self, salt: str, response_id: str, *, head_only: bool = False
+    ) -> responses_pb2.GetResponseResponse | None:
+        """Return a response or its head, or None if the tenant has none with this id."""
+        request = responses_pb2.GetResponseRequest(owner=owner(salt), id=response_id, head_only=head_only)
         try:
             async with asyncio.timeout(TIMEOUT_S), self._reads.turn(request.owner):
                 result: responses_pb2.GetResponseResponse = await self._stub.GetResponse(request)

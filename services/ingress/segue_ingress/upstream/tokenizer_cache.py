@@ -25,7 +25,7 @@ _FETCH_TIMEOUT_S = 30.0
 _LOAD_TIMEOUT_S = 300.0
 _STEP_TIMEOUT_S = 120.0
 _CONCURRENT_LOADS = 2  # Loading takes several times the memory that a tokenizer keeps.
-_RETRY_FETCH_S = 1.0
+RETRY_FETCH_S = 1.0
 _RETRY_BROKEN_S = 300.0  # The verdict may have come from a shortage of memory.
 _KEEP_UNLISTED_S = 600.0  # A stream that began with a replaced bundle uses it once more when it ends.
 
@@ -162,9 +162,9 @@ class TokenizerCache:
         except grpc.aio.AioRpcError as error:
             self.has_reached_bucket |= error.code() is grpc.StatusCode.NOT_FOUND
             reason = f"the catalog did not supply them ({error.code().name}: {error.details()})"
-            self._record_failure(digest, reason, _RETRY_FETCH_S)
+            self._record_failure(digest, reason, RETRY_FETCH_S)
         except OSError as error:  # This includes the timeout.
-            self._record_failure(digest, repr(error), _RETRY_FETCH_S)
+            self._record_failure(digest, repr(error), RETRY_FETCH_S)
         else:
             tokenizer = ModelTokenizer(**processes.facts, runner=partial(self._run, digest))
             self._loaded[digest] = _Loaded(processes, tokenizer)

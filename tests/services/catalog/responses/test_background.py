@@ -114,8 +114,9 @@ async def test_claims_are_limited_and_keep_tokens_and_cancellations(calls: Calls
     await calls.sync(former, output(0, 2))
     await calls.spill(former, output(0, 3), output(1, 2))
     await calls.release(former)
+    assert not await calls.sync(claimant, claims=0)
     await calls.cancel(1)
-    for claims, total in ((0, 0), (2, 2), (2**32 - 1, MAX_CLAIMS + 2), (5, len(numbers)), (0, len(numbers))):
+    for claims, total in ((2, 2), (2**32 - 1, MAX_CLAIMS + 2), (5, len(numbers)), (0, len(numbers))):
         assert len(held := await calls.sync(claimant, claims=claims)) == total
         assert (await calls.tokens(0), await calls.tokens(1)) == (tokens(0, 3), tokens(1, 2))
     assert [number for number in held if held[number].cancelled] == [1]
@@ -128,7 +129,7 @@ async def test_an_expired_lease_passes_the_response_on_and_fences_its_holder(cat
         former, claimant = [(await patient.stub.RenewBackgroundLease(renewal)).holder for _ in range(2)]
     await stub.StartBackground(pb.StartBackgroundRequest(holder=former, response=stored(1)))
     await stub.SyncBackground(pb.SyncBackgroundRequest(holder=former, outputs=[output(1, 2)]))
-    claim = pb.SyncBackgroundRequest(holder=claimant, max_claims=1)
+    claim = pb.SyncBackgroundRequest(holder=claimant, max_claims=1, full_at_bytes=1)
     assert not (await stub.SyncBackground(claim)).held
 
     # The lease is shortened only now, so that it cannot expire during the calls above.
@@ -201,3 +202,21 @@ async def test_invalid_requests_change_nothing(calls: Calls) -> None:
             await call
     await calls.sync(holder, pb.Output(id=outside.id, tokens=b"abcd"))
     assert (calls.catalog.objects, calls.catalog.etcd.revision) == before
+
+
+async def test_claims_stop_at_the_memory_limit_except_for_some_cancelled_responses() -> None:
+    calls, size = await new_cluster(), 10 << 20
+    former, holder = await calls.new_holder(), await calls.new_holder()
+    for number in range(MAX_CLAIMS + 5):
+        await calls.start(former, number, memory_bytes=size)
+    await calls.release(former)
+    for _ in range(2):  # The second call is that of a holder which has missed the first reply.
+        assert list(await calls.sync(holder, claims=100, full_at_bytes=size + 1)) == [0, 1]
+
+    last = [MAX_CLAIMS + 2, MAX_CLAIMS + 3, MAX_CLAIMS + 4]
+    for number in last:
+        await calls.cancel(number)
+    for _ in range(2):
+        assert list(await calls.sync(holder, claims=0, full_at_bytes=0)) == [0, 1, *last[:2]]
+    await calls.finish(holder, last[0])
+    assert list(await calls.sync(holder, claims=0, full_at_bytes=0)) == [0, 1, *last[1:]]

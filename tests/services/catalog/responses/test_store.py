@@ -19,6 +19,7 @@ from segue_catalog.responses.store import MAX_BODY_BYTES
 from tests.services.catalog.support.background import Calls, stored
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, TOKENS, Tenant
 from tests.services.catalog.support.memory_catalog import MemoryCatalog
+from tests.services.catalog.support.memory_stores import MemoryStore
 from tests.services.catalog.support.server import RunningCatalog, expect_error, invalid_field, job_result
 
 OWNER, OTHER_OWNER = "a" * 32, "b" * 32
@@ -275,3 +276,17 @@ async def test_a_large_response_is_copied_in_threads_and_returned_unchanged() ->
         assert to_thread.call_count == 1
         is_equal = (await responses.get(responses_pb2.GetResponseRequest(**ids))).body == body
     assert is_equal and to_thread.call_count > 1
+
+
+@pytest.mark.parametrize(("head_bytes", "reads"), [(100, 1), (100_000, 2)])
+async def test_a_head_is_read_without_the_rest(head_bytes: int, reads: int) -> None:
+    responses, body = MemoryCatalog().process().responses, b"h" * head_bytes + bytes(1 << 20)
+    await responses.put(
+        responses_pb2.PutResponseRequest(owner=OWNER, id=ID, body=body, job=b"j", head_bytes=head_bytes)
+    )
+    with patch.object(MemoryStore, "read", autospec=True, side_effect=MemoryStore.read) as read:
+        head = await responses.get(responses_pb2.GetResponseRequest(owner=OWNER, id=ID, head_only=True))
+    assert (head.body, head.job) == (body[:head_bytes], b"")
+    assert [0 < call.kwargs["length"] < 101_000 for call in read.call_args_list] == [True] * reads
+    whole = await responses.get(responses_pb2.GetResponseRequest(owner=OWNER, id=ID))
+    assert (whole.body == body, whole.job) == (True, b"j")

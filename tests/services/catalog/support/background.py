@@ -65,15 +65,20 @@ class Calls:
             await self.start(holder, number)
         return holder
 
-    async def start(self, holder: str, number: int, owner: str = OWNER) -> None:
+    async def start(self, holder: str, number: int, owner: str = OWNER, memory_bytes: int = 0) -> None:
         request = pb.StartBackgroundRequest(holder=holder, tenant="tenant", response=stored(number, owner=owner))
+        request.memory_bytes = memory_bytes
         assert (await self.process.background.start(request)).stored
 
     async def release(self, holder: str) -> None:
         await self.process.background.release_lease(pb.ReleaseBackgroundLeaseRequest(holder=holder))
 
-    async def sync(self, holder: str, *outputs: pb.Output, claims: int = 0) -> dict[int, pb.RunningResponse]:
-        request = pb.SyncBackgroundRequest(holder=holder, outputs=outputs, max_claims=claims)
+    async def sync(
+        self, holder: str, *outputs: pb.Output, claims: int = 0, full_at_bytes: int = 1
+    ) -> dict[int, pb.RunningResponse]:
+        request = pb.SyncBackgroundRequest(
+            holder=holder, outputs=outputs, max_claims=claims, full_at_bytes=full_at_bytes
+        )
         held = (await self.process.background.sync(request)).held
         return {int(response.id.removeprefix("resp_"), 16): response for response in held}
 

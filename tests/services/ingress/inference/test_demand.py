@@ -16,6 +16,7 @@ import pytest
 from segue.contracts.v1.router_pb2 import ErrorDelivery
 from segue_ingress.errors import ApiError
 from segue_ingress.inference.demand import ModelDemand
+from segue_ingress.upstream import model_directory, tokenizer_cache
 from tests.services.ingress.inference.test_keep_alives import Api, every_api, opened
 from tests.services.ingress.support.fakes import RouterCall, fake_catalog, generates, stalls_after
 from tests.services.ingress.support.harness import Harness, eventually, running
@@ -44,6 +45,36 @@ async def test_an_ingress_is_ready_without_models_and_its_series_follow_the_cata
             assert demand(harness, "gpt-x") == demand(harness, "unknown") == (None, None, None)
             catalog.bundles = {}
             await eventually(lambda: demand(harness) == (None, None, None), "the series are gone")
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [("/v1/completions", {"prompt": "hi"}), ("/v1/responses", {"input": "hi", "truncation": "auto"})],
+    ids=["completion", "truncated response"],
+)
+async def test_a_request_wakes_a_model_whose_bundle_is_lost(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, path: str, body: dict[str, str]
+) -> None:
+    for module in (model_directory, tokenizer_cache):
+        monkeypatch.setattr(module, "RETRY_FETCH_S", 0.02)
+    async with fake_catalog(folder) as catalog:
+        catalog.without_workers, catalog.lost_bundles = {"m"}, {catalog.bundles["m"][0].digest}
+        async with running(folder, generates([END]), shared_catalog=catalog) as harness:
+            abandoned, held = (asyncio.create_task(harness.http.post(path, json=body)) for _ in range(2))
+            await eventually(lambda: demand(harness) == (2, 0, 0), "both are held")
+            abandoned.cancel()
+            await eventually(lambda: demand(harness) == (1, 0, 0), "one client has left")
+            assert not harness.router.calls
+            catalog.without_workers, catalog.lost_bundles = set(), set()
+            assert (await held).status_code == 200 and demand(harness) == (0, 1, 0)
+
+
+async def test_a_request_is_shed_if_no_worker_replaces_the_lost_bundle(folder: Path) -> None:
+    async with fake_catalog(folder) as catalog:
+        catalog.without_workers, catalog.lost_bundles = {"m"}, {catalog.bundles["m"][0].digest}
+        async with running(folder, generates([END]), shared_catalog=catalog, request_deadline_s=1e-9) as harness:
+            assert (await harness.chat()).json()["error"]["code"] == "model_unusable"
+            assert demand(harness) == (0, 0, 1)
 
 
 @every_api

@@ -236,19 +236,20 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         self.bundles = {"m": [bundle]}
         self.unresumable: list[str] = []
         self.without_workers: set[str] = set()
+        self.lost_bundles: set[str] = set()
         self.fetched: list[str] = []
         self.call_count = 0
         self.responses: dict[tuple[str, str], bytes] = {}
         self.store_available = True
         self.address = ""
-        self._max_context = max_context
+        self.max_context = max_context
         self._server: grpc.aio.Server | None = None
 
     async def ListModels(
         self, request: registration_pb2.ListModelsRequest, context: object
     ) -> registration_pb2.ListModelsResponse:
         self.call_count += 1
-        model = registration_pb2.Model(fingerprint="ab" * 32, max_context=self._max_context, vocab_size=600)
+        model = registration_pb2.Model(fingerprint="ab" * 32, max_context=self.max_context, vocab_size=600)
         response = registration_pb2.ListModelsResponse(models=[model])
         for name, bundles in self.bundles.items():
             references = [
@@ -263,7 +264,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         await self._require_store(context)
         self.fetched.append(request.digest)
         data = {bundle.digest: bundle.data for bundles in self.bundles.values() for bundle in bundles}
-        if request.digest not in data:
+        if request.digest not in data or request.digest in self.lost_bundles:
             await context.abort(grpc.StatusCode.NOT_FOUND, "not stored")
         for piece in pieces_of(data[request.digest]):
             yield registration_pb2.GetBundleResponse(data=piece)
@@ -277,7 +278,8 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         await self._require_store(context)
         if (request.owner, request.id) not in self.responses:
             await context.abort(grpc.StatusCode.NOT_FOUND, "not stored")
-        return responses_pb2.GetResponseResponse(body=self.responses[request.owner, request.id])
+        body = self.responses[request.owner, request.id]
+        return responses_pb2.GetResponseResponse(body=body.partition(b"\n")[0] if request.head_only else body)
 
     async def DeleteResponse(self, request: Any, context: Any) -> responses_pb2.DeleteResponseResponse:
         await self._require_store(context)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -20,17 +21,34 @@ class Client:
         self.quota = Quota(self.counters, lambda: self.now)
         self.quota.set_limits(Limits(**limits))
 
-    def send(self, prompt_tokens: int = 1, output_tokens: int = 0) -> bool:
+    def send(self, prompt_tokens: int = 1, output_tokens: int = 0, *, background: bool = False) -> bool:
         """Run a request and return whether it was admitted."""
         self.headers = {}
         try:
-            with self.quota.request_slot(self.headers), self.quota.admit(prompt_tokens, self.headers) as allowance:
+            with (
+                self.quota.request_slot(self.headers),
+                self.quota.admit(prompt_tokens, self.headers, background=background) as allowance,
+            ):
                 allowance.charge(0, output_tokens)
         except ApiError as error:
             assert (error.status, error.code) == (429, "rate_limit_exceeded")
             self.headers |= error.headers()
             return False
         return True
+
+
+@pytest.mark.parametrize("limits", [{"requests_per_minute": 10}, {"tokens_per_minute": 100}], ids=str)
+def test_background_responses_leave_half_of_each_allowance(limits: dict[str, int]) -> None:
+    client = Client(**limits)
+    assert sum(client.send(10, background=True) for _ in range(10)) == 5
+    assert sum(client.send(10) for _ in range(10)) == 5
+
+
+def test_a_background_prompt_of_more_than_half_the_limit_needs_the_whole_allowance() -> None:
+    client = Client(tokens_per_minute=100)
+    assert client.send(1) and not client.send(90, background=True)
+    client.now += 1
+    assert client.send(90, background=True)
 
 
 def test_an_unlimited_tenant_gets_no_headers() -> None:

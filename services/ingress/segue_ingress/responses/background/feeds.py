@@ -1,6 +1,6 @@
 """Follow the stored output of the background responses that clients are reading on this ingress.
 
-One call to the catalog serves all readers, wherever their responses run. Each reader holds a request slot, which bounds
+One call to the catalog serves all readers, wherever their responses run. Each reader has a connection, which bounds
 the number of feeds.
 """
 

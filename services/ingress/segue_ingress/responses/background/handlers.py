@@ -18,14 +18,14 @@ from segue_ingress.http.endpoint import Exchange
 from segue_ingress.http.json_limits import measure_json
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Json
-from segue_ingress.inference.generation import Generation
+from segue_ingress.inference.generation import Generation, choice_bytes
 from segue_ingress.limits import offload
 from segue_ingress.responses.background.feeds import Feed, Feeds, FeedState
 from segue_ingress.responses.background.holder import Holder
 from segue_ingress.responses.background.run import REPLAY_TOKENS, unix_ms, until_available
 from segue_ingress.responses.background.transcript import LOST, Transcript, make_job
 from segue_ingress.responses.output import DONE, OutputStyle, as_failed, as_queued
-from segue_ingress.responses.records import Record, TenantRecords, encode_record, not_found
+from segue_ingress.responses.records import Record, TenantRecords, encode_record, not_found, parsed_bytes
 
 _MAX_JOB_BYTES = 8 << 20  # The catalog allows twice as much, which leaves room for the output.
 _CANCEL_WAIT_S = 30.0
@@ -51,12 +51,12 @@ async def accept(
     """Charge for a prepared request, store it and start it. Return its record with the status `queued`.
 
     Raises:
-        ApiError: 400 if it cannot be stored, 429 if the tenant is over a limit, 503 during an outage.
+        ApiError: 400 if it cannot be stored, 413 or 429 if the tenant is over a limit, 503 during an outage.
     """
     exchange, tenant, (prompt,) = generation.exchange, generation.tenant, generation.prompts
     deadline_ms = unix_ms() + round(1_000 * api.settings.background_deadline_s)
 
-    def encode() -> tuple[Record, PutResponseRequest]:
+    def encode() -> tuple[Record, PutResponseRequest, int]:
         try:
             job = make_job(generation, style, deadline_ms)
         except ValueError:
@@ -64,12 +64,13 @@ async def accept(
         record = replace(new, response=as_queued(new.response), job=job)
         if (body := encode_record(record, len(prompt.ids))) is None or job.ByteSize() > _MAX_JOB_BYTES:
             raise _not_storable("it is too large, or most of it is not part of the prompt")
-        return record, records.put_request(record.response["id"], body, job.SerializeToString())
+        request = records.put_request(record.response["id"], body, job.SerializeToString())
+        return record, request, 2 * request.ByteSize() + parsed_bytes(body) + choice_bytes(job.request)
 
-    record, request = await offload(encode, inline=exchange.memory.is_small)
+    record, request, run_bytes = await offload(encode, inline=exchange.memory.is_small)
     exchange.memory.add(2 * request.ByteSize())  # gRPC keeps a copy.
-    with api.tenants.quota(tenant).admit(len(prompt.ids), exchange.response.headers):
-        if not await api.holder.accept(tenant, request):
+    with api.tenants.quota(tenant).admit(len(prompt.ids), exchange.response.headers, background=True):
+        if not await api.holder.accept(tenant, request, run_bytes):
             raise _not_storable("this server stores no responses")
     return record
 
@@ -79,39 +80,47 @@ def _not_storable(reason: str) -> ApiError:
     return bad_request(message, "background", "invalid_value")
 
 
-async def current_response(api: ResponsesContext, records: TenantRecords, record: Record) -> Json:
-    """Return the response object of a record with its present status. It has no output until it has ended.
+async def current_response(api: ResponsesContext, records: TenantRecords, response_id: str) -> Json:
+    """Return a response object with its present status. A background response has no output until it has ended.
 
     Raises:
         ApiError: As `TenantRecords.load`.
     """
-    if not record.is_running:
-        return record.response
-    response_id = record.response["id"]
+    if not _is_unfinished(response := await records.load_response(response_id)):
+        return response
     reply = await api.background_store.read_one(OutputPosition(owner=records.owner, id=response_id, start=_ALL_TOKENS))
     if reply.deleted_ids:
         raise not_found(response_id)
     if reply.outputs:
-        return record.response | {"status": "in_progress" if reply.outputs[0].start else "queued"}
-    record = await records.load(response_id)
-    return as_failed(record.response, LOST) if record.is_running else record.response
+        return response | {"status": "in_progress" if reply.outputs[0].start else "queued"}
+    response = await records.load_response(response_id)
+    return as_failed(response, LOST) if _is_unfinished(response) else response
 
 
-async def cancel(api: ResponsesContext, records: TenantRecords, record: Record) -> Json:
+async def cancel(api: ResponsesContext, records: TenantRecords, response_id: str) -> Json:
     """Cancel a response unless it has ended, and return it in its final status.
 
     Raises:
-        ApiError: 503 if no ingress ends it in time, and otherwise as `TenantRecords.load`.
+        ApiError: 400 for a foreground response, 503 if no ingress ends it in time, or as `TenantRecords.load`.
     """
-    if record.is_running:
-        response_id, give_up_at = record.response["id"], time.monotonic() + _CANCEL_WAIT_S
-        await api.background_store.cancel(records.owner, response_id)
-        with api.feeds.follow(records.owner, response_id) as feed:
-            while feed.state is FeedState.RUNNING and (remaining_s := give_up_at - time.monotonic()) > 0:
-                await feed.wait(remaining_s)
-            if feed.state in (FeedState.RUNNING, FeedState.CLOSED):
-                raise unavailable("The cancellation is recorded, but the response has not ended yet: ask again.")
-    return await current_response(api, records, record)
+    if not (response := await records.load_response(response_id))["background"]:
+        raise bad_request("Only a background response can be cancelled: close the connection to cancel any other.")
+    if not _is_unfinished(response):
+        return response
+    del response  # Many cancellations may wait at once.
+    records.memory.release()
+    give_up_at = time.monotonic() + _CANCEL_WAIT_S
+    await api.background_store.cancel(records.owner, response_id)
+    with api.feeds.follow(records.owner, response_id) as feed:
+        while feed.state is FeedState.RUNNING and (remaining_s := give_up_at - time.monotonic()) > 0:
+            await feed.wait(remaining_s)
+        if feed.state in (FeedState.RUNNING, FeedState.CLOSED):
+            raise unavailable("The cancellation is recorded, but the response has not ended yet: ask again.")
+    return await current_response(api, records, response_id)
+
+
+def _is_unfinished(stored_response: Json) -> bool:
+    return bool(stored_response["status"] == "queued")  # The stored object changes only when the response ends.
 
 
 class Reader:
@@ -149,7 +158,8 @@ class Reader:
         exchange, transcript = self._exchange, self._transcript
         size = await offload(lambda: measure_json(to_json(transcript.response)), inline=exchange.memory.is_small)
         exchange.memory.shrink_to(size.kept() + transcript.job.ByteSize())
-        exchange.tenant_slot.close()  # The response itself counts against the tenant's limit.
+        exchange.tenant_slot.close()
+        exchange.release_slot()  # Readers must not keep out interactive requests.
         await exchange.response.open_stream()
         wait_s = max(0.0, (transcript.job.deadline_ms - unix_ms()) / 1_000) + _LATE_ENDING_S
         try:

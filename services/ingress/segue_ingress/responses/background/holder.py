@@ -5,6 +5,9 @@ to match it. A reply that is lost therefore does no harm.
 
 A response has at most one run under one lease. Two runs could generate different tokens for the same position, and a
 delayed write of the first would then mix with those of the second.
+
+Background responses may fill half of the memory for requests, so that interactive requests find the other half.
+A response's memory is known from its record, and is reserved before it is loaded, so a run never waits for memory.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from segue.contracts.v1.responses_pb2 import PutResponseRequest
 from segue.counters import counter, gauge
 from segue.service.logs import get_logger
 from segue.supervision import spawn
-from segue_ingress.errors import overloaded, unavailable
+from segue_ingress.errors import ApiError, overloaded, unavailable
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.responses.background.feeds import Feeds
 from segue_ingress.responses.background.run import Run
@@ -54,6 +57,8 @@ class Holder:
         self._store = api.background_store
         self._feeds = feeds
         self._slots = Budget(api.settings.max_requests, api.tenants.are_several)
+        self._memory = Budget(api.memory.capacity // 2, api.tenants.are_several)
+        self._max_response_bytes = api.memory.capacity // 4
         self._id = ""  # Empty without a lease.
         self._has_lease = asyncio.Event()
         self._has_work = asyncio.Event()
@@ -62,20 +67,18 @@ class Holder:
         self._released = False
         self._writes_fail = False
 
-    async def accept(self, tenant: Tenant, response: PutResponseRequest) -> bool:
+    async def accept(self, tenant: Tenant, response: PutResponseRequest, memory_bytes: int) -> bool:
         """Store a new response and start it. Return False if the operator has disabled storing.
 
         Raises:
-            ApiError: 429 if the tenant holds its share of this ingress or of the bucket, 503 during an outage.
+            ApiError: 413 if it needs too much memory, 429 if the tenant holds its share of this ingress or of the
+                bucket, 503 during an outage.
         """
         if self._released:
             raise unavailable("The server is shutting down; the request may be tried again.")
-        if not self._slots.try_take(tenant.id):
-            raise overloaded(
-                f"This tenant has {self._slots.held_by(tenant.id)} background responses running, which is its share of "
-                "the ingress now: retry later, or raise the setting `max_requests`.",
-                1.0,
-            )
+        self._check_room(tenant, memory_bytes)
+        running = RunningResponse(owner=response.owner, id=response.id, tenant=tenant.id, memory_bytes=memory_bytes)
+        self._count(tenant, running, 1)
         self._accepting.add(response.id)
         try:
             with suppress(TimeoutError):
@@ -83,13 +86,34 @@ class Holder:
                     await self._has_lease.wait()
             if not (holder := self._id):
                 raise self._store.failure("start", "this ingress has no lease for background responses")
-            stored = await self._store.start(holder, tenant.id, response)
+            stored = await self._store.start(holder, tenant.id, response, memory_bytes)
         finally:
-            self._slots.add(tenant.id, -1)
+            self._count(tenant, running, -1)
             self._accepting.remove(response.id)
         if stored and holder == self._id:
-            self._start(RunningResponse(owner=response.owner, id=response.id, tenant=tenant.id))
+            self._start(running)
         return stored
+
+    def _check_room(self, tenant: Tenant, memory_bytes: int) -> None:
+        if memory_bytes > self._max_response_bytes:
+            message = (
+                f"The background response needs {memory_bytes} bytes of memory and may use {self._max_response_bytes}: "
+                "shorten it, send it without 'background', or raise the setting `request_memory_bytes`."
+            )
+            raise ApiError(413, message, code="body_too_large")
+        slots, memory = self._slots, self._memory
+        max_bytes = min(memory.share_of(memory.room_for(tenant.id)), self._api.memory.room_for(tenant.id) // 2)
+        if slots.held_by(tenant.id) >= slots.share_of(slots.room_for(tenant.id)):
+            setting = "max_requests"
+        elif memory.held_by(tenant.id) + memory_bytes > max_bytes:
+            setting = "request_memory_bytes"
+        else:
+            return
+        raise overloaded(
+            f"This tenant has {slots.held_by(tenant.id)} background responses running, which is its share of the "
+            f"ingress now: retry later, or raise the setting `{setting}`.",
+            1.0,
+        )
 
     async def keep_lease(self) -> None:
         """Renew the lease, and replace it when it ends, until `release` or cancellation."""
@@ -135,14 +159,18 @@ class Holder:
         outputs = [output for run in runs.values() if (output := run.unstored_output()) is not None]
         # An ingress without a router connection claims nothing, so that another ingress can.
         room = self._slots.capacity - self._slots.reserved if self._api.router_client.tunnels.any_up else 0
+        # The last claim may cross this mark, so the largest response must still fit beyond it.
+        interactive_bytes = self._api.memory.reserved - self._memory.reserved
+        full_at = min(self._memory.capacity, self._api.memory.capacity - interactive_bytes - self._max_response_bytes)
         try:
-            held = {response.id: response for response in await self._store.sync(holder, outputs, max(0, room))}
+            reply = await self._store.sync(holder, outputs, max(0, room), max(0, full_at))
         except StoreCallError as error:
             self._report_failure(error, had_outputs=bool(outputs))
             return
         self._writes_fail = False
         if holder != self._id:
             return
+        held = {response.id: response for response in reply}
         for output in outputs:
             if output.id in held:
                 runs[output.id].mark_stored(output)
@@ -160,13 +188,12 @@ class Holder:
 
     def _start(self, response: RunningResponse) -> None:
         tenant, response.holder = self._api.tenants.by_id(response.tenant), self._id
-        run, quota = Run(self._api, tenant, response), self._api.tenants.quota(tenant)
+        run = Run(self._api, tenant, response)
         task = spawn(run.run(), "background response")
         self._runs[response.id] = run, task
 
         def count(change: int) -> None:
-            self._slots.add(tenant.id, change)
-            quota.background += change
+            self._count(tenant, response, change)
             self.counters.running += change
 
         def on_done(_: asyncio.Task[None]) -> None:
@@ -178,6 +205,12 @@ class Holder:
         count(1)
         task.add_done_callback(on_done)
         self._has_work.set()
+
+    def _count(self, tenant: Tenant, response: RunningResponse, change: int) -> None:
+        self._slots.add(tenant.id, change)
+        self._api.tenants.quota(tenant).background += change
+        for budget in (self._memory, self._api.memory):
+            budget.add(tenant.id, change * response.memory_bytes)
 
     def _lose_lease(self, reason: str) -> None:
         if self._runs:

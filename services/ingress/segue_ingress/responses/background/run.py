@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -19,19 +20,19 @@ from typing import TypeVar
 from segue.backoff import Backoff
 from segue.contracts.v1.background_pb2 import BackgroundJob, Ending, Output, OutputPosition, RunningResponse
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
-from segue.contracts.v1.responses_pb2 import PutResponseRequest
 from segue.service.logs import get_logger
 from segue.token_ids import TOKEN_BYTES, TokenIds
 from segue_ingress.errors import ApiError, internal_error, unavailable
 from segue_ingress.http.endpoint import new_request_id
 from segue_ingress.inference.context import ApiContext
-from segue_ingress.inference.generation import choice_bytes, count_finished, slice_tokens
+from segue_ingress.inference.generation import count_finished, slice_tokens
 from segue_ingress.inference.serving_details import serving_details
 from segue_ingress.inference.tracing import inference_span, record_response
 from segue_ingress.limits import CURRENT_TENANT, Reservation, offload
 from segue_ingress.responses.background.transcript import Transcript, make_ending
 from segue_ingress.responses.items import to_messages
 from segue_ingress.responses.records import TOO_LARGE, Record, TenantRecords, encode_record
+from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenant
 from segue_ingress.tenants.quota import Allowance
 from segue_ingress.text.chat_prompt import close_turn
@@ -61,12 +62,12 @@ def unix_ms() -> int:
 
 
 async def until_available(step: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a step while it fails for an outage or a lack of memory. The caller sets the deadline."""
+    """Repeat a step while it fails for an outage. The caller sets the deadline."""
     for failures in itertools.count(1):
         try:
             return await step()
         except ApiError as error:
-            if error.status not in (413, 429, 503):
+            if error.status != 503:
                 raise
         except StoreCallError:
             pass
@@ -88,8 +89,8 @@ class Run:
         self._tenant = tenant
         self._running = running
         self._held_at = time.monotonic()
-        self._memory = Reservation(api.memory)
-        self._memory.tenant = tenant.id
+        self._memory = Reservation(Budget(sys.maxsize))  # It only measures. The holder has reserved the memory.
+        self._records = TenantRecords.of(api, tenant, self._memory)
         self._generator: _Generator | None = None
         self._stored_tokens = 0
         self._ending: Ending | None = None
@@ -119,18 +120,16 @@ class Run:
     async def run(self) -> None:
         """Bring the response to its end. Writes are retried for as long as the holder keeps its lease."""
         CURRENT_TENANT.set(self._tenant.id)
-        running = self._running
-        result = PutResponseRequest(owner=running.owner, id=running.id)
+        running, body, job = self._running, b"", b""
         try:
-            try:
-                result.body, result.job = await self._produce()
-            except Exception as error:
-                # Another holder would most likely fail too. Without a result, readers report the response as lost.
-                if not (isinstance(error, ApiError) and error.status == 404):  # It was deleted, or has expired.
-                    log.error("background response cannot be continued", response_id=running.id, exc_info=error)
-            await until_available(partial(self._api.background_store.finish, running.holder, result))
-        finally:
-            self._memory.release()
+            body, job = await self._produce()
+        except Exception as error:
+            # Another holder would most likely fail too. Without a result, readers report the response as lost.
+            if not (isinstance(error, ApiError) and error.status == 404):  # It was deleted, or has expired.
+                log.error("background response cannot be continued", response_id=running.id, exc_info=error)
+        result = self._records.put_request(running.id, body, job)
+        result.owner = running.owner  # The tenant's salt may have changed since.
+        await until_available(partial(self._api.background_store.finish, running.holder, result))
 
     async def _produce(self) -> tuple[bytes, bytes]:
         """Return the finished response's body and job. Both are empty if there is nothing to store."""
@@ -162,12 +161,13 @@ class Run:
         """Return the response and its stored output, or None if it needs no more work."""
         api, running = self._api, self._running
         self._memory.release()
-        record = await TenantRecords.of(api, self._tenant, self._memory).load(running.id)
+        record = await self._records.load(running.id)
         if not record.is_running:
             return None
         assert record.job is not None
-        self._memory.add(choice_bytes(record.job.request))
-        tokenizer = await api.directory.find_tokenizer(record.job.request.model, record.job.bundle)
+        model = record.job.request.model
+        with api.demand.in_background(model):  # If the bundle is lost, only a worker can replace it.
+            tokenizer = await until_available(partial(api.directory.find_tokenizer, model, record.job.bundle))
         reply = await api.background_store.read_one(OutputPosition(owner=running.owner, id=running.id))
         return (record, tokenizer, reply.outputs[0]) if reply.outputs else None
 
@@ -177,7 +177,7 @@ class Run:
         if self._running.cancelled:
             generator.cancel()
         demand, model = self._api.demand, transcript.job.request.model
-        with demand.in_flight(self._tenant.id, model, self._memory.size):
+        with demand.in_background(model):
             self._ending = await generator.run()
         demand.count_ended(model, shed=False)  # It retries instead, and stays in flight meanwhile.
         await self._ending_stored.wait()
@@ -206,7 +206,7 @@ class _Generator:
         self._tenant = tenant
         self._transcript = transcript
         self._id, self._fingerprint, self._cached_tokens = stored.id, stored.fingerprint, stored.cached_tokens
-        self._allowance = Allowance(api.tenants.quota(tenant))
+        self._allowance = Allowance(api.tenants.quota(tenant), background=True)
         self._progress = self._new_progress(lost_workers=0)
         self._cancelled = False
         self._timeout: asyncio.Timeout | None = None

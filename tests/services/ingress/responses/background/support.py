@@ -33,6 +33,7 @@ _CALLS = (
     "ReleaseBackgroundLease", "StartBackground", "SyncBackground", "FinishBackground", "CancelBackground",
     "ReadBackground",
 )  # fmt: skip
+LONG_INPUT = "q " * 50_000  # 100,000 tokens
 LEASE_S = 3_600  # A lease ends only when a test ends it.
 
 
@@ -40,7 +41,7 @@ class StoringCatalog(FakeCatalog):
     """Passes the calls about responses to the real catalog.
 
     Attributes:
-        calls: The number of calls by name, including refused ones.
+        calls: The number of calls by name, including refused ones. "whole GetResponse" counts those with a prompt.
     """
 
     def __init__(self, folder: Path, **settings: Any) -> None:
@@ -73,6 +74,7 @@ class StoringCatalog(FakeCatalog):
 
     async def _delegate(self, name: str, request: Any, context: Any) -> Any:
         self.calls[name] += 1
+        self.calls["whole GetResponse"] += name == "GetResponse" and not request.head_only
         if name in self._failing:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "object store unavailable")
         reply = await getattr(self._real, name)(request, context)
@@ -120,6 +122,16 @@ class BackgroundApi(Api):
         assert (response["status"], response["background"], response["output"]) == ("queued", True, [])
         return response["id"]
 
+    async def fill(self, text: str) -> list[str]:
+        """Start responses that stall until the ingress has no room for another, and return their ids."""
+        self.stall_after("")
+        ids = []
+        while (response := await self.post(background=True, input=text)).status_code == 200:
+            ids.append(response.json()["id"])
+        assert response.status_code == 429 and "background responses running" in response.text
+        await eventually(lambda: len(self.harness.router.calls) >= len(ids), "the submissions")
+        return ids
+
     async def start_stalled(self, text: str, /, **fields: Any) -> tuple[Stream, RouterCall]:
         """Start a response whose router stalls after `text`, and read its stream up to there."""
         self.stall_after(text)
@@ -155,6 +167,7 @@ class BackgroundApi(Api):
         api = self.harness.ingress.api
         await eventually(lambda: not api.holder.counters.running, "background responses ended")
         await self.harness.wait_idle()
+        assert not api.holder._memory.reserved
         assert not api.holder._slots.reserved and not api.holder._runs and not api.feeds._feeds
         for quota in api.tenants._quotas.values():
             assert quota.running == quota.background == quota._promised_tokens == 0

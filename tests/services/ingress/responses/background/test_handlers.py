@@ -84,7 +84,7 @@ async def test_a_foreground_response_makes_no_background_call_and_cannot_be_foll
     assert (await api.http.post(f"{url}/cancel")).status_code == 400
     assert (await api.http.get(f"{url}?stream=true")).json()["error"]["param"] == "stream"
     periodic = {"RenewBackgroundLease", "SyncBackground"}
-    assert (calls - before).keys() - periodic == {"GetResponseUsage", "PutResponse", "GetResponse"}
+    assert (calls - before).keys() - periodic == {"GetResponseUsage", "PutResponse", "GetResponse", "whole GetResponse"}
 
 
 async def test_invalid_options_are_refused_by_name(api: BackgroundApi) -> None:

@@ -12,7 +12,14 @@ import pytest
 from segue.contracts.v1.common_pb2 import FinishReason
 from segue_ingress.responses.background import holder, transcript
 from tests.services.ingress.inference.test_demand import demand
-from tests.services.ingress.responses.background.support import LEASE_S, BackgroundApi, Cluster, Stream, text_of
+from tests.services.ingress.responses.background.support import (
+    LEASE_S,
+    LONG_INPUT,
+    BackgroundApi,
+    Cluster,
+    Stream,
+    text_of,
+)
 from tests.services.ingress.responses.support import spelt_out
 from tests.services.ingress.support.fakes import VARIANT, stalls_after
 from tests.services.ingress.support.harness import TIMEOUT_S, eventually
@@ -59,10 +66,44 @@ async def test_a_takeover_submits_the_same_request_after_the_stored_tokens(clust
     assert before.sampling.seed and before.sampling.grammar and before.tenant_salt
     for name in ("sampling", "tenant", "tenant_salt", "tokenizer", "output_start", "stop_token_ids"):
         assert getattr(after, name) == getattr(before, name), name
-    assert after.tokens == [*before.tokens, *spelt_out('{"a')] and after.interrupted
+    assert after.tokens == [*before.tokens, *spelt_out('{"a')]
+    assert not after.interrupted and after.priority < 0  # Either would put it before interactive requests.
     assert (resumed.submit.delivered, resumed.submit.fingerprint) == (3, VARIANT)
     assert (text_of(response), response["segue"]["attempt_details"][0]["resumed_at"]) == ('{"a": 1}', 3)
     assert response["usage"]["input_tokens_details"]["cached_tokens"] == call.usage(0).cached_tokens
+
+
+@pytest.mark.slow
+async def test_a_full_ingress_leaves_responses_for_later_and_still_polls_and_cancels_them(cluster: Cluster) -> None:
+    cluster.catalog.max_context = 200_000
+    first, second = [await cluster.add_ingress(request_memory_bytes=64 << 20) for _ in range(2)]
+    left, own = await first.fill(LONG_INPUT), await second.fill(LONG_INPUT)
+    await first.harness.ingress.drain(TIMEOUT_S)
+    await cluster.catalog.wait_for_calls("SyncBackground", 6)
+    assert len(left) > 3 and second.harness.metric("background_claims_total") == 1
+    assert second.harness.ingress.api.memory.reserved < 48 << 20
+    assert {(await second.poll(response_id))["status"] for response_id in left + own} == {"queued"}
+
+    cancelled, *_ = unclaimed = [one for one in left if one not in second.harness.ingress.api.holder._runs]
+    assert (await second.cancel(cancelled))["status"] == "cancelled"
+    third = await cluster.add_ingress("late", request_memory_bytes=64 << 20)
+    for response_id in unclaimed[1:]:
+        assert text_of(await third.result(response_id)) == "late"
+    assert {response["status"] for response in await asyncio.gather(*map(third.cancel, own))} == {"cancelled"}
+    await asyncio.gather(*map(third.cancel, left))
+
+
+async def test_a_response_whose_bundle_is_lost_counts_as_demand(cluster: Cluster) -> None:
+    first, catalog = await cluster.add_ingress(), cluster.catalog
+    stream, _ = await first.start_stalled("hel")
+    await drain(first, stream)
+    catalog.without_workers, catalog.lost_bundles = {"m"}, {catalog.bundles["m"][0].digest}
+    second = await cluster.add_ingress("hello")
+    await eventually(lambda: demand(second.harness) == (1, 0, 0), "the response counts")
+    assert not second.harness.router.calls
+    catalog.lost_bundles = set()
+    await eventually(lambda: demand(second.harness) == (0, 1, 0), "the response has ended")
+    assert text_of(await second.result(stream.id)) == "hello"
 
 
 async def test_a_response_counts_as_demand_once_and_only_at_its_holder(cluster: Cluster) -> None:

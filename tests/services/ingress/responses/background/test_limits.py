@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -11,8 +13,9 @@ from typing import Any
 
 import pytest
 
+from segue.continuation.tenancy import DEFAULT_TENANT
 from segue_ingress.tenants import Tenants, quota
-from tests.services.ingress.responses.background.support import BackgroundApi, Cluster, text_of
+from tests.services.ingress.responses.background.support import LONG_INPUT, BackgroundApi, Cluster, text_of
 from tests.services.ingress.support.harness import eventually
 
 Start = Callable[..., Awaitable[BackgroundApi]]
@@ -50,17 +53,82 @@ def start(cluster: Cluster, clock: Clock, tmp_path: Path) -> Start:
     return start
 
 
-async def test_a_tenant_at_its_concurrency_limit_can_still_read_and_cancel(start: Start) -> None:
+async def test_responses_at_the_concurrency_limit_leave_it_to_interactive_requests(start: Start) -> None:
     api = await start({"concurrent_requests": 1})
     stream, _ = await api.start_stalled("hel")
-    for background in (True, False):
-        assert "concurrent requests" in (await api.error(429, background=background))["message"]
+    assert "concurrent requests" in (await api.error(429, background=True))["message"]
+    api.reply_with("ok")
+    await api.create()
     assert (await api.poll(stream.id))["status"] == "in_progress"
     assert (await api.cancel(stream.id))["status"] == "cancelled"
     await stream.read()
     await api.wait_idle()
+    await api.result(await api.start())
+
+
+async def test_readers_polls_and_cancellations_need_no_request_slot(cluster: Cluster) -> None:
+    api = await cluster.add_ingress(max_requests=1)
+    stream, _ = await api.start_stalled("hel")
+    interactive = await api.harness.start_stream()
+    assert interactive.status_code == 200 and (await api.harness.chat()).status_code == 429
+    assert (await api.poll(stream.id))["status"] == "in_progress"
+    assert (await api.cancel(stream.id))["status"] == "cancelled"
+    await stream.read()
+    await interactive.aclose()
+
+
+async def test_a_response_has_a_lower_priority_unless_it_names_one(api: BackgroundApi) -> None:
+    await api.create()
+    await api.result(await api.start())
+    await api.result(await api.start(priority=0))
+    assert [call.submit.request.priority for call in api.harness.router.calls] == [0, -1, 0]
+
+
+@pytest.mark.slow
+async def test_responses_leave_memory_for_large_interactive_requests(cluster: Cluster) -> None:
+    cluster.catalog.max_context = 200_000
+    api = await cluster.add_ingress(request_memory_bytes=64 << 20)
+    ids = await api.fill(LONG_INPUT)
+    assert len(ids) > 1 and api.harness.ingress.api.memory.reserved <= 32 << 20
+    api.reply_with("ok")
+    await api.create(input=LONG_INPUT)
+    await asyncio.gather(*map(api.cancel, ids))
+
+
+async def test_a_response_that_a_takeover_might_not_fit_is_refused(cluster: Cluster) -> None:
+    cluster.catalog.max_context = 200_000
+    api = await cluster.add_ingress(request_memory_bytes=12 << 20)
+    assert "without 'background'" in (await api.error(413, background=True, input=LONG_INPUT))["message"]
+    await api.create(input=LONG_INPUT, store=False)
+
+
+async def test_polls_and_cancellations_need_neither_free_memory_nor_the_prompt(cluster: Cluster) -> None:
+    holder, other = await cluster.add_ingress(), await cluster.add_ingress()
+    stream, _ = await holder.start_stalled("hel")
+    await stream.close()
+    budgets = [api.harness.ingress.api.memory for api in cluster.apis]
+    with ExitStack() as stack:
+        for budget in budgets:
+            budget.add(DEFAULT_TENANT, budget.capacity)
+            stack.callback(budget.add, DEFAULT_TENANT, -budget.capacity)
+        whole_reads = cluster.catalog.calls["whole GetResponse"]
+        for api in cluster.apis:
+            assert (await api.error(429))["code"] == "overloaded"
+            assert (await api.poll(stream.id))["status"] == "in_progress"
+        response = await other.cancel(stream.id)
+        assert (response["status"], text_of(response)) == ("cancelled", "hel")
+        assert await holder.poll(stream.id) == await holder.cancel(stream.id) == response
+        assert cluster.catalog.calls["whole GetResponse"] == whole_reads > 0
+
+
+async def test_held_responses_leave_room_to_hold_interactive_requests(cluster: Cluster) -> None:
+    cluster.catalog.bundles["other"], cluster.catalog.without_workers = cluster.catalog.bundles["m"], {"m"}
+    api = await cluster.add_ingress(max_requests=4)
+    ids = await api.fill("hi")
+    await eventually(lambda: len(api.harness.router.calls) == 4, "all are submitted")
     api.reply_with("ok")
     await api.create()
+    await asyncio.gather(*map(api.cancel, ids))
 
 
 async def test_a_tenant_keeps_to_its_share_of_the_ingress_and_to_its_own_responses(start: Start) -> None:
@@ -81,11 +149,16 @@ async def test_output_waits_for_the_tokens_per_minute(start: Start, clock: Clock
     api = await start({"tokens_per_minute": 100})
     api.reply_with("a" * 150)
     response_id, tenants = await api.start(), api.harness.ingress.api.tenants
-    await eventually(lambda: bool(tenants.quota(tenants.authenticate("Bearer alice"))._continuing), "a waiting slice")
+    await eventually(lambda: bool(tenants.quota(tenants.authenticate("Bearer alice"))._yielding), "a waiting slice")
     assert api.routed.max_new_tokens == 25 and len(api.routed.tokens) <= 100
     assert "tokens per minute" in (await api.error(429, background=True))["message"]
-    clock.now += 120
-    assert text_of(await api.result(response_id)) == "a" * 150
+    api.reply_with("ok")
+    await api.create(input="", max_output_tokens=5)  # An interactive request still finds allowance.
+    api.reply_with("a" * 150)
+    result = asyncio.create_task(api.result(response_id))
+    while not (await asyncio.wait([result], timeout=0.01))[0]:
+        clock.now += 60
+    assert text_of(result.result()) == "a" * 150
 
 
 async def test_a_request_that_could_not_be_stored_is_refunded(start: Start, cluster: Cluster) -> None:

@@ -1,0 +1,79 @@
+"""A tenant's interactive requests pass its background responses, in the router's queue and on the worker."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from segue_cli.demo.admin_client import read_metric
+from segue_cli.embedded.children import ChildSpec
+from segue_cli.embedded.polling import poll
+from segue_cli.embedded.services import service_spec
+from tests.e2e.support import deploy_tiny
+from tests.e2e.test_responses import client
+from tests.support.output_gate import OutputGate
+
+pytestmark = pytest.mark.slow
+
+LANES, BACKGROUND, INTERACTIVE, QUEUE_SIZE = 16, 150, 20, 64
+SETTINGS = {
+    # The worker must not take a closed gate for a hung engine.
+    "worker": {"lanes": str(LANES), "max_num_batched_tokens": "512", "engine_timeout_s": "600"},
+    # Background responses overflow this queue. Shedding by predicted wait would depend on the machine's speed.
+    "router": {"max_queue_size": str(QUEUE_SIZE), "max_queue_wait_s": "86400"},
+    "catalog": {"background_lease_s": "60"},
+}
+
+
+async def test_interactive_requests_are_served_before_queued_background_responses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The gate keeps background responses from ending unless they are cancelled. Interactive answers end before it."""
+    gate = OutputGate(tmp_path / "gate")
+    gate.open()
+
+    def spec(service: str, address: Any, settings: dict[str, str], **options: Any) -> ChildSpec:
+        child = service_spec(service, address, settings | SETTINGS.get(service, {}), **options)
+        return gate.wrap(child) if service == "worker" else child
+
+    monkeypatch.setattr("segue_cli.embedded.cluster.service_spec", spec)
+    async with deploy_tiny(workers=1) as deployment, client(deployment.cluster.base_urls[0]) as api:
+
+        async def create(tokens: int, *, background: bool) -> Any:
+            return await api.responses.create(
+                model="tiny",
+                input="hi",
+                max_output_tokens=tokens,
+                background=background,
+                extra_body={"ignore_eos": True},
+            )
+
+        async def wait_until_queued(count: int) -> None:
+            url = deployment.cluster.router_metrics_urls[0]
+            async for _ in poll(f"{count} requests wait in the router"):
+                if await read_metric(deployment.http, url, "segue_router_num_requests_waiting") >= count:
+                    return
+
+        gate.pause_at(4)
+        unfinished = [(await create(8, background=True)).id for _ in range(BACKGROUND)]
+        await wait_until_queued(QUEUE_SIZE)
+        interactive = asyncio.gather(*(create(2, background=False) for _ in range(INTERACTIVE)))
+        await wait_until_queued(QUEUE_SIZE + INTERACTIVE)
+
+        # The worker is at its `max_requests`, so one response must end before an interactive request can enter.
+        while not interactive.done():
+            assert len(unfinished) > BACKGROUND // 2
+            await api.responses.cancel(unfinished.pop(0))
+            await asyncio.wait([interactive], timeout=5)
+        assert [response.usage.output_tokens for response in interactive.result()] == [2] * INTERACTIVE
+
+        gate.open()
+        url = deployment.cluster.ingress_metrics_urls[0]
+        async for _ in poll("the other background responses have ended", interval_s=0.5):
+            if not await read_metric(deployment.http, url, "segue_ingress_background_running"):
+                break
+        assert {(await api.responses.retrieve(one)).usage.output_tokens for one in unfinished} == {8}
+        await deployment.assert_no_leaks()
