@@ -6,11 +6,15 @@ floor, moves each writer from Warm to Active to Draining, and swaps generations.
 The machine is level-triggered, like a Kubernetes controller. An event updates only the state that it is about. Then
 `_reconcile` compares the whole state with the policy, in the same order of steps for every event. Opening and closing
 a route are the hot path: they only change a count, unless they wake an idle cell or empty a draining writer.
+
+A reconciliation takes time in proportion to the number of endpoints, and a start or a swap causes several events per
+endpoint. In a large pool, events about single writers therefore share a reconciliation. Meanwhile, the dials that the
+last one could not start yet take the places of those that finish.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable
 
 from .endpoints import DesiredMap, EndpointSet, MapChanges, MapDebouncer
@@ -78,6 +82,12 @@ REINIT_JITTER = 0.1
 """The maximum random deviation from `reinit_interval_s`, as a fraction. It keeps routers from swapping together."""
 STALE_TTL_S = 90.0
 """The time for which old writers fill a new generation's gaps when `stale_mode` is "ttl"."""
+ENDPOINTS_PER_DEFERRED_EVENT = 4
+"""For each this many endpoints, one event about a single writer may wait for a later reconciliation."""
+DEFERRAL_PER_ENDPOINT_S = 0.001
+"""The longest such wait, per endpoint."""
+
+_WRITER_EVENTS = (Connected, DialFailed, DialAbandoned, WriterEnded, HealthChanged, Identified, RouteUnbound)
 
 
 class PoolCore:
@@ -105,6 +115,9 @@ class PoolCore:
         self._gate = ReadinessGate()
         self._rng = rng
         self._tick_s = tick_s
+        self._wake_at = now
+        self._deferred_events = 0
+        self._waiting_dials: dict[tuple[Cell, ...], deque[DialRequest]] = {}  # By the endpoint's cells.
         # The time and the effects of the event that is being handled.
         self._now = now
         self._effects = Effects()
@@ -133,6 +146,10 @@ class PoolCore:
             entry.endpoint.address for entry in self.endpoints if entry.drained and entry.endpoint.worker == worker
         )
 
+    def expected_workers(self) -> frozenset[str]:
+        """Return the listed workers that have an endpoint which is neither drained nor failing."""
+        return frozenset(endpoint.worker for endpoint in self.endpoints.listed() if not self._has_failed(endpoint.key))
+
     def coverage(self) -> Coverage:
         """Count the writers that currently accept routes."""
         return count_coverage(self.inventory)
@@ -146,9 +163,11 @@ class PoolCore:
         pending = self.generations.pending
         if pending is None:
             return None
-        listed = (endpoint.key for endpoint in self.endpoints.listed())
-        used = {key for key in listed if key not in self.targets or self.targets[key].count}
+        used = {endpoint.key for endpoint in self.endpoints.listed()}
         return assess(pending, tuple(self.inventory), used, self.endpoints.dialable(), self.policy)
+
+    def _has_failed(self, key: EndpointKey) -> bool:
+        return self.refill.failures(key) > 0 or self.refill.quarantined(key, self._now)
 
     def _active_writers(self, key: EndpointKey) -> list[WriterRecord]:
         return [record for record in self.inventory.of_endpoint(key) if record.active]
@@ -174,18 +193,29 @@ class PoolCore:
             PoolBugError: If the state is inconsistent afterwards.
         """
         self._now, self._effects = now, Effects()
-        if self._dispatch(event):
+        if self._dispatch(event) and not self._defer(event):
             self._reconcile()
             self.check_integrity()
         return self._effects
+
+    def _defer(self, event: PoolEvent) -> bool:
+        """Leave the event's consequences to a later reconciliation if that is allowed, and return whether it was."""
+        size = len(self.targets)
+        if not isinstance(event, _WRITER_EVENTS) or self._deferred_events >= size // ENDPOINTS_PER_DEFERRED_EVENT:
+            return False
+        self._deferred_events += 1
+        self._effects.wake_at = self._wake_at = min(self._wake_at, self._now + size * DEFERRAL_PER_ENDPOINT_S)
+        if self.running and isinstance(event, Connected | DialFailed):
+            self._start_waiting_dials()
+        return True
 
     def _dispatch(self, event: PoolEvent) -> bool:
         """Apply the event itself. Return whether a reconciliation is needed."""
         match event:
             case RouteBound():
-                return self._on_route_bound(event.writer)
+                return self._on_route_bound(event)
             case RouteUnbound():
-                return self._on_route_unbound(event.writer)
+                return self._on_route_unbound(event)
             case BindHeld():
                 self._on_bind_held(event.target)
             case Tick():
@@ -243,7 +273,8 @@ class PoolCore:
         has_map = self.debouncer.accepted is not None
         if self._gate.update(self.policy, self.served_cells(), self.coverage(), has_map, self._now):
             self._effects.readiness = self.readiness
-        self._effects.wake_at = min(time for time in wake_times if time is not None and time > self._now)
+        self._effects.wake_at = self._wake_at = min(at for at in wake_times if at is not None and at > self._now)
+        self._deferred_events = 0
 
     def _set_policy(self, policy: PoolPolicy) -> None:
         previous, self.policy = self.policy, policy
@@ -255,18 +286,18 @@ class PoolCore:
 
     # --- Routes ---
 
-    def _on_route_bound(self, writer: WriterId) -> bool:
-        record = self.inventory.get(writer)
+    def _on_route_bound(self, event: RouteBound) -> bool:
+        record = self.inventory.get(event.writer)
         if record is None:
             return False
-        self.inventory.count_bound(record, 1, self._now)
+        self.inventory.count_bound(record, 1, self._now, event.unresumable)
         return self.floors.record_demand(record.endpoint.cells, self._now)
 
-    def _on_route_unbound(self, writer: WriterId) -> bool:
-        record = self.inventory.get(writer)
+    def _on_route_unbound(self, event: RouteUnbound) -> bool:
+        record = self.inventory.get(event.writer)
         if record is None:
             return False
-        self.inventory.count_bound(record, -1, self._now)
+        self.inventory.count_bound(record, -1, self._now, event.unresumable)
         return not record.bound and record.contour is Contour.DRAINING
 
     def _on_bind_held(self, target: WorkerTarget) -> None:
@@ -288,10 +319,17 @@ class PoolCore:
 
     def _retire(self, record: WriterRecord, reason: Transition) -> None:
         """Drain an Active writer, or close a Warm one, which has no routes to finish."""
+        self._restore_deadline(record)
         if record.active:
             self._drain(record, reason)
         elif record.live and record.contour is Contour.WARM:
             self._close(record, Transition.ABANDONED)
+
+    def _restore_deadline(self, record: WriterRecord) -> None:
+        """Apply the force-close deadline to a writer that is now retired for more than a routine reason."""
+        if record.postponed:
+            record.since = self._now
+        record.routine = False
 
     def _withdraw(self, record: WriterRecord, reason: Transition) -> None:
         """Retire a writer and stop using it even as a fallback."""
@@ -351,6 +389,7 @@ class PoolCore:
         if self.replacements.commit(dial.writer) != victim.writer:
             return False
         self._drain(victim, Transition.REPLACED)
+        victim.routine = True
         return True
 
     def _end_dial(self, writer: WriterId) -> Dial | None:
@@ -556,16 +595,50 @@ class PoolCore:
     def _start_dials(self) -> float | None:
         """Start the dials that are needed and allowed. Return when the next backoff ends, if a dial waits for one."""
         requests = [*self._active_generation_dials(), *self._pending_generation_dials(), *self._replacement_dials()]
+        self._waiting_dials = {}
         if not requests:
             return None
+        requests = self._in_dial_order(requests)
         allowed, wake_at = self.refill.allowed(requests, self._now, self._outage_endpoints())
-        for request in allowed:
+        started = Counter(allowed)
+        for request in requests:
+            if started[request]:
+                started[request] -= 1
+            elif request.replaces is None and not self.refill.failures(request.endpoint.key):
+                self._waiting_dials.setdefault(request.endpoint.cells, deque()).append(request)
+        self._begin_dials(allowed)
+        return wake_at
+
+    def _in_dial_order(self, requests: list[DialRequest]) -> list[DialRequest]:
+        """Order requests so that every endpoint gets its first writer before any endpoint gets a second.
+
+        Endpoints that have failed come last, because a dial to a hung worker holds its place until it times out.
+        """
+        counts = Counter(record.key for record in self.inventory if record.in_generation)
+        counts.update(dial.endpoint.key for dial in self.refill.dials.values())
+
+        def rank(request: DialRequest) -> tuple[int, int]:
+            key = request.endpoint.key
+            counts[key] += 1
+            return self.refill.failures(key), counts[key]
+
+        return sorted(requests, key=rank)
+
+    def _start_waiting_dials(self) -> None:
+        """Start dials that the last reconciliation left over. The next one finds any that are dropped here."""
+        for cells, waiting in self._waiting_dials.items():
+            while waiting and self.refill.has_room(cells):
+                request = waiting.popleft()
+                if self.endpoints.get(request.endpoint.key) is not None:
+                    self._begin_dials(self.refill.allowed([request], self._now)[0])
+
+    def _begin_dials(self, requests: Iterable[DialRequest]) -> None:
+        for request in requests:
             dial = self.refill.begin(request)
             if dial.replaces is not None:
                 self.replacements.reserve(dial.replaces, dial.writer)
                 self._rotation.record_started(dial.endpoint.key, self._now)
             self._effects.dials.append(dial)
-        return wake_at
 
     def _active_generation_dials(self) -> list[DialRequest]:
         """Return the dials that bring committed endpoints, and vanished ones in their grace period, to their floor."""
@@ -581,7 +654,7 @@ class PoolCore:
             )
             deficit = self.targets[key].count - len(self._active_writers(key)) - in_flight
             requests += [DialRequest(entry.endpoint, number)] * max(0, deficit)
-        return _interleave_by_endpoint(requests)
+        return requests
 
     def _pending_generation_dials(self) -> list[DialRequest]:
         """Return the dials that bring the pending generation to every endpoint's floor."""
@@ -603,7 +676,7 @@ class PoolCore:
             )
             deficit = self.targets[endpoint.key].count - fresh - in_flight
             requests += [DialRequest(endpoint, number)] * max(0, deficit)
-        return _interleave_by_endpoint(requests)
+        return requests
 
     def _replacement_dials(self) -> list[DialRequest]:
         """Return the dials for successors of rotated writers, at most one at a time per endpoint."""
@@ -629,7 +702,7 @@ class PoolCore:
             for endpoint in self.endpoints.dialable()
             if not any(record.live for record in self.inventory.of_endpoint(endpoint.key))
             and not self.refill.of_endpoint(endpoint.key)
-            and (self.refill.quarantined(endpoint.key, self._now) or not self.targets[endpoint.key].count)
+            and self.refill.quarantined(endpoint.key, self._now)
         }
         self._effects.probes.extend(unused[key] for key in self.probes.due(unused, self._now))
 
@@ -692,7 +765,10 @@ class PoolCore:
 
     def _propose_commit(self) -> None:
         pending, assessment = self.generations.pending, self.assess_pending()
-        if pending is not None and assessment is not None and assessment.obstacle is CommitObstacle.NONE:
+        if pending is None or assessment is None or assessment.obstacle is not CommitObstacle.NONE:
+            return
+        # A periodic swap is in no hurry, so it does not leave an endpoint uncovered before it has tried to dial it.
+        if pending.triggers != {Trigger.PERIODIC} or all(map(self._has_failed, assessment.missing_endpoints)):
             self._effects.commit = pending.key
 
     def _commit_generation(self, key: GenerationKey) -> None:
@@ -706,6 +782,8 @@ class PoolCore:
         for record in self.inventory:
             if record.in_generation:
                 self._commit_writer(record, pending, assessment)
+            elif Trigger.OPERATOR in pending.triggers:
+                self._restore_deadline(record)
         missing = assessment.missing_groups
         self.generations.commit(missing)
         if missing or assessment.missing_endpoints:
@@ -719,6 +797,7 @@ class PoolCore:
     def _commit_writer(self, record: WriterRecord, pending: PendingGeneration, assessment: Assessment) -> None:
         """Give one Warm or Active writer its role under the generation that is being committed."""
         entry = self.endpoints.get(record.key)
+        routine = pending.triggers - {Trigger.MAP} == {Trigger.PERIODIC} and pending.lists(record)
         if is_fresh(record, pending):
             record.generation = pending.key.generation
             if record.contour is Contour.WARM:
@@ -729,10 +808,12 @@ class PoolCore:
             record.generation = pending.key.generation
         elif is_replaced(assessment, record):
             self._drain(record, Transition.COVERED)
-            if self.policy.close_covered:
+            record.routine = routine
+            if self.policy.close_covered and not record.postponed:
                 self._close(record, Transition.EVICTED)
         else:
             self._drain(record, Transition.LEFT_STALE)
+            record.routine = routine
             until = self._now + STALE_TTL_S if self.policy.stale_mode is StaleMode.TTL else None
             self.inventory.set_fallback(record, True, until)
 
@@ -784,14 +865,3 @@ class PoolCore:
                 raise PoolBugError(f"writer {writer} is reserved for {successor}, which is not being dialed")
         if self.generations.active and self.generations.committed is None:
             raise PoolBugError("a generation is active without a map")
-
-
-def _interleave_by_endpoint(requests: list[DialRequest]) -> list[DialRequest]:
-    """Order requests so that every endpoint gets its first dial before any endpoint gets a second."""
-    counts: Counter[EndpointKey] = Counter()
-    ranked = {}
-    for request in requests:
-        key = request.endpoint.key
-        counts[key] += 1
-        ranked[counts[key], key] = request
-    return [ranked[rank] for rank in sorted(ranked)]

@@ -240,9 +240,9 @@ class EndpointSet:
 
     def mark_reachable(self, key: EndpointKey) -> None:
         """Clear the `leaving` flag after a successful dial."""
-        self._views = None
         entry = self._entries.get(key)
         if entry is not None and entry.leaving:
+            self._views = None
             self._entries[key] = replace(entry, leaving=False)
 
     def overdue(self, policy: PoolPolicy, now: float) -> list[EndpointKey]:

@@ -81,6 +81,7 @@ class RouteBound:
     """A route was opened on the writer. Must be sent under the registry's binding lock."""
 
     writer: WriterId
+    unresumable: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +89,7 @@ class RouteUnbound:
     """A route on the writer ended. Ignored if the writer has already been removed."""
 
     writer: WriterId
+    unresumable: bool = False
 
 
 @dataclass(frozen=True, slots=True)

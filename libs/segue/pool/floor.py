@@ -4,8 +4,8 @@ In static mode the floor is `writers_per_endpoint`. In adaptive mode it drops to
 endpoint's cells have had no traffic for `IDLE_S`, and it rises again with the next request. After rising, it stays up
 for `RECOVERY_GRACE_S`, so that intermittent load does not cause reconnects.
 
-Floors are then raised until each cell has `survivability_min` writers, and reduced to fit the policy's cap. The minimum
-takes priority over the cap. Times are the caller's monotonic seconds.
+Floors are then raised until each cell has `survivability_min` writers, and reduced to fit the policy's cap. That
+minimum and each endpoint's first writer take priority over the cap. Times are the caller's monotonic seconds.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from .model import Cell, Endpoint, EndpointKey
+from .model import Cell, Endpoint, EndpointKey, Family
 from .policy import FloorMode, PoolPolicy
 
 IDLE_WRITERS = 1
@@ -141,22 +141,20 @@ def add_stand_ins(
         unreachable: The number of missing writers for each unreachable endpoint.
     """
     result = dict(targets)
-    extra: Counter[EndpointKey] = Counter()
-    for failing in (endpoint for endpoint in endpoints if endpoint.key in unreachable):
-        others = [
-            other
+    missing: Counter[tuple[tuple[Cell, ...], Family]] = Counter()
+    for endpoint in endpoints:
+        if endpoint.key in unreachable:
+            missing[endpoint.cells, endpoint.family] += unreachable[endpoint.key]
+    for (cells, family), count in missing.items():
+        # Spread the extra writers evenly. Prefer the same address family, because that group lost capacity.
+        places = sorted(
+            (extra, other.family != family, other.key)
             for other in endpoints
-            if other.key not in unreachable and targets[other.key].count and set(other.cells) & set(failing.cells)
-        ]
-        # Prefer the same address family, because that is the group that lost capacity.
-        others.sort(key=lambda other: (other.family != failing.family, other.key))
-        for _ in range(unreachable[failing.key]):
-            eligible = [other for other in others if extra[other.key] < targets[other.key].count]
-            if not eligible:
-                break
-            chosen = min(eligible, key=lambda other: (extra[other.key], other.family != failing.family, other.key))
-            extra[chosen.key] += 1
-            result[chosen.key] = FloorTarget(targets[chosen.key].count + extra[chosen.key], FloorReason.STAND_IN)
+            if other.key not in unreachable and not set(cells).isdisjoint(other.cells)
+            for extra in range(result[other.key].count - targets[other.key].count, targets[other.key].count)
+        )
+        for _, _, key in places[:count]:
+            result[key] = FloorTarget(result[key].count + 1, FloorReason.STAND_IN)
     return result
 
 
@@ -175,20 +173,20 @@ def _ensure_minimum(
 def _apply_cap(
     policy: PoolPolicy, cap: int, endpoints: Sequence[Endpoint], requested: dict[EndpointKey, FloorTarget]
 ) -> dict[EndpointKey, FloorTarget]:
-    """Fit the floors under the cap: grant each cell its minimum, then one writer per endpoint in each round."""
+    """Fit the floors under the cap: grant one writer per endpoint, each cell's minimum, and then more in rounds."""
     if sum(target.count for target in requested.values()) <= cap:
         return requested
-    granted: Counter[EndpointKey] = Counter()
+    granted = dict.fromkeys(requested, 1)
     for members in _endpoints_by_cell(endpoints).values():
         while sum(granted[key] for key in members) < policy.survivability_min:
             below_target = [key for key in members if granted[key] < requested[key].count]
             granted[min(below_target, key=lambda member: (granted[member], member))] += 1
-    level = 1
-    while sum(granted.values()) < cap and any(granted[key] < target.count for key, target in requested.items()):
+    spare = cap - sum(granted.values())
+    for level in range(2, max(target.count for target in requested.values()) + 1):
         for key, target in requested.items():
-            if granted[key] < min(level, target.count) and sum(granted.values()) < cap:
+            if spare > 0 and granted[key] < min(level, target.count):
                 granted[key] += 1
-        level += 1
+                spare -= 1
     return {
         key: target if granted[key] == target.count else FloorTarget(granted[key], FloorReason.CAPPED)
         for key, target in requested.items()

@@ -207,7 +207,7 @@ def assess(
     Args:
         pending: The generation to assess.
         records: All writers.
-        used: The listed endpoints that should have at least one writer (neither drained nor capped to zero).
+        used: The listed endpoints that should have at least one writer (those that are not drained).
         dialable: The endpoints whose cells must stay covered, including vanished ones in their grace period.
         policy: The current policy.
     """
@@ -218,7 +218,7 @@ def assess(
     # A commit must not take a cell below its minimum, or reduce a cell that is already below it.
     minimum = {cell: min(policy.survivability_min, count) for cell, count in serving.cells.items()}
     short_cells = {group.cell for group in groups if fresh.cells[group.cell] < minimum.get(group.cell, 0)}
-    # The same applies to cells that only vanished or capped endpoints still require.
+    # The same applies to cells that only vanished endpoints still require.
     in_grace = {endpoint.key for endpoint in dialable} - pending.map.by_key.keys()
     kept = count_coverage(
         records, lambda record: is_fresh(record, pending) or (record.active and record.key in in_grace)

@@ -100,6 +100,8 @@ class WriterRecord:
     since: float = 0.0  # When the writer entered its contour.
     last_transition: Transition | None = None
     bound: int = 0  # The number of open routes.
+    unresumable: int = 0  # The number of open routes whose work cannot continue on another tunnel.
+    routine: bool = False  # Whether it drains only because a timer replaced it.
     idle_since: float | None = 0.0  # None while a route is open.
     degraded: frozenset[str] = frozenset()  # The reasons for poor health; empty if healthy.
     closing: Transition | None = None  # Set from the decision to close the tunnel until it has ended.
@@ -127,6 +129,11 @@ class WriterRecord:
     def active(self) -> bool:
         """Whether the writer is live and Active."""
         return self.contour is Contour.ACTIVE and self.closing is None
+
+    @property
+    def postponed(self) -> bool:
+        """Whether the writer is exempt from the force-close deadline, because routine work must end no answer."""
+        return self.routine and self.unresumable > 0
 
     @property
     def serving(self) -> bool:
@@ -205,9 +212,10 @@ class Inventory:
         self.version += 1
         return record
 
-    def count_bound(self, record: WriterRecord, change: int, now: float) -> None:
+    def count_bound(self, record: WriterRecord, change: int, now: float, unresumable: bool = False) -> None:
         """Adjust the writer's route count: +1 when a route is bound, -1 when one ends."""
         record.bound += change
+        record.unresumable += change * unresumable
         if record.bound < 0:
             raise PoolBugError(f"writer {record.writer} has a negative route count")
         if record.bound:
@@ -371,7 +379,8 @@ def sweep_draining(records: Sequence[WriterRecord], policy: PoolPolicy, now: flo
     """Select the draining writers to close or warn about. Fallbacks are exempt.
 
     A writer is closed when it has no routes, at the force-close deadline, or when it is among the oldest of an endpoint
-    that exceeds `drain_threshold`. Reaching `drain_ttl_s` only causes a warning.
+    that exceeds `drain_threshold`. Reaching `drain_ttl_s` only causes a warning. A postponed writer has no deadline,
+    and is the last to be closed for the threshold.
     """
     draining = [r for r in records if r.contour is Contour.DRAINING and r.live and not r.fallback]
     close: dict[WriterRecord, Transition] = {}
@@ -380,6 +389,8 @@ def sweep_draining(records: Sequence[WriterRecord], policy: PoolPolicy, now: flo
         age = now - record.since
         if not record.bound:
             close[record] = Transition.EMPTIED
+        elif record.postponed:
+            continue
         elif age >= policy.force_close_after_s:
             close[record] = Transition.DEADLINE
         elif age >= policy.drain_ttl_s and not record.warned:
@@ -390,6 +401,6 @@ def sweep_draining(records: Sequence[WriterRecord], policy: PoolPolicy, now: flo
             by_endpoint.setdefault(record.key, []).append(record)
     for staying in by_endpoint.values():
         excess = len(staying) - policy.drain_threshold
-        for record in sorted(staying, key=lambda record: (record.since, record.writer))[: max(0, excess)]:
+        for record in sorted(staying, key=lambda r: (r.postponed, r.since, r.writer))[: max(0, excess)]:
             close[record] = Transition.THRESHOLD
     return DrainSweep(tuple(close.items()), tuple(warn))

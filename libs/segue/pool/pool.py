@@ -14,6 +14,7 @@ import asyncio
 import logging
 import random
 import time
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -47,6 +48,7 @@ from .core import PoolCore
 from .events import (
     BeginShutdown,
     BindHeld,
+    CloseWriter,
     CommitGeneration,
     Connected,
     DialAbandoned,
@@ -78,6 +80,9 @@ CONNECT_TIMEOUT_S = 3.0  # From the start of a dial to the first frame.
 
 _LOG = logging.getLogger(__name__)
 _CLOSE_TIMEOUT_S = 3.0  # Time after the shutdown deadline for tunnels to close gracefully.
+# A closing tunnel costs the event loop about a millisecond, and a swap retires hundreds of them at once.
+_CLOSES_PER_BATCH = 8
+_CLOSE_INTERVAL_S = 0.02
 _LEAVING = frozenset({CloseReason.SHUTDOWN, CloseReason.RETIRED, CloseReason.DONE})
 
 
@@ -227,6 +232,8 @@ class TunnelPool:
         self._background_tasks: set[asyncio.Task[None]] = set()
         self._commit_task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._closes: deque[CloseWriter] = deque()  # At most one for each writer.
+        self._close_timer: asyncio.TimerHandle | None = None
         self._state_changed = asyncio.Event()
         self._released = asyncio.Event()
         self._held = 0
@@ -249,8 +256,9 @@ class TunnelPool:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in (self._timer, self._close_timer):
+            if timer is not None:
+                timer.cancel()
 
     # --- Public interface ---
 
@@ -258,7 +266,14 @@ class TunnelPool:
         """Give the pool the complete endpoint map. Call this whenever the map is read."""
         self._feed(MapRead(tuple(endpoints), revision))
 
-    async def bind(self, target: WorkerTarget, first_payload: bytes, on_closed: OnClosed | None = None) -> Route:
+    async def bind(
+        self,
+        target: WorkerTarget,
+        first_payload: bytes,
+        on_closed: OnClosed | None = None,
+        *,
+        unresumable: bool = False,
+    ) -> Route:
         """Open a route to `target` and queue its first payload. No route exists if this raises.
 
         If the worker has no tunnel, this waits until it has one. The caller limits the wait by cancelling it.
@@ -267,6 +282,7 @@ class TunnelPool:
             target: The worker to reach.
             first_payload: The message that opens the route.
             on_closed: Called exactly once when the route ends.
+            unresumable: The route's work cannot continue on another tunnel, so a periodic swap waits for it.
 
         Raises:
             PoolClosingError: If the pool is shutting down.
@@ -276,7 +292,7 @@ class TunnelPool:
         """
         while True:
             async with self._registry.binding_lock:
-                route = self._try_bind(target, first_payload, on_closed)
+                route = self._try_bind(target, first_payload, on_closed, unresumable)
             if route is not None:
                 return route
             if not self._core.running:
@@ -290,6 +306,10 @@ class TunnelPool:
     def drained(self, worker: str) -> frozenset[str]:
         """Return the worker's addresses that an operator has drained."""
         return self._core.drained(worker)
+
+    def expected_workers(self) -> frozenset[str]:
+        """Return the listed workers, except those that are drained or could not be dialed."""
+        return self._core.expected_workers()
 
     def identify(self, tunnel: Tunnel, epoch: int) -> None:
         """Record the epoch that a worker reported on a tunnel, so that tunnels to an old process can be closed."""
@@ -332,16 +352,6 @@ class TunnelPool:
             dict(counters.routes_closed),
             dict(counters.dropped),
         )
-
-    async def wait_ready(self, timeout_s: float) -> bool:
-        """Wait until the pool is ready. Return False on timeout."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                while not self._core.readiness.ready:
-                    await self._state_changed.wait()
-        except TimeoutError:
-            return False
-        return True
 
     async def shutdown(self, grace_s: float) -> bool:
         """Refuse new routes, give open ones `grace_s` to finish and close all tunnels. Return False on timeout."""
@@ -440,11 +450,9 @@ class TunnelPool:
 
     def _apply(self, effects: Effects) -> None:
         hooks = self._hooks
-        for close in effects.closes:
-            writer = self._writers.get(close.writer)
-            if writer is not None:
-                reason = CloseReason.RETIRED if self._core.running else CloseReason.SHUTDOWN
-                writer.tunnel.close(reason, f"retired by the pool: {close.reason.value}")
+        self._closes += effects.closes
+        if self._closes and (self._close_timer is None or not self._core.running):
+            self._close_batch()
         for cancelled in effects.cancels:
             task = self._writer_tasks.get(cancelled)
             if task is not None and not task.cancelling():
@@ -462,7 +470,7 @@ class TunnelPool:
                 run_callback(hooks.on_notice, notice)
         if effects.readiness is not None and hooks.on_readiness is not None:
             run_callback(hooks.on_readiness, effects.readiness)
-        if effects.retry_binds or effects.readiness is not None:
+        if effects.retry_binds:
             self._state_changed.set()
             self._state_changed = asyncio.Event()
         if effects.released:
@@ -470,25 +478,43 @@ class TunnelPool:
         if effects.wake_at is not None:
             self._set_timer(effects.wake_at)
 
+    def _close_batch(self) -> None:
+        """Close the next few tunnels and schedule the others. At shutdown, close all of them."""
+        if self._close_timer is not None:
+            self._close_timer.cancel()
+            self._close_timer = None
+        running = self._core.running
+        reason = CloseReason.RETIRED if running else CloseReason.SHUTDOWN
+        for _ in range(min(len(self._closes), _CLOSES_PER_BATCH) if running else len(self._closes)):
+            close = self._closes.popleft()
+            if writer := self._writers.get(close.writer):
+                writer.tunnel.close(reason, f"retired by the pool: {close.reason.value}")
+        if self._closes:
+            self._close_timer = asyncio.get_running_loop().call_later(_CLOSE_INTERVAL_S, self._close_batch)
+
     async def _commit(self, key: GenerationKey) -> None:
         async with self._guard:
             self._feed(CommitGeneration(key))
 
     # --- Binding and callbacks ---
 
-    def _try_bind(self, target: WorkerTarget, first_payload: bytes, on_closed: OnClosed | None) -> Route | None:
+    def _try_bind(
+        self, target: WorkerTarget, first_payload: bytes, on_closed: OnClosed | None, unresumable: bool
+    ) -> Route | None:
         """Open a route on the best writer with room, or return None if there is no writer. Needs the binding lock."""
         full: ChannelFullError | None = None
         for record in self._core.candidates(target, self._load_of):
             writer = self._writers[record.writer]
             try:
-                route = writer.tunnel.open_locked(first_payload, self._track_close(writer.writer, on_closed))
+                route = writer.tunnel.open_locked(
+                    first_payload, self._track_close(RouteUnbound(writer.writer, unresumable), on_closed)
+                )
             except ChannelFullError as error:
                 full = error
                 continue
             except TunnelClosedError:
                 continue  # The tunnel is closing, and the core has not been notified yet.
-            self._feed(RouteBound(writer.writer))
+            self._feed(RouteBound(writer.writer, unresumable))
             return route
         if full is not None:
             raise full
@@ -498,9 +524,9 @@ class TunnelPool:
         tunnel = self._writers[writer].tunnel
         return tunnel.routes + tunnel.writer.waiting_items
 
-    def _track_close(self, writer: WriterId, on_closed: OnClosed | None) -> OnClosed:
+    def _track_close(self, unbound: RouteUnbound, on_closed: OnClosed | None) -> OnClosed:
         def on_route_closed(route: Route, closed: Closed) -> None:
-            self._feed(RouteUnbound(writer))
+            self._feed(unbound)
             if on_closed is not None:
                 on_closed(route, closed)
 

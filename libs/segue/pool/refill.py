@@ -189,6 +189,10 @@ class Refill:
         """Return the endpoint's dials in flight."""
         return list(self._by_endpoint.get(key, {}).values())
 
+    def has_room(self, cells: Collection[Cell]) -> bool:
+        """Return whether each of these cells has fewer than `DIALS_PER_CELL` dials in flight."""
+        return all(sum(cell in dial.endpoint.cells for dial in self.dials.values()) < DIALS_PER_CELL for cell in cells)
+
     def allowed(
         self, requests: Sequence[DialRequest], now: float, outage: Collection[EndpointKey] = ()
     ) -> tuple[list[DialRequest], float | None]:
@@ -239,7 +243,7 @@ class Refill:
 
 
 class Probes:
-    """Schedules test connections to endpoints that are quarantined or have a target of zero writers.
+    """Schedules test connections to endpoints that are quarantined.
 
     A successful probe ends a quarantine. A failed probe has no effect, so probing never prolongs an outage.
     """
@@ -253,7 +257,7 @@ class Probes:
 
         The first probe is due one interval after an endpoint becomes unused.
         """
-        unused = list(unused)
+        unused = dict.fromkeys(unused)
         for key in [key for key in self._last_probe_at if key not in unused and key not in self.in_flight]:
             del self._last_probe_at[key]
         due = []

@@ -1,18 +1,25 @@
 """Report the router's readiness.
 
-A new router is ready once it reaches the catalog's workers, or if the catalog lists none. It then stays ready without
-workers, because it must hold the requests that wait for one. Only with `serve_partial` off does it turn unready again,
-while listed workers are out of reach.
+A new router is ready once it has heartbeats from most of the reachable workers, or if the catalog lists none. Earlier,
+it would crowd its requests onto a few workers and miss their cached prefixes. It then stays ready without workers,
+because it must hold the requests that wait for one. Only with `serve_partial` off does it turn unready again, while
+listed workers are out of reach.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from segue.pool.pool import TunnelPool
 from segue.pool.readiness import Readiness, ReadinessState
 from segue.service.lifecycle import Service
 from segue_router.catalog.endpoint_map import EndpointMap
+from segue_router.workers.monitor import WorkerMonitor
+
+_KNOWN_FRACTION = 0.9
+_MAX_START_S = 30.0  # After this time, a new router no longer waits for workers.
+_START_POLL_S = 0.05
 
 _NOT_READY_REASONS = {
     ReadinessState.NO_MAP: "no endpoint map was received",
@@ -30,26 +37,49 @@ class ReadinessReporter:
         self._service = service
         self._changed = asyncio.Event()
         self._reported = asyncio.Event()
+        self._started = asyncio.Event()
 
     def update(self) -> None:
         """Report again, because the pool's readiness or the endpoint map has changed."""
         self._changed.set()
 
-    async def wait_reported(self) -> None:
-        """Wait until `run` has made its first report."""
+    async def wait_started(self, timeout_s: float) -> None:
+        """Wait for the first report of `run`, and then up to `timeout_s` for the router to become ready."""
         await self._reported.wait()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._started.wait()
 
-    async def run(self, pool: TunnelPool, endpoints: EndpointMap) -> None:
+    async def run(self, pool: TunnelPool, endpoints: EndpointMap, monitor: WorkerMonitor) -> None:
         """Report each change until cancelled. The first endpoint map must have arrived."""
-        ready = False
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _MAX_START_S
         while True:
             self._changed.clear()
             readiness = pool.readiness
-            needs_no_tunnel = not endpoints.endpoints or (ready and pool.policy.serve_partial)
-            ready = readiness.ready or (needs_no_tunnel and readiness.state is not ReadinessState.CLOSING)
-            await self._service.set_ready(None if ready else _not_ready_reason(readiness))
+            is_starting = not self._started.is_set() and loop.time() < deadline
+            needs_no_tunnel = not endpoints.endpoints or (not is_starting and pool.policy.serve_partial)
+            if readiness.state is ReadinessState.CLOSING or not (readiness.ready or needs_no_tunnel):
+                reason = _not_ready_reason(readiness)
+            else:
+                reason = _too_few_workers(pool, monitor) if is_starting and endpoints.endpoints else None
+            await self._service.set_ready(reason)
             self._reported.set()
-            await self._changed.wait()
+            if reason is None:
+                self._started.set()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_START_POLL_S if is_starting else None):
+                    await self._changed.wait()
+
+
+def _too_few_workers(pool: TunnelPool, monitor: WorkerMonitor) -> str | None:
+    """Return the text that `/readyz` shows while too many reachable workers have not sent a heartbeat."""
+    silent = {record.worker for record in monitor.registry.records() if record.silent}
+    known = monitor.fleet.views().keys()
+    reachable = len((pool.expected_workers() - silent) | known)
+    if len(known) >= _KNOWN_FRACTION * reachable:
+        return None
+    return f"only {len(known)} of {reachable} reachable workers have sent a heartbeat"
 
 
 def _not_ready_reason(readiness: Readiness) -> str:

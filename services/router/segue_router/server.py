@@ -158,7 +158,7 @@ class Router:
         )
 
     async def start(self) -> None:
-        """Start serving, then wait for the first endpoint map and, briefly, for tunnels to its workers.
+        """Start serving, then wait for the first endpoint map and, briefly, for its workers' heartbeats.
 
         Raises:
             StartError: If the port is taken or the catalog stays unavailable for `startup_wait_s`.
@@ -182,10 +182,8 @@ class Router:
             await self.endpoints.wait_first(_FIRST_MAP_TIMEOUT_S)
         await service.start()
         await self.endpoints.wait_first(self._settings.startup_wait_s)
-        if self.endpoints.endpoints:
-            await self.workers.pool.wait_ready(_POOL_START_TIMEOUT_S)
-        service.spawn(self.readiness.run(self.workers.pool, self.endpoints), "readiness")
-        await self.readiness.wait_reported()
+        service.spawn(self.readiness.run(self.workers.pool, self.endpoints, self.monitor), "readiness")
+        await self.readiness.wait_started(_POOL_START_TIMEOUT_S)
 
     async def drain(self, grace_s: float) -> None:
         """Refuse new requests and let running ones finish. Ingresses resume those that outlast `grace_s` elsewhere."""

@@ -33,8 +33,9 @@ def test_floors_respect_the_minimum_and_the_cap(
         for cell in entry.cells:
             total[cell] += targets[entry.key].count
     assert all(count >= minimum for count in total.values())
+    assert all(target.count >= 1 for target in targets.values())
     if cap:
-        needed = minimum * len(total)
+        needed = len(endpoints) + (minimum - 1) * len(total)
         assert sum(target.count for target in targets.values()) <= max(cap, needed)
     else:
         assert all(target.count >= per_endpoint for target in targets.values())

@@ -307,7 +307,11 @@ class PoolMachine(RuleBasedStateMachine):
 
 
 @pytest.mark.slow
-def test_invariants_hold_under_random_events(soak: bool) -> None:
+@pytest.mark.parametrize("endpoints_per_deferred_event", [100, 1])
+def test_invariants_hold_under_random_events(
+    soak: bool, endpoints_per_deferred_event: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("segue.pool.core.ENDPOINTS_PER_DEFERRED_EVENT", endpoints_per_deferred_event)
     budget = settings(
         max_examples=4_000 if soak else 60,
         stateful_step_count=60 if soak else 40,

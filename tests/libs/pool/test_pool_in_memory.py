@@ -83,10 +83,10 @@ async def test_readiness_changes_are_reported() -> None:
             ReadinessState.STARTING,
             ReadinessState.READY,
         ]
-        assert await harness.pool.wait_ready(TIMEOUT_S)
+        assert harness.pool.readiness.ready
         await harness.pool.shutdown(0.1)
         assert harness.readiness_changes[-1].state is ReadinessState.CLOSING
-        assert not await harness.pool.wait_ready(0.01)
+        assert not harness.pool.readiness.ready
 
 
 @pytest.mark.usefixtures("spread_routes")
@@ -203,3 +203,13 @@ async def test_broken_invariant_is_reported_once() -> None:
             harness.pool.drain("unknown")
         harness.pool.swap()
     assert crashes == [caught.value]
+
+
+@virtual_time
+async def test_a_swap_closes_its_old_tunnels_a_few_at_a_time() -> None:
+    async with memory_pool(TEST_POLICY.updated(writers_per_endpoint=20)) as harness:
+        old = [writer.tunnel for writer in published(harness.pool)]
+        harness.pool.swap()
+        await until(lambda: any(tunnel.closed for tunnel in old))
+        assert sum(tunnel.closed is not None for tunnel in old) == 8
+        await until(lambda: all(tunnel.closed for tunnel in old))

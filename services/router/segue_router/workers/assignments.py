@@ -174,7 +174,9 @@ class Assignments:
                 case NoCoverage.FAIL:
                     self._report_dropped(assignment, f"no tunnel to worker {assignment.worker}")
                     return
-            assignment.route = await self._pool.bind(target, self._codec.encode(offer))
+            assignment.route = await self._pool.bind(
+                target, self._codec.encode(offer), unresumable=offer.request.unresumable
+            )
         except (PoolClosingError, ChannelFullError, TooManyRoutesError, PayloadTooLargeError) as error:
             self._report_dropped(assignment, str(error))
         except EncodingError as error:
