@@ -1,7 +1,8 @@
-"""A worker sends heartbeats on one of its two tunnels to a router, and switches cleanly when that tunnel breaks."""
+"""A worker sends heartbeats on one of its two tunnels to a router, and switches cleanly when that tunnel ends."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from itertools import pairwise
 
@@ -9,11 +10,12 @@ import pytest
 
 from segue.contracts.v1 import registration_pb2
 from segue.controller.discovery import DiscoveryEffect, HeartbeatAccepted, WorkerRegistry
-from segue.controller.protocol import Heartbeat
+from segue.controller.protocol import CompletedDelivery, ErrorDelivery, Heartbeat
 from segue.controller.wire.convert import to_proto
-from tests.services.router.support.harness import eventually
+from segue_worker.endpoint.observer import ResidencyCursor
+from tests.services.router.support.harness import eventually, request
 from tests.services.router.support.harness import running as router_running
-from tests.services.worker.harness import EPOCH
+from tests.services.worker.harness import EPOCH, SALT
 from tests.services.worker.harness import running as worker_running
 from tests.support.fault_proxy import FaultProxy
 
@@ -67,11 +69,51 @@ async def test_heartbeats_arrive_once_and_in_order_across_tunnel_losses(monkeypa
             assert all(after > before for before, after in pairwise(sequences)), "duplicated or reordered"
             assert all(accepted for _, _, accepted in recorder.received)
             assert not harness.router.monitor.registry.rejected
-            # Heartbeats never return to an earlier tunnel, and the first one on each tunnel is a full snapshot.
+            # Heartbeats never return to an earlier tunnel, and only the very first one is a snapshot.
             carriers = recorder.tunnels()
             assert len(set(carriers)) == len(carriers) >= LOSSES
-            for (before, _, _), (tunnel, heartbeat, _) in pairwise(recorder.received):
-                assert heartbeat.snapshot or tunnel == before
+            assert [heartbeat.sequence for _, heartbeat, _ in recorder.received if heartbeat.snapshot] == [1]
             assert harness.metric("workers") == 1
             for loss in ("process", "silence", "retired"):
                 assert harness.metric("worker_losses_total", loss=loss) == 0
+
+
+async def test_periodic_swaps_under_load_fetch_no_snapshot_and_end_no_unresumable_answer() -> None:
+    policy = {"reinit_interval_s": 0.1, "drain_ttl_s": 0, "force_close_s": 0.001}
+    async with worker_running(heartbeat_s=0.002, num_pages=4_096) as worker, router_running(pool=policy) as harness:
+        router = harness.router
+        recorder = HeartbeatRecorder(router.monitor.registry)
+        model, endpoint = to_proto(worker.model), to_proto(worker.observer.endpoint())
+        assert isinstance(model, registration_pb2.Model) and isinstance(endpoint, registration_pb2.Endpoint)
+        harness.catalog.names["m"] = [model]
+        await harness.catalog.put(endpoint)
+
+        async def generate(number: int, max_tokens: int) -> None:
+            prompt = tuple(range(number, number + 300))
+            submitted = request(300, max_tokens, tokens=prompt, tenant_salt=SALT, unresumable=True)
+            route = (await harness.ingress.submit(submitted)).route
+            while not isinstance(
+                end := harness.ingress.codec.decode(await route.receive()), CompletedDelivery | ErrorDelivery
+            ):
+                pass
+            assert isinstance(end, CompletedDelivery) and end.served.attempts == 1, end
+
+        async def wait_for_swaps(count: int) -> None:
+            generation = router.workers.pool.status().pool.generation + count
+            await eventually(lambda: router.workers.pool.status().pool.generation >= generation, "swaps")
+
+        worker.engine.pause()
+        long_answer = asyncio.create_task(generate(0, 4))
+        await eventually(lambda: len(worker.machine) == 1, "an assignment")
+        await wait_for_swaps(3)  # Its tunnel is now long past the force-close deadline.
+        worker.engine.resume()
+        await long_answer
+        swaps, number = asyncio.create_task(wait_for_swaps(6)), 0
+        while not swaps.done():
+            await generate(number := number + 1, 20)
+        await swaps
+
+        assert [heartbeat.sequence for _, heartbeat, _ in recorder.received if heartbeat.snapshot] == [1]
+        assert len(recorder.tunnels()) > 1 and not router.monitor.losses and not router.monitor.registry.rejected
+        advertised = len(worker.observer.heartbeat(0, ResidencyCursor())[0].resident)
+        await eventually(lambda: router.monitor.fleet.index.count("w") == advertised, "the router knows every prefix")

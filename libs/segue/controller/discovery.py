@@ -6,9 +6,9 @@ process and elects one of them to carry the heartbeats. The registry applies the
 - A heartbeat is accepted only if it arrives on a tunnel to that worker, belongs to the worker's newest epoch, and has a
   higher sequence number than the previous heartbeat.
 - Closing a tunnel to an old epoch ends the assignments on that tunnel and does not affect the current process.
-- Heartbeats report cached prefixes incrementally. After a sequence gap or an election, the registry requests a snapshot
-  of the device and ignores incremental changes to it until the snapshot arrives.
-- Listing a worker's RAM and SSD takes many heartbeats, so it is requested only if changes were lost or discarded.
+- Heartbeats report cached prefixes incrementally. An election names the last one that arrived, and the worker continues
+  from there, so replacing a tunnel loses no change. Only the first election of a process fetches a snapshot.
+- After a sequence gap or a silence, the registry requests a snapshot and ignores changes to the device until it comes.
 - A process becomes unavailable when its last tunnel closes, it falls silent, or a newer epoch appears.
 """
 
@@ -42,18 +42,18 @@ class WorkerUnavailable:
 
 @dataclass(frozen=True, slots=True)
 class Elect:
-    """Send `ElectTunnel(term)` on this tunnel."""
+    """Send `ElectTunnel(term, sequence)` on this tunnel."""
 
     tunnel: int
     term: int
+    sequence: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class AskSnapshot:
-    """Send `SnapshotRequest(held)` on this tunnel."""
+    """Send `SnapshotRequest` on this tunnel."""
 
     tunnel: int
-    held: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,14 +235,15 @@ class WorkerRegistry:
             self._tunnels[tunnel] = (heartbeat.worker, heartbeat.epoch)
             record.tunnels.append(tunnel)
         if record.elected is None:
-            self._elect(record, effects)
-        gap = heartbeat.sequence != record.sequence + 1
+            record.elected = tunnel  # The worker uses it because of an election under an outdated epoch.
+        gap = heartbeat.sequence - heartbeat.repeats != record.sequence + 1
         reset = heartbeat.snapshot or gap
-        needs_listing = (gap or record.silent) and not heartbeat.held_reset
-        record.awaiting_listing = needs_listing or (record.awaiting_listing and not heartbeat.held_reset)
-        record.awaiting_snapshot = (gap or record.awaiting_snapshot) and not heartbeat.snapshot
-        if record.awaiting_snapshot or needs_listing:
-            effects.append(AskSnapshot(tunnel, needs_listing))
+        missed_changes = gap or record.silent
+        record.awaiting_listing = (missed_changes or record.awaiting_listing) and not heartbeat.held_reset
+        record.awaiting_snapshot = (missed_changes or record.awaiting_snapshot) and not heartbeat.snapshot
+        # One request is enough: a lost answer shows as another gap, and an election replaces a lost request.
+        if missed_changes and not (heartbeat.snapshot and heartbeat.held_reset):
+            effects.append(AskSnapshot(record.elected))
         record.sequence = heartbeat.sequence
         record.last_heartbeat_ms, record.silent = now_ms, False
         record.heartbeat = heartbeat
@@ -303,8 +304,8 @@ class WorkerRegistry:
         return record
 
     def _elect(self, record: WorkerRecord, effects: list[DiscoveryEffect]) -> None:
-        """Move the heartbeats to the oldest tunnel and request a snapshot."""
+        """Move the heartbeats to the oldest tunnel."""
         self._last_term += 1
         record.elected = record.tunnels[0]
-        record.awaiting_snapshot = True
-        effects += [Elect(record.elected, self._last_term), AskSnapshot(record.elected, record.awaiting_listing)]
+        is_complete = not (record.awaiting_snapshot or record.awaiting_listing)
+        effects.append(Elect(record.elected, self._last_term, record.sequence if is_complete else 0))

@@ -514,7 +514,8 @@ class Heartbeat:
 
     `resident` and `gone` are changes on the device since the previous heartbeat, unless `snapshot` is set. `held` has
     changes to the RAM and SSD tiers, whose contents are listed over several heartbeats after `held_reset`. `sequence`
-    counts from 1 for each router, so that the router can detect a missed change.
+    counts from 1 for each router, so that the router can detect a missed change. After an election, a heartbeat also
+    `repeats` the changes of the preceding ones that were lost with the old tunnel.
     """
 
     worker: str
@@ -538,20 +539,23 @@ class Heartbeat:
     tokenizer: str = ""
     held: tuple[HeldObjects, ...] = ()
     held_reset: bool = False
+    repeats: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
-    """Asks a worker for a snapshot of its device and, with `held`, for a new listing of its RAM and SSD tiers."""
-
-    held: bool = False
+    """Asks a worker for a snapshot of its device and a new listing of its RAM and SSD tiers."""
 
 
 @dataclass(frozen=True, slots=True)
 class ElectTunnel:
-    """Tells a worker to send this router's heartbeats on this tunnel. The highest `term` wins."""
+    """Tells a worker to send this router's heartbeats on this tunnel. The highest `term` wins.
+
+    The worker continues from heartbeat `sequence`. With 0, it starts with a snapshot and a new listing.
+    """
 
     term: int
+    sequence: int = 0
 
 
 @dataclass(frozen=True, slots=True)

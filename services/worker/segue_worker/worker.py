@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from typing import Self
 
 from segue.controller.fences import Fence
@@ -65,11 +65,9 @@ class Worker:
         )
         self.servicer = WorkerServicer(self.interpreter, self.observer, self.drainer, storage.peer_server)
         self.attach = AttachServer(self.interpreter, self.heartbeats)
-        self._event_loop = asyncio.get_running_loop()
         self._cleanup = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        self.storage.journal.listen(self._on_chunk_cached)
         self.engine.start(self.interpreter.on_engine_events)
         # Shutdown runs from the bottom up, so that no memory is freed while a request or restore still uses it.
         self._cleanup.push_async_callback(self.storage.aclose)
@@ -122,8 +120,3 @@ class Worker:
         while True:
             self.engine.set_tier_costs(self.storage.tier_costs())
             await asyncio.sleep(_TIER_COST_INTERVAL_S)
-
-    def _on_chunk_cached(self) -> None:
-        """Notify routers, which may be holding requests until peers can fetch the chunk. Runs on storage threads."""
-        with suppress(RuntimeError):  # The event loop may have closed.
-            self._event_loop.call_soon_threadsafe(self.heartbeats.send_soon)

@@ -30,13 +30,24 @@ def type_names(effects: list[object]) -> list[str]:
     return [type(effect).__name__ for effect in effects]
 
 
-def test_first_tunnel_is_elected_and_asked_for_a_snapshot() -> None:
+def test_the_first_election_is_the_only_request_for_a_snapshot() -> None:
     registry = WorkerRegistry()
-    assert registry.tunnel_opened(1, "w", 0) == [Elect(1, 1), AskSnapshot(1)]
-    assert type_names(registry.heartbeat_received(1, heartbeat(1), 1)) == ["AskSnapshot", "HeartbeatAccepted"]
-    effects = registry.heartbeat_received(1, heartbeat(2, snapshot=True), 2)
-    assert effects == [HeartbeatAccepted(heartbeat(2, snapshot=True), True, True)]
-    assert registry.heartbeat_received(1, heartbeat(3), 3) == [HeartbeatAccepted(heartbeat(3), False, True)]
+    assert registry.tunnel_opened(1, "w", 0) == [Elect(1, 1, sequence=0)]
+    first = heartbeat(1, snapshot=True, held_reset=True)
+    assert registry.heartbeat_received(1, first, 2) == [HeartbeatAccepted(first, True, True)]
+    assert registry.heartbeat_received(1, heartbeat(2), 3) == [HeartbeatAccepted(heartbeat(2), False, True)]
+
+
+def test_heartbeats_that_are_lost_in_an_election_and_repeated_leave_no_gap() -> None:
+    registry = WorkerRegistry()
+    for tunnel in (1, 2, 3):
+        registry.tunnel_opened(tunnel, "w", 0, epoch=1)
+    registry.heartbeat_received(1, heartbeat(1, snapshot=True, held_reset=True), 1)
+    assert registry.tunnel_closed(1, 2, orderly=True) == [RoutesEnded(1), Elect(2, 2, sequence=1)]
+    assert registry.tunnel_closed(2, 2, orderly=True) == [RoutesEnded(2), Elect(3, 3, sequence=1)]
+    repeated = heartbeat(4, repeats=2)
+    assert registry.heartbeat_received(3, repeated, 3) == [HeartbeatAccepted(repeated, False, True)]
+    assert registry.heartbeat_received(3, heartbeat(7, repeats=1), 4)[0] == AskSnapshot(3)
 
 
 def test_the_loss_of_a_draining_worker_says_so() -> None:
@@ -51,8 +62,8 @@ def test_sequence_gap_discards_prefixes_until_a_snapshot() -> None:
     registry.tunnel_opened(1, "w", 0)
     registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
     effects = registry.heartbeat_received(1, heartbeat(3), 2)
-    assert effects == [AskSnapshot(1, held=True), HeartbeatAccepted(heartbeat(3), True, False)]
-    assert type_names(registry.heartbeat_received(1, heartbeat(4), 3)) == ["AskSnapshot", "HeartbeatAccepted"]
+    assert effects == [AskSnapshot(1), HeartbeatAccepted(heartbeat(3), True, False)]
+    assert registry.heartbeat_received(1, heartbeat(4), 3) == [HeartbeatAccepted(heartbeat(4), False, False)]
     assert registry.heartbeat_received(1, heartbeat(5, snapshot=True), 4) == [
         HeartbeatAccepted(heartbeat(5, snapshot=True), True, True)
     ]
@@ -81,7 +92,7 @@ def test_losing_one_of_two_tunnels_ends_its_routes_and_elects_the_other() -> Non
     registry.tunnel_opened(1, "w", 0, epoch=1)
     assert registry.tunnel_opened(2, "w", 0, epoch=1) == []
     registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
-    assert registry.tunnel_closed(1, 2) == [RoutesEnded(1), Elect(2, 2), AskSnapshot(2)]
+    assert registry.tunnel_closed(1, 2) == [RoutesEnded(1), Elect(2, 2, sequence=1)]
     assert registry.tunnel_to("w", 1) == 2
     assert registry.tunnel_closed(2, 3) == [WorkerRemoved("w", 1), WorkerUnavailable("w", 1, Loss.PROCESS)]
     assert registry.record("w") is None and registry.tunnel_to("w", 1) is None
@@ -125,7 +136,7 @@ def test_tunnel_opened_under_an_old_epoch_can_be_rebound() -> None:
     record = registry.record("w")
     assert record is not None and (record.epoch, record.tunnels, record.elected) == (2, [1, 2], 1)
     # The process now has two tunnels, so it survives the loss of the first.
-    assert registry.tunnel_closed(1, 2) == [RoutesEnded(1), Elect(2, 3), AskSnapshot(2)]
+    assert registry.tunnel_closed(1, 2) == [RoutesEnded(1), Elect(2, 2, sequence=1)]
     for tunnel, epoch in ((9, 2), (2, 1), (2, 3)):
         assert registry.rebind_tunnel(tunnel, epoch) == []
     assert registry.record("w") is record and record.tunnels == [2]
@@ -141,22 +152,19 @@ def test_heartbeat_timeout_is_reported_once_and_the_worker_can_recover() -> None
     assert type_names(registry.heartbeat_received(1, heartbeat(2), 8_000)) == ["AskSnapshot", "HeartbeatAccepted"]
 
 
-def test_ram_and_ssd_are_listed_again_only_if_changes_were_lost() -> None:
+def test_an_election_replaces_a_request_that_may_have_been_lost() -> None:
     registry = WorkerRegistry()
-    for tunnel in (1, 2, 3, 4):
+    for tunnel in (1, 2, 3):
         registry.tunnel_opened(tunnel, "w", 0, epoch=1)
     registry.heartbeat_received(1, heartbeat(1, snapshot=True, held_reset=True), 1)
-    assert registry.tunnel_closed(1, 2)[-1] == AskSnapshot(2, held=False)
-    assert type_names(registry.heartbeat_received(2, heartbeat(2, snapshot=True), 3)) == ["HeartbeatAccepted"]
-
-    registry.tunnel_closed(2, 4)  # It takes heartbeat 3 with it.
-    assert registry.heartbeat_received(3, heartbeat(4, snapshot=True), 5)[0] == AskSnapshot(3, held=True)
-    assert type_names(registry.heartbeat_received(3, heartbeat(5), 6)) == ["HeartbeatAccepted"]
-    assert registry.tunnel_closed(3, 7)[-1] == AskSnapshot(4, held=True)  # The first request may be lost too.
-    registry.heartbeat_received(4, heartbeat(6, snapshot=True, held_reset=True), 8)
+    assert registry.heartbeat_received(1, heartbeat(3, snapshot=True), 2)[0] == AskSnapshot(1)  # For RAM and SSD.
+    assert type_names(registry.heartbeat_received(1, heartbeat(4), 3)) == ["HeartbeatAccepted"]
+    assert registry.tunnel_closed(1, 4)[-1] == Elect(2, 2, sequence=0)
+    assert len(registry.heartbeat_received(2, heartbeat(6, snapshot=True, held_reset=True), 5)) == 1
+    assert registry.tunnel_closed(2, 6)[-1] == Elect(3, 3, sequence=6)
 
     registry.tick(10_000)
-    assert registry.heartbeat_received(4, heartbeat(7, snapshot=True), 10_001)[0] == AskSnapshot(4, held=True)
+    assert registry.heartbeat_received(3, heartbeat(7, snapshot=True), 10_001)[0] == AskSnapshot(3)
 
 
 def test_worker_that_never_sends_a_heartbeat_expires() -> None:

@@ -255,11 +255,11 @@ class FakeRouter:
         await until(lambda: any(map(matches, self.heartbeats[start:])))
         return next(filter(matches, self.heartbeats[start:]))
 
-    def elect(self, term: int = 1) -> None:
-        self.tunnel.try_control(CODEC.encode(ElectTunnel(term)))
+    def elect(self, term: int = 1, sequence: int = 0) -> None:
+        self.tunnel.try_control(CODEC.encode(ElectTunnel(term, sequence)))
 
-    def request_snapshot(self, held: bool = False) -> None:
-        self.tunnel.try_control(CODEC.encode(SnapshotRequest(held)))
+    def request_snapshot(self) -> None:
+        self.tunnel.try_control(CODEC.encode(SnapshotRequest()))
 
     async def offer(
         self,

@@ -132,7 +132,7 @@ class RoomFound:
 
 @dataclass(frozen=True, slots=True)
 class WorkerConnected:
-    """A worker process sent a heartbeat with a full snapshot, as it does after every reconnect."""
+    """A worker process sent a heartbeat with a full snapshot, as it does after the router had lost it."""
 
     worker: str
     epoch: int

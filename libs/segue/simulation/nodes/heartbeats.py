@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 
 from segue.controller.protocol import (
@@ -21,6 +21,7 @@ from segue.simulation.core.schedule import WorkerSpec
 from segue.simulation.core.workload import BYTES_PER_TOKEN, FINGERPRINT, GROUP
 
 TIER_LATENCY_MS = 1.0
+_REMEMBERED_HEARTBEATS = 4
 
 Prefixes = dict[tuple[str, Tier], tuple[int, float]]
 """(prefix hash, tier) -> (prefix length, ms until an in-flight prefix is computed)."""
@@ -36,15 +37,21 @@ class HeartbeatStream:
     sequence: int = 0
     term: int = 0  # Of the router's latest election.
     tunnel_id: int = 0  # The elected tunnel, or 0 before the first election.
-    reported: Prefixes | None = None  # None makes the next heartbeat a snapshot.
-    reported_held: Held | None = None  # None makes the next heartbeat list RAM and SSD.
+    base: int = 0  # The heartbeat whose changes the next one continues. 0 makes the next one a snapshot and a listing.
+    reported: dict[int, tuple[Prefixes, Held]] = field(default_factory=dict)  # By sequence number.
+
+    def rewind(self, sequence: int) -> None:
+        """Continue after heartbeat `sequence`, or start over if it is not remembered."""
+        self.base = sequence if sequence in self.reported else 0
 
     def next_heartbeat(self, epoch: int, draining: bool, load: Load, prefixes: Prefixes, held: Held) -> Heartbeat:
         """Build the next heartbeat, and remember `prefixes` and `held` as reported."""
-        spec, snapshot, previous = self.spec, self.reported is None, self.reported or {}
-        self.sequence += 1
-        held_before = self.reported_held
-        self.reported, self.reported_held = prefixes, held
+        spec, snapshot = self.spec, not self.base
+        previous, held_before = self.reported.get(self.base, ({}, {}))
+        repeats = 0 if snapshot else self.sequence - self.base
+        self.base = self.sequence = self.sequence + 1
+        self.reported[self.sequence] = (prefixes, held)
+        self.reported.pop(self.sequence - _REMEMBERED_HEARTBEATS, None)
         return Heartbeat(
             worker=spec.name,
             epoch=epoch,
@@ -69,9 +76,10 @@ class HeartbeatStream:
             held=tuple(
                 HeldObjects(tier, GROUP, _short_hashes(hashes - before), _short_hashes(before - hashes))
                 for tier, hashes in held.items()
-                if hashes != (before := (held_before or {}).get(tier, frozenset()))
+                if hashes != (before := held_before.get(tier, frozenset()))
             ),
-            held_reset=held_before is None,
+            held_reset=snapshot,
+            repeats=repeats,
         )
 
 

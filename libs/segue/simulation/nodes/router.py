@@ -198,9 +198,9 @@ class RouterNode(SimulatedProcess):
             self.env.coverage.add("discovery effect", type(effect).__name__)
             match effect:
                 case discovery.Elect():
-                    self.send(effect.tunnel, ElectTunnel(effect.term))
+                    self.send(effect.tunnel, ElectTunnel(effect.term, effect.sequence))
                 case discovery.AskSnapshot():
-                    self.send(effect.tunnel, SnapshotRequest(effect.held))
+                    self.send(effect.tunnel, SnapshotRequest())
                 case discovery.HeartbeatAccepted(heartbeat):
                     self.fleet.observe(effect, self.env.queue.now)
                     if heartbeat.snapshot:

@@ -149,14 +149,12 @@ class WorkerNode(SimulatedProcess):
                 self.feed(events.HandOverReceived(message))
             case ElectTunnel():
                 if message.term > stream.term:
-                    stream.term, stream.tunnel_id, stream.reported = message.term, tunnel.id, None
+                    stream.term, stream.tunnel_id = message.term, tunnel.id
+                    stream.rewind(message.sequence)
                     self._send_heartbeats([stream])
             case SnapshotRequest():
-                if stream.tunnel_id == tunnel.id:
-                    stream.reported = None
-                    if message.held:
-                        stream.reported_held = None
-                    self._send_heartbeats([stream])
+                stream.rewind(0)
+                self._send_heartbeats([stream])
             case _:
                 self.env.coverage.add("wire", "unexpected-type")
 

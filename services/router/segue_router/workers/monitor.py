@@ -85,6 +85,7 @@ class WorkerMonitor:
         self._feed = feed
         self._clock = ListeningClock(knobs.expiry_ms / 1_000 / STEPS)
         self._tunnels: dict[int, _OpenTunnel] = {}
+        self._unidentified: dict[int, _OpenTunnel] = {}  # The tunnels without an epoch.
         self._covered: set[tuple[str, str]] = set()  # The fingerprints and tokenizers that have a ready worker.
         self._reported_lost_epochs: LRUCache[str, int] = LRUCache(knobs.workers_remembered)
 
@@ -101,13 +102,14 @@ class WorkerMonitor:
         record = self.registry.record(worker)
         if record is not None and record.epoch > epoch and address in self._addresses(record):
             epoch = record.epoch  # Heartbeats from this address have already shown a newer process.
-        self._tunnels[tunnel.tunnel_id] = _OpenTunnel(tunnel, worker, address)
+        self._tunnels[tunnel.tunnel_id] = self._unidentified[tunnel.tunnel_id] = _OpenTunnel(tunnel, worker, address)
         self._apply(self.registry.tunnel_opened(tunnel.tunnel_id, worker, self.listening_ms(), epoch))
         self._identify_tunnels(pool, worker)
 
     def tunnel_closed(self, tunnel: Tunnel, orderly: bool) -> None:
         """Remove a tunnel. Its worker becomes unavailable immediately if this was the last one."""
         self._tunnels.pop(tunnel.tunnel_id, None)
+        self._unidentified.pop(tunnel.tunnel_id, None)
         self._apply(self.registry.tunnel_closed(tunnel.tunnel_id, self.listening_ms(), orderly))
 
     def control_received(self, pool: TunnelPool, tunnel: Tunnel, payload: bytes) -> None:
@@ -149,9 +151,9 @@ class WorkerMonitor:
         for effect in effects:
             match effect:
                 case Elect():
-                    self._send_control(effect.tunnel, ElectTunnel(effect.term))
+                    self._send_control(effect.tunnel, ElectTunnel(effect.term, effect.sequence))
                 case AskSnapshot():
-                    self._send_control(effect.tunnel, SnapshotRequest(effect.held))
+                    self._send_control(effect.tunnel, SnapshotRequest())
                 case WorkerRemoved():
                     self.fleet.forget(effect)
                 case RoutesEnded():
@@ -208,14 +210,14 @@ class WorkerMonitor:
         record = self.registry.record(worker)
         if record is None or not record.sequence:
             return
-        addresses = self._addresses(record)
-        for tunnel_id, entry in self._tunnels.items():
-            if entry.worker == worker and not entry.epoch and entry.address in addresses:
+        for tunnel_id, entry in self._unidentified.items():
+            if entry.worker == worker and entry.address in self._addresses(record):
                 self._apply(self.registry.rebind_tunnel(tunnel_id, record.epoch))
         for tunnel_id in record.tunnels:
             entry = self._tunnels[tunnel_id]
             if entry.epoch != record.epoch:
                 entry.epoch = record.epoch
+                self._unidentified.pop(tunnel_id, None)
                 # Deferred because this may run inside the pool's own callback for the new tunnel.
                 asyncio.get_running_loop().call_soon(pool.identify, entry.tunnel, record.epoch)
 

@@ -117,9 +117,9 @@ class AttachServer:
             return
         match message:
             case ElectTunnel():
-                self._heartbeats.elect(tunnel, message.term)
+                self._heartbeats.elect(tunnel, message.term, message.sequence)
             case SnapshotRequest():
-                self._heartbeats.send_snapshot(tunnel, message.held)
+                self._heartbeats.send_snapshot(tunnel)
             case _:
                 self.ignored_messages += 1
 

@@ -1,11 +1,14 @@
 """Sends heartbeats, which report the worker's load, costs and cached prefixes, to every connected router.
 
 A router opens several tunnels and elects one of them to carry its heartbeats; the election with the highest term wins.
-A router without an elected tunnel gets none. The first heartbeat after an election is a snapshot of the
-device, and later ones carry only changes. The RAM and SSD tiers hold too much for a snapshot. They are listed page by
-page for a new router, and again only if it asks.
+A router without an elected tunnel gets none. Its first heartbeat is a snapshot of the device, and later ones carry only
+changes. The RAM and SSD tiers hold too much for a snapshot, so they are listed page by page.
 
-Heartbeats are numbered per router without gaps, so the router can detect a lost one and request a new snapshot.
+Heartbeats are numbered per router without gaps, so the router can detect a lost one and request a new snapshot. The
+last ones on a closing tunnel are often lost, so an election names the heartbeat from which to continue.
+
+Every router pays for every heartbeat of the fleet. An early heartbeat therefore goes only to the router whose request
+caused a change, and to those that may have requests waiting for room here. A drain is announced to all of them.
 """
 
 from __future__ import annotations
@@ -13,9 +16,11 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
+from segue.controller.protocol import Load, OfferReply
 from segue.controller.wire.codec import TunnelCodec
 from segue.service.logs import get_logger
 from segue.tunnel import ChannelFullError, PayloadTooLargeError, Tunnel, TunnelClosedError
@@ -30,17 +35,22 @@ _PAGE_INTERVALS = 0.85
 """Heartbeat intervals between the pages of a listing, so that a new router is not flooded by a busy fleet."""
 _MAX_REMEMBERED_ROUTERS = 64
 """Disconnected routers are remembered up to this total, so that their numbering continues if they reconnect."""
+_MAX_REMEMBERED_CURSORS = 64
+"""An election can continue from this many recent heartbeats, which is more than a tunnel's window holds."""
 
 
 @dataclass(slots=True, eq=False)
 class _RouterStream:
-    """The heartbeats of one router process."""
+    """The heartbeats of one router process. Times are monotonic seconds."""
 
     last_sequence: int = 0
     term: int = 0
     elected: Tunnel | None = None
-    cursor: ResidencyCursor = field(default_factory=ResidencyCursor)
+    cursors: dict[int, ResidencyCursor] = field(default_factory=dict)  # By sequence number, oldest first.
+    base: int = 0  # The heartbeat that the next one continues. Without its cursor, the next one starts over.
+    due_at: float = 0.0
     next_page_at: float = 0.0
+    may_be_waiting: bool = False  # The last load or reply that the router saw could make it queue a request.
 
 
 class HeartbeatSender:
@@ -53,7 +63,7 @@ class HeartbeatSender:
         self._by_router: dict[str, _RouterStream] = {}
         self._by_tunnel: dict[int, _RouterStream] = {}
         self._highest_sequence = 0
-        self._changed = asyncio.Event()
+        self._rescheduled = asyncio.Event()
 
     def add_tunnel(self, tunnel: Tunnel, router_id: str) -> None:
         """Register a new tunnel. `router_id` is empty if the caller did not identify itself."""
@@ -72,18 +82,18 @@ class HeartbeatSender:
         if stream.elected is tunnel:
             stream.elected = None
 
-    def elect(self, tunnel: Tunnel, term: int) -> None:
-        """Move a router's heartbeats to this tunnel, unless the election is outdated."""
+    def elect(self, tunnel: Tunnel, term: int, sequence: int) -> None:
+        """Move a router's heartbeats to this tunnel and continue after `sequence`, unless the election is outdated."""
         stream = self._by_tunnel.get(tunnel.tunnel_id)
         if stream is not None and term > stream.term:
-            stream.term, stream.elected = term, tunnel
-            self.send_snapshot(tunnel)
+            stream.term, stream.elected, stream.base = term, tunnel, sequence
+            self._send(stream)
+            self._rescheduled.set()
 
-    def send_snapshot(self, tunnel: Tunnel, held: bool = False) -> None:
-        """Send the device's prefixes now, if this tunnel is elected. With `held`, also list the tiers again."""
-        stream = self._by_tunnel.get(tunnel.tunnel_id)
-        if stream is not None and stream.elected is tunnel:
-            stream.cursor = replace(stream.cursor, device_version=None, journal=None if held else stream.cursor.journal)
+    def send_snapshot(self, tunnel: Tunnel) -> None:
+        """Send this tunnel's router the device's prefixes now, and begin to list the tiers again."""
+        if stream := self._by_tunnel.get(tunnel.tunnel_id):
+            stream.base = 0
             self._send(stream)
 
     def last_sequence(self, tunnel_id: int) -> int:
@@ -91,31 +101,59 @@ class HeartbeatSender:
         stream = self._by_tunnel.get(tunnel_id)
         return 0 if stream is None else stream.last_sequence
 
-    def send_soon(self) -> None:
-        """Schedule an early heartbeat. Calls in quick succession share one."""
-        self._changed.set()
+    def send_now(self, tunnel_ids: Iterable[int] | None = None) -> None:
+        """Send a heartbeat to the routers of these tunnels, or to every router, without any rate limit."""
+        for stream in dict.fromkeys(map(self._by_tunnel.get, self._by_tunnel if tunnel_ids is None else tunnel_ids)):
+            if stream is not None:
+                self._send(stream)
 
-    def send_now(self) -> None:
-        """Send a heartbeat to every router, without any rate limit."""
-        self._changed.clear()
-        for stream in dict.fromkeys(self._by_tunnel.values()):
-            self._send(stream)
+    def send_soon(self, tunnel_id: int) -> None:
+        """Schedule an early heartbeat for this tunnel's router. Calls in quick succession share one."""
+        if stream := self._by_tunnel.get(tunnel_id):
+            stream.due_at = min(stream.due_at, time.monotonic() + _DEBOUNCE_S)
+            self._rescheduled.set()
+
+    def note_reply(self, tunnel_id: int, reply: OfferReply) -> None:
+        """Record what an offer's reply tells its router about the room on this worker."""
+        if stream := self._by_tunnel.get(tunnel_id):
+            stream.may_be_waiting |= not reply.accepted or self._is_short_of_room(reply.load)
+
+    def announce_room(self, tunnel_id: int) -> None:
+        """Schedule early heartbeats because an assignment from this tunnel has released its room."""
+        for other_id, stream in self._by_tunnel.items():
+            if other_id == tunnel_id or stream.may_be_waiting:
+                self.send_soon(other_id)
 
     async def run(self) -> None:
-        """Send heartbeats until cancelled."""
+        """Send each router's heartbeat when it is due, until cancelled."""
         while True:
+            self._rescheduled.clear()
+            now = time.monotonic()
+            streams = {stream for stream in self._by_tunnel.values() if stream.elected is not None}
+            for stream in streams:
+                if stream.due_at <= now:
+                    self._send(stream)
             with suppress(TimeoutError):
-                async with asyncio.timeout(self.interval_s * random.uniform(0.9, 1.1)):  # noqa: S311 - jitter
-                    await self._changed.wait()
-                await asyncio.sleep(_DEBOUNCE_S)
-            self.send_now()
+                async with asyncio.timeout(min((stream.due_at - now for stream in streams), default=None)):
+                    await self._rescheduled.wait()
+
+    def _is_short_of_room(self, load: Load) -> bool:
+        """Return whether a router that sees this load would hold back the largest request that fits this worker."""
+        pages, info = load.pages, self._observer.info
+        largest = min(pages.total * info.page_size, info.model.max_context)
+        return load.queue_full or bool(load.saved) or (pages.free + pages.evictable) * info.page_size < largest
 
     def _send(self, stream: _RouterStream) -> None:
         if stream.elected is None:
             return
         now = time.monotonic()
+        stream.due_at = now + self.interval_s * random.uniform(0.9, 1.1)  # noqa: S311 - jitter
         next_page = now >= stream.next_page_at
-        heartbeat, cursor = self._observer.heartbeat(stream.last_sequence + 1, stream.cursor, next_page=next_page)
+        since = stream.cursors.get(stream.base)
+        repeats = 0 if since is None else stream.last_sequence - stream.base
+        heartbeat, cursor = self._observer.heartbeat(
+            stream.last_sequence + 1, since or ResidencyCursor(), next_page=next_page, repeats=repeats
+        )
         try:
             stream.elected.try_control(self._codec.encode(heartbeat))
         except (ChannelFullError, TunnelClosedError):
@@ -123,7 +161,10 @@ class HeartbeatSender:
         except PayloadTooLargeError as error:
             log.error("heartbeat exceeds the tunnel's frame size", error=str(error))
             return
-        stream.last_sequence, stream.cursor = heartbeat.sequence, cursor
+        stream.base = stream.last_sequence = heartbeat.sequence
+        stream.cursors[heartbeat.sequence] = cursor
+        stream.cursors.pop(heartbeat.sequence - _MAX_REMEMBERED_CURSORS, None)
+        stream.may_be_waiting = self._is_short_of_room(heartbeat.load)
         if next_page:
             stream.next_page_at = now + self.interval_s * _PAGE_INTERVALS
         self._highest_sequence = max(self._highest_sequence, heartbeat.sequence)

@@ -93,6 +93,7 @@ class _Admitted:
     offer: Offer
     reservation: Reservation
     trace: AssignmentTrace
+    tunnel_id: int
 
 
 class Interpreter:
@@ -225,7 +226,7 @@ class Interpreter:
         finally:
             results, self._held_results = self._held_results, None
             if results:
-                self._heartbeats.send_now()
+                self._heartbeats.send_now(sink.tunnel_id for sink, _ in results)
             for sink, result in results:
                 sink.send(result)
                 sink.close()
@@ -248,7 +249,7 @@ class Interpreter:
             case PrefillFinished():
                 admitted.trace.start_decode()
                 # Advertise the prompt now: a client that stops the answer early does not wait for the result.
-                self._heartbeats.send_soon()
+                self._heartbeats.send_soon(admitted.tunnel_id)
                 self._inbox.feed(PrefillDone(assignment, event.computed_tokens, event.first_token_ms, event.queued_ms))
             case RangeCompleted():
                 self._checkpoint(admitted.offer, event.range)
@@ -324,7 +325,7 @@ class Interpreter:
                 )
         except AdmissionError as error:
             return ReservationRefused(assignment, error.reason, str(error), queue_ms, self._page_counts())
-        self._admitted[assignment] = _Admitted(offer, reservation, trace)
+        self._admitted[assignment] = _Admitted(offer, reservation, trace, self._sinks[assignment].tunnel_id)
         request = offer.request
         if request.resumed or request.interrupted or not request.choice_index:  # The first choice stands for all.
             self._checkpointer.note_prompt(offer.fingerprint, request, reservation.chunk_hashes)
@@ -352,10 +353,10 @@ class Interpreter:
             sink.close()
 
     def _release(self, assignment: AssignmentId) -> None:
-        offer = self._admitted.pop(assignment).offer
+        admitted = self._admitted.pop(assignment)
         for token_range in self._engine.release(assignment):
-            self._checkpoint(offer, token_range)
-        self._heartbeats.send_soon()
+            self._checkpoint(admitted.offer, token_range)
+        self._heartbeats.announce_room(admitted.tunnel_id)
 
     def _close_orphaned_sinks(self) -> None:
         """Close the sinks of a lost tunnel's assignments, which end without a result."""

@@ -82,7 +82,7 @@ class Observer:
         return self._machine.load(self._engine.queue_ms(), self._engine.stats().largest_group, time.monotonic() * 1e3)
 
     def heartbeat(
-        self, sequence: int, cursor: ResidencyCursor, *, next_page: bool = True
+        self, sequence: int, cursor: ResidencyCursor, *, next_page: bool = True, repeats: int = 0
     ) -> tuple[Heartbeat, ResidencyCursor]:
         """Build a heartbeat with the changes since `cursor` and, with `next_page`, more of an unfinished listing.
 
@@ -104,6 +104,7 @@ class Observer:
             worker=self.worker_id,
             epoch=self._machine.epoch,
             sequence=sequence,
+            repeats=repeats,
             draining=self._machine.draining,
             handing_over=self._machine.handing_over,
             load=self.load(),

@@ -26,6 +26,11 @@ Response = OfferReply | Delta | TokenRun | Result
 class ResponseSink(Protocol):
     """The destination of one assignment's responses."""
 
+    @property
+    def tunnel_id(self) -> int:
+        """The tunnel that carries the responses, or 0 for a direct call."""
+        ...
+
     def send(self, response: Response) -> None:
         """Queue a response."""
         ...
@@ -42,6 +47,7 @@ class TunnelSink:
     """
 
     def __init__(self, route: Route, codec: TunnelCodec, heartbeats: HeartbeatSender) -> None:
+        self.tunnel_id = route.tunnel_id
         self._route = route
         self._codec = codec
         self._heartbeats = heartbeats
@@ -49,7 +55,9 @@ class TunnelSink:
     def send(self, response: Response) -> None:
         if isinstance(response, Result):
             # The result may overtake a heartbeat on another tunnel. This number lets the router wait for it.
-            response = replace(response, heartbeat=self._heartbeats.last_sequence(self._route.tunnel_id))
+            response = replace(response, heartbeat=self._heartbeats.last_sequence(self.tunnel_id))
+        elif isinstance(response, OfferReply):
+            self._heartbeats.note_reply(self.tunnel_id, response)
         self._route.post(self._codec.encode(response))
 
     def close(self) -> None:
@@ -62,6 +70,8 @@ class StreamSink:
     Attributes:
         declined: The reply, if the offer was declined. The servicer turns it into a gRPC status.
     """
+
+    tunnel_id = 0
 
     def __init__(self) -> None:
         self.declined: OfferReply | None = None

@@ -225,10 +225,6 @@ class TierContents(Protocol):
         """
         ...
 
-    def listen(self, on_added: Callable[[], None]) -> None:
-        """Set a callback that runs, on any thread, when there is a new object to report."""
-        ...
-
 
 class KVStorage(Protocol):
     """A worker's KV cache storage."""

@@ -77,6 +77,3 @@ class _NullChunkServer:
 class _NullTierContents:
     def report(self, cursor: JournalCursor | None, *, next_page: bool = True) -> JournalReport:
         return JournalReport((), cursor is None, JournalCursor(0))
-
-    def listen(self, on_added: Callable[[], None]) -> None:
-        pass

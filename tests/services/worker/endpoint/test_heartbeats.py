@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from unittest.mock import patch
 
 import pytest
 
@@ -16,8 +17,6 @@ from segue.controller.wire.codec import TunnelCodec
 from segue.paging.advertised import AdvertisedPrefixes
 from segue.tunnel import TunnelConfig
 from segue_worker.endpoint.observer import ResidencyCursor
-from segue_worker.engines.base import Engine
-from segue_worker.kv_transfer.null import NullStorage
 from segue_worker.kv_transfer.tiers.journal import TierJournal
 from tests.services.worker.harness import (
     EPOCH,
@@ -117,22 +116,66 @@ async def test_sequence_numbers_keep_growing_after_a_reconnect(router_id: str) -
                 last_sequence = (await router.next_heartbeat()).sequence
 
 
-async def test_draining_and_new_chunks_in_ram_trigger_an_early_heartbeat() -> None:
-    listeners = []
+async def test_an_election_repeats_the_changes_that_the_router_missed() -> None:
+    journal = TierJournal(LAYOUT, FINGERPRINT)
+    async with running(heartbeat_s=600) as worker, connect(worker, "a") as old, connect(worker, "a") as new:
+        worker.storage.journal = journal
+        old.elect(term=1)
+        first = await old.next_heartbeat()
+        journal.record(TierKind.SSD, key_of(7), True)
+        await old.generate(PROMPT)
+        await worker.wait_idle()
+        new.elect(term=2, sequence=first.sequence)
+        repeated = await new.next_heartbeat()
+        assert repeated.repeats == repeated.sequence - first.sequence - 1 > 0
+        assert not repeated.snapshot and not repeated.held_reset and repeated.held[0].added == (7,)
+        assert replay([first, repeated]) == replay([worker.observer.heartbeat(0, ResidencyCursor())[0]]) != set()
+        new.elect(term=3, sequence=1_000)  # The worker does not know this heartbeat.
+        assert (await new.next_heartbeat(lambda heartbeat: heartbeat.snapshot)).held_reset
 
-    def make_storage(engine: Engine) -> NullStorage:
-        storage = NullStorage(engine)
-        storage.journal.listen = listeners.append
-        return storage
 
-    async with running(make_storage, heartbeat_s=60) as worker, connect(worker, "router-a") as router:
-        async with asyncio.timeout(45):  # Ends before the first periodic heartbeat.
+async def test_a_request_causes_early_heartbeats_only_for_its_router_and_a_drain_for_all() -> None:
+    async with (
+        running(paused=True, heartbeat_s=600, max_context=1_024) as worker,
+        connect(worker, "a") as own,
+        connect(worker, "b") as other,
+    ):
+        for router in (own, other):
             router.elect()
-            assert not (await router.next_heartbeat()).draining
-            worker.interpreter.drain()
-            assert (await router.next_heartbeat()).draining
-            await asyncio.to_thread(listeners[0])
-            await until(lambda: len(router.heartbeats) == 3)
+            await router.next_heartbeat()
+        cancelled = await own.offer(PROMPT)
+        cancelled.cancel()
+        await cancelled.finish()
+        worker.engine.resume()
+        await until(lambda: len(own.heartbeats) > 1)  # It reports the released pages.
+        assert (await own.generate(PROMPT)).heartbeat > 2
+        await asyncio.sleep(0.1)  # Longer than the delay of an early heartbeat.
+        worker.interpreter.drain()
+        await until(lambda: own.heartbeats[-1].draining and other.heartbeats[-1].draining)
+        assert len(other.heartbeats) == 2
+
+
+@pytest.mark.parametrize("shortage", ["pages", "assignments", "declined"])
+async def test_a_router_that_saw_no_room_learns_early_that_another_routers_request_has_ended(shortage: str) -> None:
+    settings = {"max_context": 4_096} if shortage == "pages" else {"max_context": 1_024, "max_requests": 1, "lanes": 1}
+    async with (
+        running(paused=True, heartbeat_s=600, **settings) as worker,
+        connect(worker, "a") as own,
+        connect(worker, "b") as waiting,
+    ):
+        if shortage == "declined":
+            waiting.elect()
+            assert not (await waiting.next_heartbeat()).load.active
+        exchange = await own.offer(PROMPT)
+        if shortage == "declined":
+            assert not (await waiting.offer(PROMPT)).reply.accepted
+        else:
+            waiting.elect()
+            assert (await waiting.next_heartbeat()).load.active == 1
+        worker.engine.resume()
+        await exchange.finish()
+        await until(lambda: len(waiting.heartbeats) == 2)
+        assert not waiting.heartbeats[-1].load.active
 
 
 async def test_a_listing_is_paced_and_goes_on_after_an_election() -> None:
@@ -145,15 +188,14 @@ async def test_a_listing_is_paced_and_goes_on_after_an_election() -> None:
 
     async with running(heartbeat_s=600) as worker, connect(worker, "a") as old, connect(worker, "a") as new:
         worker.storage.journal = journal
-        worker.heartbeats.interval_s = 0.0  # The periodic heartbeat is already waiting, so this only paces the pages.
-        old.elect(term=1)
-        assert listed(await old.next_heartbeat()) == (True, {4, 3})
-        worker.heartbeats.interval_s = 600
-        new.elect(term=2)
+        with patch("segue_worker.endpoint.heartbeats._PAGE_INTERVALS", 0):
+            old.elect(term=1)
+            assert listed(await old.next_heartbeat()) == (True, {4, 3})
+        new.elect(term=2, sequence=1)
         assert listed(await new.next_heartbeat()) == (False, {2, 1})
-        new.request_snapshot()
+        worker.heartbeats.send_now()
         assert listed(await new.next_heartbeat()) == (False, set())
-        new.request_snapshot(held=True)
+        new.request_snapshot()
         assert listed(await new.next_heartbeat()) == (True, {4, 3})
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import islice
 
 from segue.chunks.tiers.base import TierKind
@@ -41,12 +41,6 @@ class TierJournal:
         self._content_ids: dict[int, tuple[str, ...]] = {}  # By entry, oldest first.
         self._changed: deque[int] = deque(maxlen=max_changes)  # One entry per version, newest first.
         self._version = 0
-        self._on_added: Callable[[], None] | None = None
-        self._notified = False
-
-    def listen(self, on_added: Callable[[], None]) -> None:
-        """Set the callback that runs on the recording thread for the first object that is added after a report."""
-        self._on_added = on_added
 
     def record(self, kind: TierKind, key: ObjectKey, present: bool) -> None:
         """Record that an object has entered or left a tier. The calls for one tier must be in the order of events."""
@@ -67,15 +61,10 @@ class TierJournal:
                 return
             self._version += 1
             self._changed.appendleft(entry)
-            if not present or self._notified or self._on_added is None:
-                return
-            self._notified = True
-        self._on_added()
 
     def report(self, cursor: JournalCursor | None, *, next_page: bool = True) -> JournalReport:
         """Return what a reader at `cursor` should learn next. See `TierContents.report`."""
         with self._lock:
-            self._notified = False
             reset = cursor is None or self._version - cursor.version > len(self._changed)
             if cursor is None or reset:
                 cursor = JournalCursor(self._version, tuple(self._content_ids), len(self._content_ids))

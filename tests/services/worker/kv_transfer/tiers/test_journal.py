@@ -1,7 +1,6 @@
 """A router that follows the journal comes to know exactly which objects the RAM and SSD tiers hold."""
 
 from dataclasses import replace
-from unittest.mock import Mock
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -52,13 +51,3 @@ def test_objects_of_other_models_are_not_reported():
     journal.record(TierKind.SSD, replace(key_of(1), fingerprint="ef" * 32), True)
     journal.record(TierKind.SSD, replace(key_of(1), group="other"), True)
     assert not journal.report(None).held
-
-
-def test_the_listener_is_called_once_between_reports():
-    journal, listener = TierJournal(LAYOUT, FINGERPRINT), Mock()
-    journal.listen(listener)
-    for number in range(6):
-        journal.record(TierKind.RAM, key_of(number), True)
-        if number == 2:
-            journal.report(None)
-    assert listener.call_count == 2
