@@ -130,6 +130,11 @@ RUNS = {
         {"STREAMS": 2, "SEGUE_WAKE_S": 0, **_ANY_DECODE_RATE},
         {"longest_gap_ms": _any_gap, **_ECHO_SERVERS},
     ),
+    "fleet": SmallRun(
+        "--workers 2 --agents 1 --seconds 0.2",
+        ("swap_stall_ms",),
+        {"HISTORY_TOKENS": 300, "SETTLE_S": 0.5, "POLL_S": 0.05},
+    ),
     "headline": SmallRun(
         "--systems segue --model tiny --system-tokens 32 --task-tokens 256 --pause-s 0 --agents 2 --steady-rounds 1 "
         "--steady-steps 1 --overflow-agents 2 --overflow-steps 1 --node-loss-steps 1",
