@@ -60,7 +60,7 @@ class ReadinessReporter:
             is_starting = not self._started.is_set() and loop.time() < deadline
             needs_no_tunnel = not endpoints.endpoints or (not is_starting and pool.policy.serve_partial)
             if readiness.state is ReadinessState.CLOSING or not (readiness.ready or needs_no_tunnel):
-                reason = _not_ready_reason(readiness)
+                reason: str | None = _not_ready_reason(readiness)
             else:
                 reason = _too_few_workers(pool, monitor) if is_starting and endpoints.endpoints else None
             await self._service.set_ready(reason)

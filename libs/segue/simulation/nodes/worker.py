@@ -118,7 +118,7 @@ class WorkerNode(SimulatedProcess):
             return False
         self.feed(events.Restarted(self.env.new_epoch(self.name)))
         for stream in self._streams.values():
-            stream.sequence, stream.reported, stream.reported_held = 0, None, None
+            stream.sequence, stream.base, stream.reported = 0, 0, {}
         return True
 
     def check_idle(self) -> None:
