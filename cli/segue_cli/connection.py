@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import re
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
@@ -20,6 +22,7 @@ from segue.service.channel import open_channel
 from segue.service.errors import StartError, read_error
 from segue.service.transport import Transport
 from segue_cli.discovery import DiscoveryError, LocalCluster, find_cluster
+from segue_cli.embedded.state import load_tenant_secret
 
 T = TypeVar("T")
 
@@ -151,6 +154,16 @@ def local_cluster(option: str) -> LocalCluster:
         return find_cluster(option)
     except DiscoveryError as error:
         fail(str(error))
+
+
+def tenant_secret(*, may_be_local: bool = True) -> bytes:
+    """Return the secret from which owner ids are derived: that of the environment, or else the local cluster's."""
+    secret = os.environ.get("SEGUE_TENANT_SECRET", "").strip()
+    if not secret and may_be_local:
+        secret = load_tenant_secret(local_cluster("the variable SEGUE_TENANT_SECRET").state)
+    if not re.fullmatch(r"[0-9a-fA-F]{64}", secret):
+        fail("set SEGUE_TENANT_SECRET to the 64 hex digits that the ingress uses")
+    return bytes.fromhex(secret)
 
 
 def cluster_addresses(

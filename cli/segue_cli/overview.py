@@ -45,7 +45,7 @@ class Worker:
     """A worker's latest heartbeat.
 
     Attributes:
-        state: `ready`, `draining`, `unreachable` (no tunnel) or `unlisted` (not registered in the catalog).
+        state: `ready`, `draining`, `suspended`, `unreachable` (no tunnel) or `unlisted` (not in the catalog).
         models: Served names, or shortened fingerprints while the names are unknown.
         running: Accepted requests that are not waiting for a lane.
         queue_ms: The predicted wait before a new request's prefill starts.
@@ -207,6 +207,8 @@ def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_n
         state = "draining"
     elif not status.tunnels or not status.HasField("heartbeat"):
         state = "unreachable"
+    elif status.suspended:
+        state = "suspended"
     else:
         state = "ready" if status.listed else "unlisted"
     return Worker(

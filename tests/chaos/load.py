@@ -33,7 +33,7 @@ _ABANDON_SHARE = 0.04
 _GREEDY_CHOICES = (32, 32, *[1] * 96)  # The `n` of each client. The workers have 16 lanes and accept 128 requests.
 _GREEDY_TOKENS = 1_000
 _GREEDY_RETRY_S = 2.0
-_QUARANTINE = re.compile("prompt quarantined|workers were lost while running")
+_QUARANTINE = re.compile("prompt quarantined")
 
 
 class Outcome(enum.StrEnum):

@@ -22,6 +22,7 @@ from tokenizers import Tokenizer
 from segue.continuation import tenancy
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import background_pb2
+from segue.controller.protocol import FORGIVING_TOKENS
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.settings import S3Config
 from segue.service.errors import read_error
@@ -229,6 +230,24 @@ async def test_response_is_streamed_polled_and_continued(deployment: Deployment)
         await deployment.admin.wait_until_resident(processed(parent))
         await deployment.admin.wait_until_durable(processed(parent))
         assert_continues(parent, await create(api, "more", previous_response_id=parent.id))
+
+
+@pytest.mark.long
+async def test_a_response_that_advances_between_them_survives_five_worker_kills(site: Site) -> None:
+    schema = record(words=SCHEMA["properties"]["words"] | {"minItems": 400, "maxItems": 400})
+    form = {"text": {"format": AS_ANSWER["text"]["format"] | {"schema": schema}}}
+    response = await site.start(request("Outlive five workers.", form))
+    (worker,) = site.deployment.cluster.workers.values()
+    for kills in range(6):
+        tokens = PAUSED_AT + kills * FORGIVING_TOKENS
+        site.gate.pause_at(tokens)
+        await site.wait_until_stored(response.id, tokens)
+        if kills < 5:
+            restarts = worker.child.restarts
+            worker.child.kill()
+            await worker.child.wait_restarted(restarts + 1)
+    assert (await site.first.responses.cancel(response.id)).status == "cancelled"
+    await site.wait_until_idle()
 
 
 @pytest.mark.parametrize("victim", ["ingress", "worker", "cluster"])

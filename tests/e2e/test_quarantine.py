@@ -11,16 +11,17 @@ from pathlib import Path
 import grpc
 import pytest
 
+from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import catalog_pb2_grpc, crashes_pb2, router_pb2_grpc
 from segue.controller.protocol import GenerationRequest
 from segue.controller.router.quarantine import prompt_key
 from segue.service.access import Role
-from segue_cli.demo.admin_client import describe
+from segue_cli.embedded.polling import poll
 from tests.e2e.support import print_log
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.processes import frozen
 from tests.support.router_client import NotCompletedError, Tenant, generate
-from tests.support.streams import RecordedStream, record_stream
+from tests.support.streams import record_stream
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +31,10 @@ LONG = {"max_tokens": 400, "ignore_eos": True}
 
 @dataclass(frozen=True)
 class Poisoned:
-    """A cluster of six echo workers and two routers, whose ingress cuts outputs into slices of 32 tokens."""
+    """A cluster of six echo workers and two routers, whose ingress cuts outputs into slices of 32 tokens.
+
+    Its first quarantine is too long to wait out, so that no test depends on when one ends.
+    """
 
     deployment: Deployment
     log: Path
@@ -52,6 +56,10 @@ class Poisoned:
         return "completed"
 
     async def assert_refused(self, prompt: list[int]) -> None:
+        for router in range(len(self.deployment.cluster.routers)):  # A router may not have all reports yet.
+            async for _ in poll(f"router {router} refuses the prompt"):
+                if "quarantined" in await self.ask(router, DEFAULT_TENANT, prompt):
+                    break
         for _ in self.deployment.cluster.routers:  # The ingress takes them in turn.
             refused = await record_stream(self.deployment, prompt, LONG)
             assert (refused.status, json.loads(refused.errors[0])["error"]["code"]) == (503, "prompt_quarantined")
@@ -69,7 +77,7 @@ async def running(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Poi
             workers=6,
             routers=2,
             worker_settings={"kv_cache_bytes": "64MiB", "echo_decode_ms": "10"},
-            router_settings=RELAXED_ROUTER_SETTINGS,
+            router_settings=RELAXED_ROUTER_SETTINGS | {"prompt_quarantine_s": "3600"},
             ingress_settings={"output_slice_tokens": "32"},
             sink=print_log,
         ) as deployment:
@@ -84,17 +92,16 @@ async def cluster(running: Poisoned) -> Poisoned:
 
 
 @pytest.mark.parametrize(
-    ("prompt", "max_kills"),
-    [([*IN_PREFILL, 1], 2), ([*ENGINE_FAILS, 1], 2), ([*AT_POSITION, 20], 5), ([*EVERY, 10], 5)],
+    "prompt",
+    [[*IN_PREFILL, 1], [*ENGINE_FAILS, 1], [*AT_POSITION, 20], [*EVERY, 10]],
     ids=["prefill", "engine-fails", "fixed-position", "every-ten-tokens"],
 )
-async def test_a_poison_prompt_fails_and_is_then_refused_by_both_routers(
-    cluster: Poisoned, prompt: list[int], max_kills: int
-) -> None:
+async def test_a_poison_prompt_fails_and_is_then_refused_by_both_routers(cluster: Poisoned, prompt: list[int]) -> None:
     failed = await record_stream(cluster.deployment, prompt, LONG)
+    assert "quarantined" in failed.errors[0] and failed.request_id in failed.errors[0]
+    assert cluster.kills == 2
     await cluster.assert_refused(prompt)
-    assert "workers were lost" in failed.errors[0] and failed.request_id in failed.errors[0]
-    assert 2 <= cluster.kills <= max_kills
+    assert cluster.kills <= 3  # The other router may have got the prompt before the second report.
 
 
 async def test_the_choices_of_a_poison_prompt_share_its_limit(cluster: Poisoned) -> None:
@@ -105,33 +112,12 @@ async def test_the_choices_of_a_poison_prompt_share_its_limit(cluster: Poisoned)
     assert 2 <= cluster.kills <= 5
 
 
-async def test_three_unrelated_kills_do_not_fail_a_stream(cluster: Poisoned) -> None:
-    deployment, prompt = cluster.deployment, [5, 6, 7]
-
-    killed: list[str] = []
-
-    async def kill_worker(stream: RecordedStream) -> None:
-        if len(killed) == 3 or stream.deltas < 8 * (len(killed) + 1):
-            return
-        for name, worker in deployment.cluster.workers.items():
-            if name not in killed and (await describe(worker.target)).observation.load.decoding:
-                killed.append(name)
-                worker.child.kill()
-                return
-
-    stream = await record_stream(deployment, prompt, LONG, kill_worker)
-    stream.assert_complete()
-    assert len(killed) == 3 and len(stream.served["attempt_details"]) >= 4
-    again = await record_stream(deployment, prompt, {"max_tokens": 40, "ignore_eos": True})
-    assert again.tokens == stream.tokens[:40]
-
-
 async def test_a_router_quarantines_without_the_catalog_and_later_tells_a_new_router(cluster: Poisoned) -> None:
     processes, prompt = cluster.deployment.cluster, [*IN_PREFILL, 2]
     assert await cluster.ask(0, "alice", [1, 2, 3]) == "completed"
     with frozen(processes.catalog):
-        assert "2 workers were lost" in await cluster.ask(0, "alice", prompt)
-        assert "quarantined" in await cluster.ask(0, "alice", prompt)
+        for _ in range(2):
+            assert "quarantined" in await cluster.ask(0, "alice", prompt)
     await cluster.deployment.wait_until_healthy()
     alice = Tenant("alice", processes.tenant_secret)
     key = prompt_key(GenerationRequest("", cluster.deployment.model, tuple(prompt), 3, 1, alice.name, alice.salt))
@@ -139,7 +125,7 @@ async def test_a_router_quarantines_without_the_catalog_and_later_tells_a_new_ro
         catalog = catalog_pb2_grpc.CatalogStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
         struck = set()
         async for message in catalog.WatchCrashes(crashes_pb2.WatchCrashesRequest(), timeout=60):
-            struck |= {(report.worker, report.epoch) for report in message.reports if key in report.strikes}
+            struck |= {(report.worker, report.epoch) for report in message.reports if key in report.prompts}
             if len(struck) == 2:
                 break
     router = processes.routers[1]

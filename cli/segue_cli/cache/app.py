@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import re
 from collections.abc import AsyncIterator
 from dataclasses import asdict
 from pathlib import Path
@@ -17,8 +15,7 @@ from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_cli.cache import tables
 from segue_cli.cache.client import find_chunk, follow_job, iter_chunks, read_chain, remote_model_names
 from segue_cli.cache.inventory import OwnerSummary, chunk_to_json, fields_to_json, pending_to_json, removals_to_json
-from segue_cli.connection import Json, connect, console, fail, local_cluster, run
-from segue_cli.embedded.state import load_tenant_secret
+from segue_cli.connection import Json, connect, console, fail, run, tenant_secret
 from segue_cli.output import bar, print_json
 
 app = typer.Typer(
@@ -27,7 +24,6 @@ app = typer.Typer(
 app.callback()(connect)
 
 _EXIT_PENDING = 3
-_SECRET_VARIABLE = "SEGUE_TENANT_SECRET"  # noqa: S105 - the name of a variable
 
 Fingerprint = Annotated[str, typer.Option(metavar="HEX", help="Select the model with this fingerprint.")]
 Owner = Annotated[str, typer.Option(metavar="HEX", help="Select the tenant with this owner id.")]
@@ -176,14 +172,10 @@ def show_owner(
     The id depends on the cluster's secret. Set SEGUE_TENANT_SECRET as for the
     ingress, unless the cluster is local.
     """
-    secret = os.environ.get(_SECRET_VARIABLE, "").strip()
-    if not secret and context.obj.address is None:
-        secret = load_tenant_secret(local_cluster(f"the variable {_SECRET_VARIABLE}").state)
-    if not re.fullmatch(r"[0-9a-fA-F]{64}", secret):
-        fail(f"set {_SECRET_VARIABLE} to the 64 hex digits that the ingress uses")
+    secret = tenant_secret(may_be_local=context.obj.address is None)
     if not tenant:
         raise typer.BadParameter("TENANT is empty: without API keys, the only tenant is `default`")
-    owner = tenancy.owner(tenancy.salt(tenant, bytes.fromhex(secret)))
+    owner = tenancy.owner(tenancy.salt(tenant, secret))
     if as_json:
         print_json({"owner": owner})
     else:

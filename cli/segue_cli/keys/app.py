@@ -15,9 +15,10 @@ from pydantic import ByteSize, TypeAdapter
 from rich.console import Console
 from rich.table import Column, Table
 
+from segue.continuation import tenancy
 from segue.secrets.api_keys import DIGEST_PREFIX, generate_key, key_digest
 from segue.service.settings import SIZE_PATTERN
-from segue_cli.connection import Json, fail
+from segue_cli.connection import Json, fail, tenant_secret
 from segue_cli.keys.editor import edit
 from segue_cli.output import print_json
 from segue_ingress.tenants.keys_file import MAX_LIMIT, KeysFileError, Limits, parse, read_text
@@ -50,13 +51,24 @@ def create(tenant: TenantId, file: File = _DEFAULT_FILE) -> None:
 
 
 @app.command("list")
-def list_keys(file: File = _DEFAULT_FILE, as_json: Json = False) -> None:
+def list_keys(
+    owner: Annotated[
+        str, typer.Option(metavar="HEX", help="Select the tenant with this owner id. Needs SEGUE_TENANT_SECRET.")
+    ] = "",
+    file: File = _DEFAULT_FILE,
+    as_json: Json = False,
+) -> None:
     """List the tenants with their key ids, oldest first, and their limits."""
     with _reporting_errors(file):
         content = parse(file, read_text(file))
     key_ids: dict[str, list[str]] = {tenant: [] for tenant in sorted({*content.keys.values(), *content.limits})}
     for digest, tenant in content.keys.items():
         key_ids[tenant].append(digest[:_ID_DIGITS])
+    if owner:
+        secret = tenant_secret()
+        key_ids = {name: ids for name, ids in key_ids.items() if tenancy.owner(tenancy.salt(name, secret)) == owner}
+        if not key_ids:
+            fail(f"{file} has no tenant with owner id {owner}: check the file and SEGUE_TENANT_SECRET")
     if as_json:
         print_json([{"tenant": name, "keys": ids, **asdict(content.limits_of(name))} for name, ids in key_ids.items()])
         return

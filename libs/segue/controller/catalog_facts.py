@@ -15,6 +15,8 @@ from segue.continuation.layout import DTYPES, STATE_WINDOW, OpaqueGroup
 MAX_CRASH_REPORTS = 256
 """The catalog and each router keep this many crash reports, and forget the oldest first."""
 MAX_PROMPTS_PER_CRASH = 1_024
+CLEARED = 2**32 - 1
+"""The position in a `CrashReport` of a prompt that has since proved harmless. It overrides other routers' reports."""
 SHORT_HASH_DIGITS = 16
 """Hex digits of a chunk hash that suffice to tell one tenant's chunks apart, as in a `Use`."""
 REMOTE_DEVICE = "remote"
@@ -161,4 +163,4 @@ class CrashReport:
     epoch: int
     ttl_ms: int
     prompts: tuple[int, ...] = ()
-    strikes: tuple[int, ...] = ()
+    positions: tuple[int, ...] = ()

@@ -79,6 +79,15 @@ class OfferAccepted:
 
 
 @dataclass(frozen=True, slots=True)
+class AttemptJudged:
+    """The worker reported that the attempt completed or failed. `routing.suspension` learns from this."""
+
+    assignment: AssignmentId
+    tenant: str
+    completed: bool
+
+
+@dataclass(frozen=True, slots=True)
 class LoadReleased:
     """The attempt ended and no longer counts towards its worker's load."""
 
@@ -95,3 +104,6 @@ class AttemptMeasured:
     assignment: AssignmentId
     candidate: Candidate
     timings: Timings
+
+
+Feedback = LoadAssumed | OfferAccepted | AttemptJudged | LoadReleased | AttemptMeasured

@@ -17,6 +17,8 @@ from hashlib import blake2b
 from segue.controller.catalog_facts import ChunkEntry
 from segue.token_ids import TokenIds
 
+FORGIVING_TOKENS = 256
+"""Output without a crash after which a request is no longer blamed for earlier ones; see `router.quarantine`."""
 MAX_PROMPT_LOGPROBS = 1 << 19
 """Limit on prompt tokens times `Sampling.prompt_logprobs`. At up to 7 bytes each, the values fit one tunnel frame."""
 
@@ -593,7 +595,6 @@ class Submission:
         last_attempt: The attempt number after which numbering continues.
         sliced: Whether the request is one slice of a longer output, which the ingress can shorten.
         has_alternative: Whether the ingress can try another router if this one reaches no worker.
-        lost_workers: Workers that crashed under the request in earlier submissions.
         admitted: Whether it is a later choice or slice of a client request, and so must not be shed.
     """
 
@@ -603,7 +604,6 @@ class Submission:
     last_attempt: int = 0
     sliced: bool = False
     has_alternative: bool = False
-    lost_workers: int = 0
     admitted: bool = False
 
 
@@ -641,7 +641,6 @@ class TokensDelivery:
     fingerprint: str = ""
     started: tuple[AttemptReport, ...] = ()  # One report for each attempt whose first token is in this delivery.
     prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
-    lost_workers: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -659,7 +658,6 @@ class Served:
     tier: Tier = Tier.UNSPECIFIED
     timings: Timings = Timings()
     predicted_ttft_ms: float = 0.0
-    lost_workers: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.inbox import Inbox
 from segue.controller.router.effects import (
     CancelTimer,
@@ -120,7 +120,7 @@ class Interpreter:
                 self._set_timer(effect.timer, effect.after_ms / 1_000)
             case CancelTimer():
                 self._cancel_timer(effect.timer)
-            case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptMeasured():
+            case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptJudged() | AttemptMeasured():
                 self._fleet.account(effect, now_ms())
 
     def _set_timer(self, timer: TimerId, delay_s: float) -> None:

@@ -24,7 +24,6 @@ from segue.controller.routing.planner import no_worker, plan_request
 from segue.controller.routing.steps import LookUp, plan_steps
 from segue.service.logs import get_logger
 from segue_router.catalog.chunk_lookup import ChunkLookup
-from segue_router.catalog.crash_reports import CrashReports
 from segue_router.catalog.endpoint_map import EndpointMap
 from segue_router.catalog.model_resolver import ModelResolver, ModelUnresolvedError
 from segue_router.clock import Spawn, now_ms
@@ -65,7 +64,6 @@ class Planner:
         metrics: RouterMetrics,
         lookup_budget_s: float,
         coverage: Coverage,
-        crashes: CrashReports,
     ) -> None:
         self._endpoints = endpoints
         self._models = models
@@ -77,7 +75,6 @@ class Planner:
         self._metrics = metrics
         self._lookup_budget_s = lookup_budget_s
         self._coverage = coverage
-        self._crashes = crashes
         self._held_lookups = asyncio.Semaphore(_MAX_HELD_LOOKUPS)
 
     def plan(self, effect: PlanRequested) -> None:
@@ -101,9 +98,6 @@ class Planner:
         return Explanation(plan, variants, min((result.revision for result in results), default=0))
 
     async def _plan_and_feed(self, effect: PlanRequested) -> None:
-        if effect.waited_for is WaitReason.QUARANTINE:
-            # The request may fail now, and its client may at once send it to another router.
-            await self._crashes.flush()
         with self._spans.planning(effect.request_id, effect.plan_id) as span:
             plan = await self._make_plan(effect)
             span.set_attribute("segue.ranked", len(plan.ranked))

@@ -85,7 +85,7 @@ class Router:
         self.crashes = CrashReports(catalog, router_id, feed)
 
         # Worker connections.
-        fleet, codec = Fleet(settings.routing_knobs()), TunnelCodec()
+        fleet, codec = Fleet(settings.routing_knobs(), _log_suspension), TunnelCodec()
         self.worker_routes = Registry()
         self.monitor = WorkerMonitor(settings.discovery_knobs(), fleet, codec, self.machine, feed)
         self.workers = WorkerPool(
@@ -127,7 +127,6 @@ class Router:
             self.metrics,
             lookup_budget_s,
             self.coverage,
-            self.crashes,
         )
         self.decision_writer = DecisionWriter(catalog, router_id, settings.decisions_queue)
         self.decisions = DecisionRecorder(self.metrics, self.decision_writer)
@@ -285,3 +284,10 @@ def _ignored_messages(router: Router) -> dict[tuple[str, ...], float]:
     rejected = Counter({reason.value: count for reason, count in router.monitor.registry.rejected.items()})
     by_peer = {"ingress": router.attach.codec.counts, "worker": router.monitor.codec.counts + rejected}
     return {(peer, reason): count for peer, counts in by_peer.items() for reason, count in counts.items()}
+
+
+def _log_suspension(worker: str, suspended: bool) -> None:
+    if suspended:
+        log.warning("worker suspended: it fails requests that succeed elsewhere; check its log", worker=worker)
+    else:
+        log.info("worker no longer suspended", worker=worker)

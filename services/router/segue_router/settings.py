@@ -74,11 +74,8 @@ class RouterSettings(ServiceSettings):
         le=600,
         description="Seconds without a heartbeat or other message after which a worker is unavailable",
     )
-    max_worker_losses: Annotated[int, FAILURES] = Field(
-        5, ge=1, le=100, description="Worker crashes after which even an advancing request fails and is quarantined"
-    )
     prompt_quarantine_s: Annotated[float, FAILURES] = Field(
-        600.0, ge=0, le=86_400, description="Seconds for which a crash counts against the prompts on that worker"
+        2.0, ge=0, le=3_600, description="Quarantine of a prompt after two crashes; each further one quadruples it"
     )
 
     pool: PoolPolicy = Field(default_factory=PoolPolicy, description="Tunnel pool between the router and its workers")
@@ -93,7 +90,6 @@ class RouterSettings(ServiceSettings):
         """Return the parameters of the router state machine."""
         return RouterKnobs(
             offer_timeout_ms=self.offer_timeout_ms,
-            max_worker_losses=self.max_worker_losses,
             prompt_quarantine_ms=self.prompt_quarantine_s * 1_000,
             max_queue_size=self.max_queue_size,
             max_queue_wait_ms=self.max_queue_wait_s * 1_000,

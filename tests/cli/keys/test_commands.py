@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from segue.continuation import tenancy
 from segue.secrets.api_keys import key_digest
 from segue_cli.keys.app import app
 from segue_cli.keys.editor import edit
@@ -136,3 +137,15 @@ def test_concurrent_edits_are_all_kept() -> None:
     with ThreadPoolExecutor(8) as threads:
         list(threads.map(add, range(16)))
     assert len(load().keys) == 16
+
+
+def test_the_owner_id_in_a_log_leads_to_the_keys_to_revoke(monkeypatch: pytest.MonkeyPatch) -> None:
+    secret = b"\xab" * 32
+    monkeypatch.setenv("SEGUE_TENANT_SECRET", secret.hex())
+    keys("create alice")
+    key = keys("create bob")
+    owner = tenancy.owner(Tenants(secret, FILE).authenticate(f"Bearer {key}").salt)
+    (found,) = json.loads(keys(f"list --owner {owner} --json"))
+    keys(f"revoke --tenant {found['tenant']}")
+    assert list(load().keys.values()) == ["alice"]
+    assert "no tenant with owner id" in error_of(f"list --owner {owner}")

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16segue/v1/crashes.proto\x12\x08segue.v1\"n\n\x0b\x43rashReport\x12\x0e\n\x06router\x18\x01 \x01(\t\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\r\x12\x0f\n\x07prompts\x18\x05 \x03(\x04\x12\x0f\n\x07strikes\x18\x06 \x03(\x04\"N\n\x11StoredCrashReport\x12%\n\x06report\x18\x01 \x01(\x0b\x32\x15.segue.v1.CrashReport\x12\x12\n\nexpires_ms\x18\x02 \x01(\x04\";\n\x12ReportCrashRequest\x12%\n\x06report\x18\x01 \x01(\x0b\x32\x15.segue.v1.CrashReport\"\x15\n\x13ReportCrashResponse\"\x15\n\x13WatchCrashesRequest\"6\n\x0c\x43rashReports\x12&\n\x07reports\x18\x01 \x03(\x0b\x32\x15.segue.v1.CrashReportb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16segue/v1/crashes.proto\x12\x08segue.v1\"p\n\x0b\x43rashReport\x12\x0e\n\x06router\x18\x01 \x01(\t\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\r\x12\x0f\n\x07prompts\x18\x05 \x03(\x06\x12\x11\n\tpositions\x18\x06 \x03(\r\"N\n\x11StoredCrashReport\x12%\n\x06report\x18\x01 \x01(\x0b\x32\x15.segue.v1.CrashReport\x12\x12\n\nexpires_ms\x18\x02 \x01(\x04\";\n\x12ReportCrashRequest\x12%\n\x06report\x18\x01 \x01(\x0b\x32\x15.segue.v1.CrashReport\"\x15\n\x13ReportCrashResponse\"\x15\n\x13WatchCrashesRequest\"6\n\x0c\x43rashReports\x12&\n\x07reports\x18\x01 \x03(\x0b\x32\x15.segue.v1.CrashReportb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,15 +32,15 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'segue.v1.crashes_pb2', _glo
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_CRASHREPORT']._serialized_start=36
-  _globals['_CRASHREPORT']._serialized_end=146
-  _globals['_STOREDCRASHREPORT']._serialized_start=148
-  _globals['_STOREDCRASHREPORT']._serialized_end=226
-  _globals['_REPORTCRASHREQUEST']._serialized_start=228
-  _globals['_REPORTCRASHREQUEST']._serialized_end=287
-  _globals['_REPORTCRASHRESPONSE']._serialized_start=289
-  _globals['_REPORTCRASHRESPONSE']._serialized_end=310
-  _globals['_WATCHCRASHESREQUEST']._serialized_start=312
-  _globals['_WATCHCRASHESREQUEST']._serialized_end=333
-  _globals['_CRASHREPORTS']._serialized_start=335
-  _globals['_CRASHREPORTS']._serialized_end=389
+  _globals['_CRASHREPORT']._serialized_end=148
+  _globals['_STOREDCRASHREPORT']._serialized_start=150
+  _globals['_STOREDCRASHREPORT']._serialized_end=228
+  _globals['_REPORTCRASHREQUEST']._serialized_start=230
+  _globals['_REPORTCRASHREQUEST']._serialized_end=289
+  _globals['_REPORTCRASHRESPONSE']._serialized_start=291
+  _globals['_REPORTCRASHRESPONSE']._serialized_end=312
+  _globals['_WATCHCRASHESREQUEST']._serialized_start=314
+  _globals['_WATCHCRASHESREQUEST']._serialized_end=335
+  _globals['_CRASHREPORTS']._serialized_start=337
+  _globals['_CRASHREPORTS']._serialized_end=391
 # @@protoc_insertion_point(module_scope)

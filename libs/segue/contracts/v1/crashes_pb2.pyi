@@ -7,20 +7,20 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class CrashReport(_message.Message):
-    __slots__ = ("router", "worker", "epoch", "ttl_ms", "prompts", "strikes")
+    __slots__ = ("router", "worker", "epoch", "ttl_ms", "prompts", "positions")
     ROUTER_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     PROMPTS_FIELD_NUMBER: _ClassVar[int]
-    STRIKES_FIELD_NUMBER: _ClassVar[int]
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
     router: str
     worker: str
     epoch: int
     ttl_ms: int
     prompts: _containers.RepeatedScalarFieldContainer[int]
-    strikes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, router: _Optional[str] = ..., worker: _Optional[str] = ..., epoch: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., prompts: _Optional[_Iterable[int]] = ..., strikes: _Optional[_Iterable[int]] = ...) -> None: ...
+    positions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, router: _Optional[str] = ..., worker: _Optional[str] = ..., epoch: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., prompts: _Optional[_Iterable[int]] = ..., positions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StoredCrashReport(_message.Message):
     __slots__ = ("report", "expires_ms")

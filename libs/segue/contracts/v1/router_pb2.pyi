@@ -24,7 +24,7 @@ class AttachMessage(_message.Message):
     def __init__(self, submit: _Optional[_Union[GenerateRequest, _Mapping]] = ..., cancel: _Optional[_Union[CancelRequest, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., run: _Optional[_Union[_common_pb2.TokenRun, _Mapping]] = ...) -> None: ...
 
 class GenerateRequest(_message.Message):
-    __slots__ = ("request", "delivered", "fingerprint", "last_attempt", "sliced", "admitted", "has_alternative", "lost_workers")
+    __slots__ = ("request", "delivered", "fingerprint", "last_attempt", "sliced", "admitted", "has_alternative")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     DELIVERED_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
@@ -32,7 +32,6 @@ class GenerateRequest(_message.Message):
     SLICED_FIELD_NUMBER: _ClassVar[int]
     ADMITTED_FIELD_NUMBER: _ClassVar[int]
     HAS_ALTERNATIVE_FIELD_NUMBER: _ClassVar[int]
-    LOST_WORKERS_FIELD_NUMBER: _ClassVar[int]
     request: _common_pb2.GenerationRequest
     delivered: int
     fingerprint: str
@@ -40,8 +39,7 @@ class GenerateRequest(_message.Message):
     sliced: bool
     admitted: bool
     has_alternative: bool
-    lost_workers: int
-    def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., delivered: _Optional[int] = ..., fingerprint: _Optional[str] = ..., last_attempt: _Optional[int] = ..., sliced: _Optional[bool] = ..., admitted: _Optional[bool] = ..., has_alternative: _Optional[bool] = ..., lost_workers: _Optional[int] = ...) -> None: ...
+    def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., delivered: _Optional[int] = ..., fingerprint: _Optional[str] = ..., last_attempt: _Optional[int] = ..., sliced: _Optional[bool] = ..., admitted: _Optional[bool] = ..., has_alternative: _Optional[bool] = ...) -> None: ...
 
 class CancelRequest(_message.Message):
     __slots__ = ("request_id",)
@@ -68,7 +66,7 @@ class Delivery(_message.Message):
     def __init__(self, request_id: _Optional[str] = ..., tokens: _Optional[_Union[TokensDelivery, _Mapping]] = ..., completed: _Optional[_Union[CompletedDelivery, _Mapping]] = ..., error: _Optional[_Union[ErrorDelivery, _Mapping]] = ..., cancelled: _Optional[_Union[CancelledDelivery, _Mapping]] = ...) -> None: ...
 
 class TokensDelivery(_message.Message):
-    __slots__ = ("index", "tokens", "logprobs", "usage", "fingerprint", "started", "prompt_logprobs", "lost_workers")
+    __slots__ = ("index", "tokens", "logprobs", "usage", "fingerprint", "started", "prompt_logprobs")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     LOGPROBS_FIELD_NUMBER: _ClassVar[int]
@@ -76,7 +74,6 @@ class TokensDelivery(_message.Message):
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     STARTED_FIELD_NUMBER: _ClassVar[int]
     PROMPT_LOGPROBS_FIELD_NUMBER: _ClassVar[int]
-    LOST_WORKERS_FIELD_NUMBER: _ClassVar[int]
     index: int
     tokens: _containers.RepeatedScalarFieldContainer[int]
     logprobs: _containers.RepeatedCompositeFieldContainer[_common_pb2.TokenLogprobs]
@@ -84,8 +81,7 @@ class TokensDelivery(_message.Message):
     fingerprint: str
     started: _containers.RepeatedCompositeFieldContainer[AttemptReport]
     prompt_logprobs: _common_pb2.PromptLogprobs
-    lost_workers: int
-    def __init__(self, index: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., fingerprint: _Optional[str] = ..., started: _Optional[_Iterable[_Union[AttemptReport, _Mapping]]] = ..., prompt_logprobs: _Optional[_Union[_common_pb2.PromptLogprobs, _Mapping]] = ..., lost_workers: _Optional[int] = ...) -> None: ...
+    def __init__(self, index: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., fingerprint: _Optional[str] = ..., started: _Optional[_Iterable[_Union[AttemptReport, _Mapping]]] = ..., prompt_logprobs: _Optional[_Union[_common_pb2.PromptLogprobs, _Mapping]] = ...) -> None: ...
 
 class AttemptReport(_message.Message):
     __slots__ = ("attempt", "worker", "epoch", "resumed_at", "tier", "usage", "timings", "predicted_ttft_ms", "ttft_ms")
@@ -110,7 +106,7 @@ class AttemptReport(_message.Message):
     def __init__(self, attempt: _Optional[int] = ..., worker: _Optional[str] = ..., epoch: _Optional[int] = ..., resumed_at: _Optional[int] = ..., tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., timings: _Optional[_Union[_common_pb2.Timings, _Mapping]] = ..., predicted_ttft_ms: _Optional[float] = ..., ttft_ms: _Optional[float] = ...) -> None: ...
 
 class Served(_message.Message):
-    __slots__ = ("worker", "workers", "epoch", "attempts", "tier", "timings", "predicted_ttft_ms", "lost_workers")
+    __slots__ = ("worker", "workers", "epoch", "attempts", "tier", "timings", "predicted_ttft_ms")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -118,7 +114,6 @@ class Served(_message.Message):
     TIER_FIELD_NUMBER: _ClassVar[int]
     TIMINGS_FIELD_NUMBER: _ClassVar[int]
     PREDICTED_TTFT_MS_FIELD_NUMBER: _ClassVar[int]
-    LOST_WORKERS_FIELD_NUMBER: _ClassVar[int]
     worker: str
     workers: _containers.RepeatedScalarFieldContainer[str]
     epoch: int
@@ -126,8 +121,7 @@ class Served(_message.Message):
     tier: _common_pb2.Tier
     timings: _common_pb2.Timings
     predicted_ttft_ms: float
-    lost_workers: int
-    def __init__(self, worker: _Optional[str] = ..., workers: _Optional[_Iterable[str]] = ..., epoch: _Optional[int] = ..., attempts: _Optional[int] = ..., tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., timings: _Optional[_Union[_common_pb2.Timings, _Mapping]] = ..., predicted_ttft_ms: _Optional[float] = ..., lost_workers: _Optional[int] = ...) -> None: ...
+    def __init__(self, worker: _Optional[str] = ..., workers: _Optional[_Iterable[str]] = ..., epoch: _Optional[int] = ..., attempts: _Optional[int] = ..., tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., timings: _Optional[_Union[_common_pb2.Timings, _Mapping]] = ..., predicted_ttft_ms: _Optional[float] = ...) -> None: ...
 
 class CompletedDelivery(_message.Message):
     __slots__ = ("finish_reason", "usage", "served")
@@ -226,7 +220,7 @@ class ListWorkersRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class WorkerStatus(_message.Message):
-    __slots__ = ("endpoint", "heartbeat", "heartbeat_age_ms", "tunnels", "resident", "listed", "held")
+    __slots__ = ("endpoint", "heartbeat", "heartbeat_age_ms", "tunnels", "resident", "listed", "held", "suspended")
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_AGE_MS_FIELD_NUMBER: _ClassVar[int]
@@ -234,6 +228,7 @@ class WorkerStatus(_message.Message):
     RESIDENT_FIELD_NUMBER: _ClassVar[int]
     LISTED_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
+    SUSPENDED_FIELD_NUMBER: _ClassVar[int]
     endpoint: _registration_pb2.Endpoint
     heartbeat: _worker_pb2.Heartbeat
     heartbeat_age_ms: int
@@ -241,7 +236,8 @@ class WorkerStatus(_message.Message):
     resident: int
     listed: bool
     held: int
-    def __init__(self, endpoint: _Optional[_Union[_registration_pb2.Endpoint, _Mapping]] = ..., heartbeat: _Optional[_Union[_worker_pb2.Heartbeat, _Mapping]] = ..., heartbeat_age_ms: _Optional[int] = ..., tunnels: _Optional[int] = ..., resident: _Optional[int] = ..., listed: _Optional[bool] = ..., held: _Optional[int] = ...) -> None: ...
+    suspended: bool
+    def __init__(self, endpoint: _Optional[_Union[_registration_pb2.Endpoint, _Mapping]] = ..., heartbeat: _Optional[_Union[_worker_pb2.Heartbeat, _Mapping]] = ..., heartbeat_age_ms: _Optional[int] = ..., tunnels: _Optional[int] = ..., resident: _Optional[int] = ..., listed: _Optional[bool] = ..., held: _Optional[int] = ..., suspended: _Optional[bool] = ...) -> None: ...
 
 class ListWorkersResponse(_message.Message):
     __slots__ = ("workers", "revision", "waiting")

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from segue.controller.catalog_facts import CrashReport
-from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.protocol import (
     AssignmentId,
     Cancel,
@@ -120,7 +120,7 @@ class PlanRequested:
         avoid: Workers to rank last because they recently failed this request.
         query_catalog: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
         skip_fast_path: Do not reduce the plan to GPU hits, because all candidates of a fast-path plan have failed.
-        waited_for: Why the request was last queued. After a quarantine, crash reports should be shared first.
+        waited_for: Why the request was last queued.
         save_room: The request is overdue, so the plan should name a worker that saves room for it.
     """
 
@@ -221,5 +221,6 @@ RouterEffect = (
     | LoadAssumed
     | OfferAccepted
     | LoadReleased
+    | AttemptJudged
     | AttemptMeasured
 )

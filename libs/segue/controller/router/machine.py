@@ -46,7 +46,14 @@ from enum import StrEnum
 from segue.controller.catalog_facts import CrashReport
 from segue.controller.discovery import Loss, WorkerUnavailable
 from segue.controller.errors import ControllerBugError
-from segue.controller.feedback import NO_PROMPT, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.feedback import (
+    NO_PROMPT,
+    AttemptJudged,
+    AttemptMeasured,
+    LoadAssumed,
+    LoadReleased,
+    OfferAccepted,
+)
 from segue.controller.fences import Fence, RouterFence
 from segue.controller.knobs import ROUTER_KNOBS, RouterKnobs
 from segue.controller.protocol import (
@@ -111,7 +118,7 @@ from segue.controller.router.events import (
 from segue.controller.router.fair_queue import FairQueue, FlowKey, Waiter, WaitReason
 from segue.controller.router.offer_windows import OfferWindows
 from segue.controller.router.output import UNBOUND, Output
-from segue.controller.router.quarantine import CrashHistory, Quarantine, Verdict, prompt_key
+from segue.controller.router.quarantine import CrashHistory, Quarantine, prompt_key
 from segue.controller.router.state import Attempt, Phase, RequestState
 from segue.controller.routing.handover import Movable
 from segue.controller.routing.plan import Demand, Obstacle, ObstacleKind
@@ -149,7 +156,7 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
     (Phase.PLANNING, Trigger.PLAN_RANKED): _RETRY_OR_END,
     (Phase.PLANNING, Trigger.PLAN_BLOCKED): frozenset({Phase.WAITING, Phase.PLANNING, Phase.DONE}),
     (Phase.PLANNING, Trigger.PLAN_IMPOSSIBLE): _DONE,
-    (Phase.WAITING, Trigger.WOKEN): frozenset({Phase.PLANNING, Phase.DONE}),
+    (Phase.WAITING, Trigger.WOKEN): frozenset({Phase.PLANNING, Phase.WAITING, Phase.DONE}),
     (Phase.OFFERED, Trigger.REPLY_ACCEPTED): frozenset({Phase.ACCEPTED}),
     (Phase.OFFERED, Trigger.REPLY_DECLINED): _RETRY_OR_END,
     (Phase.OFFERED, Trigger.OFFER_TIMEOUT): _RETRY_OR_END,
@@ -294,6 +301,7 @@ class RouterMachine:
                 self._share(self._quarantine.worker_reconnected((event.worker, event.epoch), now_ms))
             case CrashReported():
                 self._quarantine.report_received(event.report, now_ms)
+                self._stop_quarantined(event.report)
             case WorkerUnavailable():
                 self._on_worker_unavailable(event)
             case RouteDropped():
@@ -325,19 +333,16 @@ class RouterMachine:
         if problem:
             self._reject_submission(event, StatusCode.INVALID_ARGUMENT, problem)
             return
-        crashes = CrashHistory(prompt_key(request), event.submission.lost_workers, advanced=delivered_elsewhere > 0)
-        if verdict := self._quarantine.verdict(crashes, self._now):
-            self._effects.append(Deliver(event.origin, self._conviction(request.request_id, verdict, None)))
-            return
+        output = Output(self.fence, event.origin, delivered_elsewhere, request.max_new_tokens)
         self._arrivals += 1
         budget_ms = request.deadline_ms or self.knobs.default_deadline_ms
         state = RequestState(
             request=request,
-            output=Output(self.fence, event.origin, delivered_elsewhere, request.max_new_tokens),
+            output=output,
             arrival=self._arrivals,
             submitted_ms=self._now,
             deadline_at_ms=self._now + budget_ms,
-            crashes=crashes,
+            crashes=CrashHistory(prompt_key(request), output),
             fingerprint=event.submission.fingerprint,
             has_alternative=event.submission.has_alternative,
             sliced=event.submission.sliced,
@@ -352,8 +357,9 @@ class RouterMachine:
         state = self._find_request(event, event.request_id)
         if state is None or self.fence.stops(RouterFence.STALE_PLAN, event.plan_id != state.plan_id, event):
             return
-        if verdict := self._quarantine.verdict(state.crashes, self._now):
-            self._convict(state, verdict, event)
+        if self._quarantine.wait_ms(state.crashes, self._now):  # A crash became known during the planning.
+            if self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event):
+                self._request_plan(state, query_catalog=False)
             return
         plan = event.plan
         if state.way_back is not None:
@@ -448,7 +454,6 @@ class RouterMachine:
         state.output.bound_attempt = attempt.assignment.attempt
         state.failed_attempts, state.avoid = 0, ()  # Progress resets the retry limit.
         self._backlog.discard(state.request)
-        self._share(self._quarantine.advanced(state.crashes, self._now))
         if state.first_usage is None:
             state.first_usage = delta.usage
             state.fingerprint = attempt.candidate.fingerprint
@@ -468,7 +473,6 @@ class RouterMachine:
                     attempt.candidate.fingerprint,
                     (attempt.report(attempt.first_delta_ms),),
                     delta.prompt_logprobs,
-                    lost_workers=state.crashes.lost_workers,
                 ),
             )
         )
@@ -497,10 +501,11 @@ class RouterMachine:
             trigger = Trigger.RESULT_FAILED if failed else Trigger.RESULT_CANCELLED
             if self._begin_or_fence(state, trigger, event):
                 self._store_result(attempt, result)
+                if failed:
+                    self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=False))
+                    self._note_interruption(state, (event.worker, result.epoch))
                 outcome = Outcome.FAILED if failed else Outcome.CANCELLED
                 self._end_attempt(state, outcome, result.error or "cancelled by the worker", avoid=True)
-                if failed:
-                    self._note_interruption(state, (event.worker, result.epoch))
                 self._offer_next(state)
         elif reported > delivered:
             if self._begin_or_fence(state, Trigger.RESULT_SHORT, event):
@@ -520,6 +525,9 @@ class RouterMachine:
             # back from a handover.
             if not (state.request.preferred_worker or state.request.scores_prompt) and state.handed_over_ms is None:
                 self._effects.append(_measurement(attempt, result))
+            self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=True))
+            if not state.request.interrupted:
+                self._share(self._quarantine.completed(state.crashes, attempt.resumed_at, self._now))
             self._complete(state, result.finish_reason)
 
     def _on_offer_timeout(self, event: OfferTimedOut) -> None:
@@ -601,11 +609,13 @@ class RouterMachine:
         crashed = lost and not event.draining
         # An unanswered offer was sent after the worker had fallen silent, so it cannot be the cause.
         suspects = [state for state in affected if event.loss is not Loss.SILENCE or state.phase is not Phase.OFFERED]
+        reports = []
         if crashed:
             for state in suspects:
                 self._note_interruption(state, process)
             # Silence always counts, because a prompt can also stall a worker without killing it.
-            self._share(self._quarantine.worker_crashed(process, self._now, presumed=event.loss is Loss.PROCESS))
+            reports = self._quarantine.worker_crashed(process, self._now, presumed=event.loss is Loss.PROCESS)
+            self._share(reports)
         else:
             self._quarantine.worker_retired(process)
         trigger = Trigger.WORKER_LOST if lost else Trigger.WORKER_RETIRED
@@ -617,6 +627,8 @@ class RouterMachine:
             # A worker that only missed heartbeats may still be computing, so send a cancel anyway.
             self._end_attempt(state, outcome, detail, cancel=True, avoid=True)
             self._offer_next(state)
+        for report in reports:
+            self._stop_quarantined(report)
 
     # --- Guards ---
 
@@ -669,6 +681,8 @@ class RouterMachine:
         finish_reason = state.finished_early()
         if finish_reason is not None:
             self._complete(state, finish_reason)
+        elif (error := self._quarantine_error(state)) is not None:
+            self._end_request(state, error)
         elif not state.resumable:
             text = (
                 f"the answer was interrupted after {state.delivered} tokens ({state.last_failure or 'router lost'}), "
@@ -678,9 +692,8 @@ class RouterMachine:
         elif state.failed_attempts >= self.knobs.max_attempts:
             text = f"{state.failed_attempts} attempts failed, the last one: {state.last_failure}; try again later"
             self._fail(state, StatusCode.UNAVAILABLE, text)
-        elif state.plan_delay_ms:
-            delay_ms, state.plan_delay_ms = state.plan_delay_ms, 0.0
-            self._enqueue(state, WaitReason.QUARANTINE, timeout_ms=delay_ms)
+        elif wait_ms := self._quarantine.wait_ms(state.crashes, self._now):
+            self._enqueue(state, WaitReason.QUARANTINE, timeout_ms=wait_ms)
         else:
             self._last_plan_id += 1
             state.plan_id = self._last_plan_id
@@ -762,12 +775,12 @@ class RouterMachine:
             request_id = state.request.request_id
             state.remaining = [i for i in state.remaining if self._windows.can_offer(request_id, processes[i])]
         exhausted = not state.remaining
-        convicted = self._quarantine.verdict(state.crashes, self._now) is not None
-        must_fail = convicted or state.failed_attempts >= self.knobs.max_attempts
-        if exhausted or must_fail:
+        must_wait = self._quarantine.wait_ms(state.crashes, self._now) > 0
+        must_stop = must_wait or state.failed_attempts >= self.knobs.max_attempts
+        if exhausted or must_stop:
             self._record_decision(state)
             was_fast_path = state.plan.is_fast_path
-            if exhausted and state.out_of_capacity and not must_fail and not was_fast_path:
+            if exhausted and state.out_of_capacity and not must_stop and not was_fast_path:
                 self._enqueue(state, WaitReason.CAPACITY)
             else:
                 self._request_plan(state, query_catalog=True, skip_fast_path=was_fast_path)
@@ -805,7 +818,7 @@ class RouterMachine:
             overdue_ms=round(oldest_ms) if save_room or oldest_ms >= self.knobs.overdue_ms else 0,
             save_room=save_room,
         )
-        self._quarantine.attempt_started(state.crashes, process)
+        self._quarantine.attempt_started(state.crashes, process, self._now)
         timer = TimerId(TimerKind.OFFER, request.request_id, assignment.attempt)
         self._effects += [
             LoadAssumed(assignment, candidate, state.plan.prompt),
@@ -973,19 +986,29 @@ class RouterMachine:
         self._request_plan(state, query_catalog=state.plan.is_fast_path or waiter.reason is WaitReason.QUARANTINE)
 
     def _note_interruption(self, state: RequestState, process: Process) -> None:
-        """Tell the quarantine that the process may have crashed under the request, and delay the retry if it asks."""
-        state.plan_delay_ms = self._quarantine.interrupted(state.crashes, process, self._now)
-        if state.plan_delay_ms:
-            state.remaining, state.out_of_capacity = [], False
+        """Tell the quarantine that the process may have crashed under the request, unless all tokens had arrived."""
+        if state.finished_early() is None:
+            self._quarantine.interrupted(state.crashes, process, self._now)
 
-    def _convict(self, state: RequestState, verdict: Verdict, event: Planned) -> None:
-        """Fail the request, or plan it again later if its prompt's last crash is too recent."""
-        if delay_ms := self._quarantine.unsettled_ms(state.crashes, self._now):
-            if self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event):
-                state.plan_delay_ms = delay_ms
+    def _quarantine_error(self, state: RequestState) -> ErrorDelivery | None:
+        """Return the request's error if its prompt is quarantined for too long to wait."""
+        remaining_ms = self._quarantine.remaining_ms(state.crashes, self._now)
+        if not remaining_ms or remaining_ms < min(self._quarantine.max_wait_ms, state.deadline_at_ms - self._now):
+            return None
+        wait_s = math.ceil(remaining_ms / 1_000)
+        detail = f"prompt quarantined after repeated worker crashes; change it, or retry in {wait_s} s"
+        error = self._error(state.request.request_id, StatusCode.FAILED_PRECONDITION, detail, state)
+        return replace(error, retry_after_ms=1_000 * wait_s)
+
+    def _stop_quarantined(self, report: CrashReport) -> None:
+        """Fail the running copies of prompts that a crash has quarantined for long, before each kills its worker."""
+        quarantine, prompts = self._quarantine, set(report.prompts)
+        for state in [state for state in self._requests.values() if state.crashes.prompt in prompts and state.active]:
+            if quarantine.remaining_ms(state.crashes, self._now) >= quarantine.max_wait_ms:
+                candidate = _active_attempt(state).candidate
+                self._note_interruption(state, (candidate.worker, candidate.epoch))  # It may be too late.
+                self._abandon(state, Outcome.CANCELLED, "its prompt was quarantined")
                 self._request_plan(state, query_catalog=False)
-        elif self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
-            self._end_request(state, self._conviction(event.request_id, verdict, state))
 
     def _share(self, reports: list[CrashReport]) -> None:
         self._effects += map(ShareCrash, reports)
@@ -1013,10 +1036,6 @@ class RouterMachine:
         if state is None:
             return ErrorDelivery(request_id, code, text, retry_after)
         return ErrorDelivery(request_id, code, text, retry_after, state.usage(), state.served())
-
-    def _conviction(self, request_id: str, verdict: Verdict, state: RequestState | None) -> ErrorDelivery:
-        error = self._error(request_id, verdict.code, verdict.detail, state)
-        return replace(error, retry_after_ms=verdict.retry_after_ms)
 
     def _reject_submission(self, event: Submitted, code: StatusCode, detail: str) -> None:
         """Answer a submission with an error without creating a request."""

@@ -1,18 +1,19 @@
 """Keeps a prompt that crashes workers (a "query of death") from taking down the fleet. This module does no I/O.
 
-A router cannot see which request caused a crash, so it counts the crash for every request on that worker:
+A router cannot see which request caused a crash, so it counts the crash for every prompt on that worker, at the
+*position* that the prompt's output had reached. Routers share these counts as `CrashReport`s.
 
-- A crash is a *strike* if the request has delivered no token since its start or its previous crash. The next token
-  cancels its strikes.
-- A request fails at its second strike, or at its `max_worker_losses`-th crash of any kind.
-- Crashes are also counted by prompt, from the `CrashReport`s of all routers. A prompt that reaches either limit is
-  quarantined until enough of its reports have expired.
+- The second crash quarantines the prompt for `prompt_quarantine_ms`, and each further one multiplies that by `GROWTH`.
+  Requests wait out a short quarantine, and fail otherwise.
+- `FORGIVING_TOKENS` of output without a crash forgive the crashes before them. Positions are absolute, so this holds
+  across slices and routers, and a resent prompt gains nothing from repeating the output before its crash.
+- An uninterrupted answer that passes a crash's position clears the prompt of that crash for good.
 
-Three rules keep retries from killing more workers than that, and from striking innocent requests twice:
+Three rules keep retries from killing many workers at once, and from taking innocent requests along each time:
 
-- A request that is close to a limit waits for `SETTLE_MS` before it is retried or failed.
-- A request with a strike is offered as a *suspect*, and a worker runs only one suspect prompt at a time.
-- The retries of one prompt, such as its choices, spread over no more workers than the prompt may still crash.
+- A request that may just have crashed a worker waits for `SETTLE_MS`, unless it advanced and this is its first loss.
+- The retries of one prompt, such as its choices, share two workers, and after another crash one.
+- From its third crash a request is offered as a *suspect*, and a worker runs only one suspect prompt at a time.
 """
 
 from __future__ import annotations
@@ -23,19 +24,23 @@ from itertools import islice
 
 from blake3 import blake3
 
-from segue.controller.catalog_facts import MAX_CRASH_REPORTS, MAX_PROMPTS_PER_CRASH, CrashReport
+from segue.controller.catalog_facts import CLEARED, MAX_CRASH_REPORTS, MAX_PROMPTS_PER_CRASH, CrashReport
 from segue.controller.knobs import RouterKnobs
-from segue.controller.protocol import GenerationRequest, Process, StatusCode
+from segue.controller.protocol import FORGIVING_TOKENS, GenerationRequest, Process
+from segue.controller.router.output import Output
 
-MAX_STRIKES = 2
-
+GROWTH = 4
+"""With a first quarantine of 2 s, the eighth crash comes after 45 minutes, and the ninth an hour later."""
+MAX_QUARANTINE_MS = 3_600_000.0
+REMEMBERED_MS = 4 * MAX_QUARANTINE_MS
 SETTLE_MS = 1_000.0
 """Time to learn whether the worker really died, whether others died with it, and for other routers to be told."""
-
 SUSPECT_BACKOFF_MS = 250.0
-"""How long a worker that declined a suspect is offered no other. One crash can leave hundreds, with long prompts."""
+"""How long a worker that declined a suspect is offered no other. One crash can leave many, with long prompts."""
 
-_TIMER_SLACK_MS = 10.0  # A timer may fire slightly early.
+_QUARANTINE_CRASHES = 2
+_SUSPECT_CRASHES = 3
+_WAITED_CRASHES = 4  # A request waits at most as long as the quarantine after this many crashes.
 _THIS_ROUTER = ""
 
 _ReportId = tuple[str, Process]  # The reporting router and the crashed process.
@@ -57,87 +62,62 @@ def prompt_key(request: GenerationRequest) -> int:
 
 @dataclass(slots=True, eq=False)
 class CrashHistory:
-    """The crashes of one request. Only `Quarantine` changes it."""
+    """One submission's prompt and output, and its last interruption. Only `Quarantine` changes it."""
 
     prompt: int  # See `prompt_key`.
-    lost_elsewhere: int = 0  # Workers lost in earlier slices or on other routers.
-    advanced: bool = False  # Whether a token was delivered since the start or the last interruption.
-    lost: dict[Process, bool] = field(default_factory=dict)  # Whether each lost process is a strike.
-    interrupted_on: Process | None = None  # The process of the last interruption.
-    was_stalled: bool = False  # Whether that interruption is a strike if the process crashed.
-
-    @property
-    def lost_workers(self) -> int:
-        return self.lost_elsewhere + len(self.lost)
-
-
-@dataclass(frozen=True, slots=True)
-class Verdict:
-    """The error with which a request must fail."""
-
-    code: StatusCode
-    detail: str
-    retry_after_ms: int = 0
+    output: Output
+    interrupted_on: Process | None = None
+    interrupted_at: int = 0  # The position.
+    was_stalled: bool = False  # Whether it followed the start or the previous one without a token in between.
+    settled_ms: float = 0.0  # The request is not retried before this time.
 
 
 @dataclass(slots=True)
 class _Report:
-    expires_ms: float
-    prompts: dict[int, bool]  # Whether the crash is a strike for each prompt.
-    # The requests to clear if the process reconnects. None if that would prove nothing.
-    presumed_for: list[CrashHistory] | None = None
+    crashed_ms: float
+    positions: dict[int, int] = field(default_factory=dict)  # By prompt.
+    presumed: bool = False  # Whether a reconnect of the process would disprove the crash.
 
 
 class Quarantine:
-    """Counts crashes by request and by prompt. Times are milliseconds on the caller's clock."""
+    """Counts crashes by prompt. Times are milliseconds on the caller's clock."""
 
     def __init__(self, knobs: RouterKnobs) -> None:
         self._knobs = knobs
         self._reports: dict[_ReportId, _Report] = {}  # Oldest first.
         self._by_prompt: dict[int, list[_ReportId]] = {}
-        # Recent interruptions as (time, whether it would be a strike), by process, prompt and request.
-        self._interruptions: dict[Process, dict[int, dict[CrashHistory, tuple[float, bool]]]] = {}
-        self._interrupted_ms: dict[Process, float] = {}  # The time of the latest one.
-        self._retries: dict[int, dict[CrashHistory, Process]] = {}  # Active attempts of interrupted requests.
+        # The crashes that recent interruptions would be, if their process turns out to be dead.
+        self._unconfirmed: dict[Process, dict[int, tuple[float, int]]] = {}  # By prompt, its time and position.
+        self._retries: dict[int, dict[CrashHistory, Process]] = {}  # Active attempts of prompts that are confined.
         self._declined_until_ms: dict[Process, float] = {}  # See `SUSPECT_BACKOFF_MS`.
 
     # --- Queries ---
 
-    def verdict(self, history: CrashHistory, now_ms: float) -> Verdict | None:
-        """Return why the request must not be offered to a worker, or None if it may be."""
-        limit = self._knobs.max_worker_losses
-        if history.lost_workers >= limit or sum(history.lost.values()) >= MAX_STRIKES:
-            return Verdict(StatusCode.INTERNAL, f"{history.lost_workers} workers were lost while running this request")
-        if history.prompt not in self._by_prompt or (history.advanced and not history.lost_workers):
-            return None  # A stream that never lost a worker is not ended by other requests with its prompt.
-        crashes, strikes = self._crashes(history.prompt, now_ms)
-        until_ms = max(_expiry(crashes, limit), -math.inf if history.advanced else _expiry(strikes, MAX_STRIKES))
-        if until_ms <= now_ms:
-            return None
-        wait_s = math.ceil((until_ms - now_ms) / 1_000)
-        detail = f"prompt quarantined after repeated worker crashes; change it, or retry in {wait_s} s"
-        return Verdict(StatusCode.FAILED_PRECONDITION, detail, 1_000 * wait_s)
+    @property
+    def max_wait_ms(self) -> float:
+        """The longest quarantine that a request waits out."""
+        return self._duration_ms(_WAITED_CRASHES) + SETTLE_MS
 
-    def unsettled_ms(self, history: CrashHistory, now_ms: float) -> float:
-        """Return how long to postpone a failure, so that other routers know of the crashes before the client does."""
-        own = [self._reports[key] for key in self._by_prompt.get(history.prompt, ()) if key[0] == _THIS_ROUTER]
-        crashed_ms = max((report.expires_ms for report in own), default=-math.inf) - self._knobs.prompt_quarantine_ms
-        remaining_ms = crashed_ms + SETTLE_MS - now_ms
-        return remaining_ms if remaining_ms > _TIMER_SLACK_MS else 0.0
+    def remaining_ms(self, history: CrashHistory, now_ms: float) -> int:
+        """Return the rest of the quarantine of the request's prompt, or 0."""
+        crashes, last_ms = self._count(history, now_ms)
+        return max(0, math.ceil(last_ms + self._duration_ms(crashes) - now_ms)) if crashes else 0
+
+    def wait_ms(self, history: CrashHistory, now_ms: float) -> int:
+        """Return how long the request must not be offered to any worker."""
+        return max(self.remaining_ms(history, now_ms), math.ceil(history.settled_ms - now_ms))
 
     def suspect(self, history: CrashHistory, now_ms: float) -> int:
-        """Return the prompt's key if another strike would convict the request, and otherwise 0."""
-        struck = any(history.lost.values()) or self._crashes(history.prompt, now_ms)[1]
-        return history.prompt if struck and not history.advanced else 0
+        """Return the prompt's key if the request is a suspect, and otherwise 0."""
+        return history.prompt if self._count(history, now_ms)[0] >= _SUSPECT_CRASHES else 0
 
     def allowed_processes(self, history: CrashHistory, now_ms: float) -> set[Process] | None:
-        """Return the only processes on which the request may be retried, or None if it may run anywhere."""
-        if history.interrupted_on is None:
+        """Return the only processes on which the request may run, or None if it may run anywhere."""
+        if history.prompt not in self._retries or not self._is_confined(history, now_ms):
             return None
-        crashed = self._possibly_crashed(history.prompt, now_ms)
-        running = set(self._retries.get(history.prompt, {}).values()) - crashed
-        spare = 1 if self.suspect(history, now_ms) else max(1, self._knobs.max_worker_losses - len(crashed))
-        return running | crashed if crashed and len(running) >= spare else None
+        crashed = self._possibly_crashed(history, now_ms)
+        running = set(self._retries[history.prompt].values()) - crashed
+        return running | crashed if crashed and len(running) >= max(1, _SUSPECT_CRASHES - len(crashed)) else None
 
     def busy_processes(self, history: CrashHistory, now_ms: float) -> set[Process]:
         """Return the processes that would decline the request, because they seem to be trying another suspect."""
@@ -152,8 +132,8 @@ class Quarantine:
             self._declined_until_ms = {key: until for key, until in self._declined_until_ms.items() if now_ms < until}
             self._declined_until_ms[process] = now_ms + SUSPECT_BACKOFF_MS
 
-    def attempt_started(self, history: CrashHistory, process: Process) -> None:
-        if history.interrupted_on is not None:
+    def attempt_started(self, history: CrashHistory, process: Process, now_ms: float) -> None:
+        if self._is_confined(history, now_ms):
             self._retries.setdefault(history.prompt, {})[history] = process
 
     def attempt_ended(self, history: CrashHistory) -> None:
@@ -161,36 +141,38 @@ class Quarantine:
         if retries.pop(history, None) and not retries:
             del self._retries[history.prompt]
 
-    def advanced(self, history: CrashHistory, now_ms: float) -> list[CrashReport]:
-        """Record an attempt's first token, which cancels strikes. Return the reports that this changes."""
-        history.advanced, history.lost = True, dict.fromkeys(history.lost, False)
+    def completed(self, history: CrashHistory, start: int, now_ms: float) -> list[CrashReport]:
+        """Record an attempt that ran from position `start` to its end. Return the reports that this changes."""
         changed = []
-        for router, process in self._by_prompt.get(history.prompt, ()):
-            prompts = self._reports[router, process].prompts
-            if router == _THIS_ROUTER and prompts[history.prompt]:
-                prompts[history.prompt] = False
-                changed.append(self._export(process, now_ms))
+        if history.interrupted_on is None:  # A retry also completes if its prompt crashes a worker every few tokens.
+            for process, (crashed_ms, position) in self._crashes(history.prompt, now_ms).items():
+                if start <= position < history.output.next_index:
+                    report = self._reports.get((_THIS_ROUTER, process), _Report(crashed_ms))
+                    changed.append(self._amend(process, report, {history.prompt: CLEARED}, now_ms))
         return changed
 
-    def interrupted(self, history: CrashHistory, process: Process, now_ms: float) -> float:
-        """Record that an attempt broke off, and return how long the request must wait before its next plan.
+    def interrupted(self, history: CrashHistory, process: Process, now_ms: float) -> None:
+        """Record that an attempt broke off. This counts as a crash if `worker_crashed` follows within `drop_window_ms`.
 
-        This counts as a crash if `worker_crashed` follows within `drop_window_ms`. A dying process may first fail its
-        assignments, and then loses its tunnels one at a time.
+        A dying process may first fail its assignments, and then loses its tunnels one at a time.
         """
+        position = history.output.next_index
         # A retry that reaches the same dying process is the same interruption.
-        if history.advanced or process != history.interrupted_on:
-            history.was_stalled = not history.advanced
-        history.advanced, history.interrupted_on = False, process
-        for stale in [key for key, at_ms in self._interrupted_ms.items() if not self._is_recent(at_ms, now_ms)]:
-            self.worker_retired(stale)
-        self._interrupted_ms[process] = now_ms
-        by_prompt = self._interruptions.setdefault(process, {})
-        by_prompt.setdefault(history.prompt, {})[history] = (now_ms, history.was_stalled)
-        if len(by_prompt) > MAX_PROMPTS_PER_CRASH:
-            del by_prompt[next(iter(by_prompt))]
-        losses = max(history.lost_workers + 1, len(self._possibly_crashed(history.prompt, now_ms)))
-        return SETTLE_MS if history.was_stalled or losses >= self._knobs.max_worker_losses - 1 else 0.0
+        if position > history.interrupted_at or process != history.interrupted_on:
+            history.was_stalled = position == history.interrupted_at
+        history.interrupted_on, history.interrupted_at = process, position
+        self._unconfirmed = {
+            key: prompts
+            for key, prompts in self._unconfirmed.items()
+            if self._is_recent(next(reversed(prompts.values()))[0], now_ms)
+        }
+        prompts = self._unconfirmed.setdefault(process, {})
+        at_ms, other = prompts.pop(history.prompt, (now_ms, 0))
+        prompts[history.prompt] = (now_ms, max(position, other) if self._is_recent(at_ms, now_ms) else position)
+        if len(prompts) > MAX_PROMPTS_PER_CRASH:
+            del prompts[next(iter(prompts))]
+        if history.was_stalled or len(self._possibly_crashed(history, now_ms)) > 1:
+            history.settled_ms = now_ms + SETTLE_MS
 
     # --- Events of workers and other routers ---
 
@@ -200,98 +182,112 @@ class Quarantine:
         Args:
             presumed: The only evidence is broken connections, so `worker_reconnected` takes the crash back.
         """
-        self._interrupted_ms.pop(process, None)
-        prompts: dict[int, bool] = {}
-        histories: list[CrashHistory] = []
-        for prompt, interruptions in self._interruptions.pop(process, {}).items():
-            for history, (at_ms, stalled) in interruptions.items():
-                if self._is_recent(at_ms, now_ms):
-                    strike = history.lost[process] = stalled and not history.advanced
-                    prompts[prompt] = prompts.get(prompt, True) and strike
-                    histories.append(history)
-        if not prompts:
+        prompts = self._unconfirmed.pop(process, {})
+        positions = {key: position for key, (at_ms, position) in prompts.items() if self._is_recent(at_ms, now_ms)}
+        if not positions:
             return []
         # A process that fell silent is lost again when it exits.
-        earlier = self._reports.get((_THIS_ROUTER, process), _Report(0.0, {}, []))
-        presumed_for = earlier.presumed_for + histories if presumed and earlier.presumed_for is not None else None
-        prompts |= {prompt: strike for prompt, strike in earlier.prompts.items() if prompt not in prompts}
-        prompts = dict(islice(prompts.items(), MAX_PROMPTS_PER_CRASH))
-        report = _Report(now_ms + self._knobs.prompt_quarantine_ms, prompts, presumed_for)
-        self._store((_THIS_ROUTER, process), report, now_ms)
-        return [self._export(process, now_ms)]
+        earlier = self._reports.get((_THIS_ROUTER, process), _Report(now_ms, presumed=True))
+        report = _Report(now_ms, earlier.positions, presumed and earlier.presumed)
+        return [self._amend(process, report, positions, now_ms)]
 
     def worker_retired(self, process: Process) -> None:
         """Forget the interruptions on a process that did not crash."""
-        self._interruptions.pop(process, None)
-        self._interrupted_ms.pop(process, None)
+        self._unconfirmed.pop(process, None)
 
     def worker_reconnected(self, process: Process, now_ms: float) -> list[CrashReport]:
         """Take back a presumed crash of this process, and return the empty report that tells other routers."""
         report = self._reports.get((_THIS_ROUTER, process))
-        if report is None or report.presumed_for is None:
+        if report is None or not report.presumed:
             return []
-        for history in report.presumed_for:
-            history.lost.pop(process, None)
-        retraction = CrashReport(_THIS_ROUTER, *process, _ttl_ms(report, now_ms))
         self._remove((_THIS_ROUTER, process))
-        return [retraction]
+        return [CrashReport(_THIS_ROUTER, *process, _ttl_ms(report, now_ms))]
 
     def report_received(self, report: CrashReport, now_ms: float) -> None:
         """Add another router's report, or replace its earlier report of the same crash."""
-        prompts = dict.fromkeys(report.prompts, False) | dict.fromkeys(report.strikes, True)
-        self._store((report.router, (report.worker, report.epoch)), _Report(now_ms + report.ttl_ms, prompts), now_ms)
+        crashed_ms = now_ms + min(0.0, report.ttl_ms - REMEMBERED_MS)
+        positions = dict(zip(report.prompts, report.positions, strict=False))
+        self._store((report.router, (report.worker, report.epoch)), _Report(crashed_ms, positions), now_ms)
 
     # --- Helpers ---
 
-    def _crashes(self, prompt: int, now_ms: float) -> tuple[dict[Process, float], dict[Process, float]]:
-        """Return the expiry times of the prompt's crashes, and of its strikes. Each process counts once."""
-        crashes: dict[Process, float] = {}
-        strikes: dict[Process, float] = {}
+    def _crashes(self, prompt: int, now_ms: float) -> dict[Process, tuple[float, int]]:
+        """Return the time and position of each crash of the prompt. The furthest of its requests sets the position."""
+        crashes: dict[Process, tuple[float, int]] = {}
         for router, process in self._by_prompt.get(prompt, ()):
             report = self._reports[router, process]
-            if report.expires_ms > now_ms:
-                crashes[process] = report.expires_ms
-                if report.prompts[prompt]:
-                    strikes[process] = report.expires_ms
-        return crashes, strikes
+            if _ttl_ms(report, now_ms):
+                crashed_ms, position = crashes.get(process, (report.crashed_ms, 0))
+                crashes[process] = (min(crashed_ms, report.crashed_ms), max(position, report.positions[prompt]))
+        return {process: crash for process, crash in crashes.items() if crash[1] != CLEARED}
 
-    def _possibly_crashed(self, prompt: int, now_ms: float) -> set[Process]:
-        """Return the processes that crashed under the prompt, and those that may just have."""
-        return set(self._crashes(prompt, now_ms)[0]) | {
+    def _unforgiven(self, history: CrashHistory, now_ms: float) -> dict[Process, float]:
+        """Return the times of the crashes that count against the request."""
+        if history.prompt not in self._by_prompt:
+            return {}
+        crashes = self._crashes(history.prompt, now_ms)
+        # The progress that led up to the latest crash also counts for a request that starts again.
+        reached = max(history.output.next_index, max(crashes.values(), default=(0.0, 0))[1])
+        unforgiven = {}
+        for process, (crashed_ms, position) in sorted(crashes.items(), key=lambda item: -item[1][1]):
+            if position + FORGIVING_TOKENS <= reached:
+                break
+            reached, unforgiven[process] = min(reached, position), crashed_ms
+        return unforgiven
+
+    def _count(self, history: CrashHistory, now_ms: float) -> tuple[int, float]:
+        """Return how many crashes count against the request, and the time of the last one."""
+        times = self._unforgiven(history, now_ms).values()
+        if not times:
+            return 0, 0.0
+        # A failed node takes all its workers at once, so such crashes count in full only when another follows.
+        together = max(times) - min(times) < self._knobs.prompt_quarantine_ms
+        return min(len(times), _QUARANTINE_CRASHES) if together else len(times), max(times)
+
+    def _duration_ms(self, crashes: int) -> float:
+        if crashes < _QUARANTINE_CRASHES:
+            return 0.0
+        growth: int = GROWTH ** (crashes - _QUARANTINE_CRASHES)
+        return min(self._knobs.prompt_quarantine_ms * growth, MAX_QUARANTINE_MS)
+
+    def _is_confined(self, history: CrashHistory, now_ms: float) -> bool:
+        crashes, last_ms = self._count(history, now_ms)
+        # One crash must not confine a popular prompt for long, but some choices may have been on their way.
+        is_due = crashes >= _QUARANTINE_CRASHES or (crashes > 0 and self._is_recent(last_ms, now_ms))
+        return is_due or history.interrupted_on is not None
+
+    def _possibly_crashed(self, history: CrashHistory, now_ms: float) -> set[Process]:
+        """Return the processes whose crashes count against the request, and those that may just have crashed."""
+        return set(self._unforgiven(history, now_ms)) | {
             process
-            for process, at_ms in self._interrupted_ms.items()
-            if self._is_recent(at_ms, now_ms) and prompt in self._interruptions[process]
+            for process, prompts in self._unconfirmed.items()
+            if history.prompt in prompts and self._is_recent(prompts[history.prompt][0], now_ms)
         }
 
     def _is_recent(self, at_ms: float, now_ms: float) -> bool:
         return now_ms - at_ms <= self._knobs.drop_window_ms
 
+    def _amend(self, process: Process, report: _Report, changes: dict[int, int], now_ms: float) -> CrashReport:
+        """Store `report` with changed positions as this router's report of a crash, and return it for sharing."""
+        positions = dict(islice((changes | report.positions | changes).items(), MAX_PROMPTS_PER_CRASH))
+        self._store((_THIS_ROUTER, process), _Report(report.crashed_ms, positions, report.presumed), now_ms)
+        return CrashReport(_THIS_ROUTER, *process, _ttl_ms(report, now_ms), tuple(positions), tuple(positions.values()))
+
     def _store(self, report_id: _ReportId, report: _Report, now_ms: float) -> None:
-        for known in [key for key, old in self._reports.items() if key == report_id or old.expires_ms <= now_ms]:
+        for known in [key for key, old in self._reports.items() if key == report_id or not _ttl_ms(old, now_ms)]:
             self._remove(known)
         if len(self._reports) >= MAX_CRASH_REPORTS:
             self._remove(next(iter(self._reports)))
         self._reports[report_id] = report
-        for prompt in report.prompts:
+        for prompt in report.positions:
             self._by_prompt.setdefault(prompt, []).append(report_id)
 
     def _remove(self, report_id: _ReportId) -> None:
-        for prompt in self._reports.pop(report_id).prompts:
+        for prompt in self._reports.pop(report_id).positions:
             self._by_prompt[prompt].remove(report_id)
             if not self._by_prompt[prompt]:
                 del self._by_prompt[prompt]
 
-    def _export(self, process: Process, now_ms: float) -> CrashReport:
-        report = self._reports[_THIS_ROUTER, process]
-        others = tuple(prompt for prompt, strike in report.prompts.items() if not strike)
-        strikes = tuple(prompt for prompt, strike in report.prompts.items() if strike)
-        return CrashReport(_THIS_ROUTER, *process, _ttl_ms(report, now_ms), others, strikes)
-
 
 def _ttl_ms(report: _Report, now_ms: float) -> int:
-    return max(0, math.ceil(report.expires_ms - now_ms))
-
-
-def _expiry(crashes: dict[Process, float], limit: int) -> float:
-    """Return the time from which fewer than `limit` of the crashes are left."""
-    return sorted(crashes.values())[-limit] if len(crashes) >= limit else -math.inf
+    return max(0, math.ceil(report.crashed_ms + REMEMBERED_MS - now_ms))

@@ -96,7 +96,6 @@ class RequestState:
     active: Attempt | None = None
     last: Attempt | None = None  # The most recent attempt, even if it has ended.
     last_failure: str = ""
-    plan_delay_ms: float = 0.0  # The time for which it is quarantined before its next plan.
     # The current plan.
     plans: int = 0  # The number of plans that were requested.
     plan_id: int = 0
@@ -196,7 +195,6 @@ class RequestState:
             tier=planned if self.first_usage is None else _tier_used(planned, self.first_usage),
             timings=first.timings,
             predicted_ttft_ms=first.candidate.ttft_ms,
-            lost_workers=self.crashes.lost_workers,
         )
 
     def decision(self) -> Decision:

@@ -5,6 +5,7 @@
 
 1. `match` finds how much of the prompt's KV cache each worker holds.
 2. `filters` removes workers that cannot run the request. Add a new hard constraint there.
+   `suspension` decides which workers fail too many requests to get more.
 3. `score` predicts TTFT for a shortlist of workers, and adds a penalty for recomputing a prefix on a busy one.
    `restore` prices loading from RAM, SSD, peers and S3.
 4. `pick` orders the candidates and breaks near ties.

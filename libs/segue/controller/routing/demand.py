@@ -17,7 +17,7 @@ def estimate_demand(match: PrefixMatch, fleet: Fleet, best: Candidate | None) ->
         fleet: The router's view of the workers.
         best: The candidate that gets the first offer. Without one, the longest prefix that is cached anywhere is free.
     """
-    views = [view for view in serving_workers(fleet.views().values(), match) if not view.draining]
+    views = [view for view in serving_workers(fleet.views().values(), match) if fleet.takes_requests(view)]
     if not views:
         return None
     if best is not None:

@@ -32,7 +32,7 @@ def device_prefix(
 ) -> int:
     """Return the longest prefix in a usable worker's device pages, or 0 if it is short or may be worth moving."""
     chain, views = variant.chain, fleet.views()
-    excluded = {*avoid, *fleet.stale_workers(request.request_id)}
+    excluded = {*avoid, *fleet.stale_workers(request.request_id), *fleet.suspensions.suspended}
 
     def holders(prefix_hash: str) -> list[str]:
         return [

@@ -24,11 +24,13 @@ class Filter:
         name: The reason under which rejected workers are counted.
         accepts: Returns whether the worker may run the request.
         is_length_limit: If such filters reject every worker, the request fails as too long instead of queueing.
+        spares_last: The filter is skipped if it would reject every worker that the earlier filters left.
     """
 
     name: str
     accepts: Callable[[WorkerView, PrefixMatch], bool]
     is_length_limit: bool = False
+    spares_last: bool = False
 
 
 def is_not_draining(view: WorkerView, _match: PrefixMatch) -> bool:
@@ -46,6 +48,16 @@ def fits_kv_cache(view: WorkerView, match: PrefixMatch) -> bool:
     """Accept a worker whose KV cache could hold the sequence if it were empty."""
     capacity = view.load.pages.total * (view.heartbeat.page_tokens or 1)
     return not capacity or match.total_tokens <= capacity
+
+
+def has_not_failed(view: WorkerView, match: PrefixMatch) -> bool:
+    """Accept a worker that has not failed this request. A faulty worker always has room, and would get every retry."""
+    return view.worker not in match.failed
+
+
+def is_not_suspended(view: WorkerView, match: PrefixMatch) -> bool:
+    """Accept a worker that is not suspended, or that this request may probe."""
+    return view.worker not in match.suspended
 
 
 def has_queue_room(view: WorkerView, match: PrefixMatch) -> bool:
@@ -70,6 +82,8 @@ FILTERS = (
     Filter("draining", is_not_draining),
     Filter("context", fits_context, is_length_limit=True),
     Filter("too-large", fits_kv_cache, is_length_limit=True),
+    Filter("failed", has_not_failed, spares_last=True),
+    Filter("suspended", is_not_suspended, spares_last=True),
     Filter("saved-room", leaves_saved_room),
     Filter("queue-full", has_queue_room),
     Filter("capacity", has_capacity),
@@ -89,8 +103,9 @@ def filter_workers(views: Iterable[WorkerView], match: PrefixMatch) -> tuple[lis
     for constraint in FILTERS:
         accepts = constraint.accepts
         accepted = [view for view in remaining if accepts(view, match)]
-        rejected[constraint.name] = len(remaining) - len(accepted)
-        remaining = accepted
+        if accepted or not constraint.spares_last:
+            rejected[constraint.name] = len(remaining) - len(accepted)
+            remaining = accepted
     return remaining, rejected
 
 

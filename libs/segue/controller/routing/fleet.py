@@ -7,18 +7,28 @@ dropped when the assignment ends or when a heartbeat arrives that must include i
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from cachetools import LRUCache
 
 from segue.continuation import chain as chains
 from segue.controller.discovery import HeartbeatAccepted, WorkerRemoved
-from segue.controller.feedback import AttemptMeasured, Burst, LoadAssumed, LoadReleased, OfferAccepted, PlannedPrompt
+from segue.controller.feedback import (
+    AttemptJudged,
+    AttemptMeasured,
+    Burst,
+    Feedback,
+    LoadAssumed,
+    LoadReleased,
+    OfferAccepted,
+    PlannedPrompt,
+)
 from segue.controller.protocol import AssignmentId, Candidate, Gone, Heartbeat, Load, OfferReply, Tier
 from segue.controller.routing.calibration import CostModel, OverheadEstimator
 from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
 from segue.controller.routing.prefix_index import PrefixIndex
+from segue.controller.routing.suspension import Suspensions
 from segue.controller.routing.tier_index import TierIndex
 
 _MAX_REQUESTS_WITH_STALE_WORKERS = 4_096
@@ -107,10 +117,16 @@ class WorkerView:
 
 
 class Fleet:
-    """All live workers. It is updated by discovery, by offer replies and by feedback from the router machine."""
+    """All live workers. It is updated by discovery, by offer replies and by feedback from the router machine.
 
-    def __init__(self, knobs: RoutingKnobs = ROUTING_KNOBS) -> None:
+    `on_suspension` is called with a worker and whether it is now suspended.
+    """
+
+    def __init__(
+        self, knobs: RoutingKnobs = ROUTING_KNOBS, on_suspension: Callable[[str, bool], None] = lambda *_: None
+    ) -> None:
         self.knobs = knobs
+        self.suspensions = Suspensions(self._ready_models, on_suspension)
         self.index = PrefixIndex()
         self.held = TierIndex()
         self.overhead = OverheadEstimator()
@@ -126,6 +142,10 @@ class Fleet:
     def views(self) -> Mapping[str, WorkerView]:
         """Return all live workers by id."""
         return self._views
+
+    def takes_requests(self, view: WorkerView) -> bool:
+        """Return whether a worker's capacity counts, because it is neither draining nor suspended."""
+        return not (view.draining or view.worker in self.suspensions.suspended)
 
     def claimable_workers(self, tenant: str, now_ms: float) -> set[str]:
         """Return the workers on which another tenant holds the most, unless they just declined this tenant."""
@@ -148,6 +168,7 @@ class Fleet:
         """Apply a heartbeat. A new epoch means a restarted process, about which nothing is known yet."""
         heartbeat, worker = accepted.heartbeat, accepted.heartbeat.worker
         view = self._process(worker, heartbeat.epoch)
+        before = view and (view.heartbeat.draining, view.heartbeat.models)
         if view is None:
             if worker in self._views:
                 self._remove(self._views[worker])
@@ -164,6 +185,8 @@ class Fleet:
         view.heartbeat = heartbeat
         view.costs.update(heartbeat)
         view.set_load(heartbeat.load, now_ms)
+        if before != (heartbeat.draining, heartbeat.models):
+            self.suspensions.update()
 
     def observe_reply(self, worker: str, reply: OfferReply, now_ms: float) -> None:
         """Apply the counts in an offer reply.
@@ -183,8 +206,9 @@ class Fleet:
 
     def withhold(self, worker: str, withheld: bool) -> None:
         """Stop or resume offers to a worker from this router, whatever its heartbeats report."""
-        if view := self._views.get(worker):
+        if (view := self._views.get(worker)) and view.withheld != withheld:
             view.withheld = withheld
+            self.suspensions.update()
 
     def forget(self, removed: WorkerRemoved) -> None:
         """Remove a worker process that is gone."""
@@ -206,7 +230,7 @@ class Fleet:
         """
         return self._stale_workers.get(request_id, frozenset())
 
-    def account(self, feedback: LoadAssumed | OfferAccepted | LoadReleased | AttemptMeasured, now_ms: float) -> None:
+    def account(self, feedback: Feedback, now_ms: float) -> None:
         """Apply the router machine's feedback about one assignment."""
         assignment = feedback.assignment
         if isinstance(feedback, LoadAssumed):
@@ -221,6 +245,10 @@ class Fleet:
                 view.claims = {tenant: claim for tenant, claim in view.claims.items() if claim[0] != assignment}
                 if assumed := view.assumed_loads.get(assignment):
                     assumed.accepted_ms = now_ms
+            case AttemptJudged(completed=True):
+                self.suspensions.completed(view.worker, assignment.request_id, feedback.tenant, now_ms)
+            case AttemptJudged():
+                self.suspensions.failed(view.worker, assignment.request_id, now_ms)
             case AttemptMeasured():
                 if feedback.candidate.queue_ms <= _OVERLOAD_QUEUE_MS:
                     view.costs.learn(feedback.candidate, feedback.timings)
@@ -236,6 +264,7 @@ class Fleet:
         view = self._process(candidate.worker, candidate.epoch)
         if view is None:
             return
+        self.suspensions.offered(view.worker, now_ms)
         if prompt.claimant is not None:
             view.claims[prompt.claimant] = (assignment, now_ms)
         if prompt.burst is not None:
@@ -271,6 +300,9 @@ class Fleet:
         """Return whether counts that arrive now must include the assignment."""
         return assumed.accepted_ms is not None and now_ms >= assumed.accepted_ms + self.knobs.settle_ms
 
+    def _ready_models(self) -> dict[str, Sequence[str]]:
+        return {worker: view.heartbeat.models for worker, view in self._views.items() if not view.draining}
+
     def _process(self, worker: str, epoch: int) -> WorkerView | None:
         """Return a worker's state unless it has been removed or restarted since that epoch."""
         view = self._views.get(worker)
@@ -281,5 +313,6 @@ class Fleet:
         for assignment in view.assignments:
             self._assigned.pop(assignment, None)
             self._drop_assumed_load(view, assignment)
+        self.suspensions.forget(view.worker)
         self.held.forget(view.worker)
         self.index.forget(view.worker)

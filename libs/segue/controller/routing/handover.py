@@ -44,8 +44,8 @@ class _Room:
 
 
 def fitting_elsewhere(fleet: Fleet, requests: Sequence[Movable]) -> tuple[str, ...]:
-    """Return the ids of the requests that fit together on workers that are not draining. Earlier ones go first."""
-    rooms = [_room(view) for view in fleet.views().values() if not (view.draining or view.load.queue_full)]
+    """Return the ids of the requests that fit together on workers that take requests. Earlier ones go first."""
+    rooms = [_room(view) for view in fleet.views().values() if fleet.takes_requests(view) and not view.load.queue_full]
     return tuple(movable.request.request_id for movable in requests if any(room.take(movable) for room in rooms))
 
 

@@ -113,13 +113,22 @@ class PrefixMatch:
         shared_tokens: For a model with recurrent state, the longest prefix that any worker has computed or is
             computing, whether or not it can be reused. Otherwise 0.
         claimable: Workers that count as having room, because they may pause another tenant's answers or save room.
+        suspended: Suspended workers that this request may not probe.
+        failed: Workers that have failed this request.
     """
 
     def __init__(
-        self, request: GenerationRequest, variant: Variant, fleet: Fleet, claimable: Collection[str] = ()
+        self,
+        request: GenerationRequest,
+        variant: Variant,
+        fleet: Fleet,
+        claimable: Collection[str] = (),
+        suspended: Collection[str] = (),
     ) -> None:
         self.request = request
         self.claimable = claimable
+        self.suspended = suspended
+        self.failed = fleet.suspensions.failed_workers(request)
         self.variant = variant
         self.fingerprint = variant.model.fingerprint
         self.prompt_tokens = len(request.tokens)

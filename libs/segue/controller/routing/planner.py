@@ -57,7 +57,8 @@ def with_saved_room(
 
     A worker that is saving room for the request goes on. Otherwise the choice is the least contended one.
     """
-    matches = [PrefixMatch(request, variant, fleet, claimable=fleet.views()) for variant in variants]
+    suspended = fleet.suspensions.closed_workers(request, now_ms)
+    matches = [PrefixMatch(request, variant, fleet, fleet.views(), suspended) for variant in variants]
     views = [view for match in matches for view in filter_workers(fleet.views().values(), match)[0]]
 
     def preference(view: WorkerView) -> tuple[bool, int, int, int]:
@@ -89,7 +90,8 @@ def _plan_on_all_workers(
     scorers: dict[str, Scorer] = {}
     candidates: list[Candidate] = []
     tiebreak = DEFAULT_TIEBREAK
-    matches = [PrefixMatch(request, variant, fleet, claimable) for variant in variants]
+    suspended = fleet.suspensions.closed_workers(request, now_ms)
+    matches = [PrefixMatch(request, variant, fleet, claimable, suspended) for variant in variants]
     for match in matches:
         # Filter.
         views, rejected = filter_workers(fleet.views().values(), match)
@@ -145,7 +147,7 @@ def _plan_on_preferred_worker(
 ) -> Plan | None:
     """Return a plan for the worker that has just computed the input, if there is one and it passes the filters."""
     view = fleet.views().get(request.preferred_worker)
-    if view is None or view.worker in avoid:
+    if view is None or view.worker in avoid or not fleet.takes_requests(view):
         return None
     matches = [PrefixMatch(request, variant, fleet) for variant in variants]
     plan = _plan_on_worker(view, matches, fleet, now_ms, Counter({"not-preferred": len(fleet.views()) - 1}))

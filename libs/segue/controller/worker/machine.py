@@ -44,6 +44,7 @@ from segue.controller.errors import ControllerBugError
 from segue.controller.fences import Fence, WorkerFence
 from segue.controller.knobs import WORKER_KNOBS, WorkerKnobs
 from segue.controller.protocol import (
+    FORGIVING_TOKENS,
     AssignmentId,
     Cancel,
     DeclineReason,
@@ -431,7 +432,7 @@ class WorkerMachine:
 
     def _has_other_suspect(self, offer: Offer) -> bool:
         return bool(offer.suspect) and any(
-            other.offer.suspect not in (0, offer.suspect) and not other.generated_tokens
+            other.offer.suspect not in (0, offer.suspect) and other.generated_tokens < FORGIVING_TOKENS
             for other in self._assignments.values()
         )
 

@@ -222,7 +222,7 @@ def _is_background(state: AssignmentState) -> bool:
 def _queue_order(state: AssignmentState) -> tuple[bool, bool, int, int]:
     """Order one tenant's assignments: background work last, interrupted streams first, then by priority and arrival.
 
-    A crash suspect counts as interrupted. The other suspects of that crash are declined until it has a token.
+    A crash suspect counts as interrupted. The other suspects of that crash are declined until it has advanced.
     """
     request = state.offer.request
     return _is_background(state), not (request.interrupted or state.offer.suspect), -request.priority, state.arrival

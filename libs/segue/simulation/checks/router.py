@@ -105,6 +105,10 @@ class RouterChecker:
             if self.phase_for(event) is not phase_before:
                 raise Invariant.FENCING.violated(f"stale {event} changed its request's phase")
             return
+        if isinstance(event, WorkerUnavailable | events.CrashReported):  # A quarantine may stop other attempts.
+            self._had_interruption |= {
+                (each.worker, each.cancel.epoch) for each in effects if isinstance(each, SendCancel)
+            }
         if expected is _Expected.APPLY:
             self._check_attempts_end(event, effects)
         self._record_event(event)

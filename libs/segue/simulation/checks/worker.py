@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from segue.controller.protocol import AssignmentId, DeclineReason, ResultStatus, Tier
+from segue.controller.protocol import FORGIVING_TOKENS, AssignmentId, DeclineReason, ResultStatus, Tier
 from segue.controller.worker import events
 from segue.controller.worker.effects import (
     EmitDelta,
@@ -36,7 +36,7 @@ _QUEUE_MARGIN_RATIO = 0.5
 class _TrackedAssignment:
     tunnel: int
     tenant: str
-    suspect: int = 0  # Reset by the first token.
+    suspect: int = 0  # Reset after `FORGIVING_TOKENS`.
     unresumable: bool = False
     generated: int = 0
     reserving: bool = False
@@ -233,8 +233,9 @@ class WorkerChecker:
             raise self._violation(f"{key} sent tokens before it was accepted")
         if isinstance(effect, EmitRun) != bool(state.generated):
             raise self._violation(f"{effect} follows {state.generated} tokens")
-        state.suspect = 0
         state.generated += count
+        if state.generated >= FORGIVING_TOKENS:
+            state.suspect = 0
 
     def _open_assignment(self, key: AssignmentId, effect: WorkerEffect) -> _TrackedAssignment:
         state = self.assignments.get(key)

@@ -41,6 +41,7 @@ class FaultKind(Enum):
     DRAIN = "drain"  # It drains with a grace period of `duration_ms`.
     SLOW = "slow"  # The operation named by `peer` takes `n` times as long for `duration_ms`.
     DEVICE_ERROR = "device-error"  # One request, selected by `n`, fails in the engine.
+    FAULTY = "faulty"  # Every request fails in the engine for `duration_ms`, while heartbeats go on.
     PRESSURE = "pressure"  # All evictable pages are evicted, unless a checkpoint is copying them.
     CHANGE_EPOCH = "change-epoch"  # If it is idle, it gets a new epoch but keeps its tunnels.
     BAD_WORKER_MESSAGE = "bad-worker-message"  # It receives message `n` of `faults.bad_messages`.
@@ -167,7 +168,7 @@ class Settings:
     max_queue_wait_ms: float = 15_000.0
     overdue_ms: float = 2_000.0
     no_coverage_wait_ms: float = 60_000.0
-    prompt_quarantine_ms: float = 60_000.0
+    prompt_quarantine_ms: float = 2_000.0
     checkpoints: bool = True
     settle_ms: float = 3_000.0
     start_within_ms: float = 0.0
@@ -294,6 +295,7 @@ _FAULT_ROLES: dict[FaultKind, tuple[str, ...]] = {
     FaultKind.DRAIN: ("worker",),
     FaultKind.SLOW: ("worker", "operation"),
     FaultKind.DEVICE_ERROR: ("worker",),
+    FaultKind.FAULTY: ("worker",),
     FaultKind.PRESSURE: ("worker",),
     FaultKind.CHANGE_EPOCH: ("worker",),
     FaultKind.BAD_WORKER_MESSAGE: ("worker",),

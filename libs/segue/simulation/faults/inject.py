@@ -29,6 +29,8 @@ def inject(cluster: Cluster, fault: Fault) -> bool:
             link.delay_heartbeats_until = until_ms
         case FaultKind.SLOW:
             env.slowdowns[fault.target, fault.peer] = (until_ms, max(1, fault.n))
+        case FaultKind.FAULTY:
+            env.faulty_until_ms[fault.target] = until_ms
         case FaultKind.CATALOG_OUTAGE:
             storage.catalog.unavailable_until = max(storage.catalog.unavailable_until, until_ms)
         case FaultKind.LOSE_CHUNK | FaultKind.CORRUPT | FaultKind.COLLECT:

@@ -34,6 +34,7 @@ _WEIGHTS: dict[FaultKind, int] = {
     FaultKind.CANCEL_BY_ID: 1,
     FaultKind.RESUBMIT: 1,
     FaultKind.DEVICE_ERROR: 5,
+    FaultKind.FAULTY: 2,
     FaultKind.PRESSURE: 6,
     FaultKind.CHANGE_EPOCH: 2,
     FaultKind.BAD_PLAN: 5,
@@ -198,6 +199,8 @@ def _fault(rng: random.Random, settings: Settings, requests: tuple[RequestSpec, 
             return Fault(_busy_time(rng, requests), kind, worker, duration_ms=rng.choice((0.0, 40.0, 1_000.0)))
         case FaultKind.DROP_HEARTBEATS | FaultKind.DELAY_HEARTBEATS:
             return Fault(at_ms, kind, worker, router, duration_ms=rng.choice((500.0, 1_300.0)))
+        case FaultKind.FAULTY:
+            return Fault(_busy_time(rng, requests), kind, worker, duration_ms=rng.uniform(100, 1_500))
         case FaultKind.SLOW:
             operation = rng.choice(("prefill", "decode", "ram", "ssd", "peer", "object"))
             return Fault(at_ms, kind, worker, operation, duration_ms=800.0, n=rng.choice((3, 30)))

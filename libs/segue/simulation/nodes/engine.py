@@ -224,7 +224,9 @@ class Engine:
 
     def _on_prefilled(self, job: _Job, end: int) -> None:
         self._compute(job, end)
-        if end < job.input_length:
+        if self._env.queue.now < self._env.faulty_until_ms.get(self._spec.name, 0.0):
+            self._end(job, events.RunFailed(job.assignment, "device error"))
+        elif end < job.input_length:
             self._schedule_prefill(job)
         elif job.spec.crashes_worker:
             self._crash(job)

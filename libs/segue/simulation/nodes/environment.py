@@ -16,9 +16,8 @@ from segue.simulation.core.network import Network
 from segue.simulation.core.schedule import Schedule
 from segue.simulation.core.storage import Storage
 
-# A router gives up after two or five lost workers. An attempt that it has abandoned can still crash one more.
-_MAX_PREFILL_CRASHES_PER_SUBMISSION = 3
-_MAX_DECODE_CRASHES_PER_SUBMISSION = 6
+# A router gives up at the fifth crash. An attempt that it has abandoned can still crash one more worker.
+_MAX_CRASHES_PER_SUBMISSION = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +41,7 @@ class Environment:
         self.storage = Storage()
         self.epochs: dict[str, int] = {}  # By worker. Stands in for the catalog's endpoint map.
         self.slowdowns: dict[tuple[str, str], tuple[float, int]] = {}  # (worker, operation) -> (end time, factor)
+        self.faulty_until_ms: dict[str, float] = {}  # By worker.
 
         self.log: list[LogEntry] = []
         self.coverage = Coverage()
@@ -90,7 +90,5 @@ class Environment:
     def record_worker_crash(self, request_id: str) -> None:
         """Count a crash that a request caused. Raises `ViolationError` if it has caused too many."""
         self.worker_crashes[request_id] += 1
-        in_prefill = self.requests[request_id].crashes_worker
-        limit = _MAX_PREFILL_CRASHES_PER_SUBMISSION if in_prefill else _MAX_DECODE_CRASHES_PER_SUBMISSION
-        if self.worker_crashes[request_id] > limit * self.submissions[request_id]:
+        if self.worker_crashes[request_id] > _MAX_CRASHES_PER_SUBMISSION * self.submissions[request_id]:
             raise Invariant.CRASH_LIMIT.violated(f"{request_id} crashed {self.worker_crashes[request_id]} workers")

@@ -50,7 +50,6 @@ class Call:
     stream: _Stream | None = None
     delivered: list[int] = field(default_factory=list)
     fingerprint: str = ""
-    lost_workers: int = 0
     cancelled: bool = False
     ttft_ms: float | None = None
     outcome: str = ""  # "completed", "cancelled", "no-router" or a status code name. Empty until the call ends.
@@ -125,7 +124,7 @@ class Ingress:
     def _open_stream(self, call: Call, router: RouterNode) -> _Stream:
         stream = _Stream(router, router.incarnation, next(self._origins))
         request = workload.build_request(call.spec, tuple(call.delivered), self._remaining_ms(call))
-        submission = Submission(request, len(call.delivered), call.fingerprint, lost_workers=call.lost_workers)
+        submission = Submission(request, len(call.delivered), call.fingerprint)
         event = Submitted(submission, stream.origin)
         self._send(stream, router.submit, event, partial(self._on_delivery, call, stream))
         return stream
@@ -146,7 +145,7 @@ class Ingress:
                 call.delivered.extend(delivery.tokens)
             case TokensDelivery():
                 call.delivered.extend(delivery.tokens)
-                call.fingerprint, call.lost_workers = delivery.fingerprint, delivery.lost_workers
+                call.fingerprint = delivery.fingerprint
                 if call.ttft_ms is None:
                     call.ttft_ms = self._env.queue.now - call.spec.at_ms
             case CompletedDelivery():

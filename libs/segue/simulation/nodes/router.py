@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from segue.controller import discovery
 from segue.controller.catalog_facts import CrashReport
-from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.inbox import Inbox
 from segue.controller.knobs import DiscoveryKnobs, RouterKnobs
 from segue.controller.protocol import (
@@ -82,7 +82,7 @@ class RouterNode(SimulatedProcess):
         )
         self.planner = Planner(self, self.fleet, self._deliver_plan)
         self.checker = RouterChecker(self.machine, self.env.requests)
-        self._crash_checker = CrashChecker(knobs.max_worker_losses)
+        self._crash_checker = CrashChecker(knobs.prompt_quarantine_ms)
         self._heartbeat_checker = HeartbeatChecker()
         self._inbox = Inbox(self._handle)
         self._covered = False  # Whether the only model has a ready worker.
@@ -239,7 +239,7 @@ class RouterNode(SimulatedProcess):
         phase_before = self.checker.phase_for(event)
         effects = self.machine.handle(event, self.env.queue.now)
         self.env.record("router", self.name, event, effects)
-        self._crash_checker.check(event, effects, self.checker.active)
+        self._crash_checker.check(event, effects, self.checker.active, self.env.queue.now)
         self.checker.check(event, effects, phase_before)
         for effect in effects:
             self._apply(effect)
@@ -248,7 +248,7 @@ class RouterNode(SimulatedProcess):
         match effect:
             case Deliver():
                 self.env.network.link(self.name, "ingress").send(self._submitters[effect.origin], effect.delivery)
-            case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptMeasured():
+            case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptJudged() | AttemptMeasured():
                 if isinstance(effect, OfferAccepted):
                     self.env.accepted_at_ms[effect.assignment.request_id] = self.env.queue.now
                 self.fleet.account(effect, self.env.queue.now)

@@ -59,7 +59,6 @@ class Progress:
         self._usage_is_final = False
         self._interrupted = False  # Whether the current slice lost its router in the middle of the stream.
         self.fingerprint = ""
-        self.lost_workers = 0  # Workers that crashed under the request. The next submission goes on counting.
 
     @property
     def slice_finished(self) -> bool:
@@ -92,13 +91,13 @@ class Progress:
         """The prompt tokens whose KV cache was reused."""
         return min(self.usage.cached_tokens, len(self._prompt))
 
-    def resume(self, tokens: Sequence[int], fingerprint: str, lost_workers: int) -> None:
+    def resume(self, tokens: Sequence[int], fingerprint: str) -> None:
         """Start after the tokens of an earlier `Progress`, which may have been in another process.
 
         It queues like a later slice. As interrupted streams, all responses of a takeover would go before the
         tenant's interactive requests.
         """
-        self.delivered, self.fingerprint, self.lost_workers = list(tokens), fingerprint, lost_workers
+        self.delivered, self.fingerprint = list(tokens), fingerprint
         self._slice_start = len(tokens)
 
     def submission(self, remaining_ms: int) -> AttachMessage:
@@ -120,7 +119,7 @@ class Progress:
         if self._slice_start and self.attempts:
             request.preferred_worker = self.attempts[-1].worker
         submit.delivered, submit.fingerprint = len(self.delivered), self.fingerprint
-        submit.last_attempt, submit.lost_workers = self._last_attempt, self.lost_workers
+        submit.last_attempt = self._last_attempt
         submit.sliced, submit.admitted = self._sliced, self._admitted
         return message
 
@@ -136,7 +135,7 @@ class Progress:
         tokens = batch.tokens[overlap:]
         self.delivered += tokens
         if tokens and isinstance(batch, TokensDelivery):
-            self.fingerprint, self.lost_workers = batch.fingerprint, batch.lost_workers
+            self.fingerprint = batch.fingerprint
             self.update_usage(batch.usage)
             for report in batch.started:
                 self._add_attempt(report)

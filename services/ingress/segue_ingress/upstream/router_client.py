@@ -380,8 +380,6 @@ class RouterClient:
 def _end_submission(progress: Progress, delivery: Delivery) -> None:
     """Record a submission's last delivery, and raise if it is a failure. A slice that is too long gets shorter."""
     error = delivery.error
-    if error.served.attempts:
-        progress.lost_workers = error.served.lost_workers
     if delivery.HasField("completed"):
         progress.update_usage(delivery.completed.usage)
         progress.stopped = not progress.slice_finished

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from itertools import count
 from typing import Protocol
 
+from segue.continuation import tenancy
 from segue.controller.protocol import (
     CancelledDelivery,
     CompletedDelivery,
@@ -33,7 +34,6 @@ DEFAULT_TENANT_SALT = "00" * 32
 """The salt of requests that name none, such as an operator's `Generate` call."""
 
 _SALT_PATTERN = re.compile(r"[0-9a-f]{64}")
-_CONVICTIONS = (StatusCode.INTERNAL, StatusCode.FAILED_PRECONDITION)
 
 log = get_logger(__name__)
 
@@ -55,6 +55,7 @@ class _Requester:
     sink: DeliverySink
     request_id: str
     tenant: str
+    salt: str
     tunnel_id: int  # 0 for a `Generate` call
 
 
@@ -101,7 +102,9 @@ class ActiveRequests:
         previous = self._requesters.get(self._origin_by_request_id.get(request.request_id, 0))
         if previous is not None and tunnel_id not in (0, previous.tunnel_id) and previous.tenant == request.tenant:
             self.cancel(self._origin_by_request_id[request.request_id])
-        self._requesters[origin] = _Requester(sink, request.request_id, request.tenant, tunnel_id)
+        self._requesters[origin] = _Requester(
+            sink, request.request_id, request.tenant, submission.request.tenant_salt, tunnel_id
+        )
         self._origin_by_request_id.setdefault(request.request_id, origin)
         self._idle.clear()
         self._spans.start_request(origin, request, submission.delivered)
@@ -140,8 +143,10 @@ class ActiveRequests:
         self._spans.finish_request(effect.origin, delivery)
         self._metrics.record_request(_outcome_label(delivery))
         if requester is not None:
-            if isinstance(delivery, ErrorDelivery) and delivery.served.lost_workers and delivery.code in _CONVICTIONS:
-                log.warning("request may have crashed workers", tenant=requester.tenant, reason=delivery.message)
+            quarantined = isinstance(delivery, ErrorDelivery) and delivery.code is StatusCode.FAILED_PRECONDITION
+            if quarantined and delivery.served.attempts:  # Resends that never ran would flood the log.
+                owner = tenancy.owner(requester.salt)
+                log.warning("request may have crashed workers", owner=owner, request_id=requester.request_id)
             if self._origin_by_request_id.get(requester.request_id) == effect.origin:
                 del self._origin_by_request_id[requester.request_id]
             requester.sink.deliver(delivery)

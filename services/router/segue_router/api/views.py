@@ -71,7 +71,7 @@ def list_workers_response(monitor: WorkerMonitor, endpoint_map: EndpointMap) -> 
 def _worker_status(
     name: str, endpoint: Endpoint | None, record: WorkerRecord | None, monitor: WorkerMonitor
 ) -> router_pb2.WorkerStatus:
-    status = router_pb2.WorkerStatus(listed=endpoint is not None)
+    status = router_pb2.WorkerStatus(listed=endpoint is not None, suspended=name in monitor.fleet.suspensions.suspended)
     if endpoint is not None:
         message = to_proto(endpoint)
         assert isinstance(message, registration_pb2.Endpoint)

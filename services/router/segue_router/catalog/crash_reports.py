@@ -40,8 +40,6 @@ class CrashReports:
         self._feed = feed
         self._unsent: dict[Process, tuple[float, CrashReport]] = {}  # The newest version of each, with its time.
         self._has_unsent = asyncio.Event()
-        self._flushed = asyncio.Event()  # Also set while the catalog is unavailable.
-        self._flushed.set()
         self._failing = False
         self._watched = asyncio.Event()
 
@@ -51,16 +49,12 @@ class CrashReports:
         if len(self._unsent) > MAX_CRASH_REPORTS:
             del self._unsent[next(iter(self._unsent))]
         self._has_unsent.set()
-        if not self._failing:
-            self._flushed.clear()
-
-    async def flush(self) -> None:
-        """Wait briefly until the catalog has all reports of this router, unless it is unavailable."""
-        await _wait_briefly(self._flushed)
 
     async def wait_first(self) -> None:
         """Wait briefly until the existing reports have arrived, unless the catalog is unavailable."""
-        await _wait_briefly(self._watched)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_TIMEOUT_S):
+                await self._watched.wait()
 
     async def watch(self) -> None:
         """Receive reports until cancelled."""
@@ -78,8 +72,6 @@ class CrashReports:
             self._has_unsent.clear()
             for process in tuple(self._unsent):
                 await self._send(process)
-            if self._failing or not self._unsent:
-                self._flushed.set()
             if self._unsent:
                 self._has_unsent.set()
             if self._failing:
@@ -110,9 +102,3 @@ class CrashReports:
             if report.router != self._router_id:
                 self._feed(CrashReported(from_proto(CrashReport, report)))
         self._watched.set()
-
-
-async def _wait_briefly(event: asyncio.Event) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_TIMEOUT_S):
-            await event.wait()

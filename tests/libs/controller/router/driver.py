@@ -39,11 +39,15 @@ class Driver:
     def __init__(self, knobs: RouterKnobs | None = None) -> None:
         self.machine = RouterMachine(knobs or RouterKnobs())
         self.now = 0.0
+        self._due_ms: dict[str, float] = {}  # The end of each request's latest timed wait.
         self.log: list[effects.RouterEffect] = []
 
     def feed(self, event: events.RouterEvent) -> list[effects.RouterEffect]:
         emitted = self.machine.handle(event, self.now)
         self.log += emitted
+        for effect in emitted:
+            if isinstance(effect, effects.SetTimer) and effect.timer.kind is effects.TimerKind.WAIT:
+                self._due_ms[effect.timer.request_id] = self.now + effect.after_ms
         return emitted
 
     def last(self, kind: type[E]) -> E:
@@ -66,6 +70,7 @@ class Driver:
         """Answer the latest plan request, optionally the latest one for `request_id`. A quarantine ends first."""
         request_id = request_id or self._latest_to_plan()
         if self.quarantine_ms(request_id):
+            self.now = max(self.now, self._due_ms[request_id])
             self.feed(self.wait_timer(request_id).timer.event())
         plan_request = next(
             planned for planned in reversed(self.all(effects.PlanRequested)) if planned.request_id == request_id

@@ -19,7 +19,7 @@ from tests.libs.controller.router.driver import Driver, candidate_on
 
 
 def accepted_on_a(*, unresumable: bool = False) -> Driver:
-    driver = Driver(RouterKnobs(max_attempts=1, max_worker_losses=1))
+    driver = Driver(RouterKnobs(max_attempts=1))
     driver.submit(GenerationRequest("r", "m", (1, 2, 3), 3, 20, unresumable=unresumable))
     driver.plan(candidate_on("a"))
     driver.reply()
@@ -54,7 +54,8 @@ def test_handovers_count_against_no_limit_and_keep_the_usage_exact() -> None:
     driver.result(1)
     final = driver.terminal
     assert isinstance(final, CompletedDelivery)
-    assert (final.usage.prompt_tokens, final.usage.generated_tokens, final.served.lost_workers) == (3, 4, 0)
+    assert (final.usage.prompt_tokens, final.usage.generated_tokens) == (3, 4)
+    assert not driver.all(effects.ShareCrash)
     assert not driver.all(effects.ShareCrash) and not driver.all(effects.SendCancel)
 
 

@@ -52,7 +52,7 @@ def test_successful_request_emits_effects_in_order() -> None:
     kinds = [type(effect).__name__ for effect in driver.log]
     assert kinds == [
         "SetTimer", "PlanRequested", "LoadAssumed", "SetTimer", "SendOffer", "CancelTimer", "OfferAccepted", "Deliver",
-        "AttemptMeasured", "CloseRoute", "LoadReleased", "RecordDecision", "CancelTimer", "Deliver",
+        "AttemptMeasured", "AttemptJudged", "CloseRoute", "LoadReleased", "RecordDecision", "CancelTimer", "Deliver",
     ]  # fmt: skip
     final = driver.terminal
     assert isinstance(final, CompletedDelivery)
@@ -209,7 +209,7 @@ def test_each_attempt_is_reported_once_and_the_summary_describes_the_first() -> 
         (AttemptReport(2, "b", 1, 2, Tier.OBJECT, restored, Timings(restore_ms=70), 80.0, 75.0),),
     ]
     assert isinstance(driver.terminal, CompletedDelivery)
-    assert driver.terminal.served == Served("b", ("a", "b"), 1, 2, Tier.NONE, Timings(prefill_ms=9), 10.0, 1)
+    assert driver.terminal.served == Served("b", ("a", "b"), 1, 2, Tier.NONE, Timings(prefill_ms=9), 10.0)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Which requests the router machine fails or refuses after worker crashes, and where it retries the others."""
+"""Which requests the router machine delays or fails after worker crashes, and where it retries the others."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from segue.controller.catalog_facts import MAX_CRASH_REPORTS, CrashReport
 from segue.controller.discovery import Loss, WorkerUnavailable
 from segue.controller.knobs import RouterKnobs
 from segue.controller.protocol import (
+    FORGIVING_TOKENS,
     DeclineReason,
     ErrorDelivery,
     GenerationRequest,
@@ -17,15 +18,14 @@ from segue.controller.protocol import (
     ResultStatus,
     StatusCode,
     Submission,
-    TokensDelivery,
 )
 from segue.controller.router import effects, events
-from segue.controller.router.quarantine import SETTLE_MS, SUSPECT_BACKOFF_MS, prompt_key
+from segue.controller.router.quarantine import REMEMBERED_MS, SETTLE_MS, SUSPECT_BACKOFF_MS, prompt_key
 from segue.controller.router.state import Phase
 from tests.libs.controller.builders import request
 from tests.libs.controller.router.driver import Driver, candidate_on
 
-POISON = request("r", budget=100)
+POISON = replace(request("r", budget=10_000), deadline_ms=600_000)
 
 
 def started(knobs: RouterKnobs | None = None) -> Driver:
@@ -47,24 +47,32 @@ def crash(driver: Driver, worker: str, tokens: int = 0, request_id: str = "r") -
     driver.lose()
 
 
-def failure(driver: Driver, request_id: str = "r") -> StatusCode | None:
-    """Offer the waiting request a healthy worker, and return its error if it fails instead."""
-    driver.now += SETTLE_MS
-    driver.plan(candidate_on("healthy"), request_id=request_id)
-    if driver.machine.phase(request_id) is Phase.OFFERED:
-        return None
-    final = driver.last(effects.Deliver).delivery
-    assert isinstance(final, ErrorDelivery) and final.request_id == request_id
-    return final.code
+def crashed(driver: Driver, *tokens: int) -> Driver:
+    """Crash one more worker under the request after each number of tokens, as soon as it may run."""
+    for count in tokens:
+        driver.now += driver.quarantine_ms()
+        crash(driver, f"w{len(driver.log)}", count)
+    return driver
 
 
-def refusal(driver: Driver, value: GenerationRequest = POISON) -> ErrorDelivery | None:
-    name = f"probe{len(driver.log)}"
-    match driver.feed(events.Submitted(Submission(replace(value, request_id=name)), len(driver.log) + 100)):
-        case [effects.Deliver(delivery=ErrorDelivery() as error)]:
+def quarantine_s(driver: Driver, value: GenerationRequest = POISON) -> int:
+    """Return the Retry-After of a new request that cannot wait, or 0 if it is planned."""
+    probe = replace(value, request_id=f"probe{len(driver.log)}", deadline_ms=1)
+    submission = Submission(probe, len(value.tokens) - value.output_start)
+    match driver.feed(events.Submitted(submission, len(driver.log) + 100))[-1]:
+        case effects.Deliver(delivery=ErrorDelivery() as error):
             assert error.code is StatusCode.FAILED_PRECONDITION
-            return error
-    return None
+            return error.retry_after_ms // 1_000
+    return 0
+
+
+def report(driver: Driver, *positions: int, apart_ms: float = 10_000.0) -> Driver:
+    """Have another router report one more crash of the prompt at each position."""
+    for position in positions:
+        driver.now += apart_ms
+        worker, ttl_ms = f"lost{driver.now}", int(REMEMBERED_MS)
+        driver.feed(events.CrashReported(CrashReport("other", worker, 1, ttl_ms, (prompt_key(POISON),), (position,))))
+    return driver
 
 
 def share(source: Driver, target: Driver) -> None:
@@ -73,65 +81,87 @@ def share(source: Driver, target: Driver) -> None:
 
 
 @pytest.mark.parametrize("answered", [False, True])
-def test_two_crashes_in_prefill_quarantine_only_that_prompt_of_that_tenant(answered: bool) -> None:
+def test_two_crashes_quarantine_only_that_prompt_of_that_tenant_for_seconds(answered: bool) -> None:
     driver = started()
-    for worker in "ab":
+    for worker, wait_ms in (("a", SETTLE_MS), ("b", 2_000)):
         driver.plan(candidate_on(worker), candidate_on("spare"))
         if answered:
             driver.reply()
         driver.lose()
-        assert driver.quarantine_ms() == SETTLE_MS
-    assert failure(driver) is StatusCode.INTERNAL
-    assert len(driver.all(effects.SendOffer)) == 2
-
-    driver.now += 99_000
-    error = refusal(driver)
-    assert error is not None and error.retry_after_ms == 500_000
+        assert driver.quarantine_ms() == wait_ms
+        driver.now += 1_000
+    assert len(driver.all(effects.SendOffer)) == 2 and quarantine_s(driver) == 1
     for other in (request("", 6), replace(POISON, tenant="bob"), replace(POISON, tenant_salt="ab" * 32)):
-        assert refusal(driver, other) is None
-    driver.now += 500_000
-    assert refusal(driver) is None
+        assert not quarantine_s(driver, other)
+    driver.now += 1_000
+    run(driver, "healthy")
 
 
-def test_a_stream_that_advances_resumes_at_once_and_fails_at_its_fifth_crash() -> None:
+@pytest.mark.parametrize("tokens", [0, FORGIVING_TOKENS - 1])
+def test_a_request_waits_out_growing_quarantines_and_fails_at_its_fifth_crash(tokens: int) -> None:
     driver = started()
-    for worker in "abc":
-        crash(driver, worker, tokens=1)
-        assert driver.quarantine_ms() == 0
-    crash(driver, "d", tokens=1)
-    assert refusal(driver) is None
-    crash(driver, "e", tokens=1)
-    assert failure(driver) is StatusCode.INTERNAL and refusal(driver)
+    waits_ms = [crashed(driver, tokens).quarantine_ms() for _ in range(5)]
+    assert waits_ms == [0 if tokens else SETTLE_MS, 2_000, 8_000, 32_000, 0]
+    error = driver.terminal
+    assert isinstance(error, ErrorDelivery)
+    assert (error.code, error.retry_after_ms) == (StatusCode.FAILED_PRECONDITION, 128_000)
+    assert [bool(effect.offer.suspect) for effect in driver.all(effects.SendOffer)] == [False] * 3 + [True] * 2
 
 
-def test_a_crash_at_a_fixed_position_ends_at_the_third_worker() -> None:
+def test_a_quarantine_lasts_at_most_an_hour_and_its_crashes_are_remembered_longer() -> None:
+    driver = report(Driver(), *[0] * 9)
+    assert quarantine_s(driver) == 3_600
+    assert quarantine_s(report(driver, 0, apart_ms=3_600_000)) == 3_600
+    assert not quarantine_s(report(driver, 0, apart_ms=REMEMBERED_MS))
+
+
+def test_substantial_progress_forgives_any_number_of_crashes() -> None:
     driver = started()
-    for worker, tokens in (("a", 9), ("b", 0), ("c", 0)):
-        crash(driver, worker, tokens)
-    assert failure(driver) is StatusCode.INTERNAL and refusal(driver)
+    for _ in range(10):
+        assert not crashed(driver, FORGIVING_TOKENS).quarantine_ms()
+    assert driver.machine.phase("r") is Phase.PLANNING and not quarantine_s(driver)
+    # A prompt that crashes again where it did before has not been unlucky.
+    assert quarantine_s(report(driver, FORGIVING_TOKENS)) == 3_600
 
 
-def test_a_token_cancels_a_strike_at_all_routers() -> None:
-    driver, other = started(), Driver()
-    for worker, tokens in (("a", 0), ("b", 1), ("c", 0)):
-        crash(driver, worker, tokens)
+@pytest.mark.parametrize(("delivered", "expected_s"), [(0, 128), (1_000, 128), (1_000 + FORGIVING_TOKENS, 0)])
+def test_a_later_submission_is_forgiven_only_beyond_the_crashes(delivered: int, expected_s: int) -> None:
+    resumed = replace(POISON, tokens=(*POISON.tokens, *[7] * delivered))
+    assert quarantine_s(report(Driver(), *[1_000] * 5), resumed) == expected_s
+
+
+@pytest.mark.parametrize(("tokens", "retried", "cleared"), [(11, False, True), (10, False, False), (11, True, False)])
+def test_an_uninterrupted_answer_past_the_crashes_clears_them_at_all_routers(
+    tokens: int, retried: bool, cleared: bool
+) -> None:
+    driver, other = report(Driver(), 10, 10), report(Driver(), 10, 10)
+    driver.now += 2_000
+    driver.submit(POISON)
+    if retried:
+        run(driver, "a")
+        break_off(driver, "failed")
+        driver.now += SETTLE_MS
+    run(driver, "b", tokens)
+    driver.result(tokens)
     share(driver, other)
-    assert failure(driver) is None and refusal(other) is None
+    assert [quarantine_s(report(each, 10)) for each in (driver, other)] == [0 if cleared else 8] * 2
 
 
-@pytest.mark.parametrize(("tokens", "limit"), [(0, 2), (1, 5)])
-def test_crashes_add_up_over_routers_and_over_requests_that_give_up_early(tokens: int, limit: int) -> None:
-    routers: list[Driver] = []
-    for number in range(limit + 1):
-        driver = Driver()
-        for earlier in routers:
-            share(earlier, driver)
-        if number < limit:
-            driver.submit(POISON)
-            crash(driver, f"w{number}", tokens)
-            driver.feed(events.RequestCancelled("r"))
-            routers.append(driver)
-    assert refusal(driver)
+def test_crashes_add_up_over_routers_and_over_requests_that_give_up_early() -> None:
+    observer = Driver()
+    for number in range(3):
+        driver = started()
+        crash(driver, f"w{number}")
+        driver.feed(events.RequestCancelled("r"))
+        observer.now += 10_000
+        share(driver, observer)
+    assert quarantine_s(observer) == 8
+
+
+def test_the_workers_of_a_failed_node_count_in_full_only_after_another_crash() -> None:
+    driver = report(Driver(), *[0] * 8, apart_ms=10)
+    assert quarantine_s(driver) == 2
+    assert quarantine_s(report(driver, 0)) == 3_600
 
 
 def test_a_crash_counts_once_however_many_requests_and_routers_saw_it() -> None:
@@ -141,31 +171,22 @@ def test_a_crash_counts_once_however_many_requests_and_routers_saw_it() -> None:
     crash(driver, "a")
     crash(other, "a")
     share(other, driver)
-    assert refusal(driver) is None and failure(driver) is None
+    assert not quarantine_s(driver)
 
 
-def test_losses_of_earlier_submissions_count_although_their_reports_have_expired() -> None:
-    driver = Driver()
-    resumed = replace(POISON, tokens=(*POISON.tokens, 7))
-    driver.feed(events.Submitted(Submission(resumed, delivered=1, lost_workers=3), 1))
-    crash(driver, "a", tokens=1)
-    crash(driver, "b", tokens=1)
-    delivery = driver.last(effects.Deliver).delivery
-    assert isinstance(delivery, TokensDelivery) and delivery.lost_workers == 4
-    assert failure(driver) is StatusCode.INTERNAL
-
-
-def test_a_quarantine_ends_waiting_requests_but_not_the_next_slice_of_a_healthy_stream() -> None:
+def test_only_a_long_quarantine_stops_the_running_copies_of_its_prompt() -> None:
     driver = started()
-    driver.submit(replace(POISON, request_id="waiting"), origin=2)
-    crash(driver, "a")
-    crash(driver, "b")
-    driver.now += 400
-    driver.plan(candidate_on("healthy"), request_id="waiting")
-    assert driver.quarantine_ms("waiting") == SETTLE_MS - 400  # Its client must not get ahead of the crash reports.
-    assert failure(driver, "waiting") is StatusCode.FAILED_PRECONDITION
-    driver.submit(replace(POISON, request_id="slice", tokens=(*POISON.tokens, 7)), origin=3, delivered=1)
-    assert failure(driver, "slice") is None
+    run(driver, "a", tokens=1)
+    assert report(driver, *[1_000] * 4).machine.phase("r") is Phase.STREAMING
+    error = report(driver, 1_000).terminal
+    assert isinstance(error, ErrorDelivery) and error.code is StatusCode.FAILED_PRECONDITION
+    assert driver.last(effects.SendCancel).worker == "a"
+
+
+def test_a_crash_that_becomes_known_during_planning_delays_the_offer() -> None:
+    driver = report(started(), 0, 0)
+    driver.plan(candidate_on("a"))
+    assert driver.quarantine_ms() == 2_000 and not driver.all(effects.SendOffer)
 
 
 def break_off(driver: Driver, how: str) -> None:
@@ -186,23 +207,24 @@ def test_an_attempt_that_broke_off_counts_only_if_its_worker_crashes_soon(
 ) -> None:
     driver = started()
     for worker in "ab":
+        driver.now += driver.quarantine_ms()
         driver.plan(candidate_on(worker), candidate_on("spare"))
         driver.reply()
         break_off(driver, how)
         driver.now += later_ms
         driver.feed(WorkerUnavailable(worker, 1, loss))
     assert len(driver.all(effects.SendOffer)) == 2  # The spare worker got no offer before the outcome was known.
-    assert failure(driver) is (StatusCode.INTERNAL if counts else None)
+    assert bool(quarantine_s(driver)) == counts
 
 
-def test_losing_the_tunnels_of_one_worker_in_turn_is_no_strike() -> None:
+def test_losing_the_tunnels_of_one_worker_in_turn_delays_nothing() -> None:
     driver = started()
     run(driver, "a", tokens=1)
     break_off(driver, "dropped")
     driver.plan(candidate_on("a"))
     driver.lose()
     assert driver.quarantine_ms() == 0
-    assert driver.last(effects.ShareCrash).report.strikes == ()
+    assert driver.last(effects.ShareCrash).report.positions == (1,)
 
 
 @pytest.mark.parametrize("cause", ["retired", "killed while draining", "silent before the offer"])
@@ -216,7 +238,7 @@ def test_losses_that_a_request_cannot_have_caused_do_not_count(cause: str) -> No
             driver.reply()
             loss = Loss.RETIRED if cause == "retired" else Loss.PROCESS
             driver.feed(WorkerUnavailable(worker, 1, loss, draining=cause != "retired"))
-    assert failure(driver) is None and not driver.all(effects.ShareCrash)
+    assert driver.machine.phase("r") is Phase.PLANNING and not driver.all(effects.ShareCrash)
 
 
 @pytest.mark.parametrize(
@@ -225,28 +247,22 @@ def test_losses_that_a_request_cannot_have_caused_do_not_count(cause: str) -> No
 def test_only_a_reconnect_of_the_same_process_retracts_a_crash(loss: Loss, epoch: int, retracted: bool) -> None:
     driver, other = started(), Driver()
     for worker in "ab":
+        driver.now += driver.quarantine_ms()
         run(driver, worker)
         driver.lose(loss)
     driver.feed(events.WorkerConnected("b", epoch))
     share(driver, other)
-    assert (failure(driver) is None) == (refusal(other) is None) == retracted
+    assert quarantine_s(driver) == quarantine_s(other) == (0 if retracted else 2)
 
 
-def test_only_a_request_with_a_strike_is_offered_as_a_suspect() -> None:
-    driver = started()
-    crash(driver, "a", tokens=1)
-    crash(driver, "b")
-    run(driver, "c")
-    assert [effect.offer.suspect for effect in driver.all(effects.SendOffer)] == [0, 0, prompt_key(POISON)]
-
-
-@pytest.mark.parametrize(("tokens", "spread"), [(0, 1), (1, 4)])
-def test_choices_spread_over_no_more_workers_than_their_prompt_may_still_crash(tokens: int, spread: int) -> None:
-    driver, names = Driver(), [f"choice{number}" for number in range(8)]
+@pytest.mark.parametrize(("earlier", "spread"), [(0, 2), (1, 1)])
+def test_the_retries_of_one_prompt_share_few_workers(earlier: int, spread: int) -> None:
+    driver, names = report(Driver(), *[0] * earlier), [f"choice{number}" for number in range(8)]
     for origin, name in enumerate(names):
         driver.submit(replace(POISON, request_id=name), origin)
-        run(driver, "first", tokens, name)
+        run(driver, "first", 1, name)
     driver.lose()
+    driver.now += 2_000
     used = set()
     for number, name in enumerate(names):
         driver.plan(candidate_on(f"w{number}"), candidate_on("w0"), request_id=name)
@@ -258,12 +274,25 @@ def test_choices_spread_over_no_more_workers_than_their_prompt_may_still_crash(t
     assert driver.machine.phase(names[-1]) is Phase.WAITING
 
 
+@pytest.mark.parametrize(("later_ms", "spread"), [(0, 2), (10_000, 4)])
+def test_one_crash_confines_new_copies_of_its_prompt_only_briefly(later_ms: float, spread: int) -> None:
+    driver = report(Driver(), 0)
+    driver.now += later_ms
+    for number in range(4):
+        driver.submit(replace(POISON, request_id=f"copy{number}"), number)
+        driver.plan(candidate_on(f"w{number}"), candidate_on("w0"))
+    assert len({effect.worker for effect in driver.all(effects.SendOffer)}) == spread
+
+
 def test_a_worker_that_declined_a_suspect_is_not_offered_all_the_others() -> None:
     driver, names = Driver(), [f"queued{number}" for number in range(20)]
     for origin, name in enumerate(names):
-        driver.submit(request(name, 10 + origin), origin)
-        run(driver, "first", request_id=name)
-    driver.lose()
+        driver.submit(replace(request(name, 10 + origin), deadline_ms=600_000), origin)
+    for worker in ("first", "second", "third"):
+        for name in names:
+            run(driver, worker, request_id=name)
+        driver.lose()
+        driver.now += driver.quarantine_ms(names[0])
     driver.log = [effect for effect in driver.log if not isinstance(effect, effects.SendOffer)]
     for name in names:
         driver.plan(candidate_on("a"), candidate_on("b"), request_id=name)
@@ -277,8 +306,7 @@ def test_a_worker_that_declined_a_suspect_is_not_offered_all_the_others() -> Non
 
 
 def test_the_oldest_reports_are_forgotten() -> None:
-    driver = Driver()
-    for epoch in range(MAX_CRASH_REPORTS + 1):
-        strikes = (prompt_key(POISON),) if epoch < 2 else ()
-        driver.feed(events.CrashReported(CrashReport("other", "w", epoch, 1_000, strikes=strikes)))
-        assert bool(refusal(driver)) == (1 <= epoch < MAX_CRASH_REPORTS)
+    driver = report(Driver(), 0, 0)
+    for epoch in range(2, MAX_CRASH_REPORTS + 1):
+        driver.feed(events.CrashReported(CrashReport("other", "w", epoch, 1_000)))
+        assert bool(quarantine_s(driver)) == (epoch < MAX_CRASH_REPORTS)

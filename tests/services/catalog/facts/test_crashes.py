@@ -25,16 +25,16 @@ async def stored_epochs(catalog: RunningCatalog) -> list[str]:
 
 async def test_a_watch_gets_all_reports_and_then_only_the_changed_ones(catalog: RunningCatalog) -> None:
     catalog.clock.advance(0)
-    await report(catalog, strikes=[7])
+    await report(catalog, prompts=[7], positions=[3])
     await report(catalog, epoch=2)
     async with catalog.second_instance() as other:
         other.clock.fixed_ms = catalog.clock() + 100_000
         stream = other.stub.WatchCrashes(WatchCrashesRequest(), timeout=TIMEOUT_S)
         first = (await stream.read()).reports
-        assert [(item.epoch, item.strikes, item.ttl_ms) for item in first] == [(1, [7], 500_000), (2, [], 500_000)]
-        await report(catalog, prompts=[7])
+        assert [(item.epoch, item.prompts, item.ttl_ms) for item in first] == [(1, [7], 500_000), (2, [], 500_000)]
+        await report(catalog, prompts=[7], positions=[9])
         (changed,) = (await stream.read()).reports
-        assert (changed.epoch, changed.prompts, changed.strikes) == (1, [7], [])
+        assert (changed.epoch, changed.prompts, changed.positions) == (1, [7], [9])
         await other.servicer.crashes.close()
         await expect_error(stream.read(), "UNAVAILABLE")
 
@@ -60,4 +60,5 @@ async def test_malformed_reports_are_refused(catalog: RunningCatalog) -> None:
     assert await invalid_field(report(catalog, router="a/b")) == "router"
     assert await invalid_field(report(catalog, worker="a/b")) == "worker"
     assert await invalid_field(report(catalog, ttl_ms=2**31)) == "ttl_ms"
-    assert await invalid_field(report(catalog, prompts=range(2_000))) == "prompts and strikes"
+    assert await invalid_field(report(catalog, prompts=range(2_000))) == "prompts"
+    assert await invalid_field(report(catalog, positions=[1])) == "positions"

@@ -79,15 +79,6 @@ def test_resubmission_pins_the_model_variant() -> None:
     assert progress.submission(50).submit.fingerprint == "f1"
 
 
-def test_lost_workers_are_carried_across_slices_and_routers() -> None:
-    progress = Progress(REQUEST, PROMPT, 2)
-    for index in (0, 1):
-        progress.add(TokensDelivery(index=index, tokens=[20], lost_workers=2 + index))
-    progress.next_slice()
-    progress.router_lost()
-    assert progress.submission(50).submit.lost_workers == 3
-
-
 def test_expired_deadline_is_not_sent_as_zero() -> None:
     assert Progress(REQUEST, PROMPT, 10).submission(-5).submit.request.deadline_ms == 1
 

@@ -31,7 +31,7 @@ async def test_briefly_unlisted_worker_keeps_its_tunnels() -> None:
 @pytest.mark.slow
 async def test_unlisted_worker_drains_after_the_grace_period() -> None:
     short = {"pool": {"endpoint_grace_s": 0.3}}
-    async with running(None, None, max_worker_losses=1, **short) as harness:
+    async with running(None, None, **short) as harness:
         stream = await harness.ingress.submit()
         await eventually(lambda: any(worker.jobs for worker in harness.workers), "offered")
         removed = next(worker for worker in harness.workers if worker.jobs)
@@ -56,7 +56,7 @@ async def test_unlisted_worker_drains_after_the_grace_period() -> None:
         await eventually(lambda: all(tunnel.closed for tunnel in removed.tunnels), "both tunnels")
         assert {tunnel.closed.reason for tunnel in removed.tunnels if tunnel.closed} == {CloseReason.RETIRED}
         await eventually(lambda: harness.metric("worker_losses_total", loss="retired") == 1, "retired")
-        assert harness.metric("worker_losses_total", loss="process") == 0
+        assert harness.metric("worker_losses_total", loss="process") == 0 and not harness.catalog.crashes
         # It is not dialled again, until it is listed again.
         assert len(removed.tunnels) == 2
         await harness.catalog.put(removed.endpoint)

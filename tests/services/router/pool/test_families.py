@@ -20,7 +20,6 @@ from tests.support.attach_server import attach_server
 
 SETTINGS = {
     "offer_timeout_ms": 20_000,
-    "max_worker_losses": 1,
     "pool": {"quarantine_s": 0.2},
 }
 LOOPBACK = {"ipv4": "127.0.0.1", "ipv6": "[::1]"}

@@ -59,7 +59,7 @@ def tunnel_of(worker: ScriptedWorker, job: Job) -> Any:
 
 @pytest.mark.usefixtures("spread_routes")
 async def test_losing_one_tunnel_resumes_only_its_requests() -> None:
-    async with running(None, max_worker_losses=1, **SETTINGS) as harness:
+    async with running(None, **SETTINGS) as harness:
         await wait_connected(harness)
         worker = harness.worker
         streams = await start_streams(harness, worker, 4)
@@ -81,6 +81,7 @@ async def test_losing_one_tunnel_resumes_only_its_requests() -> None:
             assert (await stream.completed(6)).served.attempts == 1
         for loss in ("process", "silence", "retired"):
             assert harness.metric("worker_losses_total", loss=loss) == 0
+        assert not harness.catalog.crashes
         await wait_connected(harness)
 
 
@@ -274,7 +275,7 @@ async def test_a_swap_lets_routes_drain() -> None:
 
 
 async def test_swap_with_close_covered_resumes_requests() -> None:
-    async with running(None, max_worker_losses=1, **SETTINGS) as harness:
+    async with running(None, **SETTINGS) as harness:
         await wait_connected(harness)
         await set_policy(harness, close_covered="true")
         streams = await start_streams(harness, harness.worker, 4)
@@ -286,7 +287,7 @@ async def test_swap_with_close_covered_resumes_requests() -> None:
         for stream, old in streams:
             assert (await stream.completed(6)).served.attempts == 2
             await asyncio.wait_for(old.ended.wait(), TIMEOUT_S)
-        assert harness.metric("worker_losses_total", loss="process") == 0
+        assert harness.metric("worker_losses_total", loss="process") == 0 and not harness.catalog.crashes
         assert (await harness.pool()).policy["close_covered"] == "true"
 
 

@@ -45,6 +45,7 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         """The number of AppendDecisions calls, including failed ones."""
         self.revision = 1
         self.watchers = 0
+        self.crashes: list[crashes_pb2.CrashReport] = []
         self.address = ""
         self._port = 0
         self._changed = asyncio.Condition()
@@ -68,7 +69,10 @@ class FakeCatalog(catalog_pb2_grpc.CatalogServicer):
         yield crashes_pb2.CrashReports()
         await asyncio.Event().wait()
 
-    async def ReportCrash(self, request: object, context: object) -> crashes_pb2.ReportCrashResponse:
+    async def ReportCrash(
+        self, request: crashes_pb2.ReportCrashRequest, context: object
+    ) -> crashes_pb2.ReportCrashResponse:
+        self.crashes.append(request.report)
         return crashes_pb2.ReportCrashResponse()
 
     async def ResolveName(

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 from dataclasses import replace
-from unittest.mock import patch
+from unittest.mock import ANY, Mock, patch
 
 import pytest
 
+from segue.continuation import tenancy
 from segue.contracts.v1 import router_pb2
 from segue.contracts.v1.worker_pb2 import TunnelMessage
 from segue.controller.fences import Fence
@@ -27,6 +28,7 @@ from segue.controller.protocol import (
 from segue.controller.router.effects import CloseRoute, Outcome, SendOffer
 from segue.controller.router.output import Output
 from segue.tunnel import CloseReason
+from segue_router.api import requests
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
 from tests.services.router.support.harness import Harness, eventually, request, running
@@ -151,8 +153,12 @@ async def test_worker_crash_in_mid_stream_is_resumed() -> None:
         assert harness.metric("resumes_total") == 1
 
 
-async def test_two_crashes_fail_the_request_and_quarantine_its_prompt() -> None:
-    async with running(Job.accept, Job.accept, Job.accept) as harness:
+async def test_a_quarantine_past_the_deadline_fails_the_request_and_logs_its_owner(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with running(Job.accept, Job.accept, Job.accept, prompt_quarantine_s=3_600) as harness:
+        logged = Mock()
+        monkeypatch.setattr(requests, "log", logged)
         submitted = request()
         stream = await harness.ingress.submit(submitted)
         killed: list[ScriptedWorker] = []
@@ -165,13 +171,30 @@ async def test_two_crashes_fail_the_request_and_quarantine_its_prompt() -> None:
             await victim.kill()
         end = await stream.end()
         assert isinstance(end, ErrorDelivery)
-        assert end.code is StatusCode.INTERNAL and submitted.request_id in end.message
+        assert end.code is StatusCode.FAILED_PRECONDITION and submitted.request_id in end.message
         third = next(worker for worker in harness.workers if worker not in killed)
         # The same prompt again, under another id: refused, and the last worker never sees it.
         again = await (await harness.ingress.submit(request())).end()
         assert isinstance(again, ErrorDelivery) and again.code is StatusCode.FAILED_PRECONDITION
         assert third.jobs == []
-        assert harness.metric("requests_total", outcome="internal") == 1
+        assert harness.metric("requests_total", outcome="failed_precondition") == 2
+        owner = tenancy.owner(submitted.tenant_salt or requests.DEFAULT_TENANT_SALT)
+        logged.warning.assert_called_once_with(ANY, owner=owner, request_id=submitted.request_id)
+        await eventually(lambda: len(harness.catalog.crashes) == 2, "both reports")
+
+
+async def test_a_worker_whose_requests_succeed_elsewhere_is_listed_as_suspended() -> None:
+    def fail(job: Job) -> None:
+        job.accept()
+        job.result(ResultStatus.FAILED, "the server answered 500")
+
+    async with running(fail, Job.run) as harness:
+        await prefer(harness, harness.workers[0])
+        streams = [await harness.ingress.submit(request(8 + number)) for number in range(3)]
+        for stream in streams:
+            assert (await stream.completed(4)).served.attempts == 2
+        listed = await harness.stub.ListWorkers(router_pb2.ListWorkersRequest(), timeout=TIMEOUT_S)
+        assert [status.suspended for status in listed.workers] == [True, False]
 
 
 async def test_resume_keeps_the_model_variant() -> None:
@@ -271,7 +294,7 @@ async def test_offer_closed_before_sending_is_never_sent() -> None:
 
 
 async def test_graceful_shutdown_does_not_count_as_a_crash() -> None:
-    async with running(None, None, max_worker_losses=1) as harness:
+    async with running(None, None) as harness:
         await prefer(harness, harness.workers[0])
         stream = await harness.ingress.submit()
         job = await harness.workers[0].next()
@@ -284,7 +307,7 @@ async def test_graceful_shutdown_does_not_count_as_a_crash() -> None:
         end = await stream.completed(4)
         assert end.served.workers == ("w0", "w1")
         assert harness.metric("worker_losses_total", loss="retired") == 1
-        assert harness.metric("worker_losses_total", loss="process") == 0
+        assert harness.metric("worker_losses_total", loss="process") == 0 and not harness.catalog.crashes
 
 
 async def test_result_just_before_a_tunnel_closes_is_delivered() -> None:

@@ -207,7 +207,7 @@ class _Generator:
         self._transcript = transcript
         self._id, self._fingerprint, self._cached_tokens = stored.id, stored.fingerprint, stored.cached_tokens
         self._allowance = Allowance(api.tenants.quota(tenant), background=True)
-        self._progress = self._new_progress(lost_workers=0)
+        self._progress = self._new_progress()
         self._cancelled = False
         self._timeout: asyncio.Timeout | None = None
         self._last_error: ApiError | None = None
@@ -271,10 +271,10 @@ class _Generator:
                     failures, router_losses = failures + 1, router_losses + self._progress.routers_used - 1
                 if router_losses >= _MAX_ROUTER_LOSSES:
                     raise unavailable(f"The response lost its router {router_losses} times; send it again.") from None
-                self._last_error, self._progress = error, self._new_progress(self._progress.lost_workers)
+                self._last_error, self._progress = error, self._new_progress()
                 await asyncio.sleep(max(error.retry_after_s or 0, _RETRY.delay_s(failures, random.random())))  # noqa: S311
 
-    def _new_progress(self, lost_workers: int) -> Progress:
+    def _new_progress(self) -> Progress:
         job, tenant = self._transcript.job, self._tenant
         request = GenerationRequest()
         request.CopyFrom(job.request)
@@ -282,7 +282,7 @@ class _Generator:
         request.request_id, request.tenant, request.tenant_salt = new_request_id(), tenant.id, tenant.salt
         progress = Progress(request, TokenIds.from_bytes(job.prompt), slice_tokens(self._api, tenant))
         progress.received_at = self._held_at  # A purge before that would have stopped the response.
-        progress.resume(self._transcript.output.ids, self._fingerprint, lost_workers)
+        progress.resume(self._transcript.output.ids, self._fingerprint)
         return progress
 
     async def drain(self) -> None:

@@ -26,14 +26,13 @@ async def test_a_temporary_error_is_retried_from_the_last_token(api: BackgroundA
     assert (second.submit.delivered, second.submit.fingerprint) == (3, VARIANT) and second.id != first.id
 
 
-async def test_a_retry_goes_on_counting_crashed_workers(api: BackgroundApi) -> None:
+async def test_a_quarantined_response_is_submitted_again(api: BackgroundApi) -> None:
     stream, first = await api.start_stalled("")
     api.reply_with("hello")
-    served = {"attempts": 2, "lost_workers": 2}
-    first.send(error=ErrorDelivery(code=Code.FAILED_PRECONDITION.value[0], retry_after_ms=1, served=served))
+    first.send(error=ErrorDelivery(code=Code.FAILED_PRECONDITION.value[0], retry_after_ms=1))
     first.route.close(CloseReason.DONE)
     await stream.read()
-    assert api.harness.router.calls[1].submit.lost_workers == 2
+    assert len(api.harness.router.calls) == 2
 
 
 @pytest.mark.parametrize(
