@@ -79,6 +79,7 @@ class Request:
     """How a request got its first token. Without one, `tokens` is empty and `measured_ttft_ms` is None.
 
     Attributes:
+        outcome: How its latest recorded attempt ended.
         tokens: Prompt tokens by their entry in `SOURCES`.
         measured_ttft_ms: Time from the router's offer to the first token, so without the wait in the router.
     """
@@ -226,9 +227,11 @@ def summarize_worker(status: router_pb2.WorkerStatus, drained: set[str], model_n
 
 
 def summarize_traffic(records: Iterable[decisions_pb2.DecisionRecord]) -> Traffic:
-    """Count each request once. Later slices and resumed streams are left out, because they would inflate the hits."""
-    first_plans = sorted((record for record in records if not record.resumed_at), key=lambda record: record.decided_ms)
-    requests = list({record.request_id: _summarize_request(record) for record in first_plans}.values())[::-1]
+    """Count each request once. Later slices and resumed streams give only its outcome: they would inflate the hits."""
+    plans = sorted(records, key=lambda record: record.decided_ms)
+    outcomes = {plan.request_id: outcome_name(plan.attempts[-1]) for plan in plans}
+    first_plans = {plan.request_id: plan for plan in plans if not plan.resumed_at}
+    requests = [_summarize_request(plan, outcomes[plan.request_id]) for plan in reversed(first_plans.values())]
     tokens = sum((Counter(request.tokens) for request in requests), Counter[str]())
     ttfts_ms = [(each.predicted_ttft_ms, each.measured_ttft_ms) for each in requests if each.measured_ttft_ms]
     measured_ms = [measured for _, measured in ttfts_ms]
@@ -242,14 +245,14 @@ def summarize_traffic(records: Iterable[decisions_pb2.DecisionRecord]) -> Traffi
     )
 
 
-def _summarize_request(record: decisions_pb2.DecisionRecord) -> Request:
+def _summarize_request(record: decisions_pb2.DecisionRecord, outcome: str) -> Request:
     answered = next((attempt for attempt in record.attempts if attempt.HasField("measured_ttft_ms")), None)
     attempt = answered or record.attempts[-1]
     return Request(
         request_id=record.request_id,
         decided_ms=record.decided_ms,
         worker=record.ranked[attempt.choice].worker,
-        outcome=outcome_name(record.attempts[-1]),
+        outcome=outcome,
         prompt_tokens=record.prompt_tokens,
         tokens=_tokens_by_source(answered.usage) if answered else {},
         predicted_ttft_ms=attempt.predicted_ttft_ms,

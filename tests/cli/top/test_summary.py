@@ -69,6 +69,15 @@ def test_hit_rate_and_ttft_count_each_request_once() -> None:
     assert ttft == "TTFT p50 80 ms, p95 400 ms; median prediction error 25%"
 
 
+def test_a_paused_request_that_resumes_has_the_outcome_of_its_last_plan() -> None:
+    paused, resumed = record("r", 400, {"computed_tokens": 400}), record("r", 1, {"cached_tokens": 400}, resumed_at=9)
+    paused.attempts[-1].outcome = decisions_pb2.ATTEMPT_OUTCOME_PAUSED
+    resumed.decided_ms += 1
+    assert summarize_traffic([paused]).requests[0].outcome == "paused"
+    (request,) = summarize_traffic([resumed, paused]).requests
+    assert (request.outcome, request.measured_ttft_ms) == ("completed", 400)
+
+
 def test_an_idle_cluster_has_no_statistics() -> None:
     lines = screen(Overview("r:1", Fleet("no-map", 0, []), traffic=summarize_traffic([])))
     assert lines[-1] == "requests none ended in the last hour"
