@@ -259,6 +259,8 @@ class Interpreter:
     def _on_job_ended(self, event: JobEnded) -> None:
         assignment = event.assignment
         if event.error:
+            if not event.invalid:
+                log.warning("the engine failed a request", request_id=assignment.request_id, error=event.error)
             self._inbox.feed(RunFailed(assignment, event.error, event.invalid))
         elif not event.cancelled:
             self._inbox.feed(Finished(assignment, event.finish_reason, event.cached_tokens))

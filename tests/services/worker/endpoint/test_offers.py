@@ -20,6 +20,7 @@ from segue.controller.protocol import (
 )
 from segue.controller.worker.state import Phase
 from segue.tunnel import CloseReason
+from segue_worker.engines.base import JobEnded
 from tests.services.worker.harness import (
     CODEC,
     EPOCH,
@@ -192,6 +193,22 @@ async def test_requests_fail_when_the_engine_shuts_down() -> None:
         await worker.engine.aclose()
         assert (await exchange.finish()).status is ResultStatus.FAILED
         assert (await router.generate(PROMPT)).status is ResultStatus.FAILED
+        await worker.wait_idle()
+
+
+@pytest.mark.parametrize("invalid", [False, True])
+async def test_an_engine_failure_is_logged_unless_the_request_is_invalid(
+    invalid: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with running(paused=True) as worker, connect(worker) as router:
+        deliver = worker.interpreter.on_engine_events
+        worker.engine._sink = lambda events: deliver(
+            [replace(event, error="status 500", invalid=invalid) for event in events if isinstance(event, JobEnded)]
+        )
+        exchange = await router.offer(PROMPT)
+        worker.engine.resume()
+        assert (await exchange.finish()).status is (ResultStatus.INVALID if invalid else ResultStatus.FAILED)
+        assert caplog.text.count("the engine failed a request") == (0 if invalid else 1)
         await worker.wait_idle()
 
 
