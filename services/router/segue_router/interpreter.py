@@ -113,7 +113,7 @@ class Interpreter:
             case Deliver():
                 self._requests.deliver(effect)
             case RecordDecision():
-                self._decisions.record(effect)
+                self._decisions.record(effect, self._requests.tenant_salt(effect.decision.request_id))
             case ShareCrash():
                 self._crashes.share(effect.report)
             case SetTimer():

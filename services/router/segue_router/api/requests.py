@@ -131,6 +131,11 @@ class ActiveRequests:
         """Return the sink of a submission that has not finished."""
         return self._requesters[origin].sink
 
+    def tenant_salt(self, request_id: str) -> str:
+        """Return the salt of the active request with this id, or an empty string if there is none."""
+        requester = self._requesters.get(self._origin_by_request_id.get(request_id, 0))
+        return requester.salt if requester else ""
+
     def deliver(self, effect: Deliver) -> None:
         """Pass a delivery to its sink, and remove the request if the delivery is final."""
         delivery = effect.delivery

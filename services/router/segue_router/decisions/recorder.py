@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from segue.controller.router.effects import RecordDecision
+from segue.continuation import tenancy
+from segue.controller.router.effects import Outcome, RecordDecision
 from segue.service.logs import get_logger
 from segue_router.decisions.writer import DecisionWriter
 from segue_router.metrics import RouterMetrics
+
+_POSSIBLE_CRASHES = (Outcome.WORKER_LOST, Outcome.ROUTE_DROPPED, Outcome.FAILED)
 
 log = get_logger(__name__)
 
@@ -17,13 +20,18 @@ class DecisionRecorder:
         self._metrics = metrics
         self._writer = writer
 
-    def record(self, effect: RecordDecision) -> None:
-        """Record one plan and the outcome of its attempts."""
+    def record(self, effect: RecordDecision, tenant_salt: str) -> None:
+        """Record one plan and the outcome of its attempts.
+
+        After a possible crash, the log names the request's owner. A tenant that varies its prompt or disconnects early
+        is never refused by the quarantine, so this is the only way to find it.
+        """
         decision = effect.decision
         self._metrics.record_decision(decision)
         self._writer.add(decision)
         last = decision.attempts[-1]
         chosen = decision.ranked[last.choice].candidate
+        may_have_crashed = tenant_salt and any(record.outcome in _POSSIBLE_CRASHES for record in decision.attempts)
         log.info(
             "decision",
             request_id=decision.request_id,
@@ -38,5 +46,6 @@ class DecisionRecorder:
             cached_tokens=chosen.cached_tokens,
             predicted_ttft_ms=round(last.predicted_ttft_ms, 1),
             measured_ttft_ms=None if last.measured_ttft_ms is None else round(last.measured_ttft_ms, 1),
+            **({"owner": tenancy.owner(tenant_salt)} if may_have_crashed else {}),
             **({"detail": last.detail} if last.detail else {}),
         )

@@ -29,6 +29,7 @@ from segue.controller.router.effects import CloseRoute, Outcome, SendOffer
 from segue.controller.router.output import Output
 from segue.tunnel import CloseReason
 from segue_router.api import requests
+from segue_router.decisions import recorder
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
 from tests.services.router.support.harness import Harness, eventually, request, running
@@ -181,6 +182,26 @@ async def test_a_quarantine_past_the_deadline_fails_the_request_and_logs_its_own
         owner = tenancy.owner(submitted.tenant_salt or requests.DEFAULT_TENANT_SALT)
         logged.warning.assert_called_once_with(ANY, owner=owner, request_id=submitted.request_id)
         await eventually(lambda: len(harness.catalog.crashes) == 2, "both reports")
+
+
+async def test_a_crash_is_logged_with_its_owner_even_if_the_request_is_never_refused() -> None:
+    async with running(None, None) as harness:
+        await prefer(harness, harness.workers[0])
+        with patch.object(recorder, "log") as logged:
+            stream = await harness.ingress.submit(crashing := request())
+            (await harness.workers[0].next()).accept()
+            await harness.workers[0].kill()
+            (await harness.workers[1].next()).run()
+            await stream.completed(4)
+            stream = await harness.ingress.submit(request(9))
+            (await harness.workers[1].next()).run()
+            await stream.completed(4)
+        owners = {
+            call.kwargs["request_id"]: call.kwargs["owner"]
+            for call in logged.info.call_args_list
+            if "owner" in call.kwargs
+        }
+        assert owners == {crashing.request_id: tenancy.owner(crashing.tenant_salt or requests.DEFAULT_TENANT_SALT)}
 
 
 async def test_a_worker_whose_requests_succeed_elsewhere_is_listed_as_suspended() -> None:
