@@ -17,7 +17,6 @@ from tests.support.streams import RecordedStream, record_stream
 pytestmark = pytest.mark.slow
 
 CLIENTS = 24
-ASCII_TOKENS = range(10, 60)  # Other bytes could be echoed as a Unicode line break, at which httpx splits an event.
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +57,7 @@ async def test_killing_four_of_six_busy_workers_fails_no_request(deployment: Dep
 
     async def client() -> None:
         while not stop.is_set():
-            prompt = rng.choices(ASCII_TOKENS, k=300)
+            prompt = rng.choices(range(10, 60), k=300)
             streams.append(await record_stream(deployment, prompt, {"max_tokens": 200, "ignore_eos": True}))
 
     async with asyncio.TaskGroup() as group:

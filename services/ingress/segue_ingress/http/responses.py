@@ -87,7 +87,8 @@ class ResponseWriter:
     def flush(self) -> None:
         """Write the added events to the open stream. The system call costs more than all else that a token needs."""
         if self._events:
-            self.connection.write_body(b"".join(self._events))
+            data = b"".join(self._events)
+            self.connection.write_body(data if data.isascii() else _escape_line_breaks(data))
             self._events.clear()
             self.flushed_at = time.monotonic()
 
@@ -126,6 +127,12 @@ class ResponseWriter:
 def _encode_event(data: Mapping[str, object] | str, name: str | None) -> bytes:
     encoded = data.encode() if isinstance(data, str) else _encode_json(data)
     return b"event: %b\ndata: %b\n\n" % (name.encode(), encoded) if name else b"data: %b\n\n" % encoded
+
+
+def _escape_line_breaks(events: bytes) -> bytes:
+    """Escape the characters in JSON strings at which clients that use `str.splitlines`, such as httpx, cut an event."""
+    escaped = events.replace(b"\xc2\x85", rb"\u0085")
+    return escaped.replace(b"\xe2\x80\xa8", rb"\u2028").replace(b"\xe2\x80\xa9", rb"\u2029")
 
 
 def _encode_json(content: object) -> bytes:

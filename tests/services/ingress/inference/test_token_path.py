@@ -50,6 +50,16 @@ async def test_chunks_from_a_template_equal_those_that_are_encoded_whole(tmp_pat
     assert streams[0] == streams[1] and streams[0][-1]["finish_reason"] == "tool_calls"
 
 
+async def test_no_event_contains_a_character_at_which_a_client_could_split_lines(tmp_path: Path) -> None:
+    text = "a\x85b\u2028c\\\u2029\x0b\x1cé"
+    folder = write_folder(tmp_path, byte_level(), chat_template=TEMPLATE)
+    async with running(folder, generates([*spelt_out(text), END])) as harness:
+        for whole in (False, True):
+            response = await harness.chat(stream=True, return_token_ids=whole)
+            events = [json.loads(line.removeprefix("data: ")) for line in response.iter_lines() if "{" in line]
+            assert "".join(event["choices"][0]["delta"].get("content") or "" for event in events) == text
+
+
 async def test_a_stream_to_an_http_1_0_client_has_no_chunk_framing(folder: Path) -> None:
     async with running(folder, generates(spelt_out("abc"))) as harness:
         reader, writer = await asyncio.open_connection("127.0.0.1", harness.ingress.server.port)
