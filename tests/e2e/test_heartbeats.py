@@ -24,6 +24,12 @@ pytestmark = pytest.mark.slow
 LOSSES = 4
 
 
+@pytest.fixture(autouse=True)
+def remember_every_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These workers send heartbeats so often that a delayed election would otherwise get a snapshot."""
+    monkeypatch.setattr("segue_worker.endpoint.heartbeats._MAX_REMEMBERED_CURSORS", 10**9)
+
+
 class HeartbeatRecorder:
     """Record each heartbeat that reaches the router's registry, as (tunnel, heartbeat, accepted)."""
 

@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import signal
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from segue_cli.demo.admin_client import describe, read_metric
-from segue_cli.embedded.children import Child
+from segue_cli.embedded.children import Child, ChildSpec
 from segue_cli.embedded.polling import poll
+from segue_cli.embedded.services import service_spec
 from segue_cli.exactness import ReferenceModel
 from tests.e2e.support import deploy_tiny, print_log, random_prompt
 from tests.e2e.workload import run_workload
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
+from tests.support.output_gate import OutputGate
 from tests.support.random_models import write_random_model
 from tests.support.streams import RecordedStream, record_stream
 
@@ -42,9 +45,19 @@ async def test_streams_resume_on_another_worker(deployment: Deployment, referenc
 
 
 @pytest.mark.slow
-async def test_seeded_answers_from_a_large_vocabulary_are_the_same_after_a_kill(tmp_path: Path) -> None:
-    model = write_random_model(tmp_path, vocab_size=49_152)
-    settings = {"worker_settings": RELAXED_WORKER_SETTINGS, "router_settings": RELAXED_ROUTER_SETTINGS}
+async def test_seeded_answers_from_a_large_vocabulary_are_the_same_after_a_kill(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model, gate = write_random_model(tmp_path, vocab_size=49_152), OutputGate(tmp_path / "gate")
+    gate.open()
+
+    def spec(service: str, *arguments: Any, **options: Any) -> ChildSpec:
+        child = service_spec(service, *arguments, **options)
+        return gate.wrap(child) if service == "worker" else child
+
+    monkeypatch.setattr("segue_cli.embedded.cluster.service_spec", spec)
+    worker_settings = RELAXED_WORKER_SETTINGS | {"engine_timeout_s": "600"}
+    settings = {"worker_settings": worker_settings, "router_settings": RELAXED_ROUTER_SETTINGS}
     async with deploy(str(model), threads=1, restart=False, sink=print_log, **settings) as deployment:
 
         async def answers() -> list[RecordedStream]:
@@ -53,12 +66,14 @@ async def test_seeded_answers_from_a_large_vocabulary_are_the_same_after_a_kill(
             return await asyncio.gather(*streams)
 
         expected = await answers()
+        gate.pause_at(100)
         disturbed = asyncio.create_task(answers())
-        async for _ in poll("a worker is in the middle of several answers", interval_s=0.005):
+        async for _ in poll("a worker is in the middle of several answers"):
             victim = await deployment.admin.busiest_worker()
             if (await describe(victim.target)).observation.load.decoding >= 2:
                 break
         await kill(victim.child)
+        gate.open()
         actual = await disturbed
     assert any(stream.served["attempt_details"][-1]["resumed_at"] for stream in actual), "no stream was resumed"
     assert [stream.tokens for stream in actual] == [stream.tokens for stream in expected]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import runpy
 import sys
 from dataclasses import replace
@@ -16,9 +17,8 @@ if TYPE_CHECKING:
 def wrap_spec(spec: ChildSpec, wrapper: str, **env: str) -> ChildSpec:
     """Return a spec that runs the module `wrapper`, with these further variables, before its own `-m MODULE`."""
     python, *arguments = spec.argv
-    return replace(
-        spec, argv=(python, "-m", wrapper, *arguments), env={**spec.env, "PYTHONPATH": str(REPO_ROOT), **env}
-    )
+    path = os.pathsep.join(filter(None, (str(REPO_ROOT), os.environ.get("PYTHONPATH"))))
+    return replace(spec, argv=(python, "-m", wrapper, *arguments), env={**spec.env, "PYTHONPATH": path, **env})
 
 
 def run_wrapped_module() -> None:
