@@ -31,7 +31,7 @@ SETTINGS = {
 async def test_interactive_requests_are_served_before_queued_background_responses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The gate keeps background responses from ending unless they are cancelled. Interactive answers end before it."""
+    """The gate keeps background responses from ending. Interactive answers end before it."""
     gate = OutputGate(tmp_path / "gate")
     gate.open()
 
@@ -60,15 +60,9 @@ async def test_interactive_requests_are_served_before_queued_background_response
         gate.pause_at(4)
         unfinished = [(await create(8, background=True)).id for _ in range(BACKGROUND)]
         await wait_until_queued(QUEUE_SIZE)
-        interactive = asyncio.gather(*(create(2, background=False) for _ in range(INTERACTIVE)))
-        await wait_until_queued(QUEUE_SIZE + INTERACTIVE)
-
-        # The worker is at its `max_requests`, so one response must end before an interactive request can enter.
-        while not interactive.done():
-            assert len(unfinished) > BACKGROUND // 2
-            await api.responses.cancel(unfinished.pop(0))
-            await asyncio.wait([interactive], timeout=5)
-        assert [response.usage.output_tokens for response in interactive.result()] == [2] * INTERACTIVE
+        # The worker is at its `max_requests`, and none of those responses can end.
+        answers = await asyncio.gather(*(create(2, background=False) for _ in range(INTERACTIVE)))
+        assert [response.usage.output_tokens for response in answers] == [2] * INTERACTIVE
 
         gate.open()
         url = deployment.cluster.ingress_metrics_urls[0]

@@ -51,7 +51,7 @@ class PlannedPrompt:
     Attributes:
         chunks: The prompt's chunks, by model fingerprint.
         burst: The burst that the request belongs to or starts.
-        claimant: The request's `tenant_tag`, if the workers are full and would have to pause another tenant's answers.
+        claimant: The request's `tenant_tag`, if the workers are full and would have to pause other answers.
     """
 
     chunks: Mapping[str, Sequence[chains.Node]]

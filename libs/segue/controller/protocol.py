@@ -169,6 +169,11 @@ class GenerationRequest:
         return len(self.tokens) > self.output_start
 
     @property
+    def is_background(self) -> bool:
+        """Whether the request is background work, which yields to its tenant's other requests."""
+        return self.priority < 0
+
+    @property
     def total_tokens(self) -> int:
         """The input plus the longest possible output, for which a worker reserves KV cache."""
         return len(self.tokens) + self.max_new_tokens
@@ -391,6 +396,7 @@ class Load:
     dominant_tenant: str = ""  # The `tenant_tag` of the tenant that holds the most for its weight.
     queue_full: bool = False
     saved: tuple[SavedRoom, ...] = ()
+    background_tenants: tuple[str, ...] = ()  # The `tenant_tag` of each tenant with background work that can be paused.
 
 
 @dataclass(frozen=True, slots=True)

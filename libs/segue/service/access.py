@@ -109,6 +109,8 @@ HIDDEN_FROM_VIEWERS = frozenset(
         "segue.v1.Candidate.prefix_hash",
         # Even a hash would let a viewer follow one tenant's activity.
         "segue.v1.Load.dominant_tenant",
+        "segue.v1.Load.background_tenants",
+        "segue.v1.SavedRoom.tenant",
         # An error message can quote the request.
         "segue.v1.DecisionAttempt.detail",
     }

@@ -105,3 +105,16 @@ def test_a_router_gets_an_assignment_on_a_worker_that_another_router_keeps_full(
     plan = schedule([*flood, late], 0, routers=2)
     world = run(replace(plan, settings=replace(plan.settings, workers=(replace(WORKER, max_requests=2),))))
     assert world.env.accepted_at_ms["late"] - late.at_ms < 2_000 + 2.5 * ANSWER_MS
+
+
+@pytest.mark.parametrize("routers", [1, 2])
+@pytest.mark.parametrize("max_requests", [2, 64], ids=["max-requests", "kv-cache"])
+def test_interactive_requests_do_not_wait_for_their_tenants_background_work(routers: int, max_requests: int) -> None:
+    background = [RequestSpec(f"b{n}", START_MS + n, "", 0, 400, 48, -1, 120_000, priority=-1) for n in range(4)]
+    interactive = [replace(large(f"i{n}", 2_500 + n, "t", 400), router=routers - 1) for n in range(3)]
+    plan = schedule([*background, *interactive], 0, routers=routers)
+    worker = replace(WORKER, max_requests=max_requests)
+    world = run(replace(plan, settings=replace(plan.settings, workers=(worker,))))
+    assert {call.outcome for call in world.cluster.ingress.calls.values()} == {"completed"}
+    waits_ms = sorted(world.env.accepted_at_ms[spec.name] - spec.at_ms for spec in interactive)
+    assert waits_ms[1] < ANSWER_MS and waits_ms[2] < 2.5 * ANSWER_MS, waits_ms  # The worker holds two of them.

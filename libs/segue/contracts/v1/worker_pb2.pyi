@@ -93,7 +93,7 @@ class OfferReply(_message.Message):
     def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., accepted: _Optional[bool] = ..., reason: _Optional[_Union[_common_pb2.DeclineReason, str]] = ..., detail: _Optional[str] = ..., load: _Optional[_Union[Load, _Mapping]] = ...) -> None: ...
 
 class Load(_message.Message):
-    __slots__ = ("queue_ms", "active", "decoding", "waiting", "pages", "dominant_tenant", "queue_full", "saved")
+    __slots__ = ("queue_ms", "active", "decoding", "waiting", "pages", "dominant_tenant", "queue_full", "saved", "background_tenants")
     QUEUE_MS_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     DECODING_FIELD_NUMBER: _ClassVar[int]
@@ -102,6 +102,7 @@ class Load(_message.Message):
     DOMINANT_TENANT_FIELD_NUMBER: _ClassVar[int]
     QUEUE_FULL_FIELD_NUMBER: _ClassVar[int]
     SAVED_FIELD_NUMBER: _ClassVar[int]
+    BACKGROUND_TENANTS_FIELD_NUMBER: _ClassVar[int]
     queue_ms: float
     active: int
     decoding: int
@@ -110,7 +111,8 @@ class Load(_message.Message):
     dominant_tenant: str
     queue_full: bool
     saved: _containers.RepeatedCompositeFieldContainer[SavedRoom]
-    def __init__(self, queue_ms: _Optional[float] = ..., active: _Optional[int] = ..., decoding: _Optional[int] = ..., waiting: _Optional[int] = ..., pages: _Optional[_Union[Pages, _Mapping]] = ..., dominant_tenant: _Optional[str] = ..., queue_full: _Optional[bool] = ..., saved: _Optional[_Iterable[_Union[SavedRoom, _Mapping]]] = ...) -> None: ...
+    background_tenants: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, queue_ms: _Optional[float] = ..., active: _Optional[int] = ..., decoding: _Optional[int] = ..., waiting: _Optional[int] = ..., pages: _Optional[_Union[Pages, _Mapping]] = ..., dominant_tenant: _Optional[str] = ..., queue_full: _Optional[bool] = ..., saved: _Optional[_Iterable[_Union[SavedRoom, _Mapping]]] = ..., background_tenants: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SavedRoom(_message.Message):
     __slots__ = ("request_id", "tenant", "priority", "all_tenants", "spare_tokens")

@@ -5,7 +5,7 @@ Entries are dequeued by their *blocker*, which is their `WaitReason` or, for an 
 It uses start-time fair queueing. A *flow* is one tenant's requests for one model. Each flow has a virtual time that
 advances by cost / weight when one of its requests is served, and the flow with the lowest virtual time goes next. A
 returning flow starts at the current virtual time, so idling earns no credit. Within a flow, interrupted streams go
-first, and the others are ordered by priority and then by arrival.
+first unless they are background work, and the others are ordered by priority and then by arrival.
 
 Dequeuing has two steps, because under overload most dequeued requests still find no worker. `checkout` removes a
 request tentatively. `commit` then charges its flow, or `restore` puts it back without changing any flow's share.
@@ -44,7 +44,7 @@ class Waiter:
     """A queue entry, which sorts in the order of its flow.
 
     Attributes:
-        uninterrupted: False for a stream that was paused or lost its worker, which therefore sorts first.
+        uninterrupted: False for a stream that was paused or lost its worker and is not background work.
         key: The request id.
         cost: Input plus maximum output tokens, so that tenants share work rather than request counts.
         admitted: Whether the request was admitted before, which exempts it from the size limit.

@@ -139,7 +139,7 @@ class Trigger(StrEnum):
     RESULT_SHORT = "result-short"  # The worker completed, but some of its tokens never arrived.
     RESULT_FAILED = "result-failed"
     RESULT_CANCELLED = "result-cancelled"  # The worker cancelled on its own, for example in a drain.
-    RESULT_PAUSED = "result-paused"  # For a handover, or because the worker needs the room for another tenant.
+    RESULT_PAUSED = "result-paused"  # For a handover, or because the worker needs the room for another request.
     WORKER_LOST = "worker-lost"
     WORKER_RETIRED = "worker-retired"
     ROUTE_DROPPED = "route-dropped"
@@ -376,7 +376,9 @@ class RouterMachine:
             state.planned_ms, state.planned_at_index, state.planned_avoid = self._now, state.delivered, state.avoid
             state.records, state.out_of_capacity = [], True
             is_new = state.last is None and state.waiter is None and not state.interrupted
-            if is_new and self._queue.lacks_capacity(state.request.model):
+            # Paused background work must not take back the room for which its tenant's other requests wait.
+            yields = state.request.is_background and state.waiter is None and state.way_back is None
+            if (is_new or yields) and self._queue.lacks_capacity(state.request.model):
                 state.ranked, state.remaining = (), []
                 if self._enqueue(state, WaitReason.CAPACITY):
                     self._start_wake_round()
@@ -492,7 +494,7 @@ class RouterMachine:
             if self._begin_or_fence(state, Trigger.RESULT_PAUSED, event):
                 self._store_result(attempt, result)
                 handed_over = state.way_back is not None
-                detail = "handed over by a draining worker" if handed_over else "paused for another tenant"
+                detail = "handed over by a draining worker" if handed_over else "paused for another request"
                 self._end_attempt(state, Outcome.PAUSED, detail, count_failure=False, avoid=handed_over)
                 state.remaining = []  # The plan is as old as the attempt.
                 self._offer_next(state)
@@ -1077,7 +1079,7 @@ def _waiter(state: RequestState, reason: WaitReason, process: Process | None) ->
     """Build the request's entry for the queue."""
     request = state.request
     cost = float(len(request.tokens) + request.predicted_limit)
-    order = (not state.interrupted, -request.priority, state.arrival)
+    order = (request.is_background or not state.interrupted, -request.priority, state.arrival)
     return Waiter(*order, request.request_id, request.model, request.tenant, cost, state.admitted, reason, process)
 
 

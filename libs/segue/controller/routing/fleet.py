@@ -24,7 +24,16 @@ from segue.controller.feedback import (
     OfferAccepted,
     PlannedPrompt,
 )
-from segue.controller.protocol import AssignmentId, Candidate, Gone, Heartbeat, Load, OfferReply, Tier
+from segue.controller.protocol import (
+    AssignmentId,
+    Candidate,
+    GenerationRequest,
+    Gone,
+    Heartbeat,
+    Load,
+    OfferReply,
+    Tier,
+)
 from segue.controller.routing.calibration import CostModel, OverheadEstimator
 from segue.controller.routing.knobs import ROUTING_KNOBS, RoutingKnobs
 from segue.controller.routing.prefix_index import PrefixIndex
@@ -147,12 +156,19 @@ class Fleet:
         """Return whether a worker's capacity counts, because it is neither draining nor suspended."""
         return not (view.draining or view.worker in self.suspensions.suspended)
 
-    def claimable_workers(self, tenant: str, now_ms: float) -> set[str]:
-        """Return the workers on which another tenant holds the most, unless they just declined this tenant."""
+    def claimable_workers(self, request: GenerationRequest, now_ms: float) -> set[str]:
+        """Return the workers that may pause answers for a request, unless they just declined its tenant.
+
+        On those, another tenant holds the most, or the request's own tenant has background work that yields to it.
+        """
+        tenant, is_interactive = request.tenant_tag, not request.is_background
         return {
             worker
             for worker, view in self._views.items()
-            if view.load.dominant_tenant not in ("", tenant)
+            if (
+                view.load.dominant_tenant not in ("", tenant)
+                or (is_interactive and tenant in view.load.background_tenants)
+            )
             and (tenant not in view.claims or now_ms >= view.claims[tenant][1] + _CLAIM_BACKOFF_MS)
         }
 

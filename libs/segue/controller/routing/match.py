@@ -112,7 +112,7 @@ class PrefixMatch:
         local_tokens: The end of each worker's last chunk or page in its own GPU, RAM or SSD.
         shared_tokens: For a model with recurrent state, the longest prefix that any worker has computed or is
             computing, whether or not it can be reused. Otherwise 0.
-        claimable: Workers that count as having room, because they may pause another tenant's answers or save room.
+        claimable: Workers that count as having room, because they may pause other answers or save room.
         suspended: Suspended workers that this request may not probe.
         failed: Workers that have failed this request.
     """

@@ -44,8 +44,8 @@ def plan_request(
     plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, claimable=())
     if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_CAPACITY:
         return plan
-    # Every worker is full, but one may make room if another tenant has more than its share.
-    if claimable := fleet.claimable_workers(request.tenant_tag, now_ms):
+    # Every worker is full, but one may make room by pausing background work or a tenant that is above its share.
+    if claimable := fleet.claimable_workers(request, now_ms):
         plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, claimable)
     return plan
 

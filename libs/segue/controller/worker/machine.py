@@ -226,7 +226,8 @@ class WorkerMachine:
         queue_full = len(phases) >= self.knobs.max_requests
         dominant = self._shares.dominant_tenant(Resource.ASSIGNMENTS if queue_full else Resource.KV_TOKENS)
         decoding, saved = phases.count(Phase.DECODING), self._saved_room(pages, now_ms)
-        return Load(queue_ms, len(phases), decoding, waiting, pages, dominant, queue_full, saved)
+        background = self._shares.background_tenants()
+        return Load(queue_ms, len(phases), decoding, waiting, pages, dominant, queue_full, saved, background)
 
     # --- Events ---
 
@@ -392,7 +393,7 @@ class WorkerMachine:
             return DeclineReason.DRAINING, "the worker is draining"
         # The router offers a paused request again at once, and it must not take back the pages that it is giving up.
         if any(paused.request.tenant == request.tenant for claim in self._claims for paused in claim.paused_for_it):
-            return DeclineReason.INSUFFICIENT_PAGES, "room is being made for another tenant"
+            return DeclineReason.INSUFFICIENT_PAGES, "room is being made for another request"
         if any(room.holds_back(request) for room in self._saved_room(event.pages, self._now)):
             return DeclineReason.INSUFFICIENT_PAGES, "room is saved for an overdue request"
         if len(self._assignments) >= self.knobs.max_requests:
@@ -437,7 +438,7 @@ class WorkerMachine:
         )
 
     def _on_refused(self, state: AssignmentState, event: ReservationRefused) -> None:
-        """Claim the missing pages from tenants that have more than their share, or else decline the offer."""
+        """Claim the missing pages from background work and from tenants above their share, or decline the offer."""
         if state.phase is Phase.RESERVING:
             if event.reason is DeclineReason.INSUFFICIENT_PAGES:
                 available = (event.pages.free + event.pages.evictable) * self.knobs.page_tokens

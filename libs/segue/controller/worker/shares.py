@@ -10,7 +10,8 @@ out, a tenant may claim it from another under either of two rules:
    answer, whatever its size and the weights. Only a request without output may take the other's last assignment,
    and only after that has generated `MIN_RUN_TOKENS`, so two answers do not keep displacing each other.
 
-Within a tenant, a request of negative priority, such as a background response, gives up its lane to any other.
+Within a tenant, a request of negative priority, such as a background response, gives up its lane, KV cache and place
+among `max_requests` to any other. KV cache and places are claimed from other tenants only after that.
 
 An `unresumable` answer is never paused once it has a token, so a claim may have to wait for it to end.
 
@@ -70,6 +71,12 @@ class _Tenant:
         if self.submitted.pop(state, None) is not None:
             _subtract(self.submitted_chunks, state.chunk_keys)
 
+    def free(self, state: AssignmentState, resource: Resource) -> int:
+        """Remove an assignment, and return how much of a resource that frees."""
+        before = self.held(resource)
+        self.remove(state)
+        return before - self.held(resource)
+
     def copy(self) -> _Tenant:
         return _Tenant(
             self.weight,
@@ -88,6 +95,10 @@ class _Tenant:
         if resource is Resource.KV_TOKENS:
             return len(self.chunks) * ACCOUNTING_TOKENS + self.other_tokens
         return len(self.holders(resource))
+
+    def background(self, resource: Resource) -> list[AssignmentState]:
+        """Return the background work that holds a resource and can be paused."""
+        return [state for state in self.holders(resource) if _is_background(state) and state.pausable]
 
     def usage(self, resource: Resource) -> float:
         return self.held(resource) / self.weight
@@ -143,6 +154,11 @@ class TenantShares:
         tenant = max(self._tenants.values(), key=lambda tenant: tenant.usage(resource), default=None)
         return tenant.assignments[0].offer.request.tenant_tag if tenant else ""
 
+    def background_tenants(self) -> tuple[str, ...]:
+        """Return the tags of the tenants that have background work which can be paused."""
+        tenants = (tenant for tenant in self._tenants.values() if tenant.background(Resource.ASSIGNMENTS))
+        return tuple(tenant.assignments[0].offer.request.tenant_tag for tenant in tenants)
+
     def needed_tokens(self, state: AssignmentState) -> int:
         """Return the tokens of KV cache that an offer would add to those that its tenant holds."""
         tenant = self._tenants.get(state.offer.request.tenant)
@@ -171,7 +187,7 @@ class TenantShares:
     def _take_background_lane(self) -> tuple[AssignmentState, list[AssignmentState]] | None:
         """Move a lane from a tenant's background work to its waiting request. No tenant's share changes."""
         for tenant in self._tenants.values():
-            background = [state for state in tenant.submitted if _is_background(state) and state.pausable]
+            background = tenant.background(Resource.LANES)
             if background and (state := tenant.next_to_run(self._knobs.step_tokens)) and not _is_background(state):
                 tenant.submit(state)
                 return state, [max(background, key=_pause_order)]
@@ -181,7 +197,10 @@ class TenantShares:
         """Return the assignments to pause so that `shortfall` of a resource is freed, or none if no rule allows it."""
         request = state.offer.request
         held = {name: tenant.held(resource) for name, tenant in self._tenants.items()}
-        in_use, own = sum(held.values()), held.pop(request.tenant, 0)
+        victims = self._background_victims(state, resource, shortfall)
+        freed = sum(victims.values())
+        own, shortfall = held.pop(request.tenant, 0) - freed, shortfall - freed
+        in_use = own + sum(held.values())
         needed = self.needed_tokens(state) if resource is Resource.KV_TOKENS else 1
         usage_after = (own + needed) / _weight(state)
         majority = next((name for name in held if not own and 2 * held[name] > in_use), None)
@@ -191,7 +210,6 @@ class TenantShares:
             for name in held
             if name == majority or held[name] / self._tenants[name].weight > usage_after
         }
-        victims: list[AssignmentState] = []
         while shortfall > 0:
             if not donors:
                 return []
@@ -207,16 +225,32 @@ class TenantShares:
             if not (may_pause and pausable):
                 del donors[name]
                 continue
-            victims.append(max(pausable, key=_pause_order))
-            before = donor.held(resource)
-            donor.remove(victims[-1])
-            shortfall -= before - donor.held(resource)
+            victim = max(pausable, key=_pause_order)
+            victims[victim] = donor.free(victim, resource)
+            shortfall -= victims[victim]
+        return list(victims)
+
+    def _background_victims(
+        self, state: AssignmentState, resource: Resource, shortfall: int
+    ) -> dict[AssignmentState, int]:
+        """Return the background work that yields to an offer of its own tenant, and how much each pause frees."""
+        tenant = self._tenants.get(state.offer.request.tenant)
+        if tenant is None or resource is Resource.LANES or state.offer.request.is_background:
+            return {}
+        victims: dict[AssignmentState, int] = {}
+        if background := tenant.background(resource):
+            tenant = tenant.copy()
+            tenant.add(state)  # A prefix that the offer shares is not freed.
+            for victim in sorted(background, key=_pause_order, reverse=True):
+                if shortfall > 0:
+                    victims[victim] = tenant.free(victim, resource)
+                    shortfall -= victims[victim]
         return victims
 
 
 def _is_background(state: AssignmentState) -> bool:
     """A crash suspect is exempt, for the reason in `_queue_order`."""
-    return state.offer.request.priority < 0 and not state.offer.suspect
+    return state.offer.request.is_background and not state.offer.suspect
 
 
 def _queue_order(state: AssignmentState) -> tuple[bool, bool, int, int]:

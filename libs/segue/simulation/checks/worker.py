@@ -38,6 +38,7 @@ class _TrackedAssignment:
     tenant: str
     suspect: int = 0  # Reset after `FORGIVING_TOKENS`.
     unresumable: bool = False
+    background: bool = False
     generated: int = 0
     reserving: bool = False
     accepted: bool = False
@@ -107,7 +108,7 @@ class WorkerChecker:
                 del self.assignments[key]
         if not all(before[key].pausable for key in _pauses(effects)):
             raise Invariant.UNRESUMABLE.violated(f"{event} paused an unresumable answer among {_pauses(effects)}")
-        self._check_shares({before[key].tenant for key in _pauses(effects) if key not in cancelled})
+        self._check_shares([before[key] for key in _pauses(effects) if key not in cancelled])
 
     def _record_saved_room(self, event: events.WorkerEvent, effects: list[WorkerEffect], now_ms: float) -> None:
         """Note for which requests the worker may be saving room, and check that its replies list no others."""
@@ -122,7 +123,7 @@ class WorkerChecker:
             if any(room.request_id not in self._may_save_until_ms for room in reply.load.saved):
                 raise Invariant.FAIRNESS.violated(f"{self._spec.name} saves room that no router needs: {reply}")
 
-    def _check_shares(self, paused_tenants: set[str]) -> None:
+    def _check_shares(self, paused: list[_TrackedAssignment]) -> None:
         live = [state for state in self.assignments.values() if not state.closed]
         lanes = Counter(state.tenant for state in live if state.submitted)
         if lanes.total() > self._spec.lanes:
@@ -132,9 +133,9 @@ class WorkerChecker:
             waits = state.accepted and not state.restoring and not state.submitted
             if waits and (lanes.total() < self._spec.lanes or lanes[state.tenant] + 1 < most):
                 raise Invariant.FAIRNESS.violated(f"{state.tenant} waits on {self._spec.name}, whose lanes are {lanes}")
-        for tenant in paused_tenants:
-            if all(state.tenant == tenant for state in live):
-                raise Invariant.FAIRNESS.violated(f"{self._spec.name} paused {tenant} although it is alone")
+        for victim in paused:
+            if all(state.tenant == victim.tenant and (state.background or not victim.background) for state in live):
+                raise Invariant.FAIRNESS.violated(f"{self._spec.name} paused {victim.tenant} although it is alone")
 
     def _cancels(self, event: events.WorkerEvent, key: AssignmentId, state: _TrackedAssignment) -> bool:
         """Return whether `event` must cancel the given assignment."""
@@ -184,7 +185,11 @@ class WorkerChecker:
         match answers:
             case [] | [Reserve()] if claims or (answers and not reasons):
                 tracked = _TrackedAssignment(
-                    event.tunnel, offer.request.tenant, offer.suspect, offer.request.unresumable
+                    event.tunnel,
+                    offer.request.tenant,
+                    offer.suspect,
+                    offer.request.unresumable,
+                    offer.request.is_background,
                 )
                 self.assignments[offer.assignment] = tracked
                 return effects

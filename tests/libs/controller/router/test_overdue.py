@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from segue.controller.protocol import DeclineReason, RankedCandidate
+from segue.controller.protocol import DeclineReason, RankedCandidate, Result, ResultStatus
 from segue.controller.router import effects, events
 from segue.controller.routing.plan import ObstacleKind, Plan
 from tests.libs.controller.builders import request
@@ -63,3 +63,15 @@ def test_only_the_chosen_worker_is_asked_to_save_room_and_only_once_per_timer() 
     driver.plan(candidate_on("b"))
     driver.reply()
     assert not timed(driver)
+
+
+def test_paused_background_work_queues_behind_its_tenants_other_requests() -> None:
+    driver = Driver()
+    driver.submit(request("r", priority=-1))
+    driver.plan(candidate_on("a"))
+    driver.reply()
+    driver.delta(7)
+    block(driver, "interactive", request("r").tenant)
+    driver.feed(events.ResultReceived("a", Result(driver.offer.assignment, driver.offer.epoch, ResultStatus.PAUSED)))
+    driver.plan(candidate_on("a"))
+    assert len(driver.all(effects.SendOffer)) == 1 and driver.last(effects.PlanRequested).request_id == "interactive"

@@ -53,6 +53,12 @@ def test_a_full_worker_is_offered_only_another_tenants_request_and_only_if_no_wo
     assert {option.candidate.worker for option in plan_for(fleet, LIGHT).ranked} == {"free"}
 
 
+def test_a_worker_that_is_full_of_background_work_is_offered_its_tenants_other_requests() -> None:
+    fleet = fleet_of(heartbeat("full", load=replace(FULL, background_tenants=(HEAVY.tenant_tag,))))
+    assert best_of(plan_for(fleet, HEAVY)).worker == "full"
+    assert not plan_for(fleet, replace(HEAVY, priority=-1)).ranked
+
+
 @pytest.mark.parametrize("accepted", [False, True])
 def test_a_claim_is_repeated_after_a_backoff_or_once_it_was_accepted(accepted: bool) -> None:
     fleet, assignment = fleet_of(heartbeat("full", load=FULL)), AssignmentId("r", 1)

@@ -56,6 +56,40 @@ def test_background_work_gives_its_lanes_to_its_own_tenant_only() -> None:
     assert device.started[-2:] == [third, resumed]
 
 
+@pytest.mark.parametrize("limit", [{"tokens": 4_000}, {"max_requests": 4}], ids=["kv-cache", "max-requests"])
+def test_background_work_gives_its_room_to_its_own_tenant_and_does_not_take_it_back(limit: dict[str, int]) -> None:
+    device = Device(**limit)
+    interactive, unresumable = device.offer("a"), device.offer("a", priority=-1, unresumable=True)
+    device.decode(unresumable)
+    older, newer = device.fill("a", 2, priority=-2)
+    assert device.offer("a", priority=-1) in device.declined and not device.paused
+    assert device.load().background_tenants == (device.offers[older].request.tenant_tag,)
+
+    first = device.offer("a")
+    assert device.paused == [newer] and device.machine.phase(first) is Phase.CLAIMING
+    assert device.offer("a", budget=1, priority=-2, interrupted=True) in device.declined
+    device.step()
+    second = device.offer("a")
+    device.step()
+    assert device.running() == [interactive, unresumable, first, second] and not device.load().background_tenants
+    assert device.offer("a") in device.declined and device.paused == [newer, older]
+
+
+def test_background_work_is_not_paused_in_vain_for_a_prefix_that_the_offer_shares() -> None:
+    device = Device(tokens=4_000)
+    device.offer("a", budget=1_490)
+    device.offer("a", prompt=2_048, budget=100, priority=-1)
+    assert device.offer("a", prompt=2_048, budget=1_000) in device.declined and not device.paused
+
+
+def test_background_work_does_not_cost_its_tenant_the_claim_to_one_answer() -> None:
+    device = Device(lanes=16, tokens=10_000)
+    background, others = device.fill("a", 3, priority=-1), device.fill("b", 7)
+    large = device.offer("a", budget=5_990)
+    device.step()
+    assert device.paused[:3] == background[::-1] and device.running() == [*others[:4], large]
+
+
 def test_an_unresumable_answer_is_paused_only_before_its_first_token() -> None:
     device = Device(lanes=4)
     silent, *begun = device.fill("a", 4, unresumable=True)
