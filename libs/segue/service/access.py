@@ -110,7 +110,7 @@ HIDDEN_FROM_VIEWERS = frozenset(
         # Even a hash would let a viewer follow one tenant's activity.
         "segue.v1.Load.dominant_tenant",
         "segue.v1.Load.background_tenants",
-        "segue.v1.SavedRoom.tenant",
+        "segue.v1.Load.saved",
         # An error message can quote the request.
         "segue.v1.DecisionAttempt.detail",
     }
