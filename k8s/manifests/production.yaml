@@ -464,7 +464,7 @@ data:
           "id": 14,
           "type": "timeseries",
           "title": "Queues",
-          "description": "Requests wait at a router when no worker has room for their KV cache, and on a worker for a lane.",
+          "description": "Requests wait at a router mostly because no worker has room or there is none, and on a worker for a lane.",
           "gridPos": {"x": 16, "y": 14, "w": 8, "h": 8},
           "datasource": {"type": "prometheus", "uid": "${datasource}"},
           "fieldConfig": {"defaults": {"unit": "none", "min": 0}, "overrides": []},

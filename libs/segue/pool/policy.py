@@ -45,7 +45,7 @@ class PoolPolicy(BaseModel):
     # Number of tunnels (floor.py)
     writers_per_endpoint: int = Field(default=2, ge=1, description="Tunnels to each worker endpoint")
     writers_max: int = Field(
-        default=0, ge=0, description="Cap on all tunnels, which spares each worker's first; 0 means 64 per CPU core"
+        default=0, ge=0, description="Cap on all tunnels, but every worker gets one; 0 means 64 per CPU core"
     )
     survivability_min: int = Field(
         default=1, ge=1, description="Tunnels that each cell (model and zone) keeps, regardless of the cap"

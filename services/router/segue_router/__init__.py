@@ -5,7 +5,7 @@ The decisions are made by the I/O-free state machine in `segue.controller.router
 - `api` receives requests from ingresses and operators.
 - `interpreter` feeds events to the state machine and applies the effects that it returns.
 - `planner` ranks the workers for a request, with model and chunk metadata from `catalog`.
-- `no_coverage` handles requests that no connected worker serves, and `decisions` records where requests went.
+- `decisions` records where requests went.
 - `workers` sends offers, receives tokens and tracks heartbeats, over the tunnels that `pool` keeps open.
 
 `server` builds these components and shuts them down.

@@ -21,7 +21,7 @@ from segue.controller.routing.pick import tie_limit_ms
 from segue.controller.routing.plan import DEFAULT_TIEBREAK, TieBreak
 from segue.controller.routing.score import predict_ttft_ms
 
-_OVERDUE_MS = 250.0  # A prefill that is this late has probably been abandoned.
+_ABANDONED_MS = 250.0  # A prefill that is this late has probably been abandoned.
 _MIN_FETCH_SPEEDUP = 4.0  # If fetching a prefix is this much faster than prefilling it, one leader is enough.
 _SPREAD_SLACK = 0.5  # Spreading may delay a request by this share of the prefill time that the cache saves it.
 
@@ -101,11 +101,11 @@ class BurstPolicy:
         return None
 
     def _leaders(self, tokens: int) -> set[str]:
-        """Return the workers that have the prefix in GPU pages, or are prefilling it and are not overdue."""
+        """Return the workers that have the prefix in GPU pages, or are prefilling it on time."""
         return {worker for worker, prefix in self.match.gpu.items() if prefix.tokens >= tokens} | {
             worker
             for worker, prefixes in self.match.inflight.items()
-            if any(prefix.tokens >= tokens and prefix.ready_ms >= self.now_ms - _OVERDUE_MS for prefix in prefixes)
+            if any(prefix.tokens >= tokens and prefix.ready_ms >= self.now_ms - _ABANDONED_MS for prefix in prefixes)
         }
 
     def _is_worth_fetching(self, tokens: int) -> bool:

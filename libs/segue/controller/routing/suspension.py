@@ -26,7 +26,7 @@ SHARED_MS = 60_000.0
 """For this long after a worker has served one tenant, another tenant's failures alone cannot suspend it."""
 PROBE_DEADLINE_MS = 300_000
 """A probe needs the time to stall until its worker times it out, and then to run elsewhere."""
-PROBE_OVERDUE_MS = 300_000.0
+PROBE_FALLBACK_MS = 300_000.0
 """If no resumable request with such a deadline has come for this long, any request may be the probe."""
 
 _MAX_FAILED_REQUESTS = 4_096
@@ -72,7 +72,7 @@ class Suspensions:
         if not self.suspended:
             return ()
         is_safe = not (request.unresumable or self.failed_workers(request)) and request.deadline_ms >= PROBE_DEADLINE_MS
-        due_ms = now_ms if is_safe else now_ms - PROBE_OVERDUE_MS
+        due_ms = now_ms if is_safe else now_ms - PROBE_FALLBACK_MS
         return {worker for worker in self.suspended if self._faulty[worker].probe_at_ms > due_ms}
 
     def offered(self, worker: str, now_ms: float) -> None:

@@ -14,7 +14,7 @@ from segue.controller.routing.fleet import Fleet
 from segue.controller.routing.match import make_variant
 from segue.controller.routing.plan import ObstacleKind
 from segue.controller.routing.planner import with_saved_room
-from segue.controller.routing.suspension import FIRST_BACKOFF_MS, MIN_FAILURES, PROBE_OVERDUE_MS, SHARED_MS
+from segue.controller.routing.suspension import FIRST_BACKOFF_MS, MIN_FAILURES, PROBE_FALLBACK_MS, SHARED_MS
 from tests.libs.controller.routing.support import MODEL, heartbeat, make_request, observe, plan_for
 
 REQUEST = replace(make_request(20), deadline_ms=600_000)
@@ -141,7 +141,7 @@ def test_a_request_that_might_not_survive_a_failure_probes_only_if_no_other_come
     site.fail("w1")
     site.now += FIRST_BACKOFF_MS
     assert site.ranked(risky) == {"w0"}
-    site.now += PROBE_OVERDUE_MS
+    site.now += PROBE_FALLBACK_MS
     assert site.ranked(risky) == {"w0", "w1"}
 
 
