@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 # One model in one zone, which the pool keeps reachable. The string is opaque to the pool.
 Cell = str
@@ -13,8 +13,8 @@ Family = str
 WriterId = int
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class EndpointKey:
+# The next two are tuples, because each reconciliation hashes them several times per writer.
+class EndpointKey(NamedTuple):
     """The identity of an endpoint. One worker can listen on several addresses."""
 
     worker: str
@@ -24,8 +24,7 @@ class EndpointKey:
         return f"{self.worker} at {self.address}"
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class CellFamily:
+class CellFamily(NamedTuple):
     """The group of a cell's endpoints that share an address family."""
 
     cell: Cell

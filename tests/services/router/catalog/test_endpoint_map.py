@@ -160,12 +160,12 @@ async def test_serving_continues_during_a_catalog_outage() -> None:
         assert len(harness.worker.tunnels) == 2 and not any(tunnel.closed for tunnel in harness.worker.tunnels)
 
 
-async def test_tunnels_share_a_router_id_and_one_requests_a_snapshot() -> None:
+async def test_tunnels_share_a_router_id_and_need_no_snapshot_request() -> None:
     async with running(None) as harness:
-        await eventually(lambda: harness.worker.snapshots_asked == 1, "snapshot asked")
         await eventually(lambda: len(harness.worker.routers) == 2, "both tunnels")
+        asked_at_first = harness.worker.snapshots_asked  # The first election already fetches a snapshot.
         for tunnel in harness.worker.tunnels:
             tunnel.close(CloseReason.IDLE)
         await eventually(lambda: len(harness.worker.routers) == 4, "redialled")
-        assert len(set(harness.worker.routers)) == 1
+        assert len(set(harness.worker.routers)) == 1 and not asked_at_first
         await harness.wait_for_heartbeats(harness.worker)
