@@ -11,10 +11,11 @@ from typing import Any
 
 import pytest
 
+from segue.controller.router import quarantine
 from segue.controller.router.effects import SendOffer
 from segue.controller.router.quarantine import prompt_key
 from segue.controller.routing.suspension import FIRST_BACKOFF_MS
-from segue.controller.worker import shares
+from segue.simulation.checks.invariants import Invariant
 from segue.simulation.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
 from segue.simulation.world import World
 
@@ -27,12 +28,6 @@ POISONS: dict[str, dict[str, Any]] = {
     "token-1000": {"crashes_at": 1_000},
     "every-100": {"crashes_every": 100},
 }
-
-
-@pytest.fixture(autouse=True)
-def fill_all_lanes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The fairness check expects a free lane to be used, however many long prompts resume at once."""
-    monkeypatch.setattr(shares, "_PREFILL_STEPS_AHEAD", 1_000)
 
 
 def cluster(workers: int, lanes: int = 16, **settings: Any) -> Settings:
@@ -137,3 +132,13 @@ def test_a_worker_that_fails_everything_costs_no_client_an_error_and_returns_whe
     assert probes and all(later - earlier >= FIRST_BACKOFF_MS for earlier, later in pairwise(probes))
     assert not world.cluster.routers["r0"].fleet.suspensions.suspended
     assert sum(at_ms > 30_000 for at_ms in times) > 5
+
+
+@pytest.mark.parametrize("threshold", [2, 4])
+def test_the_checker_notices_a_request_that_becomes_a_suspect_too_early_or_too_late(
+    threshold: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(quarantine, "_SUSPECT_CRASHES", threshold)
+    killer = replace(POISON, name="p", at_ms=700, **POISONS["prefill"])
+    failure = World(Schedule("blame", cluster(2, heartbeat_ms=1_000, expiry_ms=5_000), (killer,))).run()
+    assert failure is not None and failure.invariant is Invariant.CRASH_LIMIT and "suspect" in failure.detail

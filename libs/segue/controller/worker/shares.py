@@ -32,7 +32,7 @@ from segue.controller.worker.state import ACCOUNTING_TOKENS, AssignmentState, Ph
 
 MIN_RUN_TOKENS = 32
 """Tokens that a tenant's only assignment generates before it may be paused."""
-_PREFILL_STEPS_AHEAD = 4  # Enough that the engine never waits for the next prompt.
+PREFILL_STEPS_AHEAD = 4  # Enough that the engine never waits for the next prompt.
 
 
 class Resource(Enum):
@@ -111,7 +111,7 @@ class _Tenant:
         waiting = [state for state in self.assignments if state.phase is Phase.WAITING]
         prompts = [tokens for state, tokens in self.submitted.items() if state.phase is not Phase.DECODING]
         # The longest prompt may be almost done, so it does not count.
-        if sum(prompts) - max(prompts, default=0) >= _PREFILL_STEPS_AHEAD * step_tokens:
+        if sum(prompts) - max(prompts, default=0) >= PREFILL_STEPS_AHEAD * step_tokens:
             waiting = [state for state in waiting if self._prefill_tokens(state) <= ACCOUNTING_TOKENS]
         return min(waiting, key=_queue_order, default=None)
 

@@ -1,12 +1,11 @@
-"""Checks that a router pauses a request that keeps losing workers, and fails no other request for it."""
+"""Checks that a router delays and isolates a request that keeps losing workers, and fails no other request for it."""
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from segue.controller.catalog_facts import CLEARED
 from segue.controller.discovery import Loss, WorkerUnavailable
 from segue.controller.protocol import FORGIVING_TOKENS, ErrorDelivery, Process, StatusCode, TokensDelivery
 from segue.controller.router import events
@@ -16,6 +15,7 @@ from segue.simulation.checks.invariants import Invariant
 from segue.simulation.checks.router import ActiveAttempt
 
 _QUARANTINE_CRASHES = 2
+_SUSPECT_CRASHES = 3
 _TOLERANCE_MS = 100.0  # Another router may have seen a crash earlier.
 
 
@@ -30,7 +30,8 @@ class CrashChecker:
     """Checks every event of one router process.
 
     A router also counts attempts that broke off just before a crash, and other requests with the same prompt. The model
-    therefore keeps a lower bound, from which an early retry is forbidden, and an upper bound, below which a failure is.
+    therefore keeps a lower bound, from which a retry must be late and a suspect, and an upper bound, below which the
+    request may neither fail nor be a suspect.
     """
 
     def __init__(self, first_quarantine_ms: float) -> None:
@@ -38,7 +39,7 @@ class CrashChecker:
         self._requests: dict[str, _Request] = {}
         self._offered: defaultdict[int, set[Process]] = defaultdict(set)  # By prompt.
         self._reported: defaultdict[int, set[Process]] = defaultdict(set)  # By prompt, from other routers.
-        self._cleared: set[int] = set()
+        self._furthest: Counter[int] = Counter()  # By prompt, the highest position in any report.
         self._crashed: set[Process] = set()
 
     def check(
@@ -70,7 +71,8 @@ class CrashChecker:
                 for prompt in report.prompts:
                     self._reported[prompt].add((report.worker, report.epoch))
         for report in reports:
-            self._cleared.update(key for key, at in zip(report.prompts, report.positions, strict=True) if at == CLEARED)
+            for prompt, position in zip(report.prompts, report.positions, strict=True):
+                self._furthest[prompt] = max(self._furthest[prompt], position)
         for effect in effects:
             if isinstance(effect, SendOffer):
                 self._check_offer(effect, now_ms)
@@ -81,13 +83,22 @@ class CrashChecker:
         assignment = effect.offer.assignment
         request = self._requests[assignment.request_id]
         self._offered[request.prompt].add((effect.worker, effect.offer.epoch))
-        offered = effect.offer.request
-        may_advance = len(offered.tokens) - offered.output_start + offered.max_new_tokens > FORGIVING_TOKENS
-        excused = may_advance or request.prompt in self._cleared
+        offered, suspect = effect.offer.request, effect.offer.suspect
+        if suspect and (suspect != request.prompt or len(self._possible_crashes(request)) < _SUSPECT_CRASHES):
+            raise Invariant.CRASH_LIMIT.violated(f"{assignment} was wrongly offered as suspect {suspect}")
+        # Progress may forgive a crash, and so does the position `CLEARED`, which is the highest of all.
+        excused = max(len(offered.tokens) - offered.output_start, self._furthest[request.prompt]) >= FORGIVING_TOKENS
         if len(request.lost) < _QUARANTINE_CRASHES or excused:
             return
-        if now_ms + _TOLERANCE_MS < max(request.lost.values()) + self._first_quarantine_ms:
+        first_ms, last_ms = min(request.lost.values()), max(request.lost.values())
+        if now_ms + _TOLERANCE_MS < last_ms + self._first_quarantine_ms:
             raise Invariant.CRASH_LIMIT.violated(f"{assignment} was offered soon after losing {sorted(request.lost)}")
+        together = last_ms - first_ms < self._first_quarantine_ms + _TOLERANCE_MS
+        if len(request.lost) >= _SUSPECT_CRASHES and not (together or suspect):
+            raise Invariant.CRASH_LIMIT.violated(f"{assignment} is no suspect after losing {sorted(request.lost)}")
+
+    def _possible_crashes(self, request: _Request) -> set[Process]:
+        return (self._offered[request.prompt] & self._crashed) | self._reported[request.prompt]
 
     def _check_delivery(self, effect: Deliver) -> None:
         delivery = effect.delivery
@@ -96,6 +107,6 @@ class CrashChecker:
             return
         del self._requests[delivery.request_id]
         if isinstance(delivery, ErrorDelivery) and delivery.code is StatusCode.FAILED_PRECONDITION:
-            crashed = (self._offered[request.prompt] & self._crashed) | self._reported[request.prompt]
+            crashed = self._possible_crashes(request)
             if len(crashed) < _QUARANTINE_CRASHES:
                 raise Invariant.CRASH_LIMIT.violated(f"{delivery} although its prompt lost only {sorted(crashed)}")

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
+from segue.controller.knobs import WORKER_KNOBS
 from segue.controller.protocol import FORGIVING_TOKENS, AssignmentId, DeclineReason, ResultStatus, Tier
 from segue.controller.worker import events
 from segue.controller.worker.effects import (
@@ -25,6 +26,8 @@ from segue.controller.worker.effects import (
     WorkerEffect,
 )
 from segue.controller.worker.saved_room import TICKET_MS
+from segue.controller.worker.shares import PREFILL_STEPS_AHEAD
+from segue.controller.worker.state import ACCOUNTING_TOKENS
 from segue.simulation.checks.invariants import Invariant, ViolationError
 from segue.simulation.core import workload
 from segue.simulation.core.schedule import WorkerSpec
@@ -36,6 +39,7 @@ _QUEUE_MARGIN_RATIO = 0.5
 class _TrackedAssignment:
     tunnel: int
     tenant: str
+    input_tokens: int
     suspect: int = 0  # Reset after `FORGIVING_TOKENS`.
     unresumable: bool = False
     background: bool = False
@@ -130,7 +134,7 @@ class WorkerChecker:
             raise Invariant.FAIRNESS.violated(f"{self._spec.name} submitted more requests than it has lanes: {lanes}")
         most = max((lanes[state.tenant] for state in live if state.submitted and state.pausable), default=0)
         for state in live:
-            waits = state.accepted and not state.restoring and not state.submitted
+            waits = state.accepted and not (state.restoring or state.submitted or _may_await_prefills(state, live))
             if waits and (lanes.total() < self._spec.lanes or lanes[state.tenant] + 1 < most):
                 raise Invariant.FAIRNESS.violated(f"{state.tenant} waits on {self._spec.name}, whose lanes are {lanes}")
         for victim in paused:
@@ -187,6 +191,7 @@ class WorkerChecker:
                 tracked = _TrackedAssignment(
                     event.tunnel,
                     offer.request.tenant,
+                    len(offer.request.tokens),
                     offer.suspect,
                     offer.request.unresumable,
                     offer.request.is_background,
@@ -250,6 +255,13 @@ class WorkerChecker:
 
     def _violation(self, detail: str) -> ViolationError:
         return Invariant.FENCING.violated(f"{self._spec.name}: {detail}")
+
+
+def _may_await_prefills(state: _TrackedAssignment, live: list[_TrackedAssignment]) -> bool:
+    """Return whether a long prompt may leave a lane idle, because the engine has enough of its tenant's prompts."""
+    prompts = [one.input_tokens for one in live if one.tenant == state.tenant and one.submitted and not one.generated]
+    ahead = sum(prompts) - max(prompts, default=0)
+    return state.input_tokens > ACCOUNTING_TOKENS and ahead >= PREFILL_STEPS_AHEAD * WORKER_KNOBS.step_tokens
 
 
 def _pauses(effects: list[WorkerEffect]) -> list[AssignmentId]:

@@ -59,7 +59,7 @@ def send_to_router(router: RouterNode, selector: int) -> bool:
 
 def send_to_worker(worker: WorkerNode, selector: int) -> bool:
     """Inject one bad message into a worker."""
-    injectors = [_bad_router_message] * 6 + [_bad_lifecycle_event] * 2 + [_bad_bytes]
+    injectors = [_bad_router_message] * 6 + [_bad_lifecycle_event] * 2 + [_bad_bytes] + [_interrupt_claim] * 2
     selector, index = divmod(selector, len(injectors))
     return bool(worker.tunnels) and injectors[index](worker, selector)
 
@@ -101,8 +101,9 @@ def _bad_attempt_message(router: RouterNode, selector: int) -> bool:
         choices.append(ReplyReceived(worker, OfferReply(assignment, epoch, False, DeclineReason.DUPLICATE)))
         choices.append(ReplyReceived(worker, OfferReply(assignment, epoch, True)))
     else:
-        # This one must take effect: it looks like a failure that overtook the acceptance.
+        # These must take effect: they look like a failure or a pause that overtook the acceptance.
         choices.append(ResultReceived(worker, Result(assignment, epoch, ResultStatus.FAILED, error="device error")))
+        choices.append(ResultReceived(worker, Result(assignment, epoch, ResultStatus.PAUSED)))
     choice = choices[selector % len(choices)]
     if isinstance(choice, TokenRun):
         router.inject_run(assignment, choice)
@@ -186,6 +187,12 @@ def _bad_router_message(worker: WorkerNode, selector: int) -> bool:
         *(Cancel(assignment, epoch + 1) for assignment in worker.machine.assignments()),
     ]
     worker.handle_message(next(iter(worker.tunnels.values())), choices[selector % len(choices)])
+    return True
+
+
+def _interrupt_claim(worker: WorkerNode, selector: int) -> bool:
+    """Break the tunnel of the next offer that claims room. A claim is too short for a fault at a random time."""
+    worker.interrupt_next_claim = True
     return True
 
 

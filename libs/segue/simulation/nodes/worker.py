@@ -34,6 +34,7 @@ from segue.controller.worker.effects import (
     WorkerEffect,
 )
 from segue.controller.worker.machine import WorkerMachine
+from segue.controller.worker.state import Phase
 from segue.paging.errors import InsufficientPagesError, PrefixGoneError
 from segue.paging.ranges import CheckpointRange
 from segue.simulation.checks.invariants import Invariant
@@ -70,6 +71,7 @@ class WorkerNode(SimulatedProcess):
         self.machine = WorkerMachine(0, {workload.FINGERPRINT: spec.context}, knobs, env.coverage.fence)
         self.machine.reached = env.coverage.worker_transitions
         self.machine.declines = env.coverage.declines
+        self.interrupt_next_claim = False  # Set by fault injection.
         self._checker = WorkerChecker(spec)
         self._inbox = Inbox(self._handle)
 
@@ -174,6 +176,16 @@ class WorkerNode(SimulatedProcess):
         self._checker.check(event, effects, self.env.queue.now)
         for effect in effects:
             self._apply(effect)
+        if self.interrupt_next_claim:
+            self._interrupt_claim()
+
+    def _interrupt_claim(self) -> None:
+        for key, state in self._checker.assignments.items():
+            tunnel = self.tunnels.get(state.tunnel)
+            if self.machine.phase(key) is Phase.CLAIMING and tunnel is not None and not tunnel.broken:
+                self.interrupt_next_claim = False
+                self.env.network.disconnect(tunnel, 0.0)
+                return
 
     def _apply(self, effect: WorkerEffect) -> None:
         match effect:

@@ -20,9 +20,9 @@ def test_first_seeds_leave_no_state_in_the_fair_queue() -> None:
         world = World(schedule)
         assert world.run() is None, schedule.name
         assert all(call.outcome for call in world.cluster.ingress.calls.values())
-        assert not any(
-            router.machine._queue._flows or len(router.machine._backlog) for router in world.cluster.routers.values()
-        )
+        for machine in (router.machine for router in world.cluster.routers.values()):
+            assert not (machine._queue._flows or len(machine._backlog) or machine._oldest or machine._woken_this_round)
+            assert not (machine._windows._unanswered or machine._windows._reserved_for or machine._quarantine._retries)
 
 
 @pytest.mark.slow
