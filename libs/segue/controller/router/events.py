@@ -111,7 +111,7 @@ class RequestCancelled:
 
 @dataclass(frozen=True, slots=True)
 class CapacityFreed:
-    """A worker has room for `slots` more assignments. This is sent for every heartbeat that shows room."""
+    """A worker may have room for `slots` more assignments. This is sent for every heartbeat while requests wait."""
 
     slots: int = 1
 

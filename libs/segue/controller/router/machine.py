@@ -16,11 +16,13 @@ It is then classified as a `Trigger`, and ignored if `TABLE` has no row for it i
 runs, and the resulting phase is checked against the row.
 
 Under overload, freed capacity starts a wake round. Queued requests are planned in fair order, each at most once per
-round, and a request that cannot use the slot passes it on. A new request is planned at once, so that an impossible one
-fails fast, but it then queues behind the requests that already wait, and so does the next slice of a long answer. A new
-request whose predicted wait is too long is shed (see `backlog`). A request that a worker pauses is resumed like one
-whose worker failed, except that nothing counts against it. An `unresumable` request is retried only until its first
-token, and fails if it is interrupted later.
+round, and a request that cannot use the slot (a *miss*) passes it on. Every heartbeat starts a round, so misses are
+rationed: beyond `MAX_MISSES`, a round wakes only the first request, and each acceptance wakes the next.
+
+A new request is planned at once, so that an impossible one fails fast, but it then queues behind the requests that
+already wait, and so does the next slice of a long answer. A new request whose predicted wait is too long is shed (see
+`backlog`). A request that a worker pauses is resumed like one whose worker failed, except that nothing counts against
+it. An `unresumable` request is retried only until its first token, and fails if it is interrupted later.
 
 Passing the slot on could starve a large request. Each tenant's oldest blocked request therefore becomes *overdue* after
 `overdue_ms`. It is then offered once a second to a worker that saves room for it (see `worker.saved_room`).
@@ -195,6 +197,9 @@ _SAVE_ROOM_INTERVAL_MS = 1_000.0  # An offer carries the whole prompt. Saved roo
 _MAX_RETRY_AFTER_MS = 60_000  # The official clients ignore a longer one.
 # A queue this short is a burst, such as one agent's parallel requests on a slow device, and is never shed.
 MIN_REQUESTS_AHEAD = 16
+MAX_MISSES = 128
+"""Woken requests that may find no room within `MISS_WINDOW_MS`. With 200 workers, each costs about 1 ms of CPU."""
+MISS_WINDOW_MS = 500.0
 
 
 class RouterMachine:
@@ -217,6 +222,7 @@ class RouterMachine:
         self._arrivals = 0
         self._last_plan_id = 0
         self._woken_this_round: set[str] = set()
+        self._misses, self._miss_window_end_ms = 0, 0.0
         self._oldest: dict[FlowKey, RequestState] = {}  # The requests that are overdue, or will be next.
         self._effects: list[RouterEffect] = []
         self._transitions: list[tuple[RequestState, Phase, Trigger]] = []
@@ -280,6 +286,8 @@ class RouterMachine:
             ControllerBugError: If a plan is malformed or an action violates the transition table.
         """
         self._now, self._effects, self._transitions = now_ms, [], []
+        if now_ms >= self._miss_window_end_ms:
+            self._misses, self._miss_window_end_ms = 0, now_ms + MISS_WINDOW_MS
         match event:
             case Submitted():
                 self._on_submitted(event)
@@ -381,7 +389,9 @@ class RouterMachine:
             if (is_new or yields) and self._queue.lacks_capacity(state.request.model):
                 state.ranked, state.remaining = (), []
                 if self._enqueue(state, WaitReason.CAPACITY):
-                    self._start_wake_round()
+                    # A few blocked requests must not delay every new one until misses are allowed again.
+                    queued = self._queue.counts[WaitReason.CAPACITY]
+                    self._start_wake_round(min_tries=queued if queued <= self.knobs.wake_passes else 1)
             else:
                 self._offer_next(state)
             return
@@ -833,6 +843,8 @@ class RouterMachine:
         attempt = _active_attempt(state)
         self._windows.answered((attempt.candidate.worker, attempt.candidate.epoch))
         state.phase, state.admitted, state.way_back = Phase.ACCEPTED, True, None
+        if state.waiter is not None and self._misses >= MAX_MISSES:  # Its round may have left other slots unused.
+            self._start_wake_round()
         self._leave_queue(state)
         state.wakes_left = 0
         timer = TimerId(TimerKind.OFFER, attempt.assignment.request_id, attempt.assignment.attempt)
@@ -917,6 +929,7 @@ class RouterMachine:
         if state.waiter is not None:
             self._queue.restore(waiter)
             self._woken_this_round.add(request_id)
+            self._misses += reason is WaitReason.CAPACITY
         elif not self._queue.add(waiter):
             text = f"{self.knobs.max_queue_size} requests already wait at the router; try again later"
             self._fail(state, StatusCode.RESOURCE_EXHAUSTED, text)
@@ -960,11 +973,13 @@ class RouterMachine:
             state.has_wait_timer = False
             self._effects.append(CancelTimer(TimerId(TimerKind.WAIT, state.request.request_id, state.plan_id)))
 
-    def _start_wake_round(self, slots: int = 1) -> None:
-        """Wake one request per free slot. Every request that waits for capacity is eligible again."""
+    def _start_wake_round(self, slots: int = 1, min_tries: int = 1) -> None:
+        """Wake one request per free slot, as far as misses are left. All that wait for capacity are eligible again."""
         self._woken_this_round = set()
-        for _ in range(min(slots, self._queue.counts[WaitReason.CAPACITY])):
-            self._wake_next(self.knobs.wake_passes)
+        tries = max(min_tries, MAX_MISSES - self._misses)
+        slots = min(slots, self._queue.counts[WaitReason.CAPACITY], tries)
+        for _ in range(slots):
+            self._wake_next(min(self.knobs.wake_passes, tries // slots))
 
     def _pass_turn(self, state: RequestState) -> None:
         """If the request was woken for a free slot that it will not use, let the next one try."""
@@ -1051,6 +1066,8 @@ class RouterMachine:
     ) -> None:
         """Send the final delivery and forget the request. Every request ends here."""
         request_id = state.request.request_id
+        # A waiting request frees nothing. If it woke others, a queue of failing requests would end by recursion.
+        may_free_capacity = state.last is not None and state.phase is not Phase.WAITING
         self._record_decision(state)
         self._backlog.discard(state.request)
         if state.output.tokens:
@@ -1065,7 +1082,7 @@ class RouterMachine:
         ]
         if state.wakes_left:
             self._pass_turn(state)
-        elif state.last is not None:  # The request may have freed capacity on its worker.
+        elif may_free_capacity:
             self._start_wake_round()
 
     def _record_decision(self, state: RequestState) -> None:

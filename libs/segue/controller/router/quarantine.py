@@ -7,6 +7,7 @@ A router cannot see which request caused a crash, so it counts the crash for eve
   Requests wait out a short quarantine, and fail otherwise.
 - `FORGIVING_TOKENS` of output without a crash forgive the crashes before them. Positions are absolute, so this holds
   across slices and routers, and a resent prompt gains nothing from repeating the output before its crash.
+- Crashes that lie that far ahead of a request count only if the prompt has crashed twice at about one position.
 - An uninterrupted answer that passes a crash's position clears the prompt of that crash for good.
 
 Three rules keep retries from killing many workers at once, and from taking innocent requests along each time:
@@ -20,7 +21,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, pairwise
 
 from blake3 import blake3
 
@@ -228,8 +229,13 @@ class Quarantine:
         crashes = self._crashes(history.prompt, now_ms)
         # The progress that led up to the latest crash also counts for a request that starts again.
         reached = max(history.output.next_index, max(crashes.values(), default=(0.0, 0))[1])
+        furthest_first = sorted(crashes.items(), key=lambda item: -item[1][1])
+        # The long answers to a harmless prompt also meet crashes over the hours, but at scattered positions.
+        repeats = any(far - near < FORGIVING_TOKENS for (_, (_, far)), (_, (_, near)) in pairwise(furthest_first))
         unforgiven = {}
-        for process, (crashed_ms, position) in sorted(crashes.items(), key=lambda item: -item[1][1]):
+        for process, (crashed_ms, position) in furthest_first:
+            if position >= reached + FORGIVING_TOKENS and not repeats:
+                continue
             if position + FORGIVING_TOKENS <= reached:
                 break
             reached, unforgiven[process] = min(reached, position), crashed_ms

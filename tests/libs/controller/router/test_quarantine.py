@@ -22,6 +22,7 @@ from segue.controller.protocol import (
 from segue.controller.router import effects, events
 from segue.controller.router.quarantine import REMEMBERED_MS, SETTLE_MS, SUSPECT_BACKOFF_MS, prompt_key
 from segue.controller.router.state import Phase
+from segue.controller.routing.plan import ObstacleKind
 from tests.libs.controller.builders import request
 from tests.libs.controller.router.driver import Driver, candidate_on
 
@@ -124,6 +125,16 @@ def test_substantial_progress_forgives_any_number_of_crashes() -> None:
     assert quarantine_s(report(driver, FORGIVING_TOKENS)) == 3_600
 
 
+def test_crashes_that_an_earlier_answer_survived_do_not_count_against_the_next_one() -> None:
+    driver = report(Driver(), 5_000, 9_000, 14_000, 20_000, 27_000, apart_ms=600_000)
+    driver.now += 600_000
+    driver.submit(POISON)
+    crash(driver, "a", 1_000)
+    assert not quarantine_s(driver)
+    run(driver, "b")
+    assert not driver.offer.suspect
+
+
 @pytest.mark.parametrize(("delivered", "expected_s"), [(0, 128), (1_000, 128), (1_000 + FORGIVING_TOKENS, 0)])
 def test_a_later_submission_is_forgiven_only_beyond_the_crashes(delivered: int, expected_s: int) -> None:
     resumed = replace(POISON, tokens=(*POISON.tokens, *[7] * delivered))
@@ -181,6 +192,19 @@ def test_only_a_long_quarantine_stops_the_running_copies_of_its_prompt() -> None
     error = report(driver, 1_000).terminal
     assert isinstance(error, ErrorDelivery) and error.code is StatusCode.FAILED_PRECONDITION
     assert driver.last(effects.SendCancel).worker == "a"
+
+
+def test_hundreds_of_queued_copies_of_a_quarantined_prompt_fail_a_few_at_a_time() -> None:
+    driver = Driver()
+    for number in range(400):
+        driver.submit(replace(POISON, request_id=f"copy{number}"), number)
+        run(driver, "a", request_id=f"copy{number}")
+    driver.lose(Loss.RETIRED)
+    for number in range(400):
+        driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id=f"copy{number}")
+    report(driver, *[0] * 5)
+    driver.feed(events.CapacityFreed())  # If each failure woke the next copy, this would overflow the stack.
+    assert len(driver.machine) == 400 - driver.machine.knobs.wake_passes
 
 
 def test_a_crash_that_becomes_known_during_planning_delays_the_offer() -> None:
