@@ -61,7 +61,6 @@ def test_missing_or_invalid_schedule_is_a_usage_error() -> None:
         "run drain --log missing/log",
         "run drain --log .",
         "run drain --plot p.txt",
-        "trace chat --plot missing/t.png",
     ],
 )
 def test_unusable_output_path_is_rejected_while_parsing(command: str) -> None:

@@ -70,6 +70,7 @@ class Turn:
 
     reply: OfferReply
     result: Result
+    tunnel_id = 0
 
     def __init__(self, assignment: AssignmentId, request: GenerationRequest) -> None:
         self.assignment = assignment
