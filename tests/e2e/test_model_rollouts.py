@@ -14,7 +14,7 @@ from typing import Any
 import httpx2
 import pytest
 
-from segue_cli.demo.admin_client import describe
+from segue_cli.demo.admin_client import describe, read_metric
 from segue_cli.demo.api_client import ApiClient, StreamBrokenError
 from segue_cli.embedded.children import Child, Supervisor
 from segue_cli.embedded.polling import poll
@@ -99,6 +99,10 @@ async def test_models_join_a_running_cluster_and_outlive_their_workers(rollout: 
     assert answer.served.token_ids == [50, 51, 50, 51] and ingress.restarts == 0
     aliased = (await rollout.post("/v1/completions", "claude-opus", prompt="hi", max_tokens=1)).json()
     assert (aliased["model"], aliased["segue"]["worker"]) == ("added", "added")
+    async for _ in poll("the ingress knows the broken model"):
+        if (refused := await rollout.post("/v1/completions", "broken", prompt="hi")).status_code != 404:
+            break
+    assert refused.status_code == 503 and "the chat template is invalid" in refused.text
 
     await rollout.supervisor.stop_all()
     ingress.kill()
@@ -107,9 +111,17 @@ async def test_models_join_a_running_cluster_and_outlive_their_workers(rollout: 
     assert {"added", "broken", "echo"} <= {model["id"] for model in listed}
     assert (await deployment.http.get(f"{deployment.cluster.base_url}/models/claude-opus")).json()["id"] == "added"
     await rollout.wait_for_prompt("added", "1999:hi")
-    refused = await rollout.post("/v1/completions", "broken", prompt="hi")
-    assert refused.status_code == 503 and "the chat template is invalid" in refused.text
     await deployment.api.complete([50, 51], 4)
+
+    # Only a new worker can repair the bundle, so the request is held, and an autoscaler sees it.
+    async with asyncio.TaskGroup() as tasks:
+        held = tasks.create_task(rollout.post("/v1/completions", "broken", prompt="hi", max_tokens=1))
+        metric = deployment.cluster.metrics_urls["ingress"], "segue_ingress_model_requests_in_flight"
+        async for _ in poll("the request counts as demand"):
+            if await read_metric(deployment.http, *metric, model_name="broken") == 1:
+                break
+        await rollout.add_worker("repaired", "broken", folder)
+    assert held.result().raise_for_status().json()["segue"]["worker"] == "repaired"
 
     await rollout.add_worker(
         "successor", "successor", folder, chat_template=rollout.template("new"), aliases="claude-*"
