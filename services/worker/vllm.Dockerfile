@@ -1,7 +1,7 @@
 # Image of the worker service with the vLLM engine, for NVIDIA GPUs. Build it from the repository root:
 #   docker build -f services/worker/vllm.Dockerfile -t segue-worker-vllm .
 # Tests check this file only statically. The image has never been built.
-FROM docker.io/vllm/vllm-openai:v0.35.0 AS build
+FROM docker.io/vllm/vllm-openai:v0.36.0 AS build
 WORKDIR /src
 # vLLM's dependencies conflict with the worker's, so the worker gets an environment of its own.
 RUN python3 -m venv /venv
@@ -16,7 +16,7 @@ COPY libs libs
 COPY services/worker services/worker
 RUN pip install --no-deps . && pip check
 
-FROM docker.io/vllm/vllm-openai:v0.35.0
+FROM docker.io/vllm/vllm-openai:v0.36.0
 COPY --from=build /venv /venv
 # /venv stays off PATH, so that python3 remains vLLM's interpreter.
 ENV SEGUE_WORKER_ENGINE=vllm SEGUE_WORKER_VLLM_PYTHON=python3

@@ -14,7 +14,7 @@ from segue_cli.embedded.polling import poll
 from tests.e2e.support import print_log, random_prompt, run_segue
 from tests.support.api_cases import CASES, MODEL, check_case
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
-from tests.support.engines import VLLM_032_V1, VLLM_035, VLLM_BLOCK_SIZE, VllmBuild, distinct
+from tests.support.engines import VLLM_032_V1, VLLM_036, VLLM_BLOCK_SIZE, VllmBuild, distinct
 from tests.support.random_models import write_random_model
 from tests.support.router_client import Tenant, generate
 from tests.support.streams import RecordedStream, StreamCallback, record_stream
@@ -116,7 +116,7 @@ class TestSmolLM2:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("build", distinct(VLLM_032_V1, VLLM_035), ids=str, scope="class")
+@pytest.mark.parametrize("build", distinct(VLLM_032_V1, VLLM_036), ids=str, scope="class")
 class TestTwoServers:
     @pytest.fixture(scope="class")
     @staticmethod

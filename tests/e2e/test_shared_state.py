@@ -9,7 +9,7 @@ import pytest
 
 from tests.e2e.support import print_log, random_prompt
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
-from tests.support.engines import SLOW_GPU_PREFILL, VLLM_035, vllm_settings
+from tests.support.engines import SLOW_GPU_PREFILL, VLLM_036, vllm_settings
 from tests.support.random_models import GATED_DELTA_MODEL, write_random_model
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
@@ -20,7 +20,7 @@ SYSTEM = random_prompt(2 * CHUNK + 20, 0)
 
 def start(model: Path, state: Path) -> AbstractAsyncContextManager[Deployment]:
     limits = {"max_context": "1536", "lanes": "2", **SLOW_GPU_PREFILL}
-    settings = vllm_settings(build=VLLM_035) | RELAXED_WORKER_SETTINGS | limits
+    settings = vllm_settings(build=VLLM_036) | RELAXED_WORKER_SETTINGS | limits
     options = {"worker_settings": settings, "router_settings": RELAXED_ROUTER_SETTINGS}
     return deploy(str(model), state=state, engine="vllm", workers=1, threads=1, sink=print_log, **options)
 

@@ -18,7 +18,7 @@ from segue_cli.embedded.services import service_spec
 from segue_cli.exactness import reference_model
 from tests.e2e.support import TIMEOUT_S, print_log, random_prompt, withhold
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
-from tests.support.engines import VLLM_035
+from tests.support.engines import VLLM_036
 from tests.support.fast_tiers import with_fast_tiers
 from tests.support.random_models import write_random_model
 
@@ -73,7 +73,7 @@ async def test_three_times_the_kv_cache_is_served_without_etcd_and_minio(
     folder = write_random_model(tmp_path)
     prefixes = [random_prompt(PREFIX_TOKENS, seed) for seed in range(PREFIXES)]
     options = {
-        "worker_settings": WORKER_SETTINGS | ({"vllm_python": VLLM_035.python} if engine == "vllm" else {}),
+        "worker_settings": WORKER_SETTINGS | ({"vllm_python": VLLM_036.python} if engine == "vllm" else {}),
         "router_settings": RELAXED_ROUTER_SETTINGS,
     }
     async with (

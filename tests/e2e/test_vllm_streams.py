@@ -19,7 +19,7 @@ from segue_cli.embedded.polling import poll
 from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
 from tests.support.api_cases import CASES, MODEL, check_case
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, Deployment, deploy
-from tests.support.engines import VLLM_032_V2, VLLM_035, VLLM_BLOCK_SIZE, ngram_arguments, vllm_settings
+from tests.support.engines import VLLM_032_V2, VLLM_036, VLLM_BLOCK_SIZE, ngram_arguments, vllm_settings
 from tests.support.processes import alive, descendants
 from tests.support.random_models import (
     FULL_ATTENTION_MODEL,
@@ -92,7 +92,7 @@ async def test_each_kind_of_kv_cache_resumes_from_the_object_store(config, bound
     """The prompt ends just past its second chunk, so the rest of the answer depends on what was restored."""
     folder, prompt = write_random_model(tmp_path, **config), random_prompt(boundary + 2, seed=3)
     fields = {"max_tokens": 40, "ignore_eos": True, "logprobs": 0}
-    settings = RELAXED_WORKER_SETTINGS | {"vllm_python": VLLM_035.python, "lanes": "2", "max_context": "1024"}
+    settings = RELAXED_WORKER_SETTINGS | {"vllm_python": VLLM_036.python, "lanes": "2", "max_context": "1024"}
     async with deploy_vllm(str(folder), restart=False, **settings) as deployment:
 
         async def kill_once(stream: RecordedStream) -> None:
@@ -181,7 +181,7 @@ async def test_a_speculating_stream_with_a_schema_survives(tmp_path: Path) -> No
     fields = {"max_tokens": 400, "frequency_penalty": 0.5, "response_format": response_format}
     limits = {"lanes": "2", "max_context": "512", "max_num_batched_tokens": "256", "kv_cache_bytes": "64MiB"}
     folder, prompt = write_random_model(tmp_path / "model", **FULL_ATTENTION_MODEL), random_prompt(60, 0)
-    settings = vllm_settings(ngram_arguments(), build=VLLM_035) | limits
+    settings = vllm_settings(ngram_arguments(), build=VLLM_036) | limits
     del settings["engine"]
     async with deploy_vllm(str(folder), **settings) as deployment:
         await deployment.wait_until_healthy()

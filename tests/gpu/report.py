@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.engines import DEVICE, VLLM_035
+from tests.support.engines import DEVICE, VLLM_036
 
 REPORT = Path("reports/gpu.md")
 _FAILURE_LINES, _LOG_LINES, _LINE_CHARACTERS = 60, 150, 400
@@ -40,7 +40,7 @@ class _Report:
             "System": f"{platform.platform()}, Python {platform.python_version()}",
             "Device": DEVICE,
             "GPUs (name, memory, compute capability, driver)": gpus,
-            "vLLM's environment": _output(VLLM_035.python, "-c", _LIST_PACKAGES),
+            "vLLM's environment": _output(VLLM_036.python, "-c", _LIST_PACKAGES),
         }
         self._outcomes: dict[str, str] = {}
         self._details: dict[str, list[str]] = {}

@@ -12,7 +12,7 @@ from segue.contracts.v1 import registration_pb2
 from segue_cli.embedded.cluster import EngineName
 from tests.e2e.support import TIMEOUT_S, print_log, random_prompt
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, RELAXED_WORKER_SETTINGS, deploy
-from tests.support.engines import VLLM_035
+from tests.support.engines import VLLM_036
 from tests.support.random_models import FULL_ATTENTION_MODEL, write_random_model
 
 # `make test-vllm` also runs the native case, which would add little to the other CPU tests but their time.
@@ -27,7 +27,7 @@ async def test_a_restarted_worker_answers_like_a_device_hit(
     model = write_random_model(tmp_path, **FULL_ATTENTION_MODEL, head_dim=128, dtype="bfloat16")
     # A small model prefills faster than a disk reads. Small batches slow it down until restoring wins.
     settings = RELAXED_WORKER_SETTINGS | {"lanes": "1", "max_num_batched_tokens": "8", "max_context": "1024"}
-    settings |= {"vllm_python": VLLM_035.python} if engine == "vllm" else {}
+    settings |= {"vllm_python": VLLM_036.python} if engine == "vllm" else {}
     options = {"worker_settings": settings, "router_settings": RELAXED_ROUTER_SETTINGS, "sink": print_log}
     async with deploy(str(model), engine=engine, workers=1, threads=1, exact=False, **options) as deployment:
         name = registration_pb2.ResolveNameRequest(name=deployment.model)

@@ -29,7 +29,7 @@ from tests.e2e.support import random_prompt
 from tests.services.worker.exactness.model_worker import Turn
 from tests.services.worker.exactness.vllm_worker import VllmWorker, run_vllm_worker
 from tests.services.worker.harness import SALT
-from tests.support.engines import DEVICE, VLLM_035, ngram_arguments, vllm_settings
+from tests.support.engines import DEVICE, VLLM_036, ngram_arguments, vllm_settings
 from tests.support.random_models import (
     FULL_ATTENTION_MODEL,
     GATED_DELTA_VISION_MODEL,
@@ -86,7 +86,7 @@ async def test_a_restore_equals_a_device_hit(name: str, catalog, s3_settings, tm
     if DEVICE == "cuda" and torch.cuda.device_count() < case.ranks:
         pytest.skip("unsupported here: needs two GPUs")
     model = write_random_model(tmp_path, **case.config, dtype="bfloat16")
-    settings = vllm_settings(f"--tensor-parallel-size {case.ranks} {case.arguments}", build=VLLM_035, exact=False)
+    settings = vllm_settings(f"--tensor-parallel-size {case.ranks} {case.arguments}", build=VLLM_036, exact=False)
     settings |= s3_settings | {"catalog": catalog.target, "model": str(model), "lanes": 8, "max_context": 2048}
     if DEVICE == "cpu":
         settings["dtype"] = "bfloat16"  # vLLM would choose float32 on a CPU without 16-bit instructions.

@@ -2,12 +2,12 @@
 
 On a CPU there are three builds:
 
-    VLLM_035     the makers' wheel with the shim in `vllm_shim`; it is fast enough only for tiny models
+    VLLM_036     the makers' wheel with the shim in `vllm_shim`; it is fast enough only for tiny models
     VLLM_032_V1  a third party's compiled CPU build, which runs real weights
     VLLM_032_V2  that build with the shim, which gives it the V2 model runner and async scheduling
 
 On CUDA, all three names stand for the makers' wheel without the shim. If SEGUE_TEST_VLLM_PYTHON names an interpreter
-with a compiled build of 0.35, they all stand for that.
+with a compiled build of 0.36, they all stand for that.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ VLLM_PYTHON = os.environ.get("SEGUE_TEST_VLLM_PYTHON", str(REPO_ROOT / f".venv-v
 class VllmBuild:
     """A way to run vLLM. `python` is an executable that needs no further environment to select it."""
 
-    version: Literal["0.32", "0.35"]
+    version: Literal["0.32", "0.36"]
     runner: Literal["v1", "v2"]
     python: str
 
@@ -45,11 +45,11 @@ class VllmBuild:
 
 if DEVICE == "cuda" or "SEGUE_TEST_VLLM_PYTHON" in os.environ:
     VLLM_INSTALLED = "SEGUE_TEST_VLLM_PYTHON" in os.environ or Path(VLLM_PYTHON).exists()
-    VLLM_035 = VLLM_032_V1 = VLLM_032_V2 = VllmBuild("0.35", "v2", VLLM_PYTHON)
+    VLLM_036 = VLLM_032_V1 = VLLM_032_V2 = VllmBuild("0.36", "v2", VLLM_PYTHON)
 else:
     VLLM_INSTALLED = (REPO_ROOT / ".venv-vllm-shim").exists()  # That environment needs the compiled build's.
     _SHIM = Path(__file__).with_name("vllm_shim")
-    VLLM_035 = VllmBuild("0.35", "v2", str(_SHIM / "python-0.35"))
+    VLLM_036 = VllmBuild("0.36", "v2", str(_SHIM / "python-0.36"))
     VLLM_032_V1 = VllmBuild("0.32", "v1", VLLM_PYTHON)
     VLLM_032_V2 = VllmBuild("0.32", "v2", str(_SHIM / "python-0.32"))
 
@@ -59,7 +59,7 @@ def distinct(*builds: VllmBuild) -> list[VllmBuild]:
     return list(dict.fromkeys(builds))
 
 
-VLLM_BUILDS = distinct(VLLM_035, VLLM_032_V1, VLLM_032_V2)
+VLLM_BUILDS = distinct(VLLM_036, VLLM_032_V1, VLLM_032_V2)
 
 VLLM_BLOCK_SIZE = 32
 """The smallest block size that vLLM supports on both devices."""

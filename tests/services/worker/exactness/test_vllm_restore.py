@@ -33,7 +33,7 @@ from tests.services.worker.kv_transfer.support.faults import RawBucket, corrupt
 from tests.support.engines import (
     DEVICE,
     VLLM_032_V1,
-    VLLM_035,
+    VLLM_036,
     VLLM_BLOCK_SIZE,
     VllmBuild,
     plain_vllm_environment,
@@ -74,7 +74,7 @@ class Case:
     groups: dict[int | None, int]
     token_bytes: int
     config: dict[str, Any] = field(default_factory=dict)
-    build: VllmBuild = VLLM_035
+    build: VllmBuild = VLLM_036
     chunk_tokens: int = 256
     ranks: int = 1
     int8: bool = False

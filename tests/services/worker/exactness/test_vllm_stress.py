@@ -16,7 +16,7 @@ from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, ModelWorker, Turn, serve
 from tests.services.worker.harness import SALT, assert_no_pages_in_use, until
 from tests.services.worker.kv_transfer.support.faults import sampled, stalled
-from tests.support.engines import VLLM_035, vllm_settings
+from tests.support.engines import VLLM_036, vllm_settings
 from tests.support.random_models import GATED_DELTA_MODEL, SLIDING_WINDOW_MODEL, write_random_model
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
@@ -130,7 +130,7 @@ async def test_500_mixed_requests(config, stores, tmp_path, soak: bool) -> None:
 
 async def test_mixed_requests_on_a_hybrid(stores, tmp_path, soak: bool) -> None:
     """The shim is slow, so there are few requests. Those that all cross a boundary at once then fill the cache."""
-    vllm = vllm_settings("--num-gpu-blocks-override 41", build=VLLM_035)
+    vllm = vllm_settings("--num-gpu-blocks-override 41", build=VLLM_036)
     sizes = {"max_context": 1_536, "lanes": 8, "max_num_batched_tokens": 2_048}
     model = str(write_random_model(tmp_path, **GATED_DELTA_MODEL))
     settings = WorkerSettings(**DEFAULT_SETTINGS | vllm | stores | sizes, model=model)

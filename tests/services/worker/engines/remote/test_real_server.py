@@ -17,7 +17,7 @@ from segue_worker.engines.remote.factory import load_remote_engine
 from segue_worker.settings import WorkerSettings
 from tests.services.worker import harness
 from tests.services.worker.engines.driver import Driver, Run, prompt
-from tests.support.engines import VLLM_032_V1, VLLM_035, VllmBuild, distinct
+from tests.support.engines import VLLM_032_V1, VLLM_036, VllmBuild, distinct
 from tests.support.random_models import write_random_model
 from tests.support.vllm_server import vllm_servers
 
@@ -35,7 +35,7 @@ def logprobs(run: Run) -> list[float]:
     return [entry.logprob for event in run.events_of(TokensGenerated) for entry in event.logprobs]
 
 
-@pytest.mark.parametrize("build", distinct(VLLM_032_V1, VLLM_035), ids=str)
+@pytest.mark.parametrize("build", distinct(VLLM_032_V1, VLLM_036), ids=str)
 async def test_redraws_repeat_the_servers_own_constrained_answer(
     build: VllmBuild, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

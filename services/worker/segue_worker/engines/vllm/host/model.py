@@ -230,7 +230,7 @@ def _architecture(model: ModelFacts) -> dict[str, JsonValue]:
 
 
 def _variant(model: ModelFacts, layers: Sequence[LayerFacts]) -> NumericVariant:
-    """Return a variant such as `cuda.bfloat16.awq.vllm-0_35_0-v2-flash_attn-tp2.bfloat16.2`."""
+    """Return a variant such as `cuda.bfloat16.awq.vllm-0_36_0-v2-flash_attn-tp2.bfloat16.2`."""
     backends = sorted({layer.backend for layer in layers})
     engine = "-".join(("vllm", model.vllm_version, model.runner, *backends, f"tp{model.ranks}"))
     quantization, engine = (re.sub(r"[^a-z0-9-]", "_", part.lower()) for part in (model.quantization or "none", engine))

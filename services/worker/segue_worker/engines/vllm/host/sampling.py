@@ -26,9 +26,9 @@ from segue_worker.engines.vllm.host.internals.requests import (
     MAX_NUM_LOGIT_BIAS_TOKENS,
     MAX_NUM_STOP_TOKEN_IDS,
     JobRequest,
+    StepOutput,
     eos_token_ids,
     prepare_sampling,
-    read_output,
     speculates_on_v1,
 )
 from segue_worker.engines.vllm.host.internals.speculation import DraftCounter
@@ -87,12 +87,12 @@ class Translator:
         job.on_v1 = self._speculates_on_v1
         return job
 
-    def output(self, submit: Submit, output: Any) -> Output:
-        """Convert an `EngineCoreOutput` that has tokens."""
-        tokens, scores, prompt_scores = read_output(output)
+    def output(self, submit: Submit, output: StepOutput) -> Output:
+        """Convert what a step has sampled for a job."""
+        tokens, scores, prompt_scores = output
         logprobs: tuple[TokenLogprobs, ...] = ()
         prompt_logprobs = NO_PROMPT_LOGPROBS
-        if scores is not None:
+        if submit.sampling.logprobs:
             rows = zip(*(part.tolist() for part in _split(scores, submit.sampling.logprobs)), strict=True)
             logprobs = tuple(TokenLogprobs(chosen, tuple(ids), tuple(top)) for chosen, ids, top in rows)
         if prompt_scores is not None:

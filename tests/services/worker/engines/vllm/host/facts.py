@@ -20,7 +20,7 @@ MODEL = ModelFacts(
     dtype="bfloat16",
     head_dtype="bfloat16",
     quantization=None,
-    vllm_version="0.35.0",
+    vllm_version="0.36.0",
     runner="v2",
     ranks=1,
 )

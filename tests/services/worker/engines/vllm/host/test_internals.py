@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tests.support.engines import VLLM_032_V1, VLLM_035, VLLM_PYTHON, VllmBuild, distinct
+from tests.support.engines import VLLM_032_V1, VLLM_036, VLLM_PYTHON, VllmBuild, distinct
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import run_command
 
@@ -22,6 +22,6 @@ async def test_refusals_and_overrides_against_vllm() -> None:
     await run_checks(VLLM_PYTHON, "internals_checks")
 
 
-@pytest.mark.parametrize("build", distinct(VLLM_035, VLLM_032_V1), ids=str)
+@pytest.mark.parametrize("build", distinct(VLLM_036, VLLM_032_V1), ids=str)
 async def test_copies_in_every_layout_of_vllms_allocator(build: VllmBuild) -> None:
     await run_checks(build.python, "cache_checks")

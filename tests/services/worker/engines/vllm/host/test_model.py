@@ -84,7 +84,7 @@ def test_recurrent_state_needs_full_attention() -> None:
 
 def test_the_variant_names_the_version_runner_backend_and_ranks() -> None:
     variant = describe_model(replace(MODEL, ranks=2, quantization="awq"), [group()]).variant
-    assert variant.text == "cuda.bfloat16.awq.vllm-0_35_0-v2-flash_attn-tp2.bfloat16.2"
+    assert variant.text == "cuda.bfloat16.awq.vllm-0_36_0-v2-flash_attn-tp2.bfloat16.2"
 
 
 def test_whatever_changes_the_kv_cache_changes_the_fingerprint(folder: Path, tmp_path: Path) -> None:

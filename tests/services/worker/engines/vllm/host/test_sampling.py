@@ -24,7 +24,7 @@ from segue_worker.engines.vllm.host import protocol
 from segue_worker.models.tiny import VOCAB
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.vllm.host.driver import Host, Output, running_host
-from tests.support.engines import VLLM_035, VLLM_BLOCK_SIZE, VLLM_BUILDS, vllm_settings
+from tests.support.engines import VLLM_036, VLLM_BLOCK_SIZE, VLLM_BUILDS, vllm_settings
 from tests.support.random_models import write_random_model
 
 pytestmark = pytest.mark.vllm
@@ -34,7 +34,7 @@ EOS = 1
 PROMPT = tuple(random.Random(0).choices(range(6, VOCAB), k=STEP_TOKENS + 12))  # Its prefill takes two steps.
 PENALIZED = Sampling(repetition_penalty=1.5, presence_penalty=1.0, frequency_penalty=1.5)
 Logits = Callable[[Sequence[int]], torch.Tensor]
-BUILDS = [pytest.param(build, marks=() if build == VLLM_035 else pytest.mark.slow) for build in VLLM_BUILDS]
+BUILDS = [pytest.param(build, marks=() if build == VLLM_036 else pytest.mark.slow) for build in VLLM_BUILDS]
 job_ids = itertools.count(1)
 
 

@@ -26,7 +26,7 @@ from tests.services.worker.engines.vllm.host.test_sampling import BUILDS, EOS, P
 from tests.support.engines import (
     VLLM_032_V1,
     VLLM_032_V2,
-    VLLM_035,
+    VLLM_036,
     VLLM_BLOCK_SIZE,
     VllmBuild,
     distinct,
@@ -212,7 +212,7 @@ def test_a_grammar_that_fails_in_mid_answer_ends_only_its_job(host: Host, plain:
 
 
 @slow
-@pytest.mark.parametrize("drafting_build", distinct(VLLM_035, VLLM_032_V2), ids=str)
+@pytest.mark.parametrize("drafting_build", distinct(VLLM_036, VLLM_032_V2), ids=str)
 def test_eagle_reuses_every_cached_page_and_keeps_the_output(tmp_path: Path, drafting_build: VllmBuild) -> None:
     folder = write_random_model(tmp_path / "model")
     head = write_random_model(tmp_path / "head", num_hidden_layers=1)

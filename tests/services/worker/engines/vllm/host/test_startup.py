@@ -10,7 +10,7 @@ from segue_worker.engines.vllm.factory import vllm_arguments
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.vllm.host.driver import running_host
-from tests.support.engines import VLLM_032_V1, VLLM_035, VllmBuild, distinct, plain_vllm_environment, vllm_settings
+from tests.support.engines import VLLM_032_V1, VLLM_036, VllmBuild, distinct, plain_vllm_environment, vllm_settings
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import run_command
 from tests.support.random_models import write_random_model
@@ -18,7 +18,7 @@ from tests.support.random_models import write_random_model
 pytestmark = pytest.mark.vllm
 
 
-@pytest.mark.parametrize("build", distinct(VLLM_035, VLLM_032_V1), ids=str)
+@pytest.mark.parametrize("build", distinct(VLLM_036, VLLM_032_V1), ids=str)
 async def test_names_and_arguments_against_vllm(build: VllmBuild) -> None:
     module = "tests.services.worker.engines.vllm.host.startup_checks"
     env = os.environ | {"PYTHONPATH": os.pathsep.join(["libs", "services/worker"])}
@@ -33,5 +33,5 @@ def test_a_vision_model_without_processor_files_starts_as_a_text_model(tmp_path:
     config = AutoConfig.for_model("gemma3", text_config=text.to_dict(), vision_config=vision, mm_tokens_per_image=4)
     AutoModelForImageTextToText.from_config(config).save_pretrained(tmp_path)
     arguments = vllm_arguments(WorkerSettings(**vllm_settings(), max_context=512, lanes=2))
-    with running_host(VLLM_035.python, plain_vllm_environment()) as host:
+    with running_host(VLLM_036.python, plain_vllm_environment()) as host:
         assert isinstance(host.start(tmp_path, " ".join(arguments)), protocol.Ready), host.ready

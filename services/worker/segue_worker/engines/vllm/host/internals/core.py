@@ -17,7 +17,7 @@ from vllm.v1.request import RequestStatus
 from segue_worker.engines.vllm.host.internals.budget import BlockBudget
 from segue_worker.engines.vllm.host.internals.names import overrides, require
 from segue_worker.engines.vllm.host.internals.pool import VllmBlockPool
-from segue_worker.engines.vllm.host.internals.requests import has_tokens
+from segue_worker.engines.vllm.host.internals.requests import StepOutput, read_outputs
 from segue_worker.engines.vllm.host.links import reserve_links
 from segue_worker.engines.vllm.host.protocol import (
     HostStartError,
@@ -115,12 +115,12 @@ class Core:
         lock: threading.Lock,
         on_scheduled: Callable[[Sequence[Rows]], None],
         on_freeing: Callable[[int, Sequence[int]], None],
-        on_done: Callable[[Mapping[int, Any], Sequence[int]], None],
+        on_done: Callable[[Mapping[int, StepOutput], Sequence[int]], None],
     ) -> None:
         """Make the scheduler work under `lock` and report each step. The next may be scheduled before one is done.
 
         `on_freeing` receives a finished or aborted job and its full-attention blocks, just before vLLM frees them.
-        `on_done` receives vLLM's `EngineCoreOutput` for each job that has new tokens, and the jobs that have finished.
+        `on_done` receives the output of each job that has new tokens, and the jobs that have finished.
         """
         scheduler = self._scheduler
         schedule, preempt, update = scheduler.schedule, scheduler._preempt_request, scheduler.update_from_output
@@ -146,7 +146,7 @@ class Core:
                 self.budget.invalidate()
                 by_client = update(*args)
                 outputs = [output for batch in by_client.values() for output in batch.outputs]
-                sampled = {int(output.request_id): output for output in outputs if has_tokens(output)}
+                sampled = {job: output for batch in by_client.values() for job, output in read_outputs(batch).items()}
                 on_done(sampled, [int(output.request_id) for output in outputs if output.finished])
                 return by_client
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -15,7 +15,7 @@ from vllm.v1.request import Request, RequestStatus
 
 from segue.controller.protocol import FinishReason, GenerationRequest
 from segue_worker.engines.vllm.host.internals.names import patch
-from segue_worker.engines.vllm.host.internals.versions import mask_rows, uses_v1_runner
+from segue_worker.engines.vllm.host.internals.versions import mask_rows, sample_logprobs, uses_v1_runner
 from segue_worker.engines.vllm.host.masks import JobMasks
 
 # The sizes of the buffers in vllm.v1.worker.gpu.sample.logit_bias, which must not be imported before a rank starts.
@@ -79,14 +79,23 @@ class JobRequest(Request):  # type: ignore[misc]
         self._drafts = drafts
 
 
-def has_tokens(output: Any) -> bool:
-    """Return whether an `EngineCoreOutput` has tokens, other than one that a failed grammar rejected."""
-    return bool(output.new_token_ids) and output.finish_reason != VllmFinishReason.ERROR
+class StepOutput(NamedTuple):
+    """A job's new tokens, with vLLM's `LogprobsLists` for them and `LogprobsTensors` for its prompt, or None."""
+
+    tokens: list[int]
+    logprobs: Any
+    prompt_logprobs: Any
 
 
-def read_output(output: Any) -> tuple[list[int], Any, Any]:
-    """Return an `EngineCoreOutput`'s tokens, logprobs and prompt logprobs. The last two may be None."""
-    return output.new_token_ids, output.new_logprobs, output.new_prompt_logprobs_tensors
+def read_outputs(batch: Any) -> dict[int, StepOutput]:
+    """Return the outputs in an `EngineCoreOutputs` by job, without a token that a failed grammar rejected."""
+    return {
+        int(output.request_id): StepOutput(
+            output.new_token_ids, sample_logprobs(batch, index), output.new_prompt_logprobs_tensors
+        )
+        for index, output in enumerate(batch.outputs)
+        if output.new_token_ids and output.finish_reason != VllmFinishReason.ERROR
+    }
 
 
 def eos_token_ids(config: Any) -> list[int]:

@@ -58,6 +58,14 @@ def cache_group(group: Any) -> CacheGroup:
     return CacheGroup(manager, shared.block_size, window, shared.prefix_cacheable, specs)
 
 
+def sample_logprobs(batch: Any, index: int) -> Any:
+    """Return the `LogprobsLists` of an entry of `EngineCoreOutputs.outputs`, if its request asks for logprobs."""
+    if _IS_0_32:
+        return batch.outputs[index].new_logprobs
+    packed = batch.packed_logprobs
+    return None if packed is None else packed.slice_request(index)
+
+
 def mask_rows(drafts: int, max_drafts: int) -> int:
     """Return how many rows of a step's grammar bitmask belong to a request that has this many draft tokens."""
     return 1 + (drafts if _IS_0_32 else max_drafts)
@@ -66,7 +74,7 @@ def mask_rows(drafts: int, max_drafts: int) -> int:
 def reuse_whole_pages_with_drafter(config: Any) -> None:
     """Make the prefix cache treat a model with an EAGLE or MTP drafter like any other, before the engine starts.
 
-    Such a drafter's KV cache at a position depends on the next token. So 0.32 drops the last block of a hit, and 0.35
+    Such a drafter's KV cache at a position depends on the next token. So 0.32 drops the last block of a hit, and 0.36
     hashes a block together with the tokens after it. Segue needs a hit to be exactly the pages that it has pinned, and
     a recurrent state exists only at their end. The price is a stale entry in the drafter's cache where a reused prefix
     continues differently, which can make a draft worse but cannot change the output.
