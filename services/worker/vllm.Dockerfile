@@ -27,7 +27,8 @@ ENV FLASHINFER_WORKSPACE_BASE=/tmp FLASHINFER_CUBIN_DIR=/tmp/.cache/flashinfer/c
 ENV LOGNAME=segue
 ENV SEGUE_WORKER_LISTEN=0.0.0.0:7000 SEGUE_WORKER_METRICS_LISTEN=0.0.0.0:9100 SEGUE_LOG_FORMAT=json
 USER 65532:65532
-WORKDIR /tmp
+# As in vLLM's image, a recipe's --chat-template examples/NAME.jinja is relative to this folder.
+WORKDIR /vllm-workspace
 EXPOSE 7000 9100
 # Python runs as PID 1, so SIGTERM reaches it and starts a graceful shutdown. Kubernetes does the health checks.
 HEALTHCHECK NONE

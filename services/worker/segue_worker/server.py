@@ -31,6 +31,7 @@ from segue.tunnel.grpc_carrier import with_attach
 from segue_worker.endpoint.registration import CatalogUnreachableError, Registration
 from segue_worker.engines.base import Engine
 from segue_worker.engines.echo.engine import EchoEngine
+from segue_worker.engines.vllm.serve_command import adopt_serve_command
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError
 from segue_worker.kv_transfer.cleanup.cleaner import CacheCleaner
 from segue_worker.kv_transfer.null import NullStorage
@@ -56,6 +57,8 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     """
     if settings.crash_on:
         log.warning("test hook enabled: prompts with this sequence kill the process", crash_on=settings.crash_on)
+    if settings.engine == "vllm":
+        settings = adopt_serve_command(settings)
     catalog = open_channel(settings.catalog, service.transport, Role.CATALOG)
     service.on_close("catalog channel", partial(catalog.close, None))
     engine = await _create_engine(settings, service)

@@ -102,7 +102,7 @@ class WorkerSettings(ServiceSettings):
         "", description="Python interpreter of the environment that has vLLM; unset: the worker's own"
     )
     vllm_args: Annotated[str, VLLM] = Field(
-        "", description="Engine arguments of `vllm serve`, as in --vllm-args='--tensor-parallel-size 2'"
+        "", description="Arguments of `vllm serve`, as in --vllm-args='--tensor-parallel-size 2'"
     )
 
     engine_url: Annotated[str, REMOTE] = Field("", description="URL of the vLLM server, such as http://127.0.0.1:8000")

@@ -11,5 +11,7 @@
     timing       Learns step costs and predicts queue time.
     identity     Computes the model's fingerprint.
 
+`serve_command` turns the flags of a pasted `vllm serve` command into worker settings.
+
 The host imports this file in vLLM's environment, so it must import nothing.
 """

@@ -1,0 +1,136 @@
+"""Make sense of a `vllm serve` command that was pasted into `vllm_args`.
+
+The ingress does the work of vLLM's HTTP server, so that server's flags become worker settings or are ignored. The
+engine's flags are left for the host, which parses them with vLLM's own parser.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import takewhile
+from pathlib import Path
+from typing import Any, get_args
+
+from pydantic import ValidationError
+
+from segue.models.bundle import ToolCallParser
+from segue.service.errors import StartError
+from segue.service.logs import get_logger
+from segue_worker.settings import WorkerSettings
+
+log = get_logger(__name__)
+
+# Segue's call format for each of vLLM's parsers. With None, the parser reads several, and the chat template decides.
+_CALL_FORMATS: Mapping[str, str | None] = {
+    **{name: name for name in get_args(ToolCallParser)},
+    **dict.fromkeys(("glm45", "mistral")),
+    "llama4_json": "llama3_json",
+    "mimo": "qwen3_coder",
+    "openai": "harmony",
+    "qwen3_json": "hermes",
+    "qwen3_xml": "qwen3_coder",
+}
+# The ingress finds the markup of these reasoning parsers by the call format or the chat template.
+_REASONING_PARSERS = (
+    *("deepseek_r1", "deepseek_v3", "deepseek_v4", "deepseek_v41", "gemma4", "glm45", "glm47", "kimi_k2", "mimo"),
+    *("minimax_m2", "mistral", "nano_v3", "nemotron_v3", "openai_gptoss", "qwen3"),
+)
+# Flags that restrict access, such as --api-key, are not among these. Ignoring one would leave the API open.
+_IGNORED: Mapping[str, tuple[str, ...]] = {
+    "Segue always caches prefixes": ("--no-enable-prefix-caching",),
+    "the ingress serves the API, and has its own settings": (
+        *("--host", "--port", "--api-server-count", "--chat-template-content-format", "--disable-log-requests"),
+        *("--disable-uvicorn-access-log", "--uvicorn-log-level", "--enable-prompt-tokens-details"),
+    ),
+    "the ingress parses answers, and runs no plugins": (
+        *("--reasoning-config", "--reasoning-parser-plugin", "--tool-parser-plugin"),
+    ),
+}
+
+
+def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
+    """Return the settings with only engine arguments in `vllm_args`, and log a warning for each flag that is ignored.
+
+    A worker setting that was given explicitly wins over a flag.
+
+    Raises:
+        StartError: If a flag has an invalid value, or the command names another model.
+    """
+    words = shlex.split(settings.vllm_args.replace("\\\n", ""))
+    command = list(takewhile(lambda word: not word.startswith("-"), words))
+    given = {name: getattr(settings, name) for name in settings.model_fields_set}
+    adopted, written, kept = _model_of(command, settings), {}, []
+    for flag in _split_flags(words[len(command) :]):
+        if (changes := _translate(flag, settings)) is None:
+            kept += flag
+            continue
+        for name, value in changes.items():
+            if name == "aliases" or not given.get(name):
+                adopted[name], written[name] = value, flag
+            elif str(given[name]) != value and name != "served_model_name":
+                _warn(flag, f"the worker's setting {name} is {given[name]}")
+    try:
+        return WorkerSettings(**given | adopted | {"vllm_args": shlex.join(kept)})
+    except ValidationError as error:
+        found = error.errors()[0]
+        problem = found["msg"].removeprefix("Value error, ")
+        source = shlex.join(written.get(str(found["loc"][0]), command))
+        raise StartError(f"--vllm-args has {source}: {problem}", remedy="correct or remove it") from None
+
+
+def _model_of(command: Sequence[str], settings: WorkerSettings) -> dict[str, Any]:
+    """Return the setting for the model in a leading `vllm serve MODEL`."""
+    named = [word for word in command if word not in ("vllm", "serve")]
+    if len(named) == 1 and "model" not in settings.model_fields_set:
+        return {"model": named[0]}
+    # The setting may add a revision, or name a copy in a folder or a bucket.
+    if any(Path(name).name.lower() not in settings.model.lower() for name in named):
+        raise StartError(
+            f"--vllm-args begins with {shlex.join(command)}, but the worker's model is {settings.model}",
+            remedy="give only the flags, or set the model to the same one",
+        )
+    return {}
+
+
+def _split_flags(words: Sequence[str]) -> Iterator[Sequence[str]]:
+    """Yield each flag together with its values."""
+    starts = [index for index, word in enumerate(words) if word.startswith("-")]
+    return (words[start:end] for start, end in zip(starts, [*starts[1:], len(words)], strict=False))
+
+
+def _translate(flag: Sequence[str], settings: WorkerSettings) -> dict[str, Any] | None:
+    """Return the worker settings that replace a flag, or None if it is for the host."""
+    name, equals, attached = flag[0].partition("=")
+    name, values = name.replace("_", "-"), [attached, *flag[1:]] if equals else flag[1:]
+    for reason, names in _IGNORED.items():
+        if name in names:
+            _warn(flag, reason)
+            return {}
+    match name, *values:
+        case "--tool-call-parser", parser:
+            if parser not in _CALL_FORMATS and not settings.tool_call_parser:
+                _warn(flag, "Segue lacks this format, so it asks the model for calls with its generic tool prompt")
+            call_format = _CALL_FORMATS.get(parser, "generic")
+            return {"tool_call_parser": call_format} if call_format else {}
+        case "--reasoning-parser", parser:
+            if parser not in _REASONING_PARSERS:
+                _warn(flag, "Segue lacks this parser, so reasoning that is not in <think> tags stays in the content")
+            return {}
+        case ["--enable-auto-tool-choice"]:
+            return {}
+        case "--chat-template" | "--default-chat-template-kwargs", value:
+            return {name.removeprefix("--").replace("-", "_"): value}
+        case "--served-model-name", first, *_:
+            aliases = (alias for alias in values if alias != (settings.served_model_name or first))
+            return {"served_model_name": first, "aliases": (*settings.aliases, *aliases)}
+        case "--generation-config", "vllm":
+            _warn(flag, "the ingress applies the sampling defaults in the model's generation_config.json")
+            return {}
+        case ["--trust-remote-code"]:  # The host decides, because vLLM has other spellings of this flag.
+            _warn(flag, "Segue runs a model's code only from a local folder, and only if vLLM cannot do without it")
+    return None
+
+
+def _warn(flag: Sequence[str], reason: str) -> None:
+    log.warning("ignoring a flag in vllm_args", flag=shlex.join(flag), reason=reason)

@@ -1,0 +1,84 @@
+"""A pasted `vllm serve` command becomes worker settings and engine arguments."""
+
+import shlex
+from typing import Any
+
+import pytest
+
+from segue.service.errors import StartError
+from segue_worker.engines.vllm.factory import vllm_arguments
+from segue_worker.engines.vllm.serve_command import adopt_serve_command
+from segue_worker.settings import WorkerSettings
+
+
+def paste(command: str, **settings: Any) -> WorkerSettings:
+    return adopt_serve_command(WorkerSettings(engine="vllm", vllm_args=command, **settings))
+
+
+def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return ["{flag}: {reason}".format_map(vars(record)["segue_fields"]) for record in caplog.records]
+
+
+def test_a_whole_command_becomes_settings_and_engine_arguments(caplog: pytest.LogCaptureFixture) -> None:
+    settings = paste(
+        f"""vllm serve Qwen/Qwen3.5-27B \\
+          -tp 2 --enable-auto-tool-choice --tool_call_parser=qwen3_xml --max-model-len -1 \\
+          --reasoning-parser qwen3 --served-model-name chat gpt-5 --chat-template {shlex.quote(__file__)} \\
+          --default-chat-template-kwargs '{{"enable_thinking": false}}' --hf-overrides '{{"a": 1}}'""",
+        lanes=4,
+    )
+    engine = ("--max-num-seqs", "4", "-tp", "2", "--max-model-len", "-1", "--hf-overrides", '{"a": 1}')
+    assert vllm_arguments(settings) == engine
+    assert (settings.model, settings.model_name, settings.aliases) == ("Qwen/Qwen3.5-27B", "chat", ("gpt-5",))
+    assert (settings.tool_call_parser, str(settings.chat_template)) == ("qwen3_coder", __file__)
+    assert settings.default_chat_template_kwargs == '{"enable_thinking": false}'
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    ("parser", "call_format"),
+    [("hermes", "hermes"), ("openai", "harmony"), ("mistral", None), ("glm45", None), ("hy_v3", "generic")],
+)
+def test_a_tool_call_parser_selects_a_call_format(
+    parser: str, call_format: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert paste(f"--tool-call-parser {parser}").tool_call_parser == call_format
+    assert ("Segue lacks this format" in str(warnings(caplog))) == (call_format == "generic")
+
+
+@pytest.mark.parametrize(
+    "flag",
+    [
+        "--no-enable-prefix-caching",
+        "--port 8000",
+        "--host=0.0.0.0",
+        "--reasoning-parser minimax_m3",
+        "--reasoning-parser-plugin parser.py",
+        "--generation-config vllm",
+    ],
+)
+def test_an_ignored_flag_is_named_in_a_warning(flag: str, caplog: pytest.LogCaptureFixture) -> None:
+    assert paste(f"--seed 1 {flag} --enforce-eager").vllm_args == "--seed 1 --enforce-eager"
+    (warning,) = warnings(caplog)
+    assert warning.startswith(f"{flag}: ")
+
+
+def test_the_host_decides_on_remote_code_and_on_flags_that_restrict_access(caplog: pytest.LogCaptureFixture) -> None:
+    assert paste("--trust-remote-code --api-key key").vllm_args == "--trust-remote-code --api-key key"
+    assert "--trust-remote-code" in str(warnings(caplog))
+
+
+def test_explicit_settings_win_and_further_names_become_aliases(caplog: pytest.LogCaptureFixture) -> None:
+    own = {"model": "s3://models/qwen3-8b", "served_model_name": "qwen", "tool_call_parser": "glm47"}
+    settings = paste("serve Qwen/Qwen3-8B --tool-call-parser hermes --served-model-name a qwen", aliases=["b"], **own)
+    assert settings.model_dump(include=set(own)) == own
+    assert settings.aliases == ("b", "a")
+    assert warnings(caplog) == ["--tool-call-parser hermes: the worker's setting tool_call_parser is glm47"]
+
+
+@pytest.mark.parametrize(
+    "command", ["--chat_template=missing.jinja", "--default-chat-template-kwargs 3", "vllm serve other/model"]
+)
+def test_an_error_quotes_the_flag_as_it_was_written(command: str) -> None:
+    with pytest.raises(StartError, match=command):
+        paste(command, model="Qwen/Qwen3-8B")
