@@ -42,7 +42,7 @@ class Handler(BaseHTTPRequestHandler):
         name = self.path.partition(f"/resolve/{commit}/")[2] or "info"
         hub.requested.append(name)
         hub.tokens.add(self.headers["Authorization"])
-        info = {"id": MODEL, "sha": commit, "siblings": [{"rfilename": file} for file in files]}
+        info = {"id": MODEL, "sha": commit, "siblings": [{"rfilename": n, "size": len(files[n])} for n in files]}
         body = json.dumps(info).encode() if name == "info" else files[name]
         status, code = hub.errors.get(name, (200, ""))
         self.send_response(status)

@@ -32,7 +32,9 @@ def default_cache() -> Path:
 
 
 def served_name(model: str) -> str:
-    """Return a model's name in the API: a hub id without its revision, or a folder's name."""
+    """Return a model's name in the API: a hub id without its revision, or the last part of a path or an S3 URL."""
+    if model.startswith("s3://"):
+        return Path(model).name
     if "/" in model:
         path = Path(model).expanduser()
         if path.exists() or model.startswith((".", "~", "/")):

@@ -13,15 +13,15 @@ class ModelError(Exception):
 
 
 class ModelMissingError(ModelError):
-    """The name is not a built-in model, an existing path or an accessible Hugging Face model."""
+    """The name is not a built-in model, an existing path, or an accessible model on the hub or in a bucket."""
 
 
-class HubUnreachableError(ModelError):
-    """The model is not cached and the Hugging Face Hub cannot be reached."""
+class SourceUnreachableError(ModelError):
+    """The model is not cached, and the Hugging Face Hub or its bucket cannot be reached."""
 
 
-class HubOutageError(HubUnreachableError):
-    """The connection failed, or the hub is down or limits the request rate. A retry may succeed."""
+class SourceOutageError(SourceUnreachableError):
+    """The connection failed, or the source is down or limits the request rate. A retry may succeed."""
 
 
 class UnsupportedArchitectureError(ModelError):

@@ -9,15 +9,15 @@ commit cannot invalidate the stored KV cache.
 from __future__ import annotations
 
 import io
-import json
+import time
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import httpx2
-from huggingface_hub import HfApi, constants, hf_hub_download, try_to_load_from_cache
+from huggingface_hub import HfApi, constants, get_session, hf_hub_download, try_to_load_from_cache
 from huggingface_hub.errors import (
     GatedRepoError,
     HfHubHTTPError,
@@ -27,79 +27,84 @@ from huggingface_hub.errors import (
 )
 from tqdm import tqdm
 
-from segue.models.bundle import TOKENIZER
-from segue.models.errors import (
-    HubOutageError,
-    HubUnreachableError,
-    ModelFilesError,
-    ModelMissingError,
-    NoTokenizerError,
-)
+from segue.models.errors import ModelFilesError, ModelMissingError, SourceOutageError, SourceUnreachableError
 from segue.models.reference import HubModel
+from segue.models.repository import CONFIG, STALL_TIMEOUT_S, WEIGHTS, WEIGHTS_INDEX, Repository, retry
 
-Progress = Callable[[str, float], None]
-"""Receives a description of the current stage, and the overall progress from 0 to 1."""
+T = TypeVar("T")
 
-_WEIGHTS = "model.safetensors"
-_WEIGHTS_INDEX = "model.safetensors.index.json"
-_METADATA_FILES = (
-    "config.json",
-    TOKENIZER,
-    "generation_config.json",
-    "tokenizer_config.json",
-    "special_tokens_map.json",
-    "chat_template.jinja",
-    "additional_chat_templates/tool_use.jinja",
-    # Some quantized checkpoints describe their format outside config.json.
-    "hf_quant_config.json",
-    "quant_config.json",
-    "quantization_config.json",
-    "quantize_config.json",
-    # vLLM may read these for a model that has a vision encoder, even to serve only text.
-    "preprocessor_config.json",
-    "processor_config.json",
-    "video_preprocessor_config.json",
-    _WEIGHTS_INDEX,
-)
 _LOOKUP_TIMEOUT_S = 30.0
 
 
-def fetch(
-    model: HubModel,
-    cache_dir: Path,
-    progress: Progress,
-    check_model_type: Callable[[str], object],
-    needs_tokenizer: bool,
-    needs_weights: bool = True,
-) -> Path:
-    """Return the local folder of a hub model, downloading it unless it is cached.
+def open_hub(model: HubModel, cache_dir: Path, wait_s: float, required: set[str], needs_weights: bool) -> Repository:
+    """Return a complete local copy of a hub model if there is one, and otherwise look the model up.
 
     Args:
         model: The repository and revision.
         cache_dir: Folder that holds the link to the downloaded files.
-        progress: Called with the fraction of the weights downloaded so far.
-        check_model_type: Called with the config's `model_type` before any weights are downloaded.
-        needs_tokenizer: Whether the repository must have a tokenizer.json.
-        needs_weights: Whether to download the weights.
+        wait_s: Seconds for which an outage of the hub is retried.
+        required: The small files that a complete copy has.
+        needs_weights: Whether a complete copy also has the weights.
 
     Raises:
         ModelMissingError: If the model does not exist, or is private or gated.
-        HubUnreachableError: If the model is not cached and the hub cannot be reached. It is a `HubOutageError` if a
-            retry may succeed.
-        ModelFilesError: If the repository lacks a needed file, or a file cannot be stored.
+        SourceUnreachableError: If the model is not cached and the hub cannot be reached.
     """
-    link = cache_dir / _link_name(model)
-    required = ("config.json", TOKENIZER) if needs_tokenizer else ("config.json",)
+    link = cache_dir / str(model).replace("/", "--")
+    # The link is published last, so it never leads to only some of the small files.
+    linked = Repository.local(str(model), link.resolve())
+    if required <= linked.sizes.keys() and (not needs_weights or _has_weights(linked)):
+        return linked
     with _explained_errors(model):
-        # The link is published last, so it never leads to only some of the small files.
-        if not _has_files(link, (*required, *(_weight_files(link) if needs_weights else ()))):
-            snapshot = _cached_snapshot(model, required)
-            _publish(link, snapshot or _download(model, required, progress, check_model_type, needs_weights))
-    return link
+        # Another program, such as `hf download`, may have left a copy. If it has the weights, it has the small files.
+        if isinstance(config := try_to_load_from_cache(model.repository, CONFIG, revision=model.revision), str):
+            cached = Repository.local(str(model), Path(config).parent)
+            if required <= cached.sizes.keys() and _has_weights(cached):
+                _publish(link, cached.folder)
+                return cached
+    return _HubRepository(model, link, wait_s)
 
 
-def _link_name(model: HubModel) -> str:
-    return str(model).replace("/", "--")
+class _HubRepository(Repository):
+    """One commit of a hub model. The client renames a file into the folder once it is complete."""
+
+    def __init__(self, model: HubModel, link: Path, wait_s: float) -> None:
+        self._model, self._link, self._wait_s = model, link, wait_s
+        info = self._call(
+            lambda: HfApi().model_info(
+                model.repository, revision=model.revision, timeout=_LOOKUP_TIMEOUT_S, files_metadata=True
+            )
+        )
+        root = Path(constants.HF_HUB_CACHE).expanduser() / f"models--{model.repository.replace('/', '--')}"
+        sizes = {file.rfilename: file.size or 0 for file in info.siblings or ()}
+        super().__init__(str(model), root / "snapshots" / str(info.sha), sizes)
+        # The client neither continues nor deletes the downloads of a process that was killed.
+        for file in root.glob("blobs/*.incomplete"):
+            with suppress(OSError):
+                if file.stat().st_mtime < time.time() - STALL_TIMEOUT_S:
+                    file.unlink()
+
+    def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
+        def download() -> None:
+            if _resume_after_server_errors not in (hooks := get_session().event_hooks["response"]):
+                hooks.append(_resume_after_server_errors)
+            hf_hub_download(self._model.repository, name, revision=self.folder.name, tqdm_class=_bar(on_bytes))
+
+        self._call(download)
+
+    def finish(self) -> None:
+        with _explained_errors(self._model):
+            _publish(self._link, self.folder)
+
+    def _call(self, request: Callable[[], T]) -> T:
+        return retry(_explained_errors(self._model)(request), self._wait_s)
+
+
+def _has_weights(copy: Repository) -> bool:
+    """Without one of the two standard names, some shards would look the same as all."""
+    with suppress(ModelFilesError):
+        return bool({WEIGHTS, WEIGHTS_INDEX} & copy.sizes.keys() and copy.shards())
+    return False
 
 
 def _publish(link: Path, snapshot: Path) -> None:
@@ -110,90 +115,30 @@ def _publish(link: Path, snapshot: Path) -> None:
     staged.replace(link)
 
 
-def _look_up(model: HubModel) -> tuple[str | None, set[str]]:
-    """Return the revision's commit and the names of its files."""
-    info = HfApi().model_info(model.repository, revision=model.revision, timeout=_LOOKUP_TIMEOUT_S)
-    return info.sha, {file.rfilename for file in info.siblings or ()}
+def _resume_after_server_errors(response: httpx2.Response) -> None:
+    """The client continues a file after a read error, but discards it if the request to continue gets HTTP 5xx."""
+    if response.is_server_error and "range" in response.request.headers:
+        raise httpx2.ReadError(f"HTTP {response.status_code}")
 
 
-def _weight_files(folder: Path) -> list[str]:
-    index = folder / _WEIGHTS_INDEX
-    if not index.is_file():
-        return [_WEIGHTS]
-    return sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
+def _bar(on_bytes: Callable[[int], None]) -> type[tqdm]:
+    """Adapt `on_bytes` to a tqdm class that draws nothing, the hub client's only progress hook."""
+    reported = 0
 
+    class Bar(tqdm):  # type: ignore[misc]
+        def __init__(self, **options: Any) -> None:
+            super().__init__(**options | {"file": io.StringIO(), "disable": False})
 
-def _has_files(folder: Path, names: tuple[str, ...]) -> bool:
-    return all((folder / name).is_file() for name in names)
+        def display(self, *_args: object, **_options: object) -> None:
+            pass
 
-
-def _cached_snapshot(model: HubModel, required: tuple[str, ...]) -> Path | None:
-    """Find a complete copy that another program, such as `hf download`, left in the hub cache."""
-    config = try_to_load_from_cache(model.repository, "config.json", revision=model.revision)
-    if not isinstance(config, str):
-        return None
-    folder = Path(config).parent
-    # Weights are downloaded last, so the optional files need no check.
-    return folder if _has_files(folder, (*required, *_weight_files(folder))) else None
-
-
-def _download(
-    model: HubModel,
-    required: tuple[str, ...],
-    progress: Progress,
-    check_model_type: Callable[[str], object],
-    needs_weights: bool,
-) -> Path:
-    progress(f"looking up {model} on the Hugging Face Hub", 0.0)
-    commit, available = _look_up(model)
-    needed = (*required, _WEIGHTS_INDEX if _WEIGHTS_INDEX in available else _WEIGHTS) if needs_weights else required
-    missing = [name for name in needed if name not in available]
-    if missing == [TOKENIZER]:
-        raise NoTokenizerError(str(model))
-    if missing:
-        raise ModelFilesError(
-            f"model '{model}' has no {', '.join(missing)}",
-            "Choose a transformers model with safetensors weights; GGUF files are not supported",
-        )
-
-    def get(name: str, bar: type[_HiddenBar] = _HiddenBar) -> Path:
-        return Path(hf_hub_download(model.repository, name, revision=commit, tqdm_class=bar))
-
-    config = get("config.json")
-    check_model_type(str(json.loads(config.read_bytes()).get("model_type")))
-    for name in sorted(available & set(_METADATA_FILES)):
-        get(name)
-    label = f"downloading {model}"
-    progress(label, 0.0)
-    shards = _weight_files(config.parent) if needs_weights else []
-    for index, name in enumerate(shards):
-        get(name, _reporting_bar(progress, label, index, len(shards)))
-    progress(label, 1.0)
-    return config.parent
-
-
-class _HiddenBar(tqdm):  # type: ignore[misc]
-    """A progress bar that counts but draws nothing."""
-
-    def __init__(self, **options: Any) -> None:
-        super().__init__(**options | {"file": io.StringIO(), "disable": False})
-
-    def display(self, *_args: object, **_options: object) -> None:
-        pass
-
-
-def _reporting_bar(progress: Progress, label: str, shard: int, shards: int) -> type[_HiddenBar]:
-    """Adapt `progress` to a tqdm class, the hub client's only progress hook. Shards count as equal in size."""
-    reported = 0.0
-
-    class Bar(_HiddenBar):
         def update(self, n: float | None = 1) -> None:
             nonlocal reported
-            self.n += n or 0
+            self.n += int(n or 0)
             # Xet downloads drive two bars and a retry rewinds one, so only a new maximum is reported.
-            if self.total and (done := round(min(self.n / self.total, 1.0), 2)) > reported:
-                reported = done
-                progress(label, (shard + done) / shards)
+            if (new := self.n - reported) > 0:
+                reported += new
+                on_bytes(new)
 
     return Bar
 
@@ -219,7 +164,7 @@ def _explained_errors(model: HubModel) -> Iterator[None]:
                 "Check the spelling; for a private model, set a valid HF_TOKEN",
             ) from error
         if isinstance(cause, OfflineModeIsEnabled):
-            raise HubUnreachableError(
+            raise SourceUnreachableError(
                 f"model '{model}' is not cached and HF_HUB_OFFLINE is set", "Unset it, or pass a local model folder"
             ) from error
         if isinstance(cause, OSError) and cause.errno and not isinstance(cause, ConnectionError | TimeoutError):
@@ -228,7 +173,7 @@ def _explained_errors(model: HubModel) -> Iterator[None]:
                 f"Check free space and permissions; downloads go to {constants.HF_HUB_CACHE}, which HF_HOME changes",
             ) from error
         is_outage = status is None or status in (408, 429) or status >= 500
-        raise (HubOutageError if is_outage else HubUnreachableError)(
+        raise (SourceOutageError if is_outage else SourceUnreachableError)(
             f"model '{model}' cannot be downloaded from {constants.ENDPOINT} ({detail})",
             "Check the connection (HTTPS_PROXY and SSL_CERT_FILE apply), or pass a local model folder",
         ) from error

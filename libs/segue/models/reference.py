@@ -1,4 +1,4 @@
-"""Name a model on the Hugging Face Hub. This module avoids importing the hub client, which is slow to load."""
+"""Name a model on the Hugging Face Hub or in a bucket, without importing their clients, which are slow to load."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 
 _REFERENCE = re.compile(r"([A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*)(?:@(\w[\w.-]*))?")
+_S3_URL = re.compile(r"s3://([a-z0-9][a-z0-9.-]{1,61}[a-z0-9])((?:/[^/\s]+)*)/?")
 
 
 @dataclass(frozen=True)
@@ -23,3 +24,20 @@ class HubModel:
 
     def __str__(self) -> str:
         return f"{self.repository}@{self.revision}" if self.revision else self.repository
+
+
+@dataclass(frozen=True)
+class BucketModel:
+    """The objects of an S3 bucket whose keys start with `prefix`, which is empty or ends with a slash."""
+
+    bucket: str
+    prefix: str
+
+    @classmethod
+    def parse(cls, text: str) -> BucketModel | None:
+        """Parse `s3://BUCKET/PREFIX`. Return None for anything else."""
+        match = _S3_URL.fullmatch(text)
+        return cls(match[1], f"{match[2]}/"[1:]) if match else None
+
+    def __str__(self) -> str:
+        return f"s3://{self.bucket}/{self.prefix}".removesuffix("/")

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from itertools import islice
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import urllib3
 from minio.deleteobjects import DeleteObject
@@ -45,7 +45,7 @@ RETRY_BACKOFF = Backoff(initial_s=0.04, max_s=0.4)
 """The delays add up to at most a second, after which a caller learns that the store is down."""
 
 _NOT_FOUND_CODES = ("NoSuchKey", "NoSuchObject", "ResourceNotFound")
-_KEY_EXISTS_CODE = "PreconditionFailed"
+_CONDITION_FAILED_CODE = "PreconditionFailed"
 _DENIED_CODES = (
     "AccessDenied",
     "AccountProblem",
@@ -68,11 +68,12 @@ class ObjectStat:
 
 @dataclass(frozen=True, slots=True)
 class ListedObject:
-    """One entry of a listing. `modified_ms` is Unix time by the store's clock."""
+    """One entry of a listing. `modified_ms` is Unix time by the store's clock, and `etag` changes with the content."""
 
     key: str
     size: int
     modified_ms: int
+    etag: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,11 +176,14 @@ class S3Client:
         head = self._request(lambda: self._minio.stat_object(self._bucket, key), *_NOT_FOUND_CODES)
         return None if head is None else ObjectStat(head.size or 0)
 
-    def download(self, key: str, offset: int = 0, length: int = 0) -> Download | None:
-        """Start reading an object, or return None if it does not exist. A `length` of 0 reads to the end."""
-        response = self._request(
-            lambda: self._minio.get_object(self._bucket, key, offset=offset, length=length), *_NOT_FOUND_CODES
-        )
+    def download(self, key: str, offset: int = 0, length: int = 0, *, etag: str = "") -> Download | None:
+        """Start reading an object, or return None if it does not exist, or has another ETag than a given one.
+
+        A `length` of 0 reads to the end.
+        """
+        condition: dict[str, Any] = {"If-Match": f'"{etag}"'} if etag else {}
+        get = partial(self._minio.get_object, self._bucket, key, offset, length, request_headers=condition)
+        response = self._request(get, *_NOT_FOUND_CODES, _CONDITION_FAILED_CODE)
         return None if response is None else Download(response, self._endpoint)
 
     def put(self, key: str, body: bytes | memoryview, *, overwrite: bool) -> bool:
@@ -216,7 +220,7 @@ class S3Client:
         with _typed_errors(self._endpoint):
             listing = self._minio.list_objects(self._bucket, prefix, recursive=True, start_after=after)
             return tuple(
-                ListedObject(str(item.object_name), item.size or 0, _unix_ms(item.last_modified))
+                ListedObject(str(item.object_name), item.size or 0, _unix_ms(item.last_modified), item.etag or "")
                 for item in islice(listing, LIST_PAGE_SIZE)
             )
 
@@ -271,7 +275,7 @@ class S3Client:
     def _write(self, send: Callable[[dict[str, str]], object], overwrite: bool) -> bool:
         """Call `send` with the headers of a write's condition, and return whether that held."""
         condition = {} if overwrite else {"If-None-Match": "*"}
-        return self._request(lambda: send(condition), _KEY_EXISTS_CODE) is not None
+        return self._request(lambda: send(condition), _CONDITION_FAILED_CODE) is not None
 
     def _request(self, send: Callable[[], T], *expected_codes: str) -> T | None:
         """Make a request. Return None if the store responds with one of the expected error codes."""
@@ -304,7 +308,7 @@ def _typed_errors(endpoint: str) -> Iterator[None]:
 
 def _translate(error: Exception, endpoint: str) -> StoreError:
     if isinstance(error, S3Error):
-        code = _KEY_EXISTS_CODE if error.response.status == 412 else str(error.code)
+        code = _CONDITION_FAILED_CODE if error.response.status == 412 else str(error.code)
         if code in _DENIED_CODES or error.response.status == 403:
             return StoreDeniedError(endpoint, code)
         return StoreResponseError(endpoint, f"{code}: {error.message}", code, error.response.status)

@@ -1,11 +1,12 @@
-"""Wait for a dependency that starts later than the service does."""
+"""Wait for a dependency that starts later than the service does, and time the phases of a start."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 from segue.backoff import Backoff
@@ -17,6 +18,14 @@ _BACKOFF = Backoff(initial_s=0.1, max_s=2.0)
 _LOG_INTERVAL_S = 30.0
 
 log = get_logger(__name__)
+
+
+@contextmanager
+def startup_phase(name: str) -> Iterator[None]:
+    """Log the seconds that the enclosed phase takes, if it succeeds."""
+    start = time.monotonic()
+    yield
+    log.info("startup phase finished", phase=name, seconds=round(time.monotonic() - start, 1))
 
 
 async def wait_for_dependency(

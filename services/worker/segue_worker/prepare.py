@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from segue.models.errors import ModelError
+from segue.s3.settings import S3Config
 from segue_worker.engines.native.model.families import require_family
-from segue_worker.models.source import resolve
+from segue_worker.models.source import open_model
 
 
 def _print_event(**fields: object) -> None:
@@ -20,25 +23,35 @@ def _print_event(**fields: object) -> None:
     sys.stdout.flush()
 
 
+def _report(stage: str, fraction: float) -> None:
+    _print_event(stage=stage, fraction=fraction)
+
+
+def _store_of_the_aws_cli() -> S3Config:
+    """A local cluster's own store is private to it, so a model's bucket is found as `aws s3` would find it."""
+    region = os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or "us-east-1"
+    url = urlsplit(os.environ.get("AWS_ENDPOINT_URL") or f"https://s3.{region}.amazonaws.com")
+    return S3Config(url.netloc, "", "", "", url.scheme == "https", region, os.environ.get("AWS_CA_BUNDLE"))
+
+
 def main() -> int:
     """Prepare the model named on the command line, and return the exit status."""
     parser = argparse.ArgumentParser(description="Make a model ready to load.")
-    parser.add_argument("--model", required=True, help="a built-in name, a folder or a hub id")
-    parser.add_argument(
-        "--cache-dir", required=True, type=Path, help="where the test model and links to downloads are kept"
-    )
+    parser.add_argument("--model", required=True, help="a built-in name, a folder, a hub id or an s3:// URL")
+    parser.add_argument("--cache-dir", required=True, type=Path, help="where downloads and links to them are kept")
     parser.add_argument("--engine", default="native", help="the engine that will load the model")
     parser.add_argument("--tokenizer", type=Path, help="a tokenizer.json that replaces the model's own")
     args = parser.parse_args()
     try:
-        folder = resolve(
+        folder = open_model(
             args.model,
             args.cache_dir,
-            lambda stage, fraction: _print_event(stage=stage, fraction=fraction),
+            _report,
             require_family if args.engine == "native" else lambda _: None,
             args.tokenizer,
             needs_weights=args.engine != "remote",
-        )
+            store=_store_of_the_aws_cli(),
+        ).fetch_weights(_report)
     except ModelError as error:
         _print_event(error=str(error))
         return 1

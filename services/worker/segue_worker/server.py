@@ -26,7 +26,7 @@ from segue.service.errors import StartError
 from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
 from segue.service.malloc import TRANSFER_BUFFER_BYTES, keep_freed_memory
-from segue.service.startup import wait_for_dependency
+from segue.service.startup import startup_phase, wait_for_dependency
 from segue.tunnel.grpc_carrier import with_attach
 from segue_worker.endpoint.registration import CatalogUnreachableError, Registration
 from segue_worker.engines.base import Engine
@@ -67,7 +67,8 @@ async def build(settings: WorkerSettings, service: Service) -> None:
         settings = settings.model_copy(update={"max_requests": max(settings.max_requests, 2 * engine.describe().lanes)})
     bundle = await asyncio.to_thread(_read_bundle, settings, engine.describe().folder)
     worker_id = settings.worker_id or socket.gethostname()
-    storage = await _open_storage(settings, service, engine, catalog, worker_id)
+    with startup_phase("open storage"):
+        storage = await _open_storage(settings, service, engine, catalog, worker_id)
     registration = Registration(catalog, settings.catalog, worker_id, bundle)
     mark_unready = partial(service.set_ready, "drain requested; restart the worker to serve again")
     worker = Worker(settings, engine, storage, registration, on_drain=mark_unready)
@@ -87,7 +88,8 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     service.spawn(_exit_if_hung(worker, service), "engine watchdog")
     client = CatalogClient(catalog, _CATALOG_TIMEOUT_S)
     cleaner = CacheCleaner(worker_id, client, storage.eraser, engine.purge, worker.machine.tenant_salts)
-    await _catch_up(cleaner, settings)
+    with startup_phase("apply purges"):
+        await _catch_up(cleaner, settings)
     service.spawn(cleaner.run(), "purges and retention")
     registration.before_return = cleaner.refresh
     registration.on_cleanup_version = cleaner.note_version
@@ -97,9 +99,11 @@ async def build(settings: WorkerSettings, service: Service) -> None:
         storage.tiers.peers.on_map = registration.note_endpoints
     worker.interpreter.on_admitted = cleaner.note_request
     await service.start()
-    await engine.warm_up()
+    with startup_phase("warm up"):
+        await engine.warm_up()
     export_metrics(service.metrics, worker)
-    await worker.register(advertised_address(settings.advertise or service.target))
+    with startup_phase("register"):
+        await worker.register(advertised_address(settings.advertise or service.target))
     service.spawn(worker.run(), "heartbeats and registration")
     info = engine.describe()
     log.info(

@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from pydantic import ByteSize, Field, FilePath, SecretStr, field_validator, model_validator
 
 from segue.models.bundle import MAX_ALIASES, ToolCallParser
+from segue.models.reference import BucketModel
 from segue.models.template_variables import check_defaults
 from segue.s3.settings import Encryption, check_s3_settings
 from segue.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings
@@ -46,7 +47,8 @@ class WorkerSettings(ServiceSettings):
     )
     model: Annotated[str, MODEL] = Field(
         "HuggingFaceTB/SmolLM2-360M-Instruct",
-        description="Hugging Face id as OWNER/NAME[@REVISION], model folder, or tiny (a test model)",
+        description="Hugging Face id as OWNER/NAME[@REVISION], s3://BUCKET/PREFIX at s3_endpoint, model folder, "
+        "or tiny (a test model)",
     )
     served_model_name: Annotated[str, MODEL] = Field(
         "", description="Model name in the API; unset: the last path component of model"
@@ -72,7 +74,13 @@ class WorkerSettings(ServiceSettings):
         None, description="Format of the model's tool calls; unset: detected from the chat template"
     )
     cache_dir: Annotated[Path, MODEL] = Field(
-        Path("~/.cache/segue"), description="Folder for the test model and links to Hugging Face downloads"
+        Path("~/.cache/segue"), description="Folder for downloads from a bucket, and links to Hugging Face downloads"
+    )
+    disk_limit_bytes: Annotated[ByteSize | None, MODEL] = Field(
+        None,
+        ge=0,
+        description="Limit on downloaded weights plus chunk_dir_cap that the file system does not show, such as a "
+        "pod's ephemeral-storage; larger weights are refused before their download",
     )
     device: Annotated[str, MODEL] = Field("auto", description="cpu, cuda or cuda:N; auto uses CUDA if available")
     dtype: Annotated[Literal["auto", "float32", "float16", "bfloat16"], MODEL] = Field(
@@ -329,4 +337,7 @@ class WorkerSettings(ServiceSettings):
     @model_validator(mode="after")
     def _check_s3(self) -> Self:
         check_s3_settings(self)
+        # Workers write to that bucket, and the catalog deletes from it.
+        if (source := BucketModel.parse(self.model)) and source.bucket == self.s3_bucket:
+            raise ValueError(f"model {self.model} is in s3_bucket, which holds the KV cache; use another bucket")
         return self

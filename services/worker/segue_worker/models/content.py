@@ -1,7 +1,7 @@
 """Identify a model's weights by their content, wherever the files came from.
 
-Hashing the weights takes about half a second per GB. The hash is cached in the model folder for as long as the files
-keep their names, sizes and modification times. A read-only folder is hashed every time.
+Hashing the weights takes about half a second per GB and core. The hash is cached in the model folder for as long as
+the files keep their names, sizes and modification times. A read-only folder is hashed every time.
 """
 
 from __future__ import annotations
@@ -9,19 +9,30 @@ from __future__ import annotations
 import json
 import mmap
 import os
+from collections.abc import Mapping
 from pathlib import Path
 
+from segue.chunks.daemon_executor import DaemonExecutor
 from segue.continuation import fingerprint as identities
+from segue.continuation.errors import IdentityError
 from segue.continuation.fingerprint import TensorIdentity
 from segue.continuation.hashing import content_id
 from segue.models.errors import ModelFilesError
 
 IDENTITY_FILE = ".segue-identity.json"
+PARALLEL_SHARDS = 8
 _VERSION = 1
+_MAX_HEADER_BYTES = 100_000_000  # The safetensors library's own limit.
 
 
-def weights_identity(folder: Path) -> str:
-    """Return the hex hash of a folder's safetensors weights. It does not depend on how they are sharded."""
+def weights_identity(folder: Path, hashed: Mapping[str, list[TensorIdentity]] | None = None) -> str:
+    """Return the hex hash of a folder's safetensors weights. It does not depend on how they are sharded.
+
+    `hashed` has the `tensor_identities` of those files, by name, that need not be read again.
+
+    Raises:
+        ModelFilesError: If there are no weights, or they are corrupt.
+    """
     files = sorted(folder.glob("*.safetensors"))
     if not files:
         raise ModelFilesError(
@@ -32,33 +43,56 @@ def weights_identity(folder: Path) -> str:
     cached = _read_cached_hash(cache, file_stats)
     if cached is not None:
         return cached
-    weights = identities.weights([tensor for file in files for tensor in tensor_identities(file)])
+    known = hashed or {}
+    with DaemonExecutor(PARALLEL_SHARDS, "hash-shard") as threads:
+        shards = threads.map(lambda file: known.get(file.name) or tensor_identities(file), files)
+    try:
+        weights = identities.weights([tensor for shard in shards for tensor in shard])
+    except IdentityError as error:
+        raise ModelFilesError(
+            f"the weights in {folder} are invalid ({error})", "Fetch or convert them again"
+        ) from error
     _write_cached_hash(cache, {"version": _VERSION, "files": file_stats, "weights": weights})
     return weights
 
 
 def tensor_identities(file: Path) -> list[TensorIdentity]:
     """Return the name, dtype, shape and content hash of each tensor in a safetensors file."""
-    with file.open("rb") as handle:
-        try:
-            with mmap.mmap(handle.fileno(), 0, access=mmap.ACCESS_READ) as mapped, memoryview(mapped) as view:
-                # The file holds an 8-byte header size, a JSON header, and then the tensor data.
-                header_size = int.from_bytes(view[:8], "little")
-                header = json.loads(bytes(view[8 : 8 + header_size]))
-                header.pop("__metadata__", None)
-                tensors: list[TensorIdentity] = []
-                for name, entry in header.items():
-                    begin, end = entry["data_offsets"]
-                    if 8 + header_size + end > len(view):
-                        raise ValueError(f"tensor {name!r} ends past the file")
-                    with view[8 + header_size + begin : 8 + header_size + end] as raw:
-                        tensors.append(TensorIdentity(name, entry["dtype"], tuple(entry["shape"]), content_id(raw)))
-        except (ValueError, KeyError) as error:
-            raise ModelFilesError(
-                f"{file} is not a valid safetensors file ({error})", "Fetch or convert it again"
-            ) from error
+    tensors = read_header(file)
+    with (
+        file.open("rb") as handle,
+        mmap.mmap(handle.fileno(), 0, access=mmap.ACCESS_READ) as mapped,
+        memoryview(mapped) as view,
+    ):
+        return [TensorIdentity(name, dtype, shape, content_id(view[part])) for name, dtype, shape, part in tensors]
+
+
+def read_header(file: Path) -> list[tuple[str, str, tuple[int, ...], slice]]:
+    """Return the name, dtype, shape and range of bytes of each tensor in a safetensors file.
+
+    Raises:
+        ModelFilesError: If the file is unreadable, truncated, or in another format.
+    """
+    remedy = "Replace it with a complete copy at the model's source"
+    tensors = []
+    try:
+        size = file.stat().st_size
+        with file.open("rb") as handle:
+            # The file holds an 8-byte header size, a JSON header, and then the tensor data.
+            start = 8 + int.from_bytes(handle.read(8), "little")
+            if start > min(size, _MAX_HEADER_BYTES):
+                raise ValueError(f"its {size} bytes hold no complete header")
+            header = json.loads(handle.read(start - 8))
+        header.pop("__metadata__", None)
+        for name, entry in header.items():
+            begin, end = entry["data_offsets"]
+            tensors.append((name, entry["dtype"], tuple(entry["shape"]), slice(start + begin, start + end)))
+    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+        raise ModelFilesError(f"{file} is truncated or not a safetensors file ({error})", remedy) from error
     if not tensors:
-        raise ModelFilesError(f"{file} holds no tensors", "Fetch or convert it again")
+        raise ModelFilesError(f"{file} holds no tensors", remedy)
+    if (needed := max(part.stop for *_, part in tensors)) > size:
+        raise ModelFilesError(f"{file} is truncated: it has {size} bytes, and its tensors need {needed}", remedy)
     return tensors
 
 

@@ -1,35 +1,78 @@
-"""Resolve the `model` setting to a local folder that transformers can load."""
+"""Resolve the `model` setting to a local folder that an engine can load.
+
+`open_model` fetches the small files, so that an engine can check them before `ModelFolder.fetch_weights` takes minutes.
+"""
 
 from __future__ import annotations
 
-import fcntl
+import hashlib
 import json
-import os
-import shutil
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from segue.models.atomic import build_once
 from segue.models.bundle import TOKENIZER
 from segue.models.errors import ModelFilesError, ModelMissingError, NoTokenizerError
-from segue.models.reference import HubModel
+from segue.models.reference import BucketModel, HubModel
+from segue.models.repository import CONFIG, METADATA_FILES, Progress, Repository, is_shard
+from segue.s3.settings import S3Config
 from segue.service.logs import get_logger
+from segue_worker.models.content import IDENTITY_FILE, read_header, weights_identity
+from segue_worker.models.download import check_room, download
 from segue_worker.models.tiny import write_tiny
-
-if TYPE_CHECKING:
-    from segue.models.hub import Progress
 
 log = get_logger(__name__)
 
 BUILT_IN = ("tiny",)
 _TINY_FOLDER = "tiny-1"  # Raise the number when the output of `write_tiny` changes.
-_LOCK_TIMEOUT_S = 1800.0
-_LOCK_POLL_S = 0.2
 
 
-def resolve(
+@dataclass(frozen=True)
+class ModelFolder:
+    """A model whose small files are local, and whose weights may not be yet.
+
+    Attributes:
+        path: The folder for the engine, before and after `fetch_weights`.
+        shards: The bytes of each file of the weights, by name. It is empty if the engine needs none.
+        repository: Where the files come from.
+    """
+
+    path: Path
+    shards: Mapping[str, int]
+    repository: Repository
+
+    def fetch_weights(self, progress: Progress) -> Path:
+        """Download and hash the shards that are missing, check that all are complete, and return `path`.
+
+        Raises:
+            ModelError: If a shard cannot be downloaded, or is truncated or corrupt.
+        """
+        hashed = download(self.repository, self.shards, progress)
+        for name in self.shards.keys() - hashed.keys():
+            read_header(self.repository.folder / name)
+        self.link_files()
+        if hashed:
+            weights_identity(self.path, hashed)  # The engine finds the result in the folder.
+        self.repository.finish()
+        return self.path
+
+    def link_files(self) -> None:
+        """If `path` is not the repository's own folder, link everything into it except other safetensors files."""
+        if self.path == self.repository.folder:
+            return
+        try:
+            self.path.mkdir(parents=True, exist_ok=True)
+            for file in self.repository.folder.absolute().iterdir():
+                if file.name in self.shards or not (is_shard(file.name) or file.name == IDENTITY_FILE):
+                    with suppress(FileExistsError):
+                        (self.path / file.name).symlink_to(file)
+        except OSError as error:
+            raise ModelFilesError(f"{self.path} cannot be written ({error.strerror})", "Change cache_dir") from error
+
+
+def open_model(
     model: str,
     cache_dir: Path,
     progress: Progress,
@@ -37,43 +80,70 @@ def resolve(
     tokenizer: Path | None = None,
     *,
     needs_weights: bool = True,
-) -> Path:
-    """Return a model's folder, downloading or generating it on first use.
+    store: S3Config | None = None,
+    wait_s: float = 0.0,
+    max_bytes: int | None = None,
+) -> ModelFolder:
+    """Fetch a model's configuration and tokenizer, and check that its weights exist and fit the disk.
 
     Args:
-        model: A Hugging Face id (`owner/name[@revision]`), a model folder, or the test model "tiny".
-        cache_dir: Where the test model and links to downloads are kept.
+        model: A Hugging Face id (`owner/name[@revision]`), `s3://bucket/prefix`, a folder, or the test model "tiny".
+        cache_dir: Where the test model, downloads from a bucket and links to those from the hub are kept.
         progress: Receives progress reports.
-        check_model_type: Receives a hub model's `model_type`. An engine raises a `ModelError` from it to avoid
+        check_model_type: Receives the config's `model_type`. An engine raises a `ModelError` from it to avoid
             downloading weights that it cannot run.
         tokenizer: The operator's tokenizer.json. It is checked first, and the model then needs none of its own.
-        needs_weights: If false, a folder may lack the weights, and none are downloaded.
+        needs_weights: If false, the model may lack the weights, and none are downloaded.
+        store: The endpoint and credentials for a model in a bucket.
+        wait_s: Seconds for which each outage of the hub or the store is retried, here and for the weights.
+        max_bytes: A limit on downloaded weights that the file system does not show.
 
     Raises:
         ModelError: If the model cannot be found or downloaded, or its files are unusable.
     """
     if tokenizer is not None:
         _check_tokenizer(tokenizer)
-    if model == "tiny":
-        return _build_once(cache_dir, _TINY_FOLDER, write_tiny, progress)
+    required = {CONFIG} if tokenizer else {CONFIG, TOKENIZER}
     path = Path(model).expanduser()
-    if path.is_dir():
-        return _check_folder(path.resolve(), check_model_type, tokenizer is None, needs_weights)
-    if path.is_file() or path.suffix == ".gguf":
+    looks_local = model.startswith((".", "/", "~"))
+    repository: Repository
+    if model == "tiny":
+        repository = Repository.local(model, build_once(cache_dir / _TINY_FOLDER, _build_tiny, progress))
+    elif path.is_dir():
+        repository = Repository.local(model, path.resolve())
+    elif path.is_file() or path.suffix == ".gguf":
         raise ModelFilesError(
             f"model {model!r}: GGUF and other single files are not supported",
             "Pass the hub id or the folder of the original model, with config.json and safetensors weights",
         )
-    looks_local = model.startswith((".", "/", "~"))
-    if not looks_local and (hub_model := HubModel.parse(model)):
-        from segue.models import hub
+    elif store and (bucket_model := BucketModel.parse(model)):
+        from segue.models.bucket import BucketRepository
 
-        return hub.fetch(hub_model, cache_dir, progress, check_model_type, tokenizer is None, needs_weights)
-    problem = "no such file or folder" if looks_local else "not a built-in model, a path or a hub id (owner/name)"
-    raise ModelMissingError(
-        f"model {model!r}: {problem}",
-        f"Built in: {', '.join(BUILT_IN)}; or pass a hub id or a model folder",
-    )
+        repository = BucketRepository(bucket_model, store, cache_dir, wait_s)
+    elif not looks_local and (hub_model := HubModel.parse(model)):
+        from segue.models.hub import open_hub
+
+        progress(f"looking up {model}", 0.0)
+        repository = open_hub(hub_model, cache_dir, wait_s, required, needs_weights)
+    else:
+        problem = "no such file or folder" if looks_local else "not a built-in model, a path or a hub id (owner/name)"
+        raise ModelMissingError(
+            f"model {model!r}: {problem}",
+            f"Built in: {', '.join(BUILT_IN)}; or pass a hub id, s3://BUCKET/PREFIX or a model folder",
+        )
+    _fetch_metadata(repository, check_model_type)
+    shards = repository.shards() if needs_weights else {}
+    if not required <= repository.sizes.keys():
+        raise NoTokenizerError(model)
+    check_room(repository, shards, max_bytes)
+    folder = ModelFolder(_engine_folder(repository, shards, cache_dir), shards, repository)
+    folder.link_files()
+    return folder
+
+
+def resolve(model: str, cache_dir: Path, progress: Progress) -> Path:
+    """Return the folder of a model with its weights, as `open_model` and `ModelFolder.fetch_weights` do."""
+    return open_model(model, cache_dir, progress).fetch_weights(progress)
 
 
 def progress_logger() -> Progress:
@@ -102,70 +172,33 @@ def _check_tokenizer(file: Path) -> None:
         ) from error
 
 
-def _check_folder(
-    folder: Path, check_model_type: Callable[[str], object], needs_tokenizer: bool, needs_weights: bool
-) -> Path:
-    if not (folder / "config.json").is_file():
-        raise ModelFilesError(f"{folder} has no config.json", "Point --model at a Hugging Face model folder")
-    if needs_weights and not any(folder.glob("*.safetensors")):
-        raise ModelFilesError(f"{folder} has no .safetensors file", "Save the model with safetensors")
-    if needs_tokenizer and not (folder / TOKENIZER).is_file():
-        # A model that the engine refuses anyway should not send the operator off to convert its tokenizer.
-        with suppress(ValueError, LookupError, TypeError):
-            check_model_type(str(json.loads((folder / "config.json").read_bytes())["model_type"]))
-        raise NoTokenizerError(str(folder))
-    return folder
+def _build_tiny(folder: Path) -> None:
+    folder.mkdir()
+    write_tiny(folder)
 
 
-def _build_once(cache_dir: Path, name: str, build: Callable[[Path], None], progress: Progress) -> Path:
-    """Return `cache_dir/name`, calling `build` to fill it if it does not exist.
+def _fetch_metadata(repository: Repository, check_model_type: Callable[[str], object]) -> None:
+    if CONFIG not in repository.sizes:
+        raise ModelFilesError(
+            f"model '{repository.name}' has no {CONFIG}",
+            "Give a transformers model with safetensors weights; GGUF files are not supported",
+        )
+    repository.fetch(CONFIG)
+    with suppress(ValueError, LookupError, TypeError):  # The engine explains an invalid config.
+        check_model_type(str(json.loads((repository.folder / CONFIG).read_bytes())["model_type"]))
+    for name in METADATA_FILES:
+        if name in repository.sizes:
+            repository.fetch(name)
 
-    The folder is built under another name and then renamed, so an interrupted build is never used. A file lock makes
-    workers that start together wait for a single build.
+
+def _engine_folder(repository: Repository, shards: Mapping[str, int], cache_dir: Path) -> Path:
+    """Return a folder without other safetensors files, so that the engine loads exactly what the fingerprint covers.
+
+    vLLM would prefer a consolidated.safetensors to the shards, and without an index it loads every such file.
     """
-    final = cache_dir / name
-    if final.is_dir():
-        return final
-    cache_dir.mkdir(parents=True, exist_ok=True)
-    with _locked(cache_dir / f".{name}.lock", name, progress):
-        if final.is_dir():
-            return final
-        for stale in cache_dir.glob(f".{name}.partial*"):  # Left by a process that was killed.
-            shutil.rmtree(stale) if stale.is_dir() else stale.unlink()
-        partial = cache_dir / f".{name}.partial"
-        try:
-            partial.mkdir()
-            build(partial)
-            _fsync_files(partial)
-            partial.rename(final)
-        except BaseException:
-            shutil.rmtree(partial, ignore_errors=True)
-            raise
-    return final
-
-
-def _fsync_files(folder: Path) -> None:
-    """Flush the files, so that a power loss after the rename cannot leave them empty."""
-    for file in folder.iterdir():
-        with file.open("rb") as handle:
-            os.fsync(handle.fileno())
-
-
-@contextmanager
-def _locked(lock: Path, name: str, progress: Progress) -> Iterator[None]:
-    """Wait for an exclusive file lock. The operating system releases it if the process dies."""
-    deadline = time.monotonic() + _LOCK_TIMEOUT_S
-    with lock.open("w") as handle:
-        while True:
-            try:
-                fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError as error:
-                if time.monotonic() > deadline:
-                    raise ModelFilesError(
-                        f"another process has been writing {name} for {_LOCK_TIMEOUT_S:.0f} s",
-                        f"Stop that process, then start again (lock: {lock})",
-                    ) from error
-                progress(f"waiting for another process that writes {name}", 0.0)
-                time.sleep(_LOCK_POLL_S)
-        yield
+    if shards and (others := sorted(set(filter(is_shard, repository.sizes)) - shards.keys())):
+        log.warning("ignoring safetensors files that are not among the model's shards", files=",".join(others))
+    if shards and {file.name for file in repository.folder.glob("*.safetensors")} - shards.keys():
+        name = hashlib.sha256(repr((repository.folder.resolve(), sorted(shards))).encode()).hexdigest()[:32]
+        return cache_dir / "links" / name
+    return repository.folder

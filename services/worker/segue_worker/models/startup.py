@@ -1,4 +1,7 @@
-"""Fetch a starting worker's model, and wait for the Hugging Face Hub if that is unavailable."""
+"""Fetch and hash a starting worker's model, on threads that a worker which is stopped does not wait for.
+
+Each function raises `ModelError` if the model is unusable, or its source stays unavailable for `startup_wait_s`.
+"""
 
 from __future__ import annotations
 
@@ -6,38 +9,48 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
-from segue.backoff import Backoff
 from segue.chunks.daemon_executor import DaemonExecutor
-from segue.models.errors import HubOutageError
-from segue.service.startup import wait_for_dependency
-from segue_worker.models.source import progress_logger, resolve
+from segue.s3.settings import to_s3_config
+from segue.service.startup import startup_phase
+from segue_worker.models.content import weights_identity
+from segue_worker.models.source import ModelFolder, open_model, progress_logger
 from segue_worker.settings import WorkerSettings
 
-# All workers behind one address or token share the hub's rate limit.
-_HUB_BACKOFF = Backoff(initial_s=0.2, max_s=15.0)
+T = TypeVar("T")
 
 
-async def fetch_model(settings: WorkerSettings, check_model_type: Callable[[str], object] = lambda _: None) -> Path:
-    """Return the folder of the configured model, as `resolve` does.
-
-    Raises:
-        ModelError: If the model is unusable, or the hub stays unavailable for `startup_wait_s`.
-    """
+async def fetch_metadata(
+    settings: WorkerSettings, check_model_type: Callable[[str], object] = lambda _: None
+) -> ModelFolder:
+    """Fetch the small files of the configured model, as `open_model` does."""
+    ssd_tier_bytes = settings.chunk_dir_cap if settings.chunk_dir else 0
     fetch = partial(
-        resolve,
+        open_model,
         settings.model,
         settings.cache_dir.expanduser(),
         progress_logger(),
         check_model_type,
         settings.tokenizer,
         needs_weights=settings.engine != "remote",
+        store=to_s3_config(settings),
+        wait_s=settings.startup_wait_s,
+        max_bytes=settings.disk_limit_bytes - ssd_tier_bytes if settings.disk_limit_bytes else None,
     )
-    with DaemonExecutor(1, "fetch-model") as thread:  # A worker that is stopped must not wait for the download.
-        return await wait_for_dependency(
-            "the Hugging Face Hub",
-            lambda: asyncio.wrap_future(thread.submit(fetch)),
-            (HubOutageError,),
-            settings.startup_wait_s,
-            _HUB_BACKOFF,
-        )
+    return await _run_phase("fetch metadata", fetch)
+
+
+async def fetch_weights(model: ModelFolder) -> Path:
+    """Add the weights to `model.path`, and return that folder."""
+    return await _run_phase("fetch weights", partial(model.fetch_weights, progress_logger()))
+
+
+async def hash_weights(folder: Path) -> str:
+    """Return the `weights_identity` of a folder. That takes no time if `fetch_weights` has downloaded the weights."""
+    return await _run_phase("hash weights", partial(weights_identity, folder))
+
+
+async def _run_phase(name: str, call: Callable[[], T]) -> T:
+    with startup_phase(name), DaemonExecutor(1, name) as thread:
+        return await asyncio.wrap_future(thread.submit(call))

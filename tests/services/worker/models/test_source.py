@@ -12,15 +12,15 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from segue.models.atomic import build_once
 from segue.models.errors import (
-    HubUnreachableError,
     ModelError,
     ModelFilesError,
     ModelMissingError,
+    SourceUnreachableError,
     UnsupportedArchitectureError,
 )
 from segue_worker.engines.native.model.load import inspect
-from segue_worker.models import source
 from segue_worker.models.source import resolve
 from segue_worker.models.tiny import write_tiny
 
@@ -91,7 +91,7 @@ def test_offline_mode_suggests_a_local_folder(tmp_path: Path, monkeypatch: pytes
 
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
-    with pytest.raises(HubUnreachableError, match="pass a local model folder"):
+    with pytest.raises(SourceUnreachableError, match="pass a local model folder"):
         resolve("unknown/missing-model", tmp_path, check_progress)
 
 
@@ -109,12 +109,13 @@ def _build_slowly(
     cache: Path, started: multiprocessing.synchronize.Event, proceed: multiprocessing.synchronize.Event
 ) -> None:
     def build(folder: Path) -> None:
+        folder.mkdir()
         (folder / "half").write_text("half")
         started.set()
         proceed.wait(30)
         write_tiny(folder)
 
-    source._build_once(cache, "slow", build, check_progress)
+    build_once(cache / "slow", build, check_progress)
 
 
 @pytest.mark.slow
@@ -142,7 +143,7 @@ def test_a_killed_build_is_never_used_and_a_second_one_waits(tmp_path: Path) -> 
     def must_not_build(_: Path) -> None:
         raise AssertionError("built twice")
 
-    folder = source._build_once(tmp_path, "slow", must_not_build, on_progress)
+    folder = build_once(tmp_path / "slow", must_not_build, on_progress)
     builder.join(30)
     assert builder.exitcode == 0
     assert waited

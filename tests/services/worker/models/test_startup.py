@@ -14,11 +14,13 @@ from huggingface_hub.errors import HfHubHTTPError, OfflineModeIsEnabled
 
 from segue.backoff import Backoff
 from segue.models.errors import ModelError
-from segue_worker.models.startup import fetch_model
+from segue_worker.models.startup import fetch_metadata
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.harness import TIMEOUT_S
 from tests.services.worker.processes import worker_process
-from tests.support.hub import MODEL
+from tests.support.hub import COMMIT, MODEL
+
+EMPTY = Mock(sha=COMMIT, siblings=[])
 
 
 def http_error(status: int) -> HfHubHTTPError:
@@ -26,30 +28,31 @@ def http_error(status: int) -> HfHubHTTPError:
 
 
 @pytest.fixture
-def download(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    monkeypatch.setattr("segue_worker.models.startup._HUB_BACKOFF", Backoff(0, 0))
-    monkeypatch.setattr("segue.models.hub._download", mock := Mock())
+def look_up(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    monkeypatch.setattr("segue.models.repository._BACKOFF", Backoff(0, 0))
+    monkeypatch.setattr("segue.models.hub.HfApi.model_info", mock := Mock())
     return mock
 
 
-async def test_an_outage_is_retried(download: Mock, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    download.side_effect = [httpx2.ConnectError("refused"), http_error(503), http_error(429), tmp_path]
-    settings = WorkerSettings(model=MODEL, cache_dir=tmp_path / "links", startup_wait_s=86_400)
-    assert (await fetch_model(settings)).samefile(tmp_path)
-    assert "waiting for the Hugging Face Hub" in caplog.text
+async def test_an_outage_is_retried(look_up: Mock, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    look_up.side_effect = [*[httpx2.ConnectError("refused"), http_error(503), http_error(429)] * 5, EMPTY]
+    with pytest.raises(ModelError, match=r"has no config\.json"):
+        await fetch_metadata(WorkerSettings(model=MODEL, cache_dir=tmp_path, startup_wait_s=86_400))
+    assert "waiting for the model's source" in caplog.text
 
 
-async def test_the_wait_ends_after_startup_wait_s(download: Mock, tmp_path: Path) -> None:
-    download.side_effect = http_error(503)
+async def test_the_wait_ends_after_startup_wait_s(look_up: Mock, tmp_path: Path) -> None:
+    look_up.side_effect = http_error(503)
     with pytest.raises(ModelError, match="HTTP 503"):
-        await fetch_model(WorkerSettings(model=MODEL, cache_dir=tmp_path, startup_wait_s=0.01))
+        await fetch_metadata(WorkerSettings(model=MODEL, cache_dir=tmp_path, startup_wait_s=0.01))
 
 
 @pytest.mark.parametrize("error", [*map(http_error, (400, 401, 404)), OfflineModeIsEnabled()])
-async def test_other_errors_fail_at_once(download: Mock, tmp_path: Path, error: Exception) -> None:
-    download.side_effect = [error, tmp_path]
+async def test_other_errors_fail_at_once(look_up: Mock, tmp_path: Path, error: Exception) -> None:
+    look_up.side_effect = [error, EMPTY]
     with pytest.raises(ModelError):
-        await fetch_model(WorkerSettings(model=MODEL, cache_dir=tmp_path, startup_wait_s=86_400))
+        await fetch_metadata(WorkerSettings(model=MODEL, cache_dir=tmp_path, startup_wait_s=86_400))
+    assert look_up.call_count == 1
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from segue.service import machine
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.malloc import limit_arenas
+from segue.service.startup import startup_phase
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.grammar import load_grammar_tokenizer
 from segue_worker.engines.native.attention.kv_cache import KVCache, split_budget
@@ -22,7 +23,7 @@ from segue_worker.engines.native.device import choose_kv_cache_bytes, explain_cu
 from segue_worker.engines.native.engine import NativeEngine
 from segue_worker.engines.native.model.families import require_family
 from segue_worker.engines.native.model.load import LoadedModel, load, resolve_device
-from segue_worker.models.startup import fetch_model
+from segue_worker.models.startup import fetch_metadata, fetch_weights
 from segue_worker.settings import WorkerSettings
 
 log = get_logger(__name__)
@@ -44,8 +45,9 @@ async def load_native_engine(settings: WorkerSettings) -> NativeEngine:
     loader = ThreadPoolExecutor(1, thread_name_prefix="load")
     try:
         device = await asyncio.wrap_future(loader.submit(resolve_device, settings.device))
-        folder = await fetch_model(settings, require_family)
-        model = await asyncio.wrap_future(loader.submit(_load_model, settings, folder, device))
+        folder = await fetch_weights(await fetch_metadata(settings, require_family))
+        with startup_phase("load weights"):
+            model = await asyncio.wrap_future(loader.submit(_load_model, settings, folder, device))
         kv = await asyncio.wrap_future(loader.submit(allocate_kv_cache, settings, model))
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error

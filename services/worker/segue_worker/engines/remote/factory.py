@@ -23,7 +23,7 @@ from segue_worker.engines.grammar import load_grammar_tokenizer
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.engine import RemoteEngine
 from segue_worker.engines.remote.probes import GRAMMAR_FLAG, Capabilities, Prober, ServedModel, find_model
-from segue_worker.models.startup import fetch_model
+from segue_worker.models.startup import fetch_metadata, fetch_weights
 from segue_worker.settings import WorkerSettings
 
 log = get_logger(__name__)
@@ -57,7 +57,7 @@ async def _load(settings: WorkerSettings, client: Client) -> RemoteEngine:
         name = settings.served_model_name or served.name
         settings = settings.model_copy(update={"model": served.root, "served_model_name": name})
     try:
-        folder = await fetch_model(settings)
+        folder = await fetch_weights(await fetch_metadata(settings))  # This engine's model has no shards.
         tokenizer, vocab = await asyncio.to_thread(_read_model, settings, folder)
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error

@@ -14,13 +14,14 @@ from segue.models.errors import ModelError
 from segue.service import machine
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
+from segue.service.startup import startup_phase
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.identity import identify
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.process import HostProcess
-from segue_worker.models.startup import fetch_model
+from segue_worker.models.startup import fetch_metadata, fetch_weights, hash_weights
 from segue_worker.settings import WorkerSettings
 
 log = get_logger(__name__)
@@ -103,16 +104,19 @@ async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess
     # The process comes first, so that a wrong interpreter is reported before a long download.
     process = HostProcess(python, host_environment(settings, os.environ))
     try:
-        folder = await fetch_model(settings)
+        model = await fetch_metadata(settings)
+        folder = await fetch_weights(model)
         log.info("starting vLLM", python=python, pid=process.pid)
-        await process.start(protocol.Start(str(folder), vllm_arguments(settings), str(settings.tokenizer or "")))
-        return await asyncio.to_thread(_describe, settings, folder, process.ready), process
+        start = protocol.Start(str(folder), vllm_arguments(settings), str(settings.tokenizer or ""))
+        with startup_phase("start vLLM"):
+            weights, _ = await asyncio.gather(hash_weights(folder), process.start(start))
+        return await asyncio.to_thread(_describe, settings, folder, process.ready, weights), process
     except BaseException:
         await process.stop()
         raise
 
 
-def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready) -> EngineInfo:
+def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, weights: str = "") -> EngineInfo:
     if settings.device.partition(":")[0] not in ("auto", device := ready.model.variant.device):
         raise StartError(
             f"the device is {settings.device}, but this build of vLLM runs on {device}",
@@ -123,7 +127,7 @@ def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready) -> 
             f"vLLM schedules blocks of {ready.block_size} tokens, but its cache groups make pages of {page_tokens}",
             remedy=f"set --page-size to {page_tokens}, or put --engine remote in front of `vllm serve`",
         )
-    identity, layout = identify(folder, ready.model), ready.model.layout
+    identity, layout = identify(folder, ready.model, weights), ready.model.layout
     model = Model(
         identity.fingerprint,
         catalog_groups(layout),

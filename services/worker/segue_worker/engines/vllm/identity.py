@@ -21,9 +21,13 @@ class ModelIdentity:
     fingerprint: str
 
 
-def identify(folder: Path, model: ModelDescription) -> ModelIdentity:
-    """Fingerprint the model in `folder`. Raises `ModelFilesError` if its weights are missing or corrupt."""
-    weights = weights_identity(folder)
+def identify(folder: Path, model: ModelDescription, weights: str = "") -> ModelIdentity:
+    """Fingerprint the model in `folder`, and compute its `weights_identity` unless that is given as `weights`.
+
+    Raises:
+        ModelFilesError: If its weights are missing or corrupt.
+    """
+    weights = weights or weights_identity(folder)
     architecture = dict(model.architecture)
     if model.draft_folder:
         architecture["draft_weights"] = weights_identity(Path(model.draft_folder))

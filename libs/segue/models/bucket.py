@@ -1,0 +1,128 @@
+"""Download a model from an S3 bucket, in parallel ranges, without ever writing to the bucket.
+
+Objects can be replaced, so every start lists them. Their names and ETags name the local folder,
+`cache_dir/s3/SOURCE/VERSION`, and each read demands the listed ETag. A folder therefore never mixes two versions.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from segue.chunks.daemon_executor import DaemonExecutor
+from segue.models.atomic import build_once
+from segue.models.errors import ModelFilesError, ModelMissingError, SourceOutageError
+from segue.models.reference import BucketModel
+from segue.models.repository import METADATA_FILES, Repository, is_shard, retry
+from segue.s3.client import LIST_PAGE_SIZE, ListedObject, S3Client
+from segue.s3.errors import StoreError
+from segue.s3.settings import S3Config
+
+_CONNECTIONS = 32  # S3 delivers under 100 MB/s on each.
+_RANGE_BYTES = 64 << 20
+_BLOCK_BYTES = 1 << 20
+_IDLE_TIMEOUT_S = 30.0
+_MAX_LISTED_OBJECTS = 100_000
+
+
+class BucketRepository(Repository):
+    """The objects under a prefix. Creating it lists them, and deletes the downloads of their earlier versions.
+
+    Args:
+        model: The bucket and the prefix.
+        store: The endpoint and the credentials. Its own bucket is not used.
+        cache_dir: Folder under which the files are kept.
+        wait_s: Seconds for which an outage of the store is retried.
+
+    Raises:
+        ModelError: If the objects cannot be listed, or there are none.
+    """
+
+    def __init__(self, model: BucketModel, store: S3Config, cache_dir: Path, wait_s: float) -> None:
+        self.name, self._wait_s = str(model), wait_s
+        self._client = S3Client(
+            replace(store, bucket=model.bucket), connections=_CONNECTIONS, timeout_s=_IDLE_TIMEOUT_S
+        )
+        self._readers = DaemonExecutor(_CONNECTIONS, "read-model")
+        self._objects = self._list(model.prefix)
+        self.sizes = {name: item.size for name, item in self._objects.items()}
+        versions = cache_dir / "s3" / _digest(self.name)
+        self.folder = versions / _digest([(name, item.size, item.etag) for name, item in self._objects.items()])
+        for old in set(versions.glob("*")) - {self.folder}:
+            shutil.rmtree(old, ignore_errors=True)
+
+    def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
+        def download(file: Path) -> None:
+            file.touch()
+            starts = range(0, self.sizes[name], _RANGE_BYTES)
+            for _ in self._readers.map(partial(self._copy_range, self._objects[name], file, on_bytes), starts):
+                pass
+
+        build_once(self.folder / name, download)
+
+    def finish(self) -> None:
+        self._readers.shutdown()
+        self._client.close()
+
+    def _list(self, prefix: str) -> dict[str, ListedObject]:
+        """Return the objects that a model may need, by file name. No other name ever becomes a path."""
+        listed: list[ListedObject] = []
+
+        def next_page() -> tuple[ListedObject, ...]:
+            with self._explained_errors():
+                return self._client.list_objects(prefix, listed[-1].key if listed else None)
+
+        while len(listed) < _MAX_LISTED_OBJECTS:
+            listed += (page := retry(next_page, self._wait_s))
+            if len(page) < LIST_PAGE_SIZE:
+                break
+        if not 0 < len(listed) < _MAX_LISTED_OBJECTS:
+            raise ModelMissingError(
+                f"model '{self.name}': the prefix has {'too many' if listed else 'no'} objects",
+                "Upload the model's files under a prefix of their own (docs/models.md)",
+            )
+        named = ((item.key.removeprefix(prefix), item) for item in listed)
+        return {name: item for name, item in named if name in METADATA_FILES or is_shard(name)}
+
+    def _copy_range(self, item: ListedObject, file: Path, on_bytes: Callable[[int], None], start: int) -> None:
+        end, block = min(start + _RANGE_BYTES, item.size), memoryview(bytearray(_BLOCK_BYTES))
+
+        def copy_rest() -> None:
+            with self._explained_errors():
+                body = self._client.download(item.key, target.tell(), end - target.tell(), etag=item.etag)
+                if body is None:
+                    raise ModelFilesError(
+                        f"{item.key} of model '{self.name}' was replaced or deleted during the download",
+                        "Start again once the upload is complete, and give each version of a model its own prefix",
+                    )
+                with closing(body):
+                    if body.object_size(ranged=True) != item.size:
+                        raise ModelFilesError(f"the store ignored a range of {item.key}", "Check any proxy before it")
+                    while (left := end - target.tell()) and (count := body.read_into(block[:left])):
+                        on_bytes(target.write(block[:count]))
+            if left:
+                raise SourceOutageError(f"the download of {item.key} was cut short", "Check the connection")
+
+        with file.open("r+b") as target:
+            target.seek(start)
+            retry(copy_rest, self._wait_s)
+
+    @contextmanager
+    def _explained_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except StoreError as error:
+            problem = f"model '{self.name}' cannot be read: {error.message}"
+            if error.is_outage:
+                raise SourceOutageError(problem, f"Please {error.remedy}") from error
+            remedy = "Check the bucket's name, the credentials, and that they may list and read it (docs/models.md)"
+            raise ModelMissingError(problem, remedy) from error
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:32]

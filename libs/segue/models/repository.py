@@ -1,0 +1,150 @@
+"""What a folder, the Hugging Face Hub and a bucket have in common as the place of a model's files.
+
+Only `METADATA_FILES` and the shards that `Repository.shards` selects are ever fetched, so no code is.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeVar
+
+from segue.backoff import Backoff
+from segue.models.bundle import CHAT_TEMPLATE, TOKENIZER, TOOL_TEMPLATE
+from segue.models.errors import ModelFilesError, SourceOutageError
+from segue.service.logs import get_logger
+
+T = TypeVar("T")
+
+log = get_logger(__name__)
+
+Progress = Callable[[str, float], None]
+"""Receives a description of the current stage, and the overall progress from 0 to 1."""
+
+CONFIG = "config.json"
+WEIGHTS = "model.safetensors"
+WEIGHTS_INDEX = "model.safetensors.index.json"
+METADATA_FILES = (
+    CONFIG,
+    TOKENIZER,
+    "generation_config.json",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    CHAT_TEMPLATE,
+    TOOL_TEMPLATE,
+    # Some quantized checkpoints describe their format outside config.json.
+    "hf_quant_config.json",
+    "quant_config.json",
+    "quantization_config.json",
+    "quantize_config.json",
+    # vLLM may read these for a model that has a vision encoder, even to serve only text.
+    "preprocessor_config.json",
+    "processor_config.json",
+    "video_preprocessor_config.json",
+    WEIGHTS_INDEX,
+)
+STALL_TIMEOUT_S = 900.0
+"""A download that receives nothing for this long has failed."""
+
+_MIN_ATTEMPTS = 6  # If 5 % of attempts fail, one call in 64 million does.
+# All workers behind one address or token share the hub's rate limit.
+_BACKOFF = Backoff(initial_s=0.1, max_s=15.0)
+
+
+def is_shard(name: str) -> bool:
+    """Return whether a name is that of a safetensors file directly in a model's folder."""
+    return name.endswith(".safetensors") and not {"/", "\0"} & set(name)
+
+
+@dataclass
+class Repository:
+    """A model's files. This class is for a local folder, which has them all, and its subclasses download them.
+
+    Attributes:
+        name: The model as the operator named it, for messages.
+        folder: The local folder. A file appears there only once it is complete.
+        sizes: The bytes of each file that the repository has, by its path in the folder.
+    """
+
+    name: str
+    folder: Path
+    sizes: Mapping[str, int]
+
+    @staticmethod
+    def local(name: str, folder: Path) -> Repository:
+        """List a folder, which need not exist."""
+        files = (file for file in folder.glob("*") if file.is_file())
+        return Repository(name, folder, {file.name: file.stat().st_size for file in files})
+
+    def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
+        """Put a file into `folder`, unless it is there. Any thread may call this, and any may call `on_bytes`.
+
+        Args:
+            name: One of `sizes`.
+            on_bytes: Receives the number of bytes that have arrived since its last call.
+
+        Raises:
+            ModelError: If the file cannot be downloaded or stored.
+        """
+
+    def finish(self) -> None:
+        """Note that `folder` now has every file that the engine needs."""
+
+    def shards(self) -> dict[str, int]:
+        """Return the bytes of each file of the weights, by name. The index, if there is one, must have been fetched.
+
+        Raises:
+            ModelFilesError: If there are no weights, a shard is missing, or the index is invalid.
+        """
+        present = sorted(filter(is_shard, self.sizes))
+        names = self._indexed_shards()
+        # transformers leaves the old index behind when it saves a model as one file.
+        if WEIGHTS in present and not set(names) & set(present):
+            names = [WEIGHTS]
+        if missing := [name for name in names if name not in present]:
+            raise ModelFilesError(
+                f"model '{self.name}' lacks the shard {missing[0]!r}, which {WEIGHTS_INDEX} names "
+                f"({len(missing)} of {len(names)} are missing)",
+                "Put all of the model's safetensors files beside its config.json",
+            )
+        if not present:
+            raise ModelFilesError(
+                f"model '{self.name}' has no .safetensors file",
+                "Choose a transformers model with safetensors weights; GGUF and other formats are not supported",
+            )
+        if not names and (count := re.search(r"-of-(\d+)\.", present[0])) and len(present) < int(count[1]):
+            raise ModelFilesError(
+                f"model '{self.name}' has {present[0]}, but only {len(present)} shards and no {WEIGHTS_INDEX}",
+                "Put all of the model's files beside its config.json",
+            )
+        return {name: self.sizes[name] for name in names or present}
+
+    def _indexed_shards(self) -> list[str]:
+        if WEIGHTS_INDEX not in self.sizes:
+            return []
+        try:
+            return sorted(set(json.loads((self.folder / WEIGHTS_INDEX).read_bytes())["weight_map"].values()))
+        except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+            raise ModelFilesError(
+                f"{WEIGHTS_INDEX} of model '{self.name}' is invalid ({error!r})", "Replace it with the original"
+            ) from error
+
+
+def retry(call: Callable[[], T], wait_s: float) -> T:
+    """Repeat a blocking call while it raises `SourceOutageError`: a few times, and then until `wait_s` has passed."""
+    failures, deadline = 0, None
+    while True:
+        try:
+            return call()
+        except SourceOutageError as error:
+            failures, deadline = failures + 1, deadline or time.monotonic() + wait_s
+            if failures >= _MIN_ATTEMPTS and time.monotonic() >= deadline:
+                raise
+            if failures % _MIN_ATTEMPTS == 0:
+                log.warning("waiting for the model's source", error=error.problem)
+        time.sleep(_BACKOFF.delay_s(failures, random.random()))  # noqa: S311 - jitter

@@ -1,0 +1,83 @@
+"""Fetch a model's shards in parallel, from any repository, and hash each as soon as it has arrived."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+from collections.abc import Mapping
+from concurrent.futures import FIRST_EXCEPTION, wait
+from pathlib import Path
+
+from segue.chunks.daemon_executor import DaemonExecutor
+from segue.continuation.fingerprint import TensorIdentity
+from segue.models.errors import ModelFilesError, SourceOutageError
+from segue.models.repository import STALL_TIMEOUT_S, Progress, Repository
+from segue_worker.models.content import PARALLEL_SHARDS, tensor_identities
+
+_GIB = 1 << 30
+
+
+def check_room(repository: Repository, shards: Mapping[str, int], max_bytes: int | None) -> None:
+    """Raise `ModelFilesError` if the missing shards exceed the disk's free space, or all shards exceed `max_bytes`."""
+    folder, total = repository.folder, sum(shards.values())
+    if not (missing := sum(size for name, size in shards.items() if not (folder / name).exists())):
+        return
+    room = shutil.disk_usage(folder).free + _unfinished_bytes(folder) + total - missing
+    room = room if max_bytes is None else max(0, min(room, max_bytes))
+    if total > room:
+        raise ModelFilesError(
+            f"the weights of model '{repository.name}' take {total / _GIB:.1f} GiB, "
+            f"but there is room for {room / _GIB:.1f} GiB in {folder}",
+            "Give the worker a larger disk; in the chart, raise disk.modelGiB and any limit on ephemeral-storage",
+        )
+
+
+def download(repository: Repository, shards: Mapping[str, int], progress: Progress) -> dict[str, list[TensorIdentity]]:
+    """Fetch the shards that the repository's folder lacks, and return their tensors by file name.
+
+    Raises:
+        ModelError: If a shard cannot be fetched or is corrupt, or nothing arrives for `STALL_TIMEOUT_S`.
+    """
+    missing = [name for name in shards if not (repository.folder / name).exists()]
+    if not missing:
+        return {}
+    stage, total = f"downloading {repository.name}", max(1, sum(shards[name] for name in missing))
+    lock, received = threading.Lock(), 0
+
+    def count(size: int) -> None:
+        nonlocal received
+        with lock:
+            before, received = received, received + size
+            if before * 100 // total < received * 100 // total < 100:
+                progress(stage, received / total)
+
+    def fetch(name: str) -> list[TensorIdentity]:
+        repository.fetch(name, count)
+        return tensor_identities(repository.folder / name)  # The page cache still has it.
+
+    progress(stage, 0.0)
+    with DaemonExecutor(PARALLEL_SHARDS, "fetch-shard") as threads:
+        futures = {name: threads.submit(fetch, name) for name in missing}
+    pending = set(futures.values())
+    try:
+        while pending:
+            before = received
+            done, pending = wait(pending, STALL_TIMEOUT_S, FIRST_EXCEPTION)
+            for future in done:
+                future.result()
+            if not done and received == before:
+                stalled = next(name for name, future in futures.items() if future in pending)
+                raise SourceOutageError(
+                    f"nothing of {stalled} of model '{repository.name}' has arrived for {STALL_TIMEOUT_S:.0f} s",
+                    "Check the connection, and start again; complete shards are kept",
+                )
+    finally:
+        for future in pending:
+            future.cancel()
+    progress(stage, 1.0)
+    return {name: future.result() for name, future in futures.items()}
+
+
+def _unfinished_bytes(folder: Path) -> int:
+    """Return the disk space of interrupted downloads, which the next download takes over."""
+    return sum(file.stat().st_blocks * 512 for file in folder.glob(".*.partial"))
