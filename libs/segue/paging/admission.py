@@ -3,7 +3,7 @@
 If an idle cached sequence ends exactly where the request's cached prefix ends, the request extends it in place.
 Otherwise the request *branches*: a new sequence shares the prefix's full pages and copies a partial last page.
 
-An admitted request never runs out of pages, so there is no preemption. Sliding windows need one extra rule for that.
+A request never runs out of pages within its reservation, which grows by the same rule. Sliding windows need one more.
 A running request counts on recycling the pages that leave its window, which it cannot do once a branch shares them.
 The branch therefore reserves *replacement* pages and hands them to the running request.
 """
@@ -27,7 +27,7 @@ from segue.paging.allocator import mapped_ids
 from segue.paging.errors import InsufficientPagesError, PageStateError, PrefixGoneError
 from segue.paging.eviction import EvictionReason, ReloadCostFunction, eviction_order
 from segue.paging.prefix_cache import Match
-from segue.paging.sequence import CachedSequence, Namespace, Reservation
+from segue.paging.sequence import UNMAPPED, CachedSequence, Namespace, Reservation
 from segue.token_ids import TokenIds
 
 
@@ -38,7 +38,7 @@ class AllocationRequest:
     Attributes:
         namespace: The model and tenant.
         tokens: The prompt.
-        max_new_tokens: The longest possible output.
+        max_new_tokens: The output to reserve pages for.
         min_cached_tokens: The prefix length that must already be cached or in another admitted request's prompt.
         chain: Consecutive stored chunks that could be restored.
         recompute: Whether prefill must start at position 0, whatever is cached or stored.
@@ -167,6 +167,27 @@ class Admission:
         accounting.map_full_attention_pages(reservation)
         accounting.sync(sequence)
         return cached_tokens
+
+    def grow(self, reservation: Reservation, output_tokens: int, now_s: float) -> None:
+        """Extend a reservation to this much output, or raise `InsufficientPagesError` and change nothing."""
+        max_end = max(reservation.max_end, reservation.sequence.prompt_end + output_tokens - 1)
+        needed = [self._pages_to_grow(reservation, group_id, max_end) for group_id in range(len(self._groups))]
+        self._make_room(needed, None, now_s)
+        for spare, pages in zip(reservation.spare, self._accounting.allocate(needed), strict=True):
+            spare.extend(pages)
+        self._accounting.map_full_attention_pages(reservation)
+        reservation.max_end, reservation.grown = max_end, True
+
+    def _pages_to_grow(self, reservation: Reservation, group_id: int, max_end: int) -> int:
+        """Return the further pages that a layer group needs. A sliding window also recycles those it does not share."""
+        sequence, window = reservation.sequence, self._groups[group_id].window
+        table, refs = sequence.tables[group_id], self._accounting.allocators[group_id].refs
+        needed = self._sizes.num_pages(max_end) - len(table)
+        if window:
+            own = table[max(reservation.first_own_page, sequence.first_mapped[group_id]) :]
+            recyclable = sum(page != UNMAPPED and refs[page] == 1 for page in own)
+            needed = min(needed, self._sizes.peak_window_pages(window) - recyclable)
+        return max(0, needed - len(reservation.spare[group_id]))
 
     def _find_prefix(self, namespace: Namespace, tokens: Sequence[int], chunk_hashes: Sequence[str]) -> Match | None:
         """Return the longest cached prefix without the last token, which must be computed to get its logits."""

@@ -2,10 +2,11 @@
 
 One assignment makes these calls:
 
-    reserve                                     sets aside pages for the prompt and the longest possible output
+    reserve                                     sets aside pages for the prompt and the beginning of the output
     plan_restore, mark_loaded, finish_restore   only if stored chunks extend the cached prefix
     begin                                       when the scheduler starts the request
     prepare, computed, append_tokens            before and after each step
+    grow                                        sets aside pages for more output
     release                                     frees the unused pages
 
 The computed tokens stay cached as a `CachedSequence` until they are evicted. `append_tokens` and `release` announce the
@@ -73,7 +74,7 @@ class PagePool:
     # --- Reservations ---
 
     def reserve(self, assignment: AssignmentId, request: AllocationRequest, now_s: float) -> Allocation:
-        """Reserve every page that a request can need, evicting idle sequences if necessary. A failure changes nothing.
+        """Reserve pages for a prompt and its output, evicting idle sequences if necessary. A failure changes nothing.
 
         Raises:
             InsufficientPagesError: If eviction cannot free enough pages.
@@ -82,6 +83,15 @@ class PagePool:
         hashes = chunk_hashes(request.namespace.root, request.tokens)
         with self._lock:
             return self._admission.admit(assignment, request, hashes, now_s)
+
+    def grow(self, assignment: AssignmentId, output_tokens: int, now_s: float) -> None:
+        """Extend a reservation to `output_tokens` new tokens in all, evicting idle sequences if necessary.
+
+        Raises:
+            InsufficientPagesError: If eviction cannot free enough pages. Nothing changes in that case.
+        """
+        with self._lock:
+            self._admission.grow(self._reservation(assignment), output_tokens, now_s)
 
     def release(self, assignment: AssignmentId, now_s: float) -> tuple[CheckpointRange, ...]:
         """Free a reservation's unused pages and keep its computed ones cached. No step or load may still use them.
@@ -196,8 +206,9 @@ class PagePool:
     def job_pages(self, assignment: AssignmentId) -> ReservedPages:
         """Return the step loop's handle to a reservation."""
         with self._lock:
-            tables = zip(self.groups, self._reservation(assignment).sequence.tables, strict=True)
-            return ReservedPages(self, assignment, {group.name: table for group, table in tables})
+            reservation = self._reservation(assignment)
+            tables = zip(self.groups, reservation.sequence.tables, strict=True)
+            return ReservedPages(self, reservation, {group.name: table for group, table in tables})
 
     def begin(self, assignment: AssignmentId) -> JobStart:
         """Return where prefill starts. A longer prefix that was cached since `reserve` is used if possible."""
@@ -214,7 +225,8 @@ class PagePool:
             if end > reservation.max_end:
                 raise PageStateError(f"{assignment} needs {end} tokens but reserved {reservation.max_end}")
             first_mapped = list(reservation.sequence.first_mapped)
-            changed = []
+            changed = [group.name for group in self.groups if reservation.grown and not group.window]
+            reservation.grown = False
             for group_id in self._accounting.window_group_ids:
                 if self._accounting.extend_window(reservation, group_id, end):
                     changed.append(self.groups[group_id].name)
@@ -412,13 +424,18 @@ class ReservedPages:
     """The pool's step methods bound to one assignment, so that a step loop need not know the pool.
 
     Attributes:
-        tables: The live page tables, by layer group name. `begin` and `prepare` change them in place.
+        tables: The live page tables, by layer group name. `begin`, `prepare` and `PagePool.grow` change them in place.
     """
 
-    def __init__(self, pool: PagePool, assignment: AssignmentId, tables: Mapping[str, Sequence[int]]) -> None:
+    def __init__(self, pool: PagePool, reservation: Reservation, tables: Mapping[str, Sequence[int]]) -> None:
         self._pool = pool
-        self._assignment = assignment
+        self._reservation = reservation
+        self._assignment = reservation.assignment
         self.tables = tables
+
+    @property
+    def max_end(self) -> int:
+        return self._reservation.max_end
 
     def begin(self) -> JobStart:
         return self._pool.begin(self._assignment)

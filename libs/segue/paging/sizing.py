@@ -54,12 +54,14 @@ class PageSizes:
         A sliding-window group recycles the pages that leave its window, so it needs only its peak usage.
         """
         new_pages = max(0, self.num_pages(max_end) - existing_pages)
-        if not window:
-            return new_pages
+        return min(new_pages, self.peak_window_pages(window)) if window else new_pages
+
+    def peak_window_pages(self, window: int) -> int:
+        """Return the most pages that a sliding-window group holds for one request."""
         max_kept_tokens = -(-window // self.chunk) * self.chunk + self.chunk - 1  # See `first_kept_page`.
         peak_pages = self.num_pages(max_kept_tokens + self.step) + 1
         pinned_pages = self.chunk // self.page  # A checkpoint may pin one chunk that has left the window.
-        return min(new_pages, peak_pages + pinned_pages)
+        return peak_pages + pinned_pages
 
 
 def window_start(window: int, position: int) -> int:

@@ -55,6 +55,9 @@ class Job:
     started: bool = False
     _kv: list[Slot] = field(default_factory=list)
 
+    def __post_init__(self) -> None:
+        self.prompt_tokens = len(self.tokens)
+
     def expected_kv(self, start: int, end: int) -> list[Slot]:
         for position in range(len(self._kv), end):
             previous = self._kv[-1] if self._kv else self.namespace.root
@@ -101,6 +104,15 @@ class FakeEngine:
         )
         self.jobs.append(job)
         return job
+
+    def grow(self, job: Job, tokens: int) -> None:
+        """Reserve `tokens` more tokens of output."""
+        self.pool.grow(job.assignment, job.max_end + tokens - job.prompt_tokens + 1, self.now_s)
+        if job.end == job.max_end == len(job.tokens):  # `step` samples nothing after the last reserved position.
+            job.tokens.append(0)
+            self.checkpoints += self.pool.append_tokens(job.assignment, [0])
+        job.max_end += tokens
+        assert job.pages.max_end == job.max_end
 
     def load(self, job: Job, chunk: ChunkPages) -> None:
         for part in chunk.groups:

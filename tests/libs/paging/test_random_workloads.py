@@ -50,6 +50,7 @@ class Workload:
                 (self.overtake_restore, 3, self._restorable()),
                 (self.replay_old_events, 1, self._old_loads),
                 (self.step, 16, jobs),
+                (self.grow, 6, jobs),
                 (self.cancel, 1, jobs),
                 (self.fork, 1, jobs),
                 (self.purge, 1, jobs),
@@ -105,6 +106,16 @@ class Workload:
         for _ in range(self.rng.choice([1, 4, 16])):
             self.engine.step(job, max_tokens)
         return job
+
+    def grow(self) -> None:
+        before = self.pool.pages()
+        try:
+            self.engine.grow(self.rng.choice(self.engine.jobs), self.rng.choice([1, 64, 400]))
+        except InsufficientPagesError:
+            assert self.pool.pages() == before
+            self.counts["refused growths"] += 1
+        else:
+            self.counts["growths"] += 1
 
     def cancel(self) -> Job:
         job = self.rng.choice(self.engine.jobs)
@@ -239,7 +250,8 @@ def fill_pool(workload: Workload, conversations: list[list[int]]) -> None:
 
 
 @pytest.mark.slow
-def test_every_admitted_request_completes_in_a_nearly_full_pool(soak: bool) -> None:
+@pytest.mark.parametrize("grows", [False, True])
+def test_every_admitted_request_completes_in_a_nearly_full_pool(soak: bool, grows: bool) -> None:
     seeds = 2_000 if soak else 20
     counts: Counter[str] = Counter()
     for seed in range(seeds):
@@ -250,6 +262,8 @@ def test_every_admitted_request_completes_in_a_nearly_full_pool(soak: bool) -> N
         for _ in range(3):
             fill_pool(workload, conversations)
             while workload.engine.jobs:
+                if grows and rng.random() < 0.1:
+                    workload.grow()
                 job = workload.step()
                 if job.end == job.max_end or rng.random() < 0.004:
                     workload.engine.release(job)
@@ -258,4 +272,5 @@ def test_every_admitted_request_completes_in_a_nearly_full_pool(soak: bool) -> N
             workload.pool.check_integrity()
         workload.assert_no_leaks()
         counts += workload.counts
-    assert min(counts["rejections"], counts["partial page matches"]) >= seeds
+    paths = ("growths", "refused growths") if grows else ("rejections", "partial page matches")
+    assert min(counts[path] for path in paths) >= seeds

@@ -11,6 +11,7 @@ One assignment goes through these calls:
     plan_load, load, finish_load   restore manager   only if the reservation lists chunks to restore
     submit                         interpreter       the cached prefix is in place, and it is the request's turn
     (events)                       engine            once per step, ending with JobEnded
+    grow                           interpreter       the output nears the end of its reservation
     cancel                         interpreter       optional, any time after submit
     release                        interpreter       after JobEnded, or instead of submit
 
@@ -396,16 +397,19 @@ class Engine(KVConnector, Protocol):
         assignment: AssignmentId,
         request: GenerationRequest,
         *,
+        output_tokens: int | None = None,
         min_cached_tokens: int = 0,
         chain: Sequence[ChunkEntry] = (),
         shared_tokens: int = 0,
     ) -> Reservation:
-        """Reserve KV cache for the prompt and all `max_new_tokens`, so that the request never runs out of it.
+        """Reserve KV cache for a request's input and the beginning of its output, entirely or not at all.
 
         Args:
             assignment: Identifies the request in all later calls and events.
             request: The request. Tokens from `output_start` on are the output of an earlier attempt, and must count
                 as output for sampling. Prefixes may be shared only between requests with the same `tenant_salt`.
+            output_tokens: The new tokens to reserve, or None for all of `max_new_tokens`. A job that has generated them
+                waits in its lane, without delaying other jobs, until `grow` or `cancel`.
             min_cached_tokens: Prefix length that the router expects to be cached, or being computed, on the device.
             chain: Stored chunks that could extend that prefix. They are ignored unless they match the prompt.
             shared_tokens: Prefix length that earlier requests have computed anywhere, whether or not it is usable. A
@@ -413,6 +417,16 @@ class Engine(KVConnector, Protocol):
 
         Raises:
             AdmissionError: If the request does not fit or the expected prefix is gone. Nothing changes in that case.
+        """
+        ...
+
+    def grow(self, assignment: AssignmentId, output_tokens: int) -> None:
+        """Extend a reservation to `output_tokens` new tokens in all. This is harmless after the job has ended.
+
+        The caller asks for no more than `max_new_tokens`, and than fit the model's `max_context` after the input.
+
+        Raises:
+            AdmissionError: If there is no room. Nothing changes in that case.
         """
         ...
 

@@ -139,6 +139,32 @@ async def test_events_follow_the_documented_order(driver: Driver) -> None:
     assert [chunk.hash for chunk in run.ranges] == [entry.chunk.hash for entry in expected]
 
 
+async def test_a_job_waits_at_the_end_of_its_reservation_and_continues_when_that_grows(driver: Driver) -> None:
+    sampling = Sampling(temperature=0.9, seed=7)
+    run = driver.submit(driver.reserve(prompt(40), 150, output_tokens=1, sampling=sampling))
+    for reserved, grown in ((1, 2), (2, 9), (9, 150)):
+        await until(lambda: len(run.tokens) >= reserved)  # noqa: B023
+        await driver.generate(prompt(20, seed=grown), 8)  # The steps of another job prove that this one sits out.
+        assert len(run.tokens) == reserved
+        driver.engine.grow(run.assignment, grown)
+    await driver.finish(run)
+    assert (run.computed_tokens, len(run.events_of(JobStarted))) == (40, 1)
+    assert run.tokens == (await driver.generate(prompt(40), 150, sampling=sampling)).tokens
+
+
+async def test_a_refused_growth_changes_nothing_and_the_waiting_job_can_be_cancelled(driver: Driver) -> None:
+    run = driver.submit(driver.reserve(prompt(40), 1_000, output_tokens=2))
+    await until(lambda: len(run.tokens) == 2)
+    others, before = driver.fill_cache(), driver.engine.stats().pages
+    with pytest.raises(AdmissionError) as refused:
+        driver.engine.grow(run.assignment, 1_000)
+    assert (refused.value.reason, driver.engine.stats().pages) == (DeclineReason.INSUFFICIENT_PAGES, before)
+    for other in others:
+        driver.engine.release(other.assignment)
+    driver.engine.cancel(run.assignment)
+    assert (await driver.finish(run)).events[-1].cancelled
+
+
 async def test_a_stop_token_is_reported_and_ends_the_job(driver: Driver) -> None:
     run = await driver.generate(prompt(20), stop_token_ids=tuple(range(driver.info.model.vocab_size)))
     assert (len(run.tokens), run.events[-1].finish_reason) == (1, FinishReason.STOP)

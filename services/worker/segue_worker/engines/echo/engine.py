@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 
@@ -111,6 +111,9 @@ class EchoEngine(PagedEngine):
         self._waiting.append(job)
         self._wakeup.set()
 
+    def _wake(self) -> None:
+        self._wakeup.set()
+
     def _abort(self, assignment: AssignmentId) -> None:
         self._aborted.add(assignment)
         self._wakeup.set()
@@ -141,13 +144,18 @@ class EchoEngine(PagedEngine):
                 self._end_aborted_jobs()
             if self._closing:
                 return
-            if not self._lanes and not self._waiting:
+            batch = schedule(self._lanes.values(), [len(job.request.tokens) for job in self._waiting], limits)
+            batch = replace(batch, decodes=tuple(filter(self._has_room, batch.decodes)))
+            if not batch.decodes and not batch.prefills:
                 self._wakeup.clear()
                 await self._wakeup.wait()
                 continue
-            batch = schedule(self._lanes.values(), [len(job.request.tokens) for job in self._waiting], limits)
             self._emit([self._fill_lane(index) for index in batch.refills])
             self._emit(await self._step(batch))
+
+    def _has_room(self, index: int) -> bool:
+        lane = self._lanes.get(index)
+        return lane is None or lane.computed < lane.job.pages.max_end
 
     def _end_aborted_jobs(self) -> None:
         jobs = [*(lane.job for lane in self._lanes.values()), *self._waiting]

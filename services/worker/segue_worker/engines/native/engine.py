@@ -95,6 +95,9 @@ class NativeEngine(PagedEngine):
     def _enqueue(self, job: Job) -> None:
         self.loop.submit(job)
 
+    def _wake(self) -> None:
+        self.loop.wake()
+
     def _abort(self, assignment: AssignmentId) -> None:
         self.loop.cancel(assignment)
 

@@ -117,6 +117,10 @@ class PagedEngine(Engine):
         """Add a job to the step loop, or raise if it cannot run."""
 
     @abstractmethod
+    def _wake(self) -> None:
+        """Make the step loop look again at the jobs that have used up their reservations."""
+
+    @abstractmethod
     def _abort(self, assignment: AssignmentId) -> None:
         """End a job before the next step, if the step loop has it."""
 
@@ -162,6 +166,7 @@ class PagedEngine(Engine):
         assignment: AssignmentId,
         request: GenerationRequest,
         *,
+        output_tokens: int | None = None,
         min_cached_tokens: int = 0,
         chain: Sequence[ChunkEntry] = (),
         shared_tokens: int = 0,
@@ -171,7 +176,7 @@ class PagedEngine(Engine):
         allocation = AllocationRequest(
             namespace,
             request.tokens,
-            request.max_new_tokens,
+            request.max_new_tokens if output_tokens is None else output_tokens,
             min_cached_tokens,
             tuple(chain),
             request.scores_prompt,
@@ -191,6 +196,13 @@ class PagedEngine(Engine):
             expected = shared.end if shared else reserved.cached_tokens
         self._unsubmitted[assignment] = len(request.tokens) - expected
         return Reservation(reserved.cached_tokens, reserved.chunks_to_restore, reserved.chunk_hashes)
+
+    def grow(self, assignment: AssignmentId, output_tokens: int) -> None:
+        try:
+            self.pool.grow(assignment, output_tokens, time.monotonic())
+        except ReservationError as error:
+            raise AdmissionError(DeclineReason.INSUFFICIENT_PAGES, str(error)) from error
+        self._wake()
 
     def submit(self, assignment: AssignmentId) -> None:
         del self._unsubmitted[assignment]

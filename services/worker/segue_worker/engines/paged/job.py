@@ -13,13 +13,18 @@ from segue.paging.tables import JobStart
 class JobPages(Protocol):
     """The page tables of one job. The page pool owns them, and the step loop calls these methods on its own thread.
 
-    Full-attention groups are mapped for the whole output in advance. Sliding-window groups are mapped step by step,
+    Full-attention groups are mapped as soon as they are reserved. Sliding-window groups are mapped step by step,
     reusing the pages that have left the window.
     """
 
     @property
     def tables(self) -> Mapping[str, Sequence[int]]:
         """Page ids in token order, by layer group name. Unmapped entries are -1."""
+        ...
+
+    @property
+    def max_end(self) -> int:
+        """The most tokens that the reservation lets the job compute. It can grow at any time."""
         ...
 
     def begin(self) -> JobStart:

@@ -208,6 +208,7 @@ class RemoteEngine:
         assignment: AssignmentId,
         request: GenerationRequest,
         *,
+        output_tokens: int | None = None,
         min_cached_tokens: int = 0,
         chain: Sequence[ChunkEntry] = (),
         shared_tokens: int = 0,
@@ -221,6 +222,9 @@ class RemoteEngine:
         job.prefill_ms = self._costs.prefill_ms(job.expected_cached, len(request.tokens))
         self._reserved_pages += self._pages(len(request.tokens) + request.max_new_tokens)
         return Reservation(job.expected_cached, ())
+
+    def grow(self, assignment: AssignmentId, output_tokens: int) -> None:
+        """Do nothing, because the server manages its own KV cache and never waits for a reservation."""
 
     def submit(self, assignment: AssignmentId) -> None:
         job = self._jobs[assignment]

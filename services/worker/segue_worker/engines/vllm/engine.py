@@ -183,6 +183,7 @@ class VllmEngine(Engine):
         assignment: AssignmentId,
         request: GenerationRequest,
         *,
+        output_tokens: int | None = None,
         min_cached_tokens: int = 0,
         chain: Sequence[ChunkEntry] = (),
         shared_tokens: int = 0,

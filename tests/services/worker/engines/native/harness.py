@@ -69,6 +69,7 @@ class FixedPages:
     tables: Mapping[str, Sequence[int]]
     start: int = 0
     ends: list[int] = field(default_factory=list)
+    max_end: int = 0
 
     def begin(self) -> JobStart:
         return JobStart(self.start, ())
@@ -180,7 +181,9 @@ class Harness:
             stop_token_ids=tuple(stop),
             choice_index=choice,
         )
-        return Job(key, request, FixedPages(pages, computed) if isinstance(pages, Mapping) else pages, computed)
+        pages = FixedPages(pages, computed) if isinstance(pages, Mapping) else pages
+        pages.max_end = len(request.tokens) + request.max_new_tokens - 1
+        return Job(key, request, pages, computed)
 
     def run(self, job: Job) -> list[int]:
         self.loop.submit(job)

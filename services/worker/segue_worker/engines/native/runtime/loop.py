@@ -138,6 +138,12 @@ class DeviceLoop:
         with self._lock:
             if assignment in self._assignments():
                 self._cancelled.add(assignment)
+                self._lock.notify()
+
+    def wake(self) -> None:
+        """Continue the jobs whose reservations have grown."""
+        with self._lock:
+            self._lock.notify()
 
     def finish_warm_up(self) -> None:
         """Start averaging step times instead of keeping the fastest, and start testing the device after failures."""
@@ -185,19 +191,19 @@ class DeviceLoop:
         return [*(lane.job.assignment for lane in self._lanes.values()), *self._waiting]
 
     def _validate(self, job: Job) -> None:
-        """Raise the errors of `submit` for a job that could not run to its end."""
+        """Raise the errors of `submit` for a job that could not use its reservation."""
         request, length, vocab = job.request, len(job.request.tokens), self._model.descriptor.vocab
         if not 0 <= job.cached_tokens < length:
             raise JobRejectedError(f"{job.cached_tokens} of {length} tokens are cached; the last must be computed")
-        if request.max_new_tokens < 1 or length + request.max_new_tokens > self._max_context:
+        if request.max_new_tokens < 1 or job.pages.max_end >= self._max_context:
             raise JobRejectedError(
-                f"max_new_tokens={request.max_new_tokens} must be positive and, with {length} prompt tokens, "
-                f"fit the context of {self._max_context}"
+                f"max_new_tokens={request.max_new_tokens} must be positive, and the {job.pages.max_end + 1} reserved "
+                f"tokens must fit the context of {self._max_context}"
             )
         if not 0 <= request.output_start <= length:
             raise JobRejectedError(f"output_start={request.output_start} is outside the {length} tokens")
         validate_tokens(request.tokens, vocab, JobRejectedError)
-        needed = math.ceil((length + request.max_new_tokens - 1) / self._kv.page_size)
+        needed = math.ceil(job.pages.max_end / self._kv.page_size)
         for group in self._kv.layout.groups:
             mapped = len(job.pages.tables.get(group.name, ()))
             if group.window is None and mapped < needed:
@@ -228,9 +234,14 @@ class DeviceLoop:
             self._grammar_threads.shutdown(wait=False, cancel_futures=True)
 
     def _wait_for_work(self) -> bool:
-        """Block while there are no jobs. Return False once the loop is closing."""
+        """Block while no job can start, advance or end. Return False once the loop is closing."""
+
+        def has_work() -> bool:
+            can_start = bool(self._waiting) and len(self._lanes) < self._limits.lanes
+            return can_start or bool(self._cancelled) or any(lane.has_room for lane in self._lanes.values())
+
         with self._lock:
-            self._lock.wait_for(lambda: self._closing or self._lanes or self._waiting)
+            self._lock.wait_for(lambda: self._closing or has_work())
             return not self._closing
 
     def _emit(self, events: Sequence[EngineEvent]) -> None:
