@@ -205,6 +205,7 @@ class VllmEngine(Engine):
             recurrent=bool(layout.state_groups),
             chunk_hashes=hashes,
             keys=self._prefixes.known_keys(hashes),
+            output_tokens=request.max_new_tokens if output_tokens is None else output_tokens,
         )
         cached = job.computed = self._prefixes.cached_tokens(job.keys_between(0, job.reusable_tokens))
         job.start = max([cached, *(job.tokens_shared_with(other) for other in self._jobs.values() if other.active)])
@@ -212,7 +213,7 @@ class VllmEngine(Engine):
             raise AdmissionError(
                 DeclineReason.PREFIX_GONE, f"expected {min_cached_tokens} cached tokens, but found {cached}"
             )
-        self._ledger.reserve(job.id, len(request.tokens) + request.max_new_tokens, job.keys_between(0, cached))
+        self._ledger.reserve(job.id, len(request.tokens) + job.output_tokens, job.keys_between(0, cached))
         self._assignments[assignment] = self._jobs[job.id] = job
         if cached:
             pages = {part.group: job.keys_between(part.start, part.end) for part in layout.needed(cached)}
@@ -221,6 +222,14 @@ class VllmEngine(Engine):
         if chunks := _chunks_to_restore(job, chain):
             job.stage, job.start = JobStage.RESTORING, job.page_start(chunks[-1].chunk.end)
         return Reservation(cached, chunks, hashes)
+
+    def grow(self, assignment: AssignmentId, output_tokens: int) -> None:
+        job = self._assignments.get(assignment)
+        if job and job.active and output_tokens > job.output_tokens:
+            self._ledger.grow(job.id, len(job.request.tokens) + output_tokens)
+            job.output_tokens = output_tokens
+            if job.stage in _IN_VLLM:
+                self._host.send(protocol.Grow(job.id, output_tokens))
 
     def submit(self, assignment: AssignmentId) -> None:
         job = self._assignments[assignment]
@@ -324,6 +333,7 @@ class VllmEngine(Engine):
         first_copies = new_pages.intersection(job.keys_between(job.computed, end))
         new_pages -= first_copies
         self._ledger.share(job.id, first_copies)
+        self._ledger.advance(job.id, end, prefilling=end < len(job.tokens))
         job.computed = end
         if end < len(job.tokens):
             yield PrefillProgress(job.assignment, end)
@@ -339,7 +349,8 @@ class VllmEngine(Engine):
             job = self._jobs[job_id]
             job.append(tokens)
             job.computed = len(job.tokens) - 1
-            self._ledger.decoded(job_id)
+            if 0 < job.computed % job.page_size <= len(tokens):  # The job has entered a page, and left a state behind.
+                self._ledger.advance(job_id, job.computed, prefilling=False)
             yield TokensGenerated(job.assignment, tokens, logprobs, prompt_logprobs)
             for chunk in self._prefixes.extend(job):
                 yield RangeCompleted(job.assignment, chunk)
@@ -376,10 +387,8 @@ class VllmEngine(Engine):
         pages = {part.group: job.keys_between(part.start, part.end) for part in chunk.ranges}
         counts = Counter({group: len(keys) for group, keys in pages.items()})
         # The windows of abandoned plans stay pinned until the job starts.
-        for group, count in counts.items():
-            limit = self.process.ready.needs.groups[group].prefill_pages
-            if len(job.loaded[group]) + job.loading[group] + count > limit:
-                raise RuntimeError("the restore was shortened too often for its sliding windows to fit the reservation")
+        loaded = Counter({group: len(indices) for group, indices in job.loaded.items()})
+        self._ledger.load(job.id, loaded + job.loading + counts)
 
         async def copy() -> None:
             try:
@@ -442,6 +451,7 @@ class VllmEngine(Engine):
             pages={group.name: pool for group in self._info.layout.groups},
             evicted_pages={"capacity": self._prefixes.evicted_pages},
             coalesced_jobs=self._count(JobStage.FOLLOWING),
+            delayed_jobs={job.assignment for job in self._jobs.values() if job.generated >= job.output_tokens},
             preemptions=self.last_update.preemptions,
             prefilled_tokens=self.last_update.prefilled_rows,
             draft_tokens=self.last_update.draft_tokens,

@@ -45,6 +45,7 @@ class Job:
         chunk_hashes: The hash of each full chunk of the input.
         keys: The key of each full page of `tokens`. Only those that are not passed in are computed.
         tokens: The input and the output so far.
+        output_tokens: The new tokens that are reserved.
         computed: Tokens whose KV cache is on the device.
         start: Where prefill began, or is expected to begin after a restore or after an earlier job's prefill.
         indexed_pages: Pages that the prefix index has seen.
@@ -71,6 +72,7 @@ class Job:
     tokens: array[int] = field(init=False, repr=False)
 
     stage: JobStage = JobStage.RESERVED
+    output_tokens: int = 0
     computed: int = 0
     start: int = 0
     indexed_pages: int = 0
@@ -158,4 +160,5 @@ class Job:
             request.choice_index,
             self.shared_tokens,
             tuple(self.keys),
+            self.output_tokens,
         )

@@ -7,12 +7,13 @@ import mmap
 from contextlib import asynccontextmanager
 from unittest.mock import patch
 
-from segue.continuation.layout import STATE_WINDOW, Layout, OpaqueGroup
+from segue.continuation.layout import Layout, OpaqueGroup
 from segue.controller.catalog_facts import Model
 from segue.controller.protocol import NO_PROMPT_LOGPROBS
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.host.needs import BlockNeeds, GroupNeeds
 from tests.services.worker.engines.driver import Driver
 from tests.services.worker.harness import until
 
@@ -27,20 +28,19 @@ def make_ready(
     """Describe a model with one layer group per window. As in Gemma, a sliding-window page takes several blocks."""
     layout = Layout(tuple(OpaqueGroup(window, page, 16 * page) for window in windows))
 
-    def needs(group: OpaqueGroup) -> protocol.GroupNeeds:
+    def needs(group: OpaqueGroup) -> GroupNeeds:
         if not group.window:
-            return protocol.GroupNeeds(1, CONTEXT // page, CONTEXT // page)
+            return GroupNeeds(group.name, 1, page)
         if group.recurrent:
-            return protocol.GroupNeeds(2, 3, 2)
-        prefill, decode = (-(-(group.window + tokens + drafts) // page) + 1 for tokens in (STEP_TOKENS - 1, 2))
-        return protocol.GroupNeeds(2, prefill, decode)
+            return GroupNeeds(group.name, 2, page, 2, 3, kept_tokens=1, scratch_blocks=drafts)
+        decode = -(-(group.window + 2 + drafts) // page) + 1
+        return GroupNeeds(group.name, 2, page, decode, decode + 1, group.window - 1, 2 * STEP_TOKENS // page)
 
-    scratch_blocks = 2 * drafts * (STATE_WINDOW in windows)
     return protocol.Ready(
         protocol.ModelDescription(layout, {}, {}, None, {group.name: (group.page_bytes,) for group in layout.groups}),
         block_size=page,
         total_blocks=blocks,
-        needs=protocol.BlockNeeds({group.name: needs(group) for group in layout.groups}, scratch_blocks, drafts),
+        needs=BlockNeeds(tuple(map(needs, layout.groups)), drafts),
         max_model_len=CONTEXT,
         vocab_size=512,
         max_num_seqs=4,

@@ -14,7 +14,7 @@ from segue.continuation.layout import STATE_WINDOW
 from segue.continuation.object_format import PAGES_TENSOR, ObjectMetadata
 from segue.continuation.objects import ObjectView, begin_object
 from segue.supervision import handle_crashes
-from segue_worker.engines.base import CheckpointRange, ChunkLoad, RangeCompleted
+from segue_worker.engines.base import AdmissionError, CheckpointRange, ChunkLoad, RangeCompleted
 from segue_worker.engines.vllm.connection import MAX_FAILED_COPIES, CopyError
 from segue_worker.engines.vllm.host import protocol
 from tests.services.worker.engines.driver import Driver, Run, prompt
@@ -89,14 +89,15 @@ async def test_loads_under_way_count_against_the_reserved_window() -> None:
         abandoned = start_load(driver, run, loads[-1])
         first = await host.take(protocol.Load)
         (shorter,) = driver.engine.plan_load(run.assignment, [loads[0].entry])
-        with pytest.raises(RuntimeError, match="shortened too often"):
+        other = driver.reserve(prompt(21 * PAGE, seed=1), PAGE)
+        with pytest.raises(AdmissionError):
             await start_load(driver, run, shorter)
-        await host.report(protocol.Copied(first.id, ()))
-        with pytest.raises(CopyError, match="no free blocks"):
-            await abandoned
+        driver.engine.release(other.assignment)
         loading = start_load(driver, run, shorter)
         second = await host.take(protocol.Load)
-        await host.report(protocol.Copied(second.id, tuple(second.pages)))
+        await host.report(protocol.Copied(first.id, ()), protocol.Copied(second.id, tuple(second.pages)))
+        with pytest.raises(CopyError, match="no free blocks"):
+            await abandoned
         await loading
 
 

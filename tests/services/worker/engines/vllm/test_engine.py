@@ -62,6 +62,23 @@ async def test_blocks_stay_reserved_until_the_host_has_released_them() -> None:
         assert_no_pages_in_use(driver.engine)
 
 
+async def test_growth_reaches_the_host_only_after_the_job_and_only_if_it_fits() -> None:
+    async with scripted() as (driver, host):
+        engine, run = driver.engine, driver.reserve(prompt(40), 10**6, output_tokens=1)
+        engine.grow(run.assignment, 2)
+        driver.submit(run)
+        submit = await host.take(protocol.Submit)
+        await host.report(protocol.Started(submit.job, 0), protocol.Prefilled(submit.job, 40, 40))
+        await host.report(sampled(submit.job, 7, 8))
+        with pytest.raises(AdmissionError):
+            engine.grow(run.assignment, 100 * PAGE)
+        assert submit.output_tokens == 2 and run.assignment in engine.stats().delayed_jobs
+        engine.grow(run.assignment, 3)
+        assert await host.take(protocol.Grow) == protocol.Grow(submit.job, 3) and not engine.stats().delayed_jobs
+        await host.report(protocol.Ended(submit.job, FinishReason.STOP))
+        engine.grow(run.assignment, 100 * PAGE)
+
+
 async def test_a_running_prompt_is_pinned_for_its_other_choices_and_counted_once() -> None:
     async with scripted() as (driver, host):
         tokens = prompt(90 * PAGE + 5)

@@ -40,6 +40,7 @@ class Allocator:
     def __init__(self, windows, blocks: int) -> None:
         self.ledger = BlockLedger(make_ready(windows, blocks))
         self.requests: list[Request] = []
+        self.in_flight: list[tuple[Request, int]] = []
         self._windows = windows
         self._cache: dict[bytes, object] = {}
 
@@ -59,22 +60,36 @@ class Allocator:
         self.requests.append(request)
 
     def step(self, request: Request) -> None:
-        pinned = set() if request.started else request.window_pages
+        held = request.window_pages
         if not request.started:
             hit = self._lookup(request.document, request.prompt)
             request.started, request.computed = True, len(hit) * PAGE
             request.blocks = [self._cache[key] for key in hit]
             self.ledger.start(request.id, hit)
+            held = set()
         start = request.computed
         end = request.computed = min(request.total, max(start + 1, min(request.prompt, start + STEP_TOKENS)))
         request.blocks += [object() for _ in range(len(request.blocks), -(-end // PAGE))]
-        request.window_pages = pinned | self._window_pages(start, end)
+        request.window_pages = held | self._window_pages(start, end)
+        self.in_flight.append((request, end))
         for key, block in zip(keys(request.document, end // PAGE), request.blocks, strict=False):
             if key not in self._cache and end > start:
                 self._cache[key] = block
                 self.ledger.share(request.id, [key] if end <= request.prompt else [])
-        if end >= request.prompt:
-            self.ledger.decoded(request.id)
+
+    def finish_step(self) -> None:
+        request, end = self.in_flight.pop(0)
+        if request in self.requests:
+            request.window_pages = self._window_pages(end, request.computed)
+            self.ledger.advance(request.id, end, prefilling=end < request.prompt)
+
+    def grow(self, request: Request, tokens: int) -> None:
+        before = self.ledger.available
+        try:
+            self.ledger.grow(request.id, request.total + tokens)
+            request.total += tokens
+        except AdmissionError:
+            assert self.ledger.available == before
 
     def release(self, request: Request) -> None:
         self.requests.remove(request)
@@ -91,7 +106,7 @@ class Allocator:
         return {
             (window, page)
             for window in filter(None, self._windows)
-            for page in range(max(0, start - window) // PAGE, -(-end // PAGE))
+            for page in range(max(0, start - max(1, window - 1)) // PAGE, -(-end // PAGE))
             if window != STATE_WINDOW or page in ((start - 1) // PAGE, (end - 1) // PAGE)
         }
 
@@ -105,8 +120,12 @@ def test_the_ledger_never_counts_fewer_blocks_than_are_used(windows, blocks: int
         action = rng.random()
         if action < 0.2 or not pool.requests:
             pool.admit(job, rng.randrange(2), rng.randint(1, 800), rng.randint(1, 8))
-        elif action < 0.85:
+        elif action < 0.7:
+            if len(pool.in_flight) == 2:
+                pool.finish_step()
             pool.step(rng.choice(pool.requests))
+        elif action < 0.85:
+            pool.grow(rng.choice(pool.requests), rng.randint(1, 40))
         elif action < 0.95:
             pool.release(rng.choice(pool.requests))
         else:
@@ -147,13 +166,25 @@ def test_a_job_that_misses_its_prefix_is_charged_for_its_own_copy() -> None:
         ledger.reserve(2, 1, [])
 
 
-def test_a_window_shrinks_after_prefill() -> None:
-    ledger = BlockLedger(make_ready((512,), blocks=100))
-    ledger.reserve(1, 3_000, [])
-    assert ledger.available == 100 - 2 * 21
-    for _ in range(3):
-        ledger.decoded(1)
-    assert ledger.available == 100 - 2 * 18
+def test_growth_takes_only_the_further_pages_and_fails_without_them() -> None:
+    ledger = BlockLedger(make_ready(blocks=10))
+    ledger.reserve(1, 8 * PAGE + 1, [])
+    with pytest.raises(AdmissionError, match="needs 2 KV cache blocks, and 1 are"):
+        ledger.grow(1, 10 * PAGE + 1)
+    for tokens, available in ((9 * PAGE, 1), (9 * PAGE + 1, 0), (10 * PAGE, 0)):
+        ledger.grow(1, tokens)
+        assert ledger.available == available
+
+
+def test_prefills_share_one_headroom_for_their_windows_until_the_last_has_ended() -> None:
+    ledger = BlockLedger(make_ready((512,), blocks=1_000))
+    for job in range(10):
+        ledger.reserve(job, 3_000, [])
+    assert ledger.available == 1_000 - 2 * (10 * 19 + 8)
+    for job in range(10):
+        ledger.start(job, [])
+        ledger.advance(job, 2_900, prefilling=False)
+    assert ledger.available == 1_000 - 2 * 10 * 18
 
 
 def test_a_short_turn_after_a_long_prefix_needs_no_room_for_whole_prefill_steps() -> None:
@@ -167,6 +198,16 @@ def test_recurrent_state_takes_a_few_blocks_whatever_the_length_and_more_with_dr
         ledger = BlockLedger(make_ready((None, STATE_WINDOW), blocks=100, drafts=drafts))
         ledger.reserve(1, 50 * PAGE, keys(0, 10))
         assert ledger.available == 100 - full_pages - 2 * (1 + 3 + drafts)
-        for _ in range(3):
-            ledger.decoded(1)
+        ledger.advance(1, 40 * PAGE, prefilling=False)
         assert ledger.available == 100 - full_pages - 2 * (2 + drafts)
+
+
+def test_a_second_state_is_reserved_only_until_a_job_has_entered_its_last_page() -> None:
+    ledger = BlockLedger(make_ready((None, STATE_WINDOW), blocks=100))
+    ledger.reserve(1, 10 * PAGE, [])
+    ledger.advance(1, 9 * PAGE + 5, prefilling=False)
+    assert ledger.available == 100 - 10 - 2
+    ledger.grow(1, 10 * PAGE + 8)
+    assert ledger.available == 100 - 11 - 2 * 2
+    ledger.advance(1, 10 * PAGE + 1, prefilling=False)
+    assert ledger.available == 100 - 11 - 2

@@ -18,6 +18,7 @@ memory, where they lie as in a stored object.
     Capture    Copied                                    likewise
     Release    Released                                  when the holder's job and loads have ended
     Submit     Started, Prefilled..., Sampled..., Ended  before the next step
+    Grow       none                                      before the next step
     Cancel     the job's Ended                           before the next step
     Ping       Pong                                      before the next step
 
@@ -39,6 +40,7 @@ import segue
 import segue_worker
 from segue.controller.protocol import FinishReason, PromptLogprobs, Sampling, TokenLogprobs
 from segue.token_ids import TOKEN_BYTES, TokenIds
+from segue_worker.engines.vllm.host.needs import BlockNeeds
 
 if TYPE_CHECKING:  # They need numpy, and the host must be able to report an interpreter that has no packages.
     from segue.continuation.fingerprint import NumericVariant
@@ -115,37 +117,6 @@ class ModelDescription:
     variant: NumericVariant
     sections: Mapping[str, tuple[int, ...]]
     draft_folder: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class GroupNeeds:
-    """What one layer group takes from vLLM's pool.
-
-    Attributes:
-        blocks_per_page: Blocks that one page takes.
-        prefill_pages: The most pages that a job uses at once. For a sliding window or recurrent state, this covers the
-            steps in flight.
-        decode_pages: The same, once no prefill step of the job can be in flight.
-    """
-
-    blocks_per_page: int
-    prefill_pages: int
-    decode_pages: int
-
-
-@dataclass(frozen=True, slots=True)
-class BlockNeeds:
-    """What a running job takes from vLLM's pool.
-
-    Attributes:
-        groups: Its pages, by layer group name.
-        scratch_blocks: Further blocks whatever its length, for ring buffers and the states after draft tokens.
-        lookahead_tokens: How far draft tokens can reach beyond its last token.
-    """
-
-    groups: Mapping[str, GroupNeeds]
-    scratch_blocks: int = 0
-    lookahead_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,6 +204,7 @@ class Submit:
         shared_tokens: The prefix that other workers have computed too. Prefill leaves a recurrent state at its last
             chunk boundary, and at that of the input.
         keys: The keys of the input's first pages. The host computes only those that follow.
+        output_tokens: The new tokens that are reserved, or None for all. After them, the job waits for a `Grow`.
     """
 
     job: int
@@ -245,6 +217,15 @@ class Submit:
     choice_index: int = 0
     shared_tokens: int = 0
     keys: Sequence[bytes] = field(default=(), repr=False)
+    output_tokens: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Grow:
+    """Raise a job's `output_tokens`. An unknown or ended job is ignored."""
+
+    job: int
+    output_tokens: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,7 +249,7 @@ class Ping:
     clear_cache: bool = False
 
 
-Command = Pin | Load | Capture | Submit | Cancel | Release | Ping
+Command = Pin | Load | Capture | Submit | Grow | Cancel | Release | Ping
 
 
 # --- Events ---

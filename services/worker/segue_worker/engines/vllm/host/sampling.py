@@ -72,19 +72,26 @@ class Translator:
         Raises:
             ValueError: If the job is invalid.
         """
+        room = self._max_context - len(submit.tokens)
+        reserved = submit.max_new_tokens if submit.output_tokens is None else submit.output_tokens
+        if not 0 < reserved <= room:
+            raise InvalidJobError(
+                f"the {reserved} reserved tokens of max_new_tokens={submit.max_new_tokens} must be positive and, with "
+                f"{len(submit.tokens)} prompt tokens, fit the context of {self._max_context}"
+            )
         request = GenerationRequest(
             request_id=str(submit.job),
             model="",
             tokens=submit.tokens,
             output_start=submit.output_start,
-            max_new_tokens=submit.max_new_tokens,
+            max_new_tokens=min(submit.max_new_tokens, room),
             sampling=submit.sampling,
             stop_token_ids=tuple(token for token in submit.stop_token_ids if token < self._vocab),
             choice_index=submit.choice_index,
         )
         self._validate(request)
         job = JobRequest(request, _sampling_parameters(request, self._vocab), self._masks(request))
-        job.on_v1 = self._speculates_on_v1
+        job.on_v1, job.reserved_tokens = self._speculates_on_v1, job.input_tokens + reserved
         return job
 
     def output(self, submit: Submit, output: StepOutput) -> Output:
@@ -111,11 +118,6 @@ class Translator:
         length, sampling = len(request.tokens), request.sampling
         if not 0 < request.output_start <= length:
             raise InvalidJobError(f"output_start={request.output_start} must be between 1 and the {length} tokens")
-        if not 0 < request.max_new_tokens <= self._max_context - length:
-            raise InvalidJobError(
-                f"max_new_tokens={request.max_new_tokens} must be positive and, with {length} prompt tokens, "
-                f"fit the context of {self._max_context}"
-            )
         validate_tokens(request.tokens, self._vocab)
         validate_sampling(sampling, self._vocab)
         validate_prompt_logprobs(request)
@@ -146,7 +148,7 @@ def _sampling_parameters(request: GenerationRequest, vocab: int) -> dict[str, An
         "logit_bias": clamped_bias(sampling, _MAX_BIAS) or None,
         "seed": choice_seed(request),
         "max_tokens": max_tokens,
-        "min_tokens": min(sampling.min_tokens, max_tokens),  # A slice may end before the minimum.
+        "min_tokens": min(sampling.min_tokens, max_tokens),  # An attempt may end before the minimum.
         "stop_token_ids": list(request.stop_token_ids),
         "logprobs": sampling.logprobs - 1 if sampling.logprobs else None,
         "prompt_logprobs": sampling.prompt_logprobs - 1 if request.scores_prompt else None,

@@ -1,7 +1,7 @@
 """Starts vLLM, runs its steps and the worker's commands, and reports what they did.
 
     thread     work
-    steps      adds and cancels jobs, and runs vLLM's steps; it sleeps while there is no job
+    steps      adds, grows and cancels jobs, and runs vLLM's steps; it sleeps while no job can run
     commands   reads the worker's socket, prepares jobs, pins pages and starts copies
     copies     finishes each copy when every rank has answered, and starts those that waited for it
 
@@ -85,7 +85,7 @@ class Server:
         self._pages = PageCache(core.pool, model.cache_groups)
         self._lock = threading.Lock()
         # The worker's admission bounds this queue.
-        self._inbox: queue.SimpleQueue[_Job | protocol.Cancel | protocol.Ping] = queue.SimpleQueue()
+        self._inbox: queue.SimpleQueue[_Job | protocol.Grow | protocol.Cancel | protocol.Ping] = queue.SimpleQueue()
         self._jobs: dict[int, _Job] = {}
         self._ending: list[_Job] = []  # Jobs that vLLM has finished, but that a step in flight may include.
         self._releasing: list[int] = []
@@ -111,7 +111,7 @@ class Server:
             match command := self._worker.receive():
                 case protocol.Submit():
                     self._submit(command)
-                case protocol.Cancel() | protocol.Ping():
+                case protocol.Grow() | protocol.Cancel() | protocol.Ping():
                     self._inbox.put(command)
                 case protocol.MapMemory():
                     self._map_memory()
@@ -179,11 +179,14 @@ class Server:
             if not self._core.step() and self._core.has_work():
                 time.sleep(_BLOCKED_RETRY_S)
 
-    def _between_steps(self, item: _Job | protocol.Cancel | protocol.Ping) -> None:
+    def _between_steps(self, item: _Job | protocol.Grow | protocol.Cancel | protocol.Ping) -> None:
         match item:
             case _Job():
                 self._pages.release_unusable(item.submit.job, partial(self._core.reusable_blocks, item.request))
                 self._core.add(item.request, item.submit.shared_tokens)
+            case protocol.Grow():
+                if job := self._jobs.get(item.job):
+                    self._core.budget.grow(job.request, job.request.input_tokens + item.output_tokens)
             case protocol.Cancel():
                 if self._core.abort(item.job):
                     self._jobs[item.job].cancelled = True

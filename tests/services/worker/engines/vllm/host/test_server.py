@@ -89,11 +89,11 @@ def prompt(length: int) -> tuple[int, ...]:
 
 def pages(host: Host, tokens: tuple[int, ...], chunk: int) -> protocol.PageKeys:
     keys = protocol.page_keys(ROOT, tokens[: (chunk + 1) * 256], PAGE)[chunk * 256 // PAGE :]
-    return dict.fromkeys(host.ready.needs.groups, keys)
+    return dict.fromkeys(host.ready.model.cache_groups, keys)
 
 
 def offsets(host: Host, place: int) -> dict[str, int]:
-    groups = enumerate(host.ready.needs.groups)
+    groups = enumerate(host.ready.model.cache_groups)
     return {group: FIRST_OFFSET + (2 * place + index) * PLACE_BYTES for index, group in groups}
 
 

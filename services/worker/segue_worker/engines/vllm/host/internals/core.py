@@ -95,6 +95,9 @@ class Core:
         # A connector can also delay a request, but vLLM ignores that if the request asks for prompt logprobs.
         is_ready = scheduler._handle_blocked_waiting_request
         scheduler._handle_blocked_waiting_request = lambda request: is_ready(request) and self.budget.fits(request)
+        # Otherwise the engine core would go on scheduling empty steps.
+        has_requests = scheduler.has_requests
+        scheduler.has_requests = lambda: scheduler.has_finished_requests() if self.budget.all_held() else has_requests()
         if any(group.recurrent for group in model.layout.groups):
             self._stop_at_states()
 
@@ -103,7 +106,7 @@ class Core:
             model=self._model,
             block_size=self.page_size,
             total_blocks=self.pool.free_blocks,
-            needs=self.budget.needs(),
+            needs=self.budget.needs,
             max_model_len=self._scheduler.max_model_len,
             vocab_size=self.engine.vllm_config.model_config.get_vocab_size(),
             max_num_seqs=self._scheduler.max_num_active_reqs,
@@ -129,6 +132,7 @@ class Core:
         def observed_schedule(*args: Any) -> Any:
             with lock:
                 self.budget.invalidate()
+                self.budget.grant_growth()
                 step = schedule(*args)
                 on_scheduled([self._rows(*scheduled) for scheduled in step.num_scheduled_tokens.items()])
                 return step
@@ -141,13 +145,14 @@ class Core:
             on_freeing(int(request.request_id), self._full_attention_blocks(request))
             return free(request, *args, **kwargs)
 
-        def observed_update(*args: Any) -> Any:
+        def observed_update(step: Any, *args: Any) -> Any:
             with lock:
                 self.budget.invalidate()
-                by_client = update(*args)
+                by_client = update(step, *args)
                 outputs = [output for batch in by_client.values() for output in batch.outputs]
                 sampled = {job: output for batch in by_client.values() for job, output in read_outputs(batch).items()}
                 on_done(sampled, [int(output.request_id) for output in outputs if output.finished])
+                self.budget.free_skipped(step.num_scheduled_tokens)
                 return by_client
 
         scheduler.schedule = observed_schedule

@@ -29,7 +29,12 @@ _FINISH_REASONS = {
 
 
 class JobRequest(Request):  # type: ignore[misc]
-    """A request that may already have output, and whose grammar Segue evaluates."""
+    """A request that may already have output, and whose grammar Segue evaluates.
+
+    Attributes:
+        input_tokens: Its length at the start, including earlier output.
+        reserved_tokens: The length at which it waits for its reservation to grow.
+    """
 
     on_v1 = False  # Whether it runs on an engine that `speculates_on_v1`.
 
@@ -45,6 +50,8 @@ class JobRequest(Request):  # type: ignore[misc]
         priority = 0 if request.resumed else 1
         super().__init__(request.request_id, prompt, params, None, priority=priority, reasoning_ended=True)
         self.append_output_token_ids(output)
+        self.input_tokens = len(request.tokens)
+        self.reserved_tokens = self._final_tokens = len(prompt) + self.max_tokens
         self.prefill_stats = None  # With these, the scheduler asserts that no output token is cached.
         self.masks = masks
         if masks:
@@ -56,8 +63,22 @@ class JobRequest(Request):  # type: ignore[misc]
         return _FINISH_REASONS.get(self.status)
 
     @property
+    def is_held(self) -> bool:
+        """Whether the request has generated all its reserved tokens."""
+        return bool(self.num_tokens >= self.reserved_tokens)
+
+    @property
+    def _room(self) -> float:
+        """The tokens that the next step may add, whatever the step in flight adds. vLLM itself enforces the end."""
+        if self.reserved_tokens >= self._final_tokens:
+            return math.inf
+        return int(self.reserved_tokens - self.num_tokens - self.num_output_placeholders)
+
+    @property
     def next_decode_eligible_step(self) -> float:
         """The scheduler skips a running request until this step."""
+        if self._room < 1:
+            return math.inf
         ready = self.masks is None or self.masks.can_join_step(token_pending=self.num_output_placeholders > 0)
         return 0 if ready else math.inf
 
@@ -68,11 +89,12 @@ class JobRequest(Request):  # type: ignore[misc]
     @property
     def spec_token_ids(self) -> list[int]:
         """The draft tokens for the next step, each of which needs a mask."""
-        if self.masks and self.masks.is_slow:
+        if not self._drafts or (self.masks and self.masks.is_slow):
             return []
+        room = self._room
         if self.on_v1 and (missing := self.sampling_params.min_tokens - self.num_output_tokens) > 0:
-            return self._drafts[: missing - 1]  # After more drafts, V1 would forbid a stop token that is due.
-        return self._drafts
+            room = min(room, missing)  # After more drafts, V1 would forbid a stop token that is due.
+        return self._drafts if len(self._drafts) < room else self._drafts[: max(0, int(room) - 1)]
 
     @spec_token_ids.setter
     def spec_token_ids(self, drafts: list[int]) -> None:
