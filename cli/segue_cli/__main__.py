@@ -50,7 +50,7 @@ Models = Annotated[
     typer.Option(
         "--model",
         metavar="MODEL",
-        help="A Hugging Face model id, a model folder, or tiny (random weights); may be repeated.",
+        help="A Hugging Face model id, s3://BUCKET/PREFIX, a model folder, or tiny (random weights); may be repeated.",
         show_default=f"{DEFAULT_MODEL}, or the remote server's",
     ),
 ]

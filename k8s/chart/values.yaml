@@ -5,8 +5,8 @@
 # An entry needs `source`, and may override anything under `worker`:
 #
 #   qwen:
-#     source: Qwen/Qwen3-8B@COMMIT   # A Hugging Face id with a revision, or a path in one of the `volumes`.
-#     name: qwen3                    # The name in the API. The default is the source without its revision.
+#     source: Qwen/Qwen3-8B@COMMIT   # A Hugging Face id with a revision, s3://BUCKET/PREFIX, or a path in one of the `volumes`.
+#     name: qwen3                    # The name in the API. The default is the source without its revision, or the end of PREFIX.
 #     engine: vllm
 #     args: [--max-model-len=32768]
 #     gpus: 1
@@ -32,7 +32,7 @@ worker:
     # KEDA adds workers above this many concurrent requests per worker, or this average wait for a prefill.
     targetRequests: 8
     targetQueueSeconds: 1
-    # How long demand must stay low before a worker is removed.
+    # How long demand must stay low before a worker is removed. A held request is demand.
     idleSeconds: 900
   # An old pod stops without waiting for a new one, so a rollout finishes without a spare GPU.
   # If there is always a spare one, `maxUnavailable: 0` keeps the full capacity.
@@ -81,7 +81,7 @@ ingress:
     shutdown_delay_s: 10
     shutdown_grace_s: 300
     # This includes the time for which a request is held.
-    request_deadline_s: 1800
+    request_deadline_s: 2700
     # Streams and held requests then outlast the replacement of the last router.
     router_wait_s: 60
 
@@ -94,8 +94,9 @@ router:
     shutdown_grace_s: 60
   # The table [router.pool] of docs/settings.md.
   pool:
-    # How long a request is held for a model without workers. It must cover a new node, the image and the weights.
-    no_coverage_wait_s: 900
+    # How long a request is held for a model without workers. A new node, the image, the weights and compiling
+    # take about 15 minutes together. Keep it below the ingress's request_deadline_s.
+    no_coverage_wait_s: 1800
 
 catalog:
   replicas: 2

@@ -385,7 +385,7 @@ data:
       ]
     }
   minio_setup.py: |
-    """Create MinIO's bucket, and a user with its policy for each of the catalog and the workers.
+    """Create MinIO's buckets, and a user with its policy for each of the catalog and the workers.
   
     This runs beside MinIO at every start, so the root key never leaves that pod. The pod turns ready when it is done.
     """
@@ -407,8 +407,9 @@ data:
         retries = urllib3.Retry(total=120, backoff_factor=0.1, backoff_max=1, status_forcelist=[503])
         http = urllib3.PoolManager(ca_certs=os.environ["CA_FILE"], timeout=30, retries=retries)
         client = Minio(endpoint, credentials=root, http_client=http)
-        if not client.bucket_exists(bucket):
-            client.make_bucket(bucket)
+        for name in (bucket, f"{bucket}-models"):
+            if not client.bucket_exists(name):
+                client.make_bucket(name)
         admin = MinioAdmin(endpoint=endpoint, credentials=root, http_client=http)
         for service in ("catalog", "worker"):
             user = os.environ[f"{service.upper()}_ACCESS_KEY"]
@@ -440,6 +441,12 @@ data:
           "Effect": "Allow",
           "Action": ["s3:GetObject", "s3:PutObject", "s3:AbortMultipartUpload"],
           "Resource": ["arn:aws:s3:::BUCKET/v1/*", "arn:aws:s3:::BUCKET/probe/*"]
+        },
+        {
+          "Sid": "ReadModels",
+          "Effect": "Allow",
+          "Action": ["s3:ListBucket", "s3:GetObject"],
+          "Resource": ["arn:aws:s3:::BUCKET-models", "arn:aws:s3:::BUCKET-models/*"]
         }
       ]
     }
@@ -759,7 +766,7 @@ spec:
             - {name: SEGUE_INGRESS_KEYS_FILE, value: "/etc/segue/keys/keys.toml"}
             - {name: SEGUE_INGRESS_LISTEN, value: "0.0.0.0:8000"}
             - {name: SEGUE_INGRESS_METRICS_LISTEN, value: "0.0.0.0:9100"}
-            - {name: SEGUE_INGRESS_REQUEST_DEADLINE_S, value: "1800"}
+            - {name: SEGUE_INGRESS_REQUEST_DEADLINE_S, value: "2700"}
             - {name: SEGUE_INGRESS_ROUTERS, value: "segue-routers:7000"}
             - {name: SEGUE_INGRESS_ROUTER_WAIT_S, value: "60"}
             - {name: SEGUE_INGRESS_SHUTDOWN_DELAY_S, value: "10"}
@@ -833,7 +840,7 @@ spec:
         prometheus.io/scrape: "true"
         segue/config: |-
           [router.pool]
-          no_coverage_wait_s = 900
+          no_coverage_wait_s = 1800
     spec:
       # Service links would inject SEGUE_* variables that look like settings.
       enableServiceLinks: false
@@ -929,7 +936,7 @@ metadata:
     segue/model: "smollm"
 spec:
   replicas: 2
-  # A new pod may wait for a node, the image and the weights.
+  # A new pod may wait for a node, the image and the weights for as long as requests are held for it.
   progressDeadlineSeconds: 2400
   strategy:
     rollingUpdate:
@@ -1213,7 +1220,7 @@ spec:
         app.kubernetes.io/part-of: segue
         app.kubernetes.io/name: segue-minio
       annotations:
-        segue/setup-checksum: 848d80961631c10325b421e78a42efb1c324daf4ff75b75d52ff51969727576b
+        segue/setup-checksum: d26143f1fceb76cfe93f1f713f64813a1ad20cda74ef650b0825a35502cc3b85
     spec:
       automountServiceAccountToken: false
       # Service links would inject SEGUE_* variables that look like settings.

@@ -929,7 +929,7 @@ spec:
             - {name: SEGUE_INGRESS_KEYS_FILE, value: "/etc/segue/keys/keys.toml"}
             - {name: SEGUE_INGRESS_LISTEN, value: "0.0.0.0:8000"}
             - {name: SEGUE_INGRESS_METRICS_LISTEN, value: "0.0.0.0:9100"}
-            - {name: SEGUE_INGRESS_REQUEST_DEADLINE_S, value: "1800"}
+            - {name: SEGUE_INGRESS_REQUEST_DEADLINE_S, value: "2700"}
             - {name: SEGUE_INGRESS_REQUEST_MEMORY_BYTES, value: "1536MiB"}
             - {name: SEGUE_INGRESS_ROUTERS, value: "segue-routers:7000"}
             - {name: SEGUE_INGRESS_ROUTER_WAIT_S, value: "60"}
@@ -1002,7 +1002,7 @@ spec:
         prometheus.io/scrape: "true"
         segue/config: |-
           [router.pool]
-          no_coverage_wait_s = 900
+          no_coverage_wait_s = 1800
     spec:
       # Service links would inject SEGUE_* variables that look like settings.
       enableServiceLinks: false
@@ -1117,7 +1117,7 @@ metadata:
     app.kubernetes.io/name: segue-worker
     segue/model: "qwen"
 spec:
-  # A new pod may wait for a node, the image and the weights.
+  # A new pod may wait for a node, the image and the weights for as long as requests are held for it.
   progressDeadlineSeconds: 2400
   strategy:
     rollingUpdate:
@@ -1527,10 +1527,10 @@ spec:
             )
               unless on (namespace, model_name) (segue_worker_queue_seconds and ignoring (model_name) segue_worker_registered == 1)
               and on (namespace) (max_over_time(segue_router_uncovered[5m]) > 0 or increase(segue_router_uncovered_refused_total[5m]) > 0)
-          for: 15m
+          for: 25m
           labels: {severity: critical}
           annotations:
-            summary: A model has had requests but no worker for 15 minutes.
+            summary: A model has had requests but no worker for 25 minutes.
             runbook: docs/runbook.md#seguemodelhasnoworkers
         - alert: SegueOverloaded
           expr: >-

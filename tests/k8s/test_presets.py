@@ -88,7 +88,14 @@ class TestEveryPreset:
 
     def test_holds_a_request_while_a_gpu_node_starts(self, name: str) -> None:
         router, ingress = (preset(name).pod(role).settings() for role in ("router", "ingress"))
-        assert 600 < router.pool.no_coverage_wait_s < ingress.request_deadline_s
+        cold_start_s, hold_s = 15 * 60, router.pool.no_coverage_wait_s
+        assert hold_s >= 2 * cold_start_s
+        assert ingress.background_deadline_s >= ingress.request_deadline_s >= hold_s + 600, "time for the answer"
+        worker = preset(name).pod("worker")
+        assert worker.workload["spec"]["progressDeadlineSeconds"] > hold_s
+        assert worker.settings().startup_wait_s > hold_s
+        for probe in ("startupProbe", "livenessProbe"):
+            assert worker.containers[0][probe]["httpGet"]["path"] == "/healthz", "which answers during the start"
 
 
 @pytest.mark.parametrize("name", PRESETS)

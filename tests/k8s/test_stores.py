@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import httpx2
@@ -32,10 +33,12 @@ from segue_cli.embedded.etcd import ETCD
 from segue_cli.embedded.minio import MINIO
 from segue_cli.embedded.ports import free_ports
 from segue_cli.secrets.folder import load_or_create
+from segue_worker.models.source import open_model
 from tests.k8s.rendering import Object, environment, preset
 from tests.services.catalog.support.etcd_servers import etcd_client
 from tests.services.catalog.support.factories import TOKENS, object_keys
 from tests.services.catalog.support.server import job_result, running_catalog
+from tests.services.worker.models.shards import sharded_model
 from tests.support.servers import BackgroundSupervisor
 
 pytestmark = pytest.mark.slow
@@ -179,3 +182,25 @@ def test_workers_cannot_touch_responses_and_the_catalog_cannot_write_chunks(stor
             with pytest.raises(StoreDeniedError):
                 worker.remove(key)
             catalog.remove(key)
+
+
+def test_workers_can_only_read_models_and_the_catalog_cannot_reach_them(stores: Stores, tmp_path: Path) -> None:
+    root_keys = {f"{key.lower()}_key": stores.variables("setup")[f"ROOT_{key}_KEY"] for key in ("ACCESS", "SECRET")}
+    users = (replace(stores.worker_s3(), **root_keys), stores.worker_s3(), stores.catalog_settings().s3_config())
+    root, worker, catalog = (
+        S3Client(replace(user, bucket="segue-models"), connections=1, timeout_s=60) for user in users
+    )
+    files = sharded_model()
+    with closing(root), closing(worker), closing(catalog):
+        # The prefix is one that both services may change in the bucket of the KV cache.
+        assert all(root.put(f"v1/{name}", body, overwrite=False) for name, body in files.items())
+        for client in (worker, catalog):
+            for key in ("v1/config.json", "v1/new.safetensors", "models/config.json"):
+                for change in (partial(client.put, body=b"", overwrite=True), client.remove, client.create_upload):
+                    with pytest.raises(StoreDeniedError):
+                        change(key)
+        with pytest.raises(StoreDeniedError):
+            catalog.list_objects("")
+    model = open_model("s3://segue-models/v1", tmp_path, lambda *_: None, store=stores.worker_s3())
+    folder = model.fetch_weights(lambda *_: None)
+    assert {name: (folder / name).read_bytes() for name in files} == files

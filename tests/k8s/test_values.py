@@ -40,6 +40,14 @@ def test_scaling_restarts_no_worker() -> None:
     assert (pod.workload["spec"]["replicas"], pod.template) == (0, preset("evaluation").pod("worker").template)
 
 
+def test_a_model_comes_from_a_bucket_and_its_worker_knows_the_limit_on_its_disk() -> None:
+    model = "{source: 's3://segue-models/qwen/v2/', resources: {limits: {ephemeral-storage: '9000000000'}}}"
+    settings = rendered(f"models: {{smollm: {model}}}").pod("worker").settings()
+    assert (settings.model, settings.model_name) == ("s3://segue-models/qwen/v2/", "v2")
+    assert settings.disk_limit_bytes == 9_000_000_000
+    assert preset("evaluation").pod("worker").settings().disk_limit_bytes is None
+
+
 def test_null_removes_an_inherited_limit() -> None:
     rendering = rendered("models: {qwen: {scaling: {max: null}, resources: {limits: {cpu: null}}}}", "production")
     assert "cpu" not in rendering.pod("worker").containers[0]["resources"]["limits"]
@@ -157,6 +165,9 @@ def test_the_http_route_does_not_cut_streams() -> None:
         ("model: {}", "model"),
         ("models: {Big_One: {source: tiny}}", "Big_One"),
         ("models: {a: {gpus: 1}}", "source"),
+        ("models: {a: {source: 's3://other/qwen'}}", "has its models under s3://segue-models/"),
+        ("{s3: {endpoint: 'https://s3'}, models: {a: {source: 's3://segue/qwen'}}}", "use another bucket"),
+        ("models: {a: {source: 's3://'}}", "s3://BUCKET/PREFIX"),
         ("models: {a: {source: Qwen/Qwen3-8B}}", "models.a: source is Qwen/Qwen3-8B; give"),
         ("models: {smollm: {scaling: {max: 1}}}", "at least scaling.min, which is 2"),
         ("worker: {args: [--x]}", "use `settings`"),

@@ -18,7 +18,10 @@ OLD_COMMIT = "b" * 40
 
 
 class Hub(ThreadingHTTPServer):
-    """Serves `MODEL`, with `files` on its main branch and `old_files` at `OLD_COMMIT`."""
+    """Serves `MODEL`, with `files` on its main branch and `old_files` at `OLD_COMMIT`.
+
+    The next downloads of a file suffer its `faults` in turn: "cut" ends the body 100 bytes early, and "503" refuses.
+    """
 
     def __init__(self, root: Path) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -26,8 +29,15 @@ class Hub(ThreadingHTTPServer):
         self.files: dict[str, bytes] = {}
         self.old_files: dict[str, bytes] = {}
         self.errors: dict[str, tuple[int, str]] = {}
+        self.faults: dict[str, list[str]] = {}
+        self.ranges: list[str] = []
         self.requested: list[str] = []
         self.tokens: set[str] = set()
+
+
+def _entry(name: str, body: bytes) -> dict[str, object]:
+    lfs = {"size": len(body), "sha256": hashlib.sha256(body).hexdigest(), "pointerSize": 0}
+    return {"rfilename": name, "size": len(body), "lfs": lfs}
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -42,9 +52,15 @@ class Handler(BaseHTTPRequestHandler):
         name = self.path.partition(f"/resolve/{commit}/")[2] or "info"
         hub.requested.append(name)
         hub.tokens.add(self.headers["Authorization"])
-        info = {"id": MODEL, "sha": commit, "siblings": [{"rfilename": n, "size": len(files[n])} for n in files]}
+        info = {"id": MODEL, "sha": commit, "siblings": [_entry(*file) for file in files.items()]}
         body = json.dumps(info).encode() if name == "info" else files[name]
         status, code = hub.errors.get(name, (200, ""))
+        fault = hub.faults[name].pop(0) if self.command == "GET" and hub.faults.get(name) else ""
+        if fault == "503":
+            status, body = 503, b""
+        elif wanted := self.headers["Range"]:
+            hub.ranges.append(wanted)
+            status, body = 206, body[int(wanted.removeprefix("bytes=").partition("-")[0]) :]
         self.send_response(status)
         self.send_header("X-Error-Code", code)
         self.send_header("X-Repo-Commit", commit)
@@ -52,7 +68,7 @@ class Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         if self.command == "GET":
-            self.wfile.write(body)
+            self.wfile.write(body[:-100] if fault == "cut" else body)
 
     do_HEAD = do_GET
 

@@ -70,7 +70,7 @@ class ClusterSpec:
 
     Attributes:
         state: Folder for all data that outlives the run.
-        models: Hugging Face ids, model folders, or `tiny`.
+        models: Hugging Face ids, S3 URLs, model folders, or `tiny`.
         workers: Number of workers per model.
         routers: Number of routers.
         ingresses: Number of ingresses. Only the first listens on `port`.
@@ -79,7 +79,7 @@ class ClusterSpec:
         port: Port of the HTTP API. 0 chooses a free one.
         engine: The workers' engine. The echo engine needs no weights and ignores `models`.
         servers: The remote engine's servers, which replace `models` and `workers`.
-        model_cache: Folder for the test model and links to downloads.
+        model_cache: Folder for the test model, and for downloads or links to them.
         otlp_endpoint: URL of a trace collector.
         model_options: The NAME=VALUE arguments of each option that concerns only the model that is served as NAME.
         worker_settings: Further worker settings by name, such as `{"lanes": "4"}`.

@@ -65,9 +65,10 @@ async def prepare(
     assert process.stdout is not None and process.stderr is not None
     folder, error = None, ""
     try:
-        async with asyncio.timeout(_PREPARE_TIMEOUT_S):
+        async with asyncio.timeout(_PREPARE_TIMEOUT_S) as timeout:
             stderr = asyncio.ensure_future(process.stderr.read())
             async for line in process.stdout:
+                timeout.reschedule(asyncio.get_running_loop().time() + _PREPARE_TIMEOUT_S)
                 event = json.loads(line)
                 if "stage" in event:
                     progress(str(event["stage"]), float(event["fraction"]))
@@ -76,7 +77,7 @@ async def prepare(
             error = error or (await stderr).decode(errors="replace").strip().rpartition("\n")[2]
     except TimeoutError:
         error = (
-            f"model {model!r} was not ready after {_PREPARE_TIMEOUT_S:.0f} s. "
+            f"model {model!r} made no progress for {_PREPARE_TIMEOUT_S:.0f} s. "
             "Download it with `hf download`, or pass a local model folder"
         )
     finally:

@@ -1,4 +1,4 @@
-"""Create MinIO's bucket, and a user with its policy for each of the catalog and the workers.
+"""Create MinIO's buckets, and a user with its policy for each of the catalog and the workers.
 
 This runs beside MinIO at every start, so the root key never leaves that pod. The pod turns ready when it is done.
 """
@@ -20,8 +20,9 @@ def set_up(endpoint: str, bucket: str) -> None:
     retries = urllib3.Retry(total=120, backoff_factor=0.1, backoff_max=1, status_forcelist=[503])
     http = urllib3.PoolManager(ca_certs=os.environ["CA_FILE"], timeout=30, retries=retries)
     client = Minio(endpoint, credentials=root, http_client=http)
-    if not client.bucket_exists(bucket):
-        client.make_bucket(bucket)
+    for name in (bucket, f"{bucket}-models"):
+        if not client.bucket_exists(name):
+            client.make_bucket(name)
     admin = MinioAdmin(endpoint=endpoint, credentials=root, http_client=http)
     for service in ("catalog", "worker"):
         user = os.environ[f"{service.upper()}_ACCESS_KEY"]

@@ -4,7 +4,8 @@
 {{- range $key, $entry := .Values.models }}
 {{- if $entry }}
   {{- $model := mergeOverwrite (deepCopy $.Values.worker) (deepCopy $entry) }}
-  {{- $_ := set $model "name" ($model.name | default (splitList "@" $model.source | first)) }}
+  {{- $name := hasPrefix "s3://" $model.source | ternary (base $model.source) $model.source }}
+  {{- $_ := set $model "name" ($model.name | default (splitList "@" $name | first)) }}
   {{- $_ = set $model.scaling "max" ($model.scaling.max | default $model.scaling.min) }}
   {{- $_ = set $model "autoscaled" (gt (int $model.scaling.max) (int $model.scaling.min)) }}
   {{- /* Helm drops a null only where it overrides a default of the same path. */}}
@@ -25,8 +26,14 @@
 {{/* The first mistake that the schema cannot see, if any. Takes the root context and a model. */}}
 {{- define "segue.model.problem" -}}
 {{- $model := index . 1 }}
-{{- if not (regexMatch "^(tiny|/.+|[^/@ ]+/[^/@ ]+@[^/@ ]+)$" $model.source) -}}
-source is {{ $model.source }}; give an absolute path or OWNER/NAME@COMMIT, so that every pod gets the same weights (or @main to follow the branch)
+{{- $s3 := (index . 0).Values.s3 }}
+{{- $bucket := regexFind "^s3://[^/]+" $model.source | trimPrefix "s3://" }}
+{{- if not (regexMatch "^(tiny|/.+|s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[^/ ]+)*/?|[^/@ ]+/[^/@ ]+@[^/@ ]+)$" $model.source) -}}
+source is {{ $model.source }}; give an absolute path, s3://BUCKET/PREFIX or OWNER/NAME@COMMIT, so that every pod gets the same weights (or @main to follow the branch)
+{{- else if and $bucket (not $s3.endpoint) (ne $bucket (print $s3.bucket "-models")) -}}
+source is {{ $model.source }}, but the bundled MinIO has its models under s3://{{ $s3.bucket }}-models/; upload it there, or set s3.endpoint
+{{- else if eq $bucket $s3.bucket -}}
+source is {{ $model.source }}, in the bucket of the KV cache; use another bucket, which workers can only read
 {{- else if lt (int $model.scaling.max) (int $model.scaling.min) -}}
 scaling.max is {{ $model.scaling.max }}; raise it to at least scaling.min, which is {{ $model.scaling.min }}
 {{- else if and $model.args (ne $model.engine "vllm") -}}
@@ -81,6 +88,10 @@ settings:
   served_model_name: {{ quote $model.name }}
   engine: {{ $model.engine }}
   cache_dir: /data/models
+  {{- if and (dig "limits" "ephemeral-storage" "" $model.resources) (not (or $disk.persistent $disk.storageClass)) }}
+  # The kubelet enforces this by eviction, and the file system shows the whole node's disk.
+  disk_limit_bytes: {valueFrom: {resourceFieldRef: {resource: limits.ephemeral-storage, divisor: "1"}}}
+  {{- end }}
   {{- if $model.gpus }}
   device: cuda
   {{- end }}

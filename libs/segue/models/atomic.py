@@ -27,7 +27,7 @@ def build_once(final: Path, build: Callable[[Path], None], progress: Progress = 
     """
     if final.exists():
         return final
-    partial = final.with_name(f".{final.name}.partial")
+    partial = partial_path(final)
     try:
         final.parent.mkdir(parents=True, exist_ok=True)
         with _locked(final, progress):
@@ -48,6 +48,11 @@ def build_once(final: Path, build: Callable[[Path], None], progress: Progress = 
             f"{final} cannot be written ({error.strerror})", "Check the free space and permissions, or change cache_dir"
         ) from error
     return final
+
+
+def partial_path(final: Path) -> Path:
+    """Return the name under which `build_once` builds."""
+    return final.with_name(f".{final.name}.partial")
 
 
 def _remove(path: Path) -> None:

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import hashlib
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from segue.chunks.daemon_executor import DaemonExecutor
-from segue.models.atomic import build_once
+from segue.models.atomic import build_once, partial_path
 from segue.models.errors import ModelFilesError, ModelMissingError, SourceOutageError
 from segue.models.reference import BucketModel
 from segue.models.repository import METADATA_FILES, Repository, is_shard, retry
@@ -68,6 +68,9 @@ class BucketRepository(Repository):
     def finish(self) -> None:
         self._readers.shutdown()
         self._client.close()
+
+    def _other_copies(self, name: str) -> Iterable[Path]:
+        return [partial_path(self.folder / name)]
 
     def _list(self, prefix: str) -> dict[str, ListedObject]:
         """Return the objects that a model may need, by file name. No other name ever becomes a path."""

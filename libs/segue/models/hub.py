@@ -11,7 +11,7 @@ from __future__ import annotations
 import io
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
@@ -78,6 +78,7 @@ class _HubRepository(Repository):
         root = Path(constants.HF_HUB_CACHE).expanduser() / f"models--{model.repository.replace('/', '--')}"
         sizes = {file.rfilename: file.size or 0 for file in info.siblings or ()}
         super().__init__(str(model), root / "snapshots" / str(info.sha), sizes)
+        self._blobs = {file.rfilename: root / "blobs" / file.lfs.sha256 for file in info.siblings or () if file.lfs}
         # The client neither continues nor deletes the downloads of a process that was killed.
         for file in root.glob("blobs/*.incomplete"):
             with suppress(OSError):
@@ -95,6 +96,10 @@ class _HubRepository(Repository):
     def finish(self) -> None:
         with _explained_errors(self._model):
             _publish(self._link, self.folder)
+
+    def _other_copies(self, name: str) -> Iterable[Path]:
+        """Commits share the blob of a file that they do not change."""
+        return blob.parent.glob(f"{blob.name}*") if (blob := self._blobs.get(name)) else ()
 
     def _call(self, request: Callable[[], T]) -> T:
         return retry(_explained_errors(self._model)(request), self._wait_s)

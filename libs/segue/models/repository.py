@@ -9,7 +9,8 @@ import json
 import random
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -92,6 +93,14 @@ class Repository:
             ModelError: If the file cannot be downloaded or stored.
         """
 
+    def stored_bytes(self, name: str) -> int:
+        """Return how much of the disk space for a file is taken already, also by an unfinished download."""
+        if (self.folder / name).exists():
+            return self.sizes[name]
+        with suppress(OSError):  # Another process may be finishing it.
+            return min(self.sizes[name], sum(file.stat().st_blocks * 512 for file in self._other_copies(name)))
+        return 0
+
     def finish(self) -> None:
         """Note that `folder` now has every file that the engine needs."""
 
@@ -123,6 +132,10 @@ class Repository:
                 "Put all of the model's files beside its config.json",
             )
         return {name: self.sizes[name] for name in names or present}
+
+    def _other_copies(self, name: str) -> Iterable[Path]:
+        """Return the files outside `folder / name` that hold some or all of its bytes."""
+        return ()
 
     def _indexed_shards(self) -> list[str]:
         if WEIGHTS_INDEX not in self.sizes:

@@ -6,7 +6,6 @@ import shutil
 import threading
 from collections.abc import Mapping
 from concurrent.futures import FIRST_EXCEPTION, wait
-from pathlib import Path
 
 from segue.chunks.daemon_executor import DaemonExecutor
 from segue.continuation.fingerprint import TensorIdentity
@@ -20,9 +19,9 @@ _GIB = 1 << 30
 def check_room(repository: Repository, shards: Mapping[str, int], max_bytes: int | None) -> None:
     """Raise `ModelFilesError` if the missing shards exceed the disk's free space, or all shards exceed `max_bytes`."""
     folder, total = repository.folder, sum(shards.values())
-    if not (missing := sum(size for name, size in shards.items() if not (folder / name).exists())):
+    if not (missing := sum(size - repository.stored_bytes(name) for name, size in shards.items())):
         return
-    room = shutil.disk_usage(folder).free + _unfinished_bytes(folder) + total - missing
+    room = shutil.disk_usage(folder).free + total - missing
     room = room if max_bytes is None else max(0, min(room, max_bytes))
     if total > room:
         raise ModelFilesError(
@@ -76,8 +75,3 @@ def download(repository: Repository, shards: Mapping[str, int], progress: Progre
             future.cancel()
     progress(stage, 1.0)
     return {name: future.result() for name, future in futures.items()}
-
-
-def _unfinished_bytes(folder: Path) -> int:
-    """Return the disk space of interrupted downloads, which the next download takes over."""
-    return sum(file.stat().st_blocks * 512 for file in folder.glob(".*.partial"))

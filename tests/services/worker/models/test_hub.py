@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -55,6 +56,39 @@ async def test_downloads_only_needed_files_and_reports_progress(hub: Hub) -> Non
     assert fractions == sorted(fractions)
     assert any(0 < fraction < 0.5 for fraction in fractions), "progress within the first shard"
     assert fractions[-1] == 1
+
+
+async def test_a_shard_continues_after_a_cut_and_a_server_error(hub: Hub) -> None:
+    hub.files["one.safetensors"] = shard("a", 11 << 20)
+    hub.faults = {"one.safetensors": ["cut", "503"], "two.safetensors": ["503"], "info": ["503"]}
+    folder = await download(hub)
+    assert (folder / "one.safetensors").read_bytes() == hub.files["one.safetensors"]
+    assert hub.ranges == [f"bytes={10 << 20}-"] and not any(hub.faults.values())
+
+
+async def test_a_new_commit_needs_no_room_for_the_shards_that_it_shares(
+    hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hub.old_files = NEEDED | {"chat_template.jinja": b"old"}
+    await download(hub, f"{MODEL}@{OLD_COMMIT}")
+    (tmp_path / "sitecustomize.py").write_text(
+        "import shutil, types\nshutil.disk_usage = lambda _: types.SimpleNamespace(free=0)\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    hub.files["two.safetensors"] = shard("new")
+    with pytest.raises(ModelUnavailableError, match="there is room for"):
+        await download(hub)
+    hub.files["two.safetensors"] = NEEDED["two.safetensors"]
+    await download(hub)
+
+
+async def test_the_leftovers_of_a_killed_download_are_deleted(hub: Hub) -> None:
+    (blobs := hub.root / "hub" / "models--owner--model" / "blobs").mkdir(parents=True)
+    (blobs / "old.incomplete").touch()
+    os.utime(blobs / "old.incomplete", (0, 0))
+    (blobs / "running.incomplete").touch()
+    await download(hub)
+    assert [file.name for file in blobs.glob("*.incomplete")] == ["running.incomplete"]
 
 
 async def test_the_remote_engine_downloads_no_weights(hub: Hub) -> None:
