@@ -31,7 +31,7 @@ from segue_worker.engines.vllm.host.rank import RankCache, StepFence
 _CONNECT_TIMEOUT_S = 10.0  # The ranks have already connected when the host accepts them.
 
 
-@overrides()
+@overrides(adds=("_fence",))
 class SegueConnector(PassiveConnector):
     """Serves copies in a rank. In the scheduler, it makes vLLM wait for their blocks instead of preempting."""
 

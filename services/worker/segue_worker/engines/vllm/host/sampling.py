@@ -31,7 +31,6 @@ from segue_worker.engines.vllm.host.internals.requests import (
     prepare_sampling,
     speculates_on_v1,
 )
-from segue_worker.engines.vllm.host.internals.speculation import DraftCounter
 from segue_worker.engines.vllm.host.masks import JobMasks
 from segue_worker.engines.vllm.host.protocol import Ended, Output, Submit
 from segue_worker.engines.vllm_sampling import choice_seed, clamped_bias, distribution_parameters
@@ -49,11 +48,7 @@ _MAX_BIAS = 1e6  # An infinite bias would turn masked logits into NaN.
 
 
 class Translator:
-    """Converts between the protocol and one started engine core.
-
-    Attributes:
-        drafts: The counts of draft tokens so far.
-    """
+    """Converts between the protocol and one started engine core."""
 
     def __init__(self, config: Any, core: Any, tokenizer: Path | None) -> None:
         model = config.model_config
@@ -63,7 +58,6 @@ class Translator:
         # With a thread per lane, one slow grammar does not delay the masks of other jobs.
         self._grammar_threads = ThreadPoolExecutor(config.scheduler_config.max_num_seqs, thread_name_prefix="grammar")
         self._speculates_on_v1 = speculates_on_v1(config)
-        self.drafts = DraftCounter(core)
         prepare_sampling(config, core)
 
     def request(self, submit: Submit) -> JobRequest:

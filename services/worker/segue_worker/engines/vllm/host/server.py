@@ -244,8 +244,8 @@ class Server:
             return
         events, self._events = tuple(self._events), []
         cached, evicted = self._pages.take_changes()
-        drafts = self._translator.drafts
-        counts = self._core.preemptions, self._prefilled_rows, drafts.draft_tokens, drafts.accepted_tokens
+        scheduler = self._core.scheduler
+        counts = scheduler.preemptions, self._prefilled_rows, scheduler.draft_tokens, scheduler.accepted_tokens
         self._worker.send(protocol.Update(events, cached, evicted, self._core.pool.free_blocks, *counts))
 
     def _end_jobs(self) -> None:

@@ -13,15 +13,15 @@ import torch
 from safetensors.torch import save_file
 from vllm.utils.torch_utils import set_torch_threads_for_runtime
 from vllm.v1 import kv_cache_interface as specs
-from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.structured_output import StructuredOutputManager
 
 from segue.controller.protocol import GenerationRequest
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
+from segue_worker.engines.vllm.host.connector import Ranks
 from segue_worker.engines.vllm.host.internals.cache import model_facts
 from segue_worker.engines.vllm.host.internals.config import create_config, parse_arguments, prepare_process
-from segue_worker.engines.vllm.host.internals.core import Core
+from segue_worker.engines.vllm.host.internals.core import AsyncHostScheduler, Core
 from segue_worker.engines.vllm.host.internals.requests import JobRequest
 from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts, check_model, describe_model
 from segue_worker.engines.vllm.host.protocol import HostStartError
@@ -49,10 +49,11 @@ def core_without_a_model(blocks: int) -> Core:
     """Wrap vLLM's real scheduler, whose steps the test answers."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "config.json").write_text(json.dumps(LLAMA))
-        config = create_config({**REQUIRED, "model": folder, "skip_tokenizer_init": True, "block_size": 32})
+        own = {"model": folder, "skip_tokenizer_init": True, "kv_transfer_config": Ranks(Path(folder)).transfer_config}
+        config = create_config({**REQUIRED, **own, "block_size": 32})
     config.cache_config.num_gpu_blocks = blocks + 1
     cache = specs.KVCacheConfig(blocks + 1, [], [specs.KVCacheGroupSpec(["layer"], SPEC)])
-    scheduler = AsyncScheduler(config, cache, StructuredOutputManager(config), block_size=32, hash_block_size=32)
+    scheduler = AsyncHostScheduler(config, cache, StructuredOutputManager(config), block_size=32, hash_block_size=32)
     model = describe_model(
         model_facts(config), [CacheGroupFacts(None, 32, [LayerFacts(name="a", backend="", format={}, runs=(8,))])]
     )
@@ -138,7 +139,7 @@ class InternalsTest(unittest.TestCase):
             scheduler.update_from_output(step, ModelRunnerOutput(ids, rows, [[7] for _ in ids]))
             assert core.budget.spare_blocks() == 100 - 2 * len(scheduler.running)
             step = scheduler.schedule()
-        assert (scheduler.requests, core.preemptions) == ({}, 0)
+        assert (scheduler.requests, scheduler.preemptions) == ({}, 0)
 
     def test_a_job_that_joins_others_looks_up_its_prefix_once(self) -> None:
         core = core_without_a_model(blocks=100)

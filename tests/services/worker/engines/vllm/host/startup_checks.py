@@ -46,9 +46,9 @@ class StartupTest(unittest.TestCase):
             patch(Scheduler, "renamed", None)
 
     def test_an_override_of_a_missing_name_is_an_error(self) -> None:
-        subclass = type("Own", (Scheduler,), {"schedule": None, "renamed": None})
-        assert overrides(adds=("renamed",))(subclass) is subclass
-        with self.assertRaisesRegex(HostStartError, r"has no Scheduler\.renamed"):
+        subclass = type("Own", (Scheduler,), {"schedule": None, "_renamed": None})
+        assert overrides(adds=("_renamed",))(subclass) is subclass
+        with self.assertRaisesRegex(HostStartError, r"has no Scheduler\._renamed"):
             overrides()(subclass)
 
 

@@ -1,4 +1,4 @@
-"""vLLM's engine core and its scheduler."""
+"""vLLM's engine core, and the scheduler and KV connector that it loads from here."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import multiprocessing.connection
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from vllm.config import KVTransferConfig as KVTransferConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorMetadata, SupportsHMA
+from vllm.v1.core.sched.async_scheduler import AsyncScheduler
+from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor import Executor
 from vllm.v1.request import RequestStatus
@@ -26,9 +28,13 @@ from segue_worker.engines.vllm.host.protocol import (
 )
 
 
-@overrides()
+@overrides(adds=("_ignore",))
 class PassiveConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
     """A KV connector that takes no part in steps, and so works with full CUDA graphs."""
+
+    # Only the scheduler's instance has these.
+    cache_manager: Any
+    on_finished: Callable[[int, Sequence[Sequence[int]]], None]
 
     def _ignore(self, *args: Any, **kwargs: Any) -> None:
         pass
@@ -41,7 +47,11 @@ class PassiveConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
     def build_connector_meta(self, scheduler_output: Any) -> Any:
         return KVConnectorMetadata()
 
-    def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, None]:
+    def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
+        self.cache_manager = kv_cache_manager
+
+    def request_finished_all_groups(self, request: Any, block_ids: Sequence[Sequence[int]]) -> tuple[bool, None]:
+        self.on_finished(int(request.request_id), block_ids)
         return False, None
 
 
@@ -57,8 +67,75 @@ Rows = tuple[int, int, int]
 """A job, and the token positions [start, end) that a step computes for it."""
 
 
+class _StepObserver(NamedTuple):
+    lock: threading.Lock
+    on_scheduled: Callable[[Sequence[Rows]], None]
+    on_done: Callable[[Mapping[int, StepOutput], Sequence[int]], None]
+
+
+@overrides(adds=("preemptions", "draft_tokens", "accepted_tokens", "_rows"))
+class HostScheduler(Scheduler):  # type: ignore[misc]
+    """vLLM's scheduler, which also keeps to the block budget and reports each step. `Core` sets it up."""
+
+    core: Core
+    observer: _StepObserver
+    preemptions = draft_tokens = accepted_tokens = 0
+
+    def schedule(self, *args: Any) -> Any:
+        with self.observer.lock:
+            self.core.budget.invalidate()
+            self.core.budget.grant_growth()
+            step = super().schedule(*args)
+            self.observer.on_scheduled([self._rows(*scheduled) for scheduled in step.num_scheduled_tokens.items()])
+            return step
+
+    def update_from_output(self, step: Any, result: Any) -> Any:
+        with self.observer.lock:
+            self.core.budget.invalidate()
+            by_client = super().update_from_output(step, result)
+            outputs = [output for batch in by_client.values() for output in batch.outputs]
+            sampled = {job: output for batch in by_client.values() for job, output in read_outputs(batch).items()}
+            self.observer.on_done(sampled, [int(output.request_id) for output in outputs if output.finished])
+            self.core.budget.free_skipped(step.num_scheduled_tokens)
+            return by_client
+
+    def has_requests(self) -> Any:
+        # Otherwise the engine core would go on scheduling empty steps.
+        return self.has_finished_requests() if self.core.budget.all_held() else super().has_requests()
+
+    def make_spec_decoding_stats(self, _: Any, *, num_draft_tokens: int, num_accepted_tokens: int, **__: Any) -> None:
+        self.draft_tokens += num_draft_tokens
+        self.accepted_tokens += num_accepted_tokens
+
+    def _handle_blocked_waiting_request(self, request: Any) -> bool:
+        # A connector can also delay a request, but vLLM ignores that if the request asks for prompt logprobs.
+        return super()._handle_blocked_waiting_request(request) and self.core.budget.fits(request)
+
+    def _preempt_request(self, *args: Any, **kwargs: Any) -> None:
+        self.preemptions += 1
+        super()._preempt_request(*args, **kwargs)
+
+    def _mamba_block_aligned_split(self, request: Any, count: int, cached: int = 0, external: int = 0) -> Any:
+        # vLLM can offer a connector the states that it saves, but a connector cannot choose their positions.
+        count = self.core.stop_at_states(request, request.num_computed_tokens + cached, count)
+        return super()._mamba_block_aligned_split(request, count, cached, external)
+
+    def _rows(self, request_id: str, count: int) -> Rows:
+        end = self.requests[request_id].num_computed_tokens
+        return int(request_id), end - count, end
+
+
+class AsyncHostScheduler(HostScheduler, AsyncScheduler):  # type: ignore[misc]
+    """The scheduler for async scheduling."""
+
+
 def start_engine(config: Any) -> Any:
     """Load the model, and return vLLM's `EngineCore`."""
+    scheduling = config.scheduler_config
+    if scheduling.scheduler_cls is not None:
+        raise HostStartError(f"this model needs vLLM's scheduler {scheduling.scheduler_cls}: use --engine remote")
+    # Only the finished config says whether scheduling is async.
+    scheduling.scheduler_cls = AsyncHostScheduler if scheduling.async_scheduling else HostScheduler
 
     @overrides()
     class ReservingExecutor(Executor.get_class(config)):  # type: ignore[misc]
@@ -83,23 +160,20 @@ class Core:
     def __init__(self, engine: Any, model: ModelDescription) -> None:
         self.engine = engine
         self._model = model
-        self._scheduler = scheduler = engine.scheduler
-        managers = scheduler.kv_cache_manager.coordinator.single_type_managers  # One per cache group.
-        full = (group for group in model.layout.groups if not group.window)
-        self._full_managers = [managers[index] for group in full for index in model.cache_groups[group.name]]
-        self.connector = scheduler.connector
-        self.page_size: int = scheduler.block_size
-        self.pool = VllmBlockPool(scheduler, model)
+        self.scheduler: HostScheduler = engine.scheduler
+        self.scheduler.core = self
+        self.connector: PassiveConnector = self.scheduler.connector
+        self.page_size: int = self.scheduler.block_size
+        sizes = self.connector.cache_manager.coordinator.group_block_sizes
+        full = (index for group in model.layout.groups if not group.window for index in model.cache_groups[group.name])
+        self._full_blocks_per_page = {index: self.page_size // sizes[index] for index in full}  # By cache group.
+        self.pool = VllmBlockPool(self.connector.cache_manager, self.page_size, model)
         self.budget = BlockBudget(engine, model)
-        self.preemptions = 0
-        # A connector can also delay a request, but vLLM ignores that if the request asks for prompt logprobs.
-        is_ready = scheduler._handle_blocked_waiting_request
-        scheduler._handle_blocked_waiting_request = lambda request: is_ready(request) and self.budget.fits(request)
-        # Otherwise the engine core would go on scheduling empty steps.
-        has_requests = scheduler.has_requests
-        scheduler.has_requests = lambda: scheduler.has_finished_requests() if self.budget.all_held() else has_requests()
-        if any(group.recurrent for group in model.layout.groups):
-            self._stop_at_states()
+        require(self.scheduler, "num_prefill_lookahead")
+        if self.scheduler.mamba_partial_cache_hit:
+            raise HostStartError(
+                f"vLLM caches this model's recurrent state inside its blocks of {self.page_size} tokens"
+            )
 
     def describe(self) -> Ready:
         return Ready(
@@ -107,10 +181,10 @@ class Core:
             block_size=self.page_size,
             total_blocks=self.pool.free_blocks,
             needs=self.budget.needs,
-            max_model_len=self._scheduler.max_model_len,
+            max_model_len=self.scheduler.max_model_len,
             vocab_size=self.engine.vllm_config.model_config.get_vocab_size(),
-            max_num_seqs=self._scheduler.max_num_active_reqs,
-            max_num_batched_tokens=self._scheduler.max_num_scheduled_tokens,
+            max_num_seqs=self.scheduler.max_num_active_reqs,
+            max_num_batched_tokens=self.scheduler.max_num_scheduled_tokens,
         )
 
     def observe_steps(
@@ -125,40 +199,8 @@ class Core:
         `on_freeing` receives a finished or aborted job and its full-attention blocks, just before vLLM frees them.
         `on_done` receives the output of each job that has new tokens, and the jobs that have finished.
         """
-        scheduler = self._scheduler
-        schedule, preempt, update = scheduler.schedule, scheduler._preempt_request, scheduler.update_from_output
-        free = scheduler._free_request
-
-        def observed_schedule(*args: Any) -> Any:
-            with lock:
-                self.budget.invalidate()
-                self.budget.grant_growth()
-                step = schedule(*args)
-                on_scheduled([self._rows(*scheduled) for scheduled in step.num_scheduled_tokens.items()])
-                return step
-
-        def observed_preempt(request: Any, *args: Any, **kwargs: Any) -> None:
-            self.preemptions += 1
-            preempt(request, *args, **kwargs)
-
-        def observed_free(request: Any, *args: Any, **kwargs: Any) -> Any:
-            on_freeing(int(request.request_id), self._full_attention_blocks(request))
-            return free(request, *args, **kwargs)
-
-        def observed_update(step: Any, *args: Any) -> Any:
-            with lock:
-                self.budget.invalidate()
-                by_client = update(step, *args)
-                outputs = [output for batch in by_client.values() for output in batch.outputs]
-                sampled = {job: output for batch in by_client.values() for job, output in read_outputs(batch).items()}
-                on_done(sampled, [int(output.request_id) for output in outputs if output.finished])
-                self.budget.free_skipped(step.num_scheduled_tokens)
-                return by_client
-
-        scheduler.schedule = observed_schedule
-        scheduler._preempt_request = observed_preempt
-        scheduler._free_request = observed_free
-        scheduler.update_from_output = observed_update
+        self.scheduler.observer = _StepObserver(lock, on_scheduled, on_done)
+        self.connector.on_finished = lambda job, tables: on_freeing(job, self._full_attention_blocks(tables))
 
     def add(self, request: Any, shared_tokens: int = 0) -> None:
         """Queue a request. `shared_tokens` is that of `Submit`."""
@@ -168,10 +210,10 @@ class Core:
     def abort(self, job: int) -> bool:
         """Abort a job, and return False if it is unknown or already finished."""
         self.budget.invalidate()
-        return bool(self._scheduler.finish_requests(str(job), RequestStatus.FINISHED_ABORTED))
+        return bool(self.scheduler.finish_requests(str(job), RequestStatus.FINISHED_ABORTED))
 
     def has_work(self) -> bool:
-        return bool(self._scheduler.has_requests() or self.engine.batch_queue)
+        return bool(self.scheduler.has_requests() or self.engine.batch_queue)
 
     def step(self) -> bool:
         """Schedule a step and wait for it, or with async scheduling for the one before. Return whether it had rows."""
@@ -181,7 +223,7 @@ class Core:
 
     def reusable_blocks(self, request: Any) -> set[int]:
         """Return the cached blocks from which a request would start now."""
-        tables = self._scheduler.kv_cache_manager.get_computed_blocks(request)[0].blocks
+        tables = self.scheduler.kv_cache_manager.get_computed_blocks(request)[0].blocks
         return {block.block_id for table in tables for block in table}
 
     def shared_tokens(self, request: Any) -> int:
@@ -192,37 +234,24 @@ class Core:
         """
         return int(max(request.shared_tokens, request.shared_prefix_boundary))
 
-    def _stop_at_states(self) -> None:
-        """End a prefill step wherever the worker will store a recurrent state, which only the end of a step leaves.
+    def stop_at_states(self, request: Any, start: int, count: int) -> int:
+        """Shorten a prefill step of `count` tokens so that it ends wherever the worker will store a recurrent state.
 
-        The stop at the last page also keeps vLLM from saving that state in mid-step, which would take another block.
+        Only the end of a step leaves a state. The stop at the last page also keeps vLLM from saving that state in
+        mid-step, which would take another block.
         """
-        scheduler, chunk, page = self._scheduler, self._model.layout.chunking.chunk_tokens, self.page_size
-        if scheduler.mamba_partial_cache_hit:
-            raise HostStartError(f"vLLM caches this model's recurrent state inside its blocks of {page} tokens")
-        require(scheduler, "num_prefill_lookahead")
-        split = scheduler._mamba_block_aligned_split
+        chunk, page = self._model.layout.chunking.chunk_tokens, self.page_size
+        # A drafter that reads ahead cannot stop any closer to the end of the input.
+        last = request.num_tokens - max(1, self.scheduler.num_prefill_lookahead)
+        if start < last:
+            shared = min(self.shared_tokens(request), last)
+            stops = (shared // chunk * chunk, last // chunk * chunk, last // page * page)
+            count = min([count, *(stop - start for stop in stops if stop > start)])
+        return count
 
-        def split_at_states(request: Any, count: int, cached: int = 0, external: int = 0) -> Any:
-            start = request.num_computed_tokens + cached
-            # A drafter that reads ahead cannot stop any closer to the end of the input.
-            last = request.num_tokens - max(1, scheduler.num_prefill_lookahead)
-            if start < last:
-                shared = min(self.shared_tokens(request), last)
-                stops = (shared // chunk * chunk, last // chunk * chunk, last // page * page)
-                count = min([count, *(stop - start for stop in stops if stop > start)])
-            return split(request, count, cached, external)
-
-        scheduler._mamba_block_aligned_split = split_at_states
-
-    def _full_attention_blocks(self, request: Any) -> list[int]:
+    def _full_attention_blocks(self, tables: Sequence[Sequence[int]]) -> list[int]:
         """Return a request's blocks in token order, so that eviction takes all groups from the end."""
         columns = []  # Each has one block of every page.
-        for manager in self._full_managers:
-            table, count = manager.req_to_blocks.get(request.request_id, ()), self.page_size // manager.block_size
-            columns += [table[first::count] for first in range(count)]
-        return [block.block_id for block in chain.from_iterable(zip(*columns, strict=False))]
-
-    def _rows(self, request_id: str, count: int) -> Rows:
-        end = self._scheduler.requests[request_id].num_computed_tokens
-        return int(request_id), end - count, end
+        for index, count in self._full_blocks_per_page.items():
+            columns += [tables[index][first::count] for first in range(count)]
+        return list(chain.from_iterable(zip(*columns, strict=False)))

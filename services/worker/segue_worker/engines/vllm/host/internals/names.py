@@ -30,7 +30,7 @@ def patch(owner: Any, name: str, value: Any) -> None:
 
 
 def overrides(*, adds: tuple[str, ...] = ()) -> Callable[[_Class], _Class]:
-    """Decorate a subclass of vLLM's class, whose public attributes must all be inherited, except those that it `adds`.
+    """Decorate a subclass of vLLM's class, whose attributes must all be inherited, except those that it `adds`.
 
     Raises:
         HostStartError: If no base class has one of them.
@@ -38,7 +38,11 @@ def overrides(*, adds: tuple[str, ...] = ()) -> Callable[[_Class], _Class]:
 
     def check(cls: _Class) -> _Class:
         for name in vars(cls):
-            if not name.startswith("_") and name not in adds and not any(hasattr(base, name) for base in cls.__bases__):
+            if (
+                not name.startswith("__")
+                and name not in adds
+                and not any(hasattr(base, name) for base in cls.__bases__)
+            ):
                 raise _missing(cls.__bases__[0].__name__, name)
         return cls
 

@@ -20,14 +20,14 @@ class VllmBlockPool:
     offset of the block's last token in the page.
     """
 
-    def __init__(self, scheduler: Any, model: ModelDescription) -> None:
-        self._pool = scheduler.kv_cache_manager.block_pool
+    def __init__(self, cache_manager: Any, page_size: int, model: ModelDescription) -> None:
+        self._pool = cache_manager.block_pool
         require(
             self._pool, "hash_block_size", "get_cached_block", "get_new_blocks", "touch", "free_blocks", "evict_blocks"
         )
         require(self._pool.cached_block_hash_to_block, "get_one_block")
-        self._page_size: int = scheduler.block_size
-        self._block_sizes: Sequence[int] = scheduler.kv_cache_manager.coordinator.group_block_sizes
+        self._page_size = page_size
+        self._block_sizes: Sequence[int] = cache_manager.coordinator.group_block_sizes
         self._stored_offsets: dict[int, list[bytes]] = {}
         for group in model.layout.groups:
             for index in model.cache_groups[group.name]:
@@ -54,7 +54,10 @@ class VllmBlockPool:
         request.update_block_hashes()
 
     def observe(self, on_cached: Callable[[int], None], on_evicting: Callable[[int], None]) -> None:
-        """Report each block after it has entered the prefix cache, and just before it leaves."""
+        """Report each block after it has entered the prefix cache, and just before it leaves.
+
+        vLLM's KV events cannot do this. They name no block, arrive only after the next step, and copy every token.
+        """
         insert, remove = self._pool._insert_block_hash, self._pool._remove_cached_block_hashes
 
         def observed_insert(name: bytes, block: Any, num_tokens: int | None) -> None:

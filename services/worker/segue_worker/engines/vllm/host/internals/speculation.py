@@ -1,11 +1,10 @@
-"""Speculative decoding: the configurations that Segue supports, and the counts of draft tokens."""
+"""Speculative decoding: the configurations that Segue supports."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from segue_worker.engines.vllm.host.arguments import check_speculation
-from segue_worker.engines.vllm.host.internals.names import patch
 from segue_worker.engines.vllm.host.internals.versions import reuse_whole_pages_with_drafter, uses_v1_runner
 from segue_worker.engines.vllm.host.protocol import HostStartError
 
@@ -20,15 +19,3 @@ def configure_speculation(config: Any) -> None:
     if uses_v1_runner(config) and config.scheduler_config.async_scheduling:
         raise HostStartError("to speculate on vLLM's V1 model runner, add --no-async-scheduling to --vllm-args")
     reuse_whole_pages_with_drafter(config)
-
-
-class DraftCounter:
-    """Counts the draft tokens that a started engine core has verified, and those that it has accepted."""
-
-    def __init__(self, core: Any) -> None:
-        self.draft_tokens = self.accepted_tokens = 0
-        patch(core.scheduler, "make_spec_decoding_stats", self._count)
-
-    def _count(self, _stats: Any, *, num_draft_tokens: int, num_accepted_tokens: int, **_: Any) -> None:
-        self.draft_tokens += num_draft_tokens
-        self.accepted_tokens += num_accepted_tokens
