@@ -103,7 +103,7 @@ def unavailable(message: str, retry_after_s: float = 1.0, code: str = "service_u
 def deadline_exceeded(seconds: float) -> ApiError:
     return ApiError(
         504,
-        f"The request was not finished within {seconds:g} s: ask for fewer tokens, or raise the deadline.",
+        f"The request got no token for {seconds:g} s: try again, or raise the setting `request_deadline_s`.",
         "timeout_error",
         code="deadline_exceeded",
     )

@@ -105,9 +105,7 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
         choice_slots=Budget(settings.max_requests, tenants.are_several),
         directory=directory,
         demand=ModelDemand(directory, settings),
-        router_client=RouterClient(
-            tunnels, router_wait_s=settings.router_wait_s, slice_tokens=settings.output_slice_tokens
-        ),
+        router_client=RouterClient(tunnels, router_wait_s=settings.router_wait_s),
         response_store=response_store,
         background_store=BackgroundStoreClient(catalog, response_store),
         token_cache=TokenCache(int(settings.token_cache_bytes), settings.token_cache_max_tenants),

@@ -61,7 +61,7 @@ class IngressSettings(ServiceSettings):
     )
 
     request_deadline_s: Annotated[float, LIMITS] = Field(
-        600.0, gt=0, le=86_400, description="Maximum seconds for a request, or for each slice of a long answer"
+        600.0, gt=0, le=86_400, description="Maximum seconds that a request waits for its first or its next token"
     )
     max_requests: Annotated[int, LIMITS] = Field(
         1_024, ge=1, description="Maximum concurrent requests, not counting unfinished uploads; further ones get 429"
@@ -79,9 +79,6 @@ class IngressSettings(ServiceSettings):
         ge=1,
         le=10**15,
         description="Bucket space for each tenant's stored responses, unless the keys file sets the tenant's own",
-    )
-    output_slice_tokens: Annotated[int, LIMITS] = Field(
-        1_024, ge=1, description="Output tokens for which KV cache is reserved at a time; longer answers run in slices"
     )
     router_wait_s: Annotated[float, LIMITS] = Field(
         5.0, gt=0, le=600, description="Seconds that a request waits for a router connection before it gets 503"

@@ -79,7 +79,7 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
             request_id = f"{exchange.request_id}-{index}" if index else exchange.request_id
             routed = GenerationRequest(request_id=request_id, choice_index=choice_index)
             routed.MergeFrom(shared)
-            progress = Progress(routed, prompt.ids, slice_tokens(api, tenant), admitted=index > 0)
+            progress = Progress(routed, prompt.ids, admitted=index > 0)
             progress.received_at = exchange.response.flushed_at  # Nothing has been written yet.
             output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, shared.stop_token_ids, request_id, budget)
             choices.append(Choice(index, prompt, progress, output, prefill, reported_ids))
@@ -234,14 +234,18 @@ class _ChoiceRun:
 
     @asynccontextmanager
     async def slice(self, max_tokens: int) -> AsyncIterator[None]:
-        asked_at = time.monotonic()
-        async with self.allowance.slice(self.choice.index, max_tokens, self.generation.api.settings.request_deadline_s):
+        asked_at, timeout_s = time.monotonic(), self.generation.api.settings.request_deadline_s
+        whole = self.choice.progress.request.unresumable
+        async with self.allowance.slice(self.choice.index, max_tokens, timeout_s, whole=whole):
             # The latency metrics describe the cluster, so they leave out the wait for a tenant's own limit.
             waited_s = time.monotonic() - asked_at
             if not self.first_token_at:
                 self.submitted_at += waited_s
             self.last_token_at += waited_s
             yield
+
+    def allowed_tokens(self) -> int:
+        return self.allowance.allowed_tokens(self.choice.index)
 
     async def start(self, prompt_logprobs: PromptLogprobs) -> None:
         generation, choice = self.generation, self.choice
@@ -313,12 +317,6 @@ async def _plan_thinking(
         headers[IGNORED_FIELDS_HEADER] = ", ".join(ignored)
         return None
     return await plan_budget(model.tokenizer, plan, request.thinking_token_budget, routed.max_new_tokens)
-
-
-def slice_tokens(api: ApiContext, tenant: Tenant) -> int:
-    """Return the most output tokens of one submission for this tenant."""
-    longest = api.router_client.slice_tokens
-    return min(longest, api.tenants.quota(tenant).max_slice_tokens or longest)
 
 
 def count_finished(metrics: RequestMetrics, finished: Finished) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
@@ -50,7 +51,7 @@ def build_router_request(
         max_new_tokens=max_new_tokens,
         sampling=sampling,
         stop_token_ids=_stop_token_ids(request, grammar, model),
-        deadline_ms=int(settings.request_deadline_s * 1_000),
+        deadline_ms=math.ceil(settings.request_deadline_s * 1_000),
         priority=max(-_MAX_INT32, min(-request.priority, _MAX_INT32)),  # Routers serve higher values first.
         unresumable=_is_unresumable(request, plan, sampling, model),
     )

@@ -4,10 +4,11 @@ Each per-minute limit is a token bucket that holds one minute's allowance and re
 its prompt at admission and for its output as it is generated. Nothing is charged for `max_tokens`, which is often the
 whole context.
 
-Output is generated in slices, and a slice starts only if the bucket holds more than the running slices may still use.
-Any number of requests and choices therefore overdraw the bucket by at most one slice, plus the prompts that were
-admitted while slices ran. An answer without allowance waits between two slices, where it holds nothing on a worker.
-An unresumable answer is a single slice, however long it may become.
+Output is set aside in *installments*, and an answer gets one only if the bucket holds more than the running answers'
+installments may still use. Any number of requests and choices therefore overdraw the bucket by at most one installment,
+plus the prompts that were admitted meanwhile. An answer that gets its next installment at once is not disturbed.
+Otherwise its slice ends, and it holds nothing on a worker while it waits. An unresumable answer cannot wait, so all of
+it is one installment.
 
 Background responses yield to the tenant's other requests. They use only the upper half of each bucket, which shortens
 their bursts and leaves their steady rate as it is, and they have `concurrent_requests` of their own.
@@ -29,8 +30,9 @@ from segue_ingress.tenants.keys_file import Limits
 
 _MINUTE_S = 60.0
 _CONCURRENCY_RETRY_S = 1.0  # The end of a running request cannot be predicted.
-_SLICES_PER_MINUTE = 4  # Under a low limit, shorter slices keep the overdraft and a stream's pauses to about 15 s.
-_RECHECK_S = 1.0  # The longest time for which a waiting slice overlooks a changed limit.
+_MAX_INSTALLMENT_TOKENS = 1_024
+_INSTALLMENTS_PER_MINUTE = 4  # Under a low limit, smaller ones keep the overdraft and a stream's pauses to about 15 s.
+_RECHECK_S = 1.0  # The longest time for which a waiting answer overlooks a changed limit.
 
 
 @dataclass
@@ -105,16 +107,11 @@ class Quota:
         self._max_running: int | None = None
         self._requests = _Bucket(clock)
         self._tokens = _Bucket(clock)
-        self._promised_tokens = 0  # The output that running slices may still generate.
+        self._promised_tokens = 0  # What is left of the running answers' installments.
         # The requests that wait for allowance, each with one entry. Answers that have begun go first.
         self._continuing: deque[asyncio.Event] = deque()
         self._starting: deque[asyncio.Event] = deque()
         self._yielding: deque[asyncio.Event] = deque()  # Background responses go last.
-
-    @property
-    def max_slice_tokens(self) -> int | None:
-        """The longest slice that suits the token limit, or None if there is no limit."""
-        return self._tokens.limit and max(1, self._tokens.limit // _SLICES_PER_MINUTE)
 
     def set_limits(self, limits: Limits) -> None:
         """Apply new limits without forgetting recent usage or running requests."""
@@ -217,8 +214,24 @@ class Quota:
         message = f"The limit of {limit} {unit} per minute{note} is reached: try again in {_format_duration(wait_s)}."
         return self._refusal(unit, message, wait_s)
 
+    def _installment_tokens(self) -> int:
+        limit = self._tokens.limit
+        return (
+            max(1, min(limit // _INSTALLMENTS_PER_MINUTE, _MAX_INSTALLMENT_TOKENS))
+            if limit
+            else _MAX_INSTALLMENT_TOKENS
+        )
+
+    def _installment_wait_s(self, background: bool) -> float:
+        return self._tokens.wait_s(self._promised_tokens + (self._tokens.with_reserve(0) if background else 0))
+
+    def _can_continue(self, background: bool) -> bool:
+        """Return whether a running answer may have another installment now, without overtaking one that waits."""
+        ahead = self._continuing or (background and (self._starting or self._yielding))
+        return not (ahead or self._installment_wait_s(background))
+
     async def _wait_for_allowance(self, timeout_s: float, *, begun: bool, background: bool) -> None:
-        """Wait until a slice may start. The caller must add it to the promised tokens before it yields to the loop."""
+        """Wait until an installment is available. The caller must promise it before it yields to the loop."""
         queue = self._yielding if background else self._continuing if begun else self._starting
         wake = asyncio.Event()
         queue.append(wake)
@@ -226,8 +239,7 @@ class Quota:
             async with asyncio.timeout(timeout_s):
                 while True:
                     is_next = wake is (self._continuing or self._starting or self._yielding)[0]
-                    promised = self._promised_tokens
-                    wait_s = self._tokens.wait_s(promised + (self._tokens.with_reserve(0) if background else 0))
+                    wait_s = self._installment_wait_s(background)
                     if is_next and not wait_s:
                         return
                     wake.clear()
@@ -273,24 +285,40 @@ class Allowance:
         self._waiting = asyncio.Lock()
 
     @asynccontextmanager
-    async def slice(self, choice: int, tokens: int, timeout_s: float) -> AsyncIterator[None]:
-        """Wait until a choice may generate up to `tokens` more tokens, and set them aside during the block.
+    async def slice(self, choice: int, tokens: int, timeout_s: float, *, whole: bool = False) -> AsyncIterator[None]:
+        """Wait for a choice's first installment of a slice, and return what is left of its last one after the block.
+
+        Args:
+            choice: The index of the choice.
+            tokens: The most that the slice can generate.
+            timeout_s: The longest wait while no choice of the request gets an installment.
+            whole: Whether all `tokens` are one installment.
 
         Raises:
-            ApiError: 429 if no choice of the request gets allowance for `timeout_s`.
+            ApiError: 429 after `timeout_s`.
         """
         quota = self._quota
-        if quota.max_slice_tokens is not None:
+        if quota._tokens.limit is not None:
             async with self._waiting:
                 await quota._wait_for_allowance(timeout_s, begun=self._begun, background=self._background)
         self._begun = True
-        self._promised_by_choice[choice] = tokens
-        quota._promised_tokens += tokens
+        self._promise(choice, tokens if whole else min(tokens, quota._installment_tokens()))
         try:
             yield
         finally:
             quota._promised_tokens -= self._promised_by_choice.pop(choice)
             quota._wake_next()
+
+    def allowed_tokens(self, choice: int) -> int:
+        """Return what is left of a running choice's installment, after taking another if it can. 0 means to wait."""
+        quota = self._quota
+        if not self._promised_by_choice[choice] and quota._can_continue(self._background):
+            self._promise(choice, quota._installment_tokens())
+        return self._promised_by_choice[choice]
+
+    def _promise(self, choice: int, tokens: int) -> None:
+        self._promised_by_choice[choice] = tokens
+        self._quota._promised_tokens += tokens
 
     def charge(self, choice: int, tokens: int) -> None:
         """Charge tokens that a choice has generated."""

@@ -1,7 +1,6 @@
 """The ingress's clients of other Segue services.
 
-`router_client` runs a generation over the connections in `router_tunnels`, and uses `progress` to resume it after each
-slice of a long output and after the loss of a router. `model_directory` polls the catalog for the served models,
-and `tokenizer_cache` fetches and loads their bundles.
-`response_store` keeps the responses of `/v1/responses` there.
+`router_client` runs a generation over the connections in `router_tunnels`, and uses `progress` to resume it after the
+loss of a router. `model_directory` polls the catalog for the served models, and `tokenizer_cache` fetches and loads
+their bundles. `response_store` keeps the responses of `/v1/responses` there.
 """

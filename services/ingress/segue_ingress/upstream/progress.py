@@ -1,8 +1,7 @@
 """Track the tokens that a request has received, so that it can be resumed. This module does no I/O.
 
-A request is resumed after the loss of its router, and after each *slice* of a long output. Workers reserve KV cache
-for all the tokens that a submission may generate, so slices keep one open-ended request from holding a whole context.
-An `unresumable` request is a single slice. A thinking budget also ends a slice, and adds tokens of its own.
+A request is resumed after the loss of its router, and after each *slice*. A whole answer is normally one slice. The
+ingress ends a slice earlier only to close a thought that is over its budget, or to wait for the tenant's allowance.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ class DeliveryGapError(Exception):
 
 
 class Progress:
-    """The state of one request across slices of at most `slice_tokens` tokens, and across router failovers.
+    """The state of one request across slices and router failovers.
 
     Attributes:
         request: The original request without its tokens, because copying them between messages is slow.
@@ -38,9 +37,7 @@ class Progress:
         shed: Whether a router refused it because the workers are full or the model has none.
     """
 
-    def __init__(
-        self, request: GenerationRequest, prompt: TokenIds, slice_tokens: int, *, admitted: bool = False
-    ) -> None:
+    def __init__(self, request: GenerationRequest, prompt: TokenIds, *, admitted: bool = False) -> None:
         self.request = request
         self.received_at = time.monotonic()
         self._prompt = prompt
@@ -50,9 +47,7 @@ class Progress:
         self.usage = Usage()
         self.routers_used = 1
         self.stopped = self.submitted = self.shed = False
-        self._slice_tokens = request.max_new_tokens if request.unresumable else slice_tokens
-        self._slice_start = 0
-        self._slice_limit: int | None = None  # The length of the output at which a thinking budget ends the slice.
+        self._slice_start, self._slice_end = 0, request.max_new_tokens  # Both are lengths of the output.
         self._abandoned = 0  # The submissions that `take_back` has ended.
         self._last_attempt = 0  # The router's number for the last attempt of the previous slice.
         self._attempt_offset = 0  # Converts the current router's attempt numbers to those in `attempts`.
@@ -71,20 +66,11 @@ class Progress:
         return self._slice_end - len(self.delivered)
 
     @property
-    def _slice_end(self) -> int:
-        end = min(self._slice_start + self._slice_tokens, self.request.max_new_tokens)
-        return end if self._slice_limit is None else min(end, self._slice_limit)
-
-    @property
-    def _sliced(self) -> bool:
-        return self.request.max_new_tokens > self._slice_tokens or self._slice_limit is not None
-
-    @property
     def finished(self) -> bool:
         """Whether no more tokens are expected."""
         if self.stopped or (self.delivered and self.delivered[-1] in self.request.stop_token_ids):
             return True
-        return len(self.delivered) >= self.request.max_new_tokens or not self._slice_tokens
+        return len(self.delivered) >= self.request.max_new_tokens
 
     @property
     def cached_tokens(self) -> int:
@@ -100,7 +86,7 @@ class Progress:
         self.delivered, self.fingerprint = list(tokens), fingerprint
         self._slice_start = len(tokens)
 
-    def submission(self, remaining_ms: int) -> AttachMessage:
+    def submission(self) -> AttachMessage:
         """Build the message that starts or resumes the request on a router.
 
         Delivered tokens are appended to the input. `output_start` stays the same, so sampling, penalties and token
@@ -113,14 +99,13 @@ class Progress:
             request.request_id += f"-r{self._abandoned}"
         append_tokens(request, self._prompt + self.delivered)
         request.max_new_tokens = self.slice_remaining
-        request.deadline_ms = max(1, remaining_ms)  # Zero would select the router's default deadline.
         request.age_ms = math.ceil((time.monotonic() - self.received_at) * 1_000)
         request.interrupted = self._interrupted
         if self._slice_start and self.attempts:
             request.preferred_worker = self.attempts[-1].worker
         submit.delivered, submit.fingerprint = len(self.delivered), self.fingerprint
         submit.last_attempt = self._last_attempt
-        submit.sliced, submit.admitted = self._sliced, self._admitted
+        submit.admitted = self._admitted
         return message
 
     def add(self, batch: TokensDelivery | TokenRun) -> tuple[list[int], Sequence[TokenLogprobs]]:
@@ -143,12 +128,13 @@ class Progress:
 
     def limit_slice(self, tokens: int) -> None:
         """End the slice that is about to begin after at most this many tokens. 0 sets no limit."""
-        self._slice_limit = len(self.delivered) + tokens if tokens else self.request.max_new_tokens
+        if tokens:
+            self._slice_end = min(self._slice_end, len(self.delivered) + tokens)
 
     def take_back(self, tokens: int) -> None:
         """Forget the last tokens, and end the slice before them. The caller must cancel its submission."""
-        self._slice_limit = len(self.delivered) - tokens
-        del self.delivered[self._slice_limit :]
+        self._slice_end = len(self.delivered) - tokens
+        del self.delivered[self._slice_end :]
         self._abandoned += 1
 
     def insert(self, tokens: Sequence[int]) -> list[int]:
@@ -182,20 +168,10 @@ class Progress:
 
     def next_slice(self) -> None:
         """Begin the slice that follows a finished one."""
-        self._slice_start, self._usage_is_final, self._interrupted = len(self.delivered), True, False
+        self._slice_start, self._slice_end = len(self.delivered), self.request.max_new_tokens
+        self._usage_is_final, self._interrupted = True, False
         if self.attempts:
             self._last_attempt = self.attempts[-1].attempt - self._attempt_offset
-
-    def shorten_slices(self) -> bool:
-        """Halve the slices because no worker can hold the current one. At zero tokens, the output ends.
-
-        Returns:
-            False if that cannot help, because the request is not sliced or its prompt alone is too long.
-        """
-        if not self._sliced:
-            return False
-        self._slice_tokens //= 2
-        return bool(self._slice_tokens or self.delivered)
 
     def _add_attempt(self, report: AttemptReport) -> None:
         if self.attempts and report.resumed_at == self._slice_start > 0:

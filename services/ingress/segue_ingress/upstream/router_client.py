@@ -1,7 +1,7 @@
 """Run a generation request on a router, and fail over to another router without breaking the token stream.
 
 Each request is one route on a tunnel to a router. If the route or tunnel breaks, the
-request is resubmitted together with the tokens received so far. Each slice of a long output continues the same way.
+request is resubmitted together with the tokens received so far. A later slice (see `progress`) continues the same way.
 A router that cannot serve a request refuses it, and the next one is tried (see `_run_with_failover`).
 Every submission has a `generate` span, which links to the span of the submission before it.
 
@@ -12,9 +12,8 @@ reader straight to the `TokenSink`, unless the sink is blocked. They then wait i
 from __future__ import annotations
 
 import asyncio
-import math
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -44,7 +43,6 @@ from segue_ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
 
 # The router enforces the deadline too. The slack lets its more specific error arrive first.
 _DEADLINE_SLACK_S = 0.5
-_MAX_DEADLINE_S = 86_400.0
 _MAX_ROUTER_LOSSES = 5  # Per request, so that one which crashes routers cannot keep doing so.
 _MAX_CLOSINGS = 8  # Each costs a submission, so a model that keeps reopening its reasoning is stopped.
 _FULL_RETRY_RANGE_S = (0.05, 0.45)
@@ -66,6 +64,9 @@ class TokenSink(Protocol):
 
     def slice(self, max_tokens: int) -> AbstractAsyncContextManager[None]:
         """Enclose a slice. Entering may wait, and the slice's deadline starts afterwards."""
+
+    def allowed_tokens(self) -> int:
+        """Return how many more tokens `add` may receive now. 0 ends the slice, but never at its start."""
 
     async def start(self, prompt_logprobs: PromptLogprobs) -> None:
         """Prepare for the first tokens. The prompt's log probabilities are empty unless they were requested."""
@@ -134,8 +135,8 @@ class _Call:
     shared: SharedPrompt
     thinking: Thinking | None
     closings: int = 0
-    on_tokens: Callable[[int], None] | None = None
-    """Receives the number of new tokens, if the current slice's deadline depends on them."""
+    timeout: asyncio.Timeout = field(init=False)
+    renewed_at: float = 0.0
     previous_span: tuple[Span, ...] = ()
 
     async def take_delivery(self, delivery: TokensDelivery) -> None:
@@ -171,20 +172,29 @@ class _Call:
             progress.stopped = not self.sink.add(tokens, certain if width else ()) or self.closings >= _MAX_CLOSINGS
         progress.limit_slice(self.thinking.tokens_left)
 
+    def renew_deadline(self) -> None:
+        """Give the next token the request's whole deadline. The slack spares most tokens the cost of a new timer."""
+        now = asyncio.get_running_loop().time()
+        if now - self.renewed_at >= _DEADLINE_SLACK_S / 2 and not self.timeout.expired():
+            self.timeout.reschedule(now + self.progress.request.deadline_ms / 1_000 + _DEADLINE_SLACK_S)
+            self.renewed_at = now
+
     def _pass_on(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> None:
-        if self.on_tokens is not None:
-            self.on_tokens(len(tokens))
-        if self.thinking is None:
-            self._add(tokens, logprobs)
-            return
-        for index in range(len(tokens)):
-            if self.thinking.closing:  # No slice ends here, for example because the model has begun another thought.
-                self.progress.take_back(len(tokens) - index)
+        """Give the sink new tokens, and end the slice where the allowance or a thinking budget runs out."""
+        while tokens:
+            count = self.sink.allowed_tokens()
+            if self.thinking is not None:
+                # A closing can be due before the slice's end, for example because the model has begun another thought.
+                count = 0 if self.thinking.closing else min(count, 1)
+            if not count:
+                self.progress.take_back(len(tokens))
                 raise _StoppedError
-            self._add(tokens[index : index + 1], logprobs[index : index + 1])
+            self.renew_deadline()
+            self._add(tokens[:count], logprobs[:count])
+            tokens, logprobs = tokens[count:], logprobs[count:]
 
     def _add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> None:
-        if tokens and not self.sink.add(tokens, logprobs):
+        if not self.sink.add(tokens, logprobs):
             self.progress.stopped = True
             raise _StoppedError
 
@@ -196,12 +206,10 @@ class RouterClient:
     Attributes:
         tunnels: The connections to the routers.
         router_wait_s: Maximum wait for a connection when no router is connected.
-        slice_tokens: Maximum output tokens of one submission.
     """
 
     tunnels: RouterTunnels
     router_wait_s: float
-    slice_tokens: int
     counters: RouterClientCounters = field(default_factory=RouterClientCounters)
 
     async def generate(
@@ -209,7 +217,7 @@ class RouterClient:
     ) -> None:
         """Generate the tokens that `progress` still lacks, and pass them to `sink`.
 
-        The request's deadline applies to each slice, so a long answer that keeps advancing does not time out. A sliced
+        The request's deadline applies to each token, so a long answer that keeps advancing does not time out. An
         output ends early if it outgrows every worker's KV cache. Cancelling this coroutine cancels the request at the
         router and its worker.
 
@@ -234,29 +242,16 @@ class RouterClient:
             shared.computed.set()
 
     async def _run_slice(self, call: _Call) -> None:
-        """Run the current slice within the deadline.
-
-        The single slice of an unresumable answer gets a new deadline wherever another slice would have begun.
-        """
-        progress = call.progress
-        timeout_s, now = progress.request.deadline_ms / 1_000, asyncio.get_running_loop().time
-        deadlines = math.ceil(progress.slice_remaining / self.slice_tokens)
-        last_deadline = now() + min(deadlines * timeout_s, _MAX_DEADLINE_S)
-
-        def renew_deadline(new_tokens: int) -> None:
-            if len(progress.delivered) % self.slice_tokens < new_tokens and not timeout.expired():
-                timeout.reschedule(now() + timeout_s + _DEADLINE_SLACK_S)
-
-        call.on_tokens = renew_deadline if deadlines > 1 else None
+        timeout_s = call.progress.request.deadline_ms / 1_000
         try:
-            async with asyncio.timeout(timeout_s + _DEADLINE_SLACK_S) as timeout:
-                await self._run_with_failover(call, last_deadline)
+            async with asyncio.timeout(timeout_s + _DEADLINE_SLACK_S) as call.timeout:
+                await self._run_with_failover(call)
         except TimeoutError:
-            if timeout.expired():
+            if call.timeout.expired():
                 raise errors.deadline_exceeded(timeout_s) from None
             raise
 
-    async def _run_with_failover(self, call: _Call, deadline: float) -> None:
+    async def _run_with_failover(self, call: _Call) -> None:
         """Submit the slice until a router has finished it.
 
         The routers are asked in up to two rounds. In the first, a router also refuses if it reaches no worker of the
@@ -278,7 +273,7 @@ class RouterClient:
                 self.counters.resubmissions += 1
             has_alternative = not second_round and self.tunnels.has_other({tunnel})
             try:
-                await self._submit(tunnel, call, deadline, has_alternative=has_alternative)
+                await self._submit(tunnel, call, has_alternative=has_alternative)
             except (_RouterLostError, TunnelClosedError) as error:
                 log.warning(
                     "request lost its router",
@@ -310,7 +305,7 @@ class RouterClient:
                 # All streams of a lost router reach the others at once. They retry, with jitter, until their deadline.
                 await asyncio.sleep(random.uniform(*_FULL_RETRY_RANGE_S))  # noqa: S311
 
-    async def _submit(self, tunnel: Tunnel, call: _Call, deadline: float, *, has_alternative: bool) -> None:
+    async def _submit(self, tunnel: Tunnel, call: _Call, *, has_alternative: bool) -> None:
         """Submit the rest of the slice to one router, and receive its tokens."""
         progress = call.progress
         attributes: telemetry.Attributes = {
@@ -319,14 +314,14 @@ class RouterClient:
         }
         with telemetry.span("generate", attributes, links=call.previous_span) as span:
             call.previous_span = (span,)
-            route = await self._open_route(tunnel, progress, deadline, has_alternative=has_alternative)
+            route = await self._open_route(tunnel, progress, has_alternative=has_alternative)
             progress.submitted = True
             await self._receive_deliveries(route, call)
 
-    async def _open_route(self, tunnel: Tunnel, progress: Progress, deadline: float, *, has_alternative: bool) -> Route:
+    async def _open_route(self, tunnel: Tunnel, progress: Progress, *, has_alternative: bool) -> Route:
         """Send the submission, waiting briefly for room in the send queue, which a burst of prompts can fill."""
         now = asyncio.get_running_loop().time
-        message = progress.submission(int(1_000 * (deadline - now())))
+        message = progress.submission()
         message.submit.has_alternative = has_alternative
         trace = message.submit.request.trace
         trace.traceparent, trace.tracestate = telemetry.inject()
@@ -378,7 +373,7 @@ class RouterClient:
 
 
 def _end_submission(progress: Progress, delivery: Delivery) -> None:
-    """Record a submission's last delivery, and raise if it is a failure. A slice that is too long gets shorter."""
+    """Record a submission's last delivery, and raise if it is a failure."""
     error = delivery.error
     if delivery.HasField("completed"):
         progress.update_usage(delivery.completed.usage)
@@ -387,7 +382,7 @@ def _end_submission(progress: Progress, delivery: Delivery) -> None:
         raise errors.cancelled_by_operator()
     elif error.refused:
         raise _RouterRefusedError(error.message)
-    elif _STATUS_CODES.get(error.code) is not grpc.StatusCode.OUT_OF_RANGE or not progress.shorten_slices():
+    else:
         progress.shed = _is_shed(error)
         raise _to_api_error(error, progress.request)
 

@@ -57,7 +57,7 @@ def text(value: str) -> Json:
 @pytest.fixture(scope="module")
 async def harness(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Harness]:
     folder = write_folder(tmp_path_factory.mktemp("model"), byte_level(), chat_template=TEMPLATE)
-    async with running(folder, generates([50, END]), token_cache_bytes=0, output_slice_tokens=CONTEXT) as shared:
+    async with running(folder, generates([50, END]), token_cache_bytes=0) as shared:
         yield shared
 
 

@@ -277,10 +277,12 @@ async def test_a_stream_moves_while_its_tenant_waits_for_allowance(harness: Harn
     allowed = asyncio.Event()
 
     @asynccontextmanager
-    async def pause(*_: object) -> AsyncIterator[None]:
+    async def pause(*arguments: Any, **options: Any) -> AsyncIterator[None]:
         await allowed.wait()
-        yield
+        async with original(*arguments, **options):
+            yield
 
+    original = Allowance.slice
     api, submitted = APIS["chat"], len(harness.router.calls)
     with patch.object(Allowance, "slice", pause):
         async with harness.http.stream("POST", api.path, json={"stream": True, **api.body}) as response:

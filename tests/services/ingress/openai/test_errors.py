@@ -242,7 +242,6 @@ async def test_router_status_maps_to_http_status(
                 assert response.headers["retry-after"] == "3"
         await harness.wait_idle()
         harness.router.script = fail_after_tokens
-        # One slice only, because a sliced answer that outgrows the workers ends with "length" instead.
         events = parse_events((await harness.chat(stream=True, max_tokens=9)).text)
         assert "[DONE]" not in events
         assert events[-1]["error"]["code"] == name

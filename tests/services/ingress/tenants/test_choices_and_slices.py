@@ -1,12 +1,14 @@
-"""Each choice and each slice of an answer counts against its tenant's limits, and waits instead of failing."""
+"""Each choice and each installment of an answer counts against its tenant's limits, and waits instead of failing."""
 
 from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from segue_ingress.inference.generation import _ChoiceRun
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import eventually, parse_events
 from tests.services.ingress.support.tenants import TwoTenants, raw_post, two_tenants
@@ -15,9 +17,19 @@ ENDLESS = generates([80] * 4_000, batch=250)
 GREEDY = {"model": "m", "prompt": [50, 51, 52], "n": 32, "max_tokens": 4_000, "ignore_eos": True}
 
 
-def submitted_tokens(tenants: TwoTenants) -> int:
-    requests = [call.submit.request for call in tenants.harness.router.calls]
-    return sum(request.max_new_tokens for request in requests if request.tenant == "alice")
+@pytest.fixture
+def received(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The size of each batch of tokens that has been passed on to alice."""
+    sizes: list[int] = []
+    add = _ChoiceRun.add
+
+    def counting_add(run: _ChoiceRun, tokens: list[int], logprobs: Any) -> bool:
+        if run.generation.tenant.id == "alice":
+            sizes.append(len(tokens))
+        return add(run, tokens, logprobs)
+
+    monkeypatch.setattr(_ChoiceRun, "add", counting_add)
+    return sizes
 
 
 async def wait_until_paused(tenants: TwoTenants) -> None:
@@ -41,8 +53,8 @@ async def wait_until_paused(tenants: TwoTenants) -> None:
         pytest.param({}, 40, 1, id="many requests"),
     ],
 )
-async def test_output_overdraws_the_allowance_by_at_most_one_slice(
-    folder: Path, limits: dict[str, int], requests: int, n: int
+async def test_output_overdraws_the_allowance_by_at_most_one_installment(
+    folder: Path, received: list[int], limits: dict[str, int], requests: int, n: int
 ) -> None:
     admitted = asyncio.Event()
 
@@ -57,17 +69,38 @@ async def test_output_overdraws_the_allowance_by_at_most_one_slice(
         admitted.set()
         for allowance in (2_000, 4_000, 6_000):
             await wait_until_paused(tenants)
-            assert allowance < submitted_tokens(tenants) + 3 * requests <= allowance + 500
+            assert allowance < sum(received) + 3 * requests <= allowance + 500
             assert (await tenants.post("bob", max_tokens=4)).status_code == 200
             assert (await tenants.post("alice")).status_code == 429
             tenants.now += 60
 
 
-async def test_a_paused_stream_is_completed(folder: Path) -> None:
+async def test_an_answer_with_allowance_takes_its_installments_without_a_pause(folder: Path) -> None:
+    async with two_tenants(folder, ENDLESS, {"tokens_per_minute": 2_000}) as tenants:
+        answer = await tenants.post("alice", max_tokens=1_900)
+        assert answer.headers["x-ratelimit-remaining-tokens"] == str(2_000 - 1 - 1_900)
+        assert len(tenants.harness.router.calls) == 1
+
+
+async def test_a_paused_answer_continues_on_its_worker_as_the_same_attempt(folder: Path) -> None:
+    async with two_tenants(folder, generates([80] * 150), {"tokens_per_minute": 100}) as tenants:
+        posted = asyncio.create_task(tenants.post("alice", max_tokens=150))
+        await wait_until_paused(tenants)
+        tenants.now += 60
+        answer = (await posted).json()
+        first, second = (call.submit.request for call in tenants.harness.router.calls)
+        assert [(sent.max_new_tokens, sent.preferred_worker) for sent in (first, second)] == [(150, ""), (50, "w2")]
+        assert first.request_id != second.request_id and 0 < first.age_ms <= second.age_ms
+        assert answer["usage"]["completion_tokens"] == 150
+        assert answer["segue"]["routers"] == len(answer["segue"]["attempt_details"]) == 1
+        assert tenants.harness.metric("upstream_resubmissions_total") == 0
+
+
+async def test_a_paused_stream_is_completed(folder: Path, received: list[int]) -> None:
     async with two_tenants(folder, ENDLESS, {"tokens_per_minute": 100}) as tenants:
         answer = asyncio.create_task(tenants.post("alice", n=2, max_tokens=75, stream=True, return_token_ids=True))
         await wait_until_paused(tenants)
-        assert submitted_tokens(tenants) == 100
+        assert sum(received) == 100
         tenants.now += 60
         *chunks, done = parse_events((await answer).text)
         assert done == "[DONE]"
@@ -76,7 +109,7 @@ async def test_a_paused_stream_is_completed(folder: Path) -> None:
             assert [token for choice in choices for token in choice["token_ids"]] == [80] * 75
 
 
-async def test_short_answers_return_the_rest_of_their_slices(folder: Path) -> None:
+async def test_short_answers_return_the_rest_of_their_installments(folder: Path) -> None:
     async with two_tenants(folder, generates([80, 81]), {"tokens_per_minute": 2_000}) as tenants:
         answer = await tenants.post("alice", n=32, max_tokens=4_000, stop_token_ids=[81])
         assert answer.headers["x-ratelimit-remaining-tokens"] == str(2_000 - 1 - 32 * 2)
@@ -84,9 +117,9 @@ async def test_short_answers_return_the_rest_of_their_slices(folder: Path) -> No
 
 async def test_the_wait_for_allowance_has_a_deadline(folder: Path) -> None:
     async with two_tenants(folder, ENDLESS, {"tokens_per_minute": 100}) as tenants:
-        # A whole allowance is set aside, so the request is admitted but its first slice cannot start.
+        # A whole allowance is set aside, so the request is admitted but it gets no installment.
         with tenants.alice.admit(0, {}) as other:
-            async with other.slice(0, 100, 1):
+            async with other.slice(0, 100, 1, whole=True):
                 api = tenants.harness.ingress.api
                 api.settings = api.settings.model_copy(update={"request_deadline_s": 0.05})
                 refused = await tenants.post("alice", n=3)

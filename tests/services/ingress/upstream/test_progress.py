@@ -20,15 +20,15 @@ OUTPUT = [20, 21, 22, 23, 24, 25, 26, 27, 28, 29]
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(1, 6), st.booleans()), max_size=30))
 def test_each_token_is_accepted_once_and_in_order(arrivals: list[tuple[int, int, bool]]) -> None:
-    progress, received = Progress(REQUEST, PROMPT, 10), []
+    progress, received = Progress(REQUEST, PROMPT), []
     for index, count, lost in arrivals:
         if lost:
             progress.router_lost()
-            sent = progress.submission(50).submit
+            sent = progress.submission().submit
             assert list(sent.request.tokens) == [9, 8, 7, *received]
             assert (sent.delivered, sent.request.output_start) == (len(received), 3)
             assert sent.request.max_new_tokens + sent.delivered == 10
-            assert (sent.request.deadline_ms, sent.request.sampling.seed) == (50, 4)
+            assert sent.request.sampling.seed == 4
         try:
             received += progress.add(TokensDelivery(index=index, tokens=OUTPUT[index : index + count]))[0]
         except DeliveryGapError:
@@ -38,17 +38,17 @@ def test_each_token_is_accepted_once_and_in_order(arrivals: list[tuple[int, int,
 
 
 def test_the_end_follows_from_the_tokens() -> None:
-    progress = Progress(REQUEST, PROMPT, 10)
+    progress = Progress(REQUEST, PROMPT)
     assert not progress.finished
     progress.add(TokensDelivery(index=0, tokens=OUTPUT))
     assert progress.finished
-    stopped = Progress(REQUEST, PROMPT, 10)
+    stopped = Progress(REQUEST, PROMPT)
     stopped.add(TokensDelivery(index=0, tokens=[20, 1]))
     assert stopped.finished
 
 
 def test_a_run_must_follow_a_delivery_without_a_gap() -> None:
-    progress = Progress(REQUEST, PROMPT, 10)
+    progress = Progress(REQUEST, PROMPT)
     with pytest.raises(DeliveryGapError):
         progress.add(TokenRun(index=0, tokens=[20]))
     progress.add(TokensDelivery(index=0, tokens=[20]))
@@ -58,7 +58,7 @@ def test_a_run_must_follow_a_delivery_without_a_gap() -> None:
 
 
 def test_usage_comes_from_the_first_router_that_delivered() -> None:
-    progress = Progress(REQUEST, PROMPT, 10)
+    progress = Progress(REQUEST, PROMPT)
     progress.update_usage(Usage(cached_tokens=1))
     progress.router_lost()  # No token has arrived, so the next router's usage counts.
     progress.add(TokensDelivery(index=0, tokens=[20], usage=Usage(cached_tokens=2)))
@@ -70,20 +70,16 @@ def test_usage_comes_from_the_first_router_that_delivered() -> None:
 
 
 def test_resubmission_pins_the_model_variant() -> None:
-    progress = Progress(REQUEST, PROMPT, 10)
-    assert progress.submission(50).submit.fingerprint == ""
+    progress = Progress(REQUEST, PROMPT)
+    assert progress.submission().submit.fingerprint == ""
     progress.add(TokensDelivery(index=0, tokens=[20], fingerprint="f1"))
     progress.router_lost()
-    assert progress.submission(50).submit.fingerprint == "f1"
+    assert progress.submission().submit.fingerprint == "f1"
     progress.add(TokensDelivery(index=0, tokens=[20], fingerprint="f2"))  # A duplicate is ignored.
-    assert progress.submission(50).submit.fingerprint == "f1"
-
-
-def test_expired_deadline_is_not_sent_as_zero() -> None:
-    assert Progress(REQUEST, PROMPT, 10).submission(-5).submit.request.deadline_ms == 1
+    assert progress.submission().submit.fingerprint == "f1"
 
 
 def test_a_submission_carries_the_time_since_the_request_was_received() -> None:
-    progress = Progress(REQUEST, PROMPT, 10)
+    progress = Progress(REQUEST, PROMPT)
     progress.received_at -= 600
-    assert progress.submission(1).submit.request.age_ms >= 600_000
+    assert progress.submission().submit.request.age_ms >= 600_000

@@ -25,7 +25,7 @@ from segue.token_ids import TOKEN_BYTES, TokenIds
 from segue_ingress.errors import ApiError, internal_error, unavailable
 from segue_ingress.http.endpoint import new_request_id
 from segue_ingress.inference.context import ApiContext
-from segue_ingress.inference.generation import count_finished, slice_tokens
+from segue_ingress.inference.generation import count_finished
 from segue_ingress.inference.serving_details import serving_details
 from segue_ingress.inference.tracing import inference_span, record_response
 from segue_ingress.limits import CURRENT_TENANT, Reservation, offload
@@ -280,7 +280,7 @@ class _Generator:
         request.CopyFrom(job.request)
         # Routers and workers refuse an id that they may still be running for the previous submission.
         request.request_id, request.tenant, request.tenant_salt = new_request_id(), tenant.id, tenant.salt
-        progress = Progress(request, TokenIds.from_bytes(job.prompt), slice_tokens(self._api, tenant))
+        progress = Progress(request, TokenIds.from_bytes(job.prompt))
         progress.received_at = self._held_at  # A purge before that would have stopped the response.
         progress.resume(self._transcript.output.ids, self._fingerprint)
         return progress
@@ -289,7 +289,11 @@ class _Generator:
         pass
 
     def slice(self, max_tokens: int) -> AbstractAsyncContextManager[None]:
-        return self._allowance.slice(0, max_tokens, self._api.settings.request_deadline_s)
+        timeout_s, whole = self._api.settings.request_deadline_s, self._progress.request.unresumable
+        return self._allowance.slice(0, max_tokens, timeout_s, whole=whole)
+
+    def allowed_tokens(self) -> int:
+        return self._allowance.allowed_tokens(0)
 
     async def start(self, prompt_logprobs: PromptLogprobs) -> None:
         self._fingerprint, self._cached_tokens = self._progress.fingerprint, self._progress.cached_tokens

@@ -149,8 +149,10 @@ async def test_output_waits_for_the_tokens_per_minute(start: Start, clock: Clock
     api = await start({"tokens_per_minute": 100})
     api.reply_with("a" * 150)
     response_id, tenants = await api.start(), api.harness.ingress.api.tenants
-    await eventually(lambda: bool(tenants.quota(tenants.authenticate("Bearer alice"))._yielding), "a waiting slice")
-    assert api.routed.max_new_tokens == 25 and len(api.routed.tokens) <= 100
+    await eventually(lambda: bool(tenants.quota(tenants.authenticate("Bearer alice"))._yielding), "a paused answer")
+    assert (
+        25 <= tenants.quota(tenants.authenticate("Bearer alice"))._tokens._used <= 50 + 25
+    )  # Half, and an installment.
     assert "tokens per minute" in (await api.error(429, background=True))["message"]
     api.reply_with("ok")
     await api.create(input="", max_output_tokens=5)  # An interactive request still finds allowance.

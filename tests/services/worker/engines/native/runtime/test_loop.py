@@ -307,6 +307,7 @@ def test_invalid_jobs_are_rejected(tiny: ModelPair, harness: Harness, change: di
             if "cached_tokens" in change
             else replace(job, request=replace(job.request, **change))
         )
+    job.pages.max_end = 19 + 12
     assert len(harness.run(job)) == 12
 
 
