@@ -33,6 +33,7 @@ BENCHMARKS := $(filter-out __init__,$(basename $(notdir $(wildcard benchmarks/*.
 PEERS_headline := $(VLLM_CPU) .venv-vllm-router/.installed .venv-vllm-lmcache/.installed
 PEERS_agent_overhead := .venv-dynamo/.installed
 PEERS_engines := $(VLLM_CPU)
+PEERS_gpu_parity := $(PAPER_GPU)
 PEERS_kv_data_path := $(VLLM_CPU) $(if $(filter --no-lmcache,$(ARGS)),,.venv-lmcache/.installed)
 PEERS_vllm_engine := $(VLLM_CPU)
 BENCH_NAMES := $(or $(NAME),headline engines)

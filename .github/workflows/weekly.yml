@@ -1,4 +1,5 @@
-# A failure here means that Segue needs work before it can support the newest release of vLLM, SeaweedFS or a dependency.
+# A failure here means that Segue needs work before it can support the newest release of vLLM, SeaweedFS or a dependency,
+# or that a model family no longer starts or restores on the stand-in for a GPU.
 name: Weekly
 
 on:
@@ -18,6 +19,7 @@ jobs:
       matrix:
         include:
           - {target: test-vllm-newest, python: "3.11"}
+          - {target: test-paper-gpu, python: "3.11"}
           - {target: test-newest, python: "3.14"}
           - {target: test-seaweedfs, python: "3.11"}
     container:

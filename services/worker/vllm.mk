@@ -51,6 +51,19 @@ setup-vllm: $(VLLM_CPU) $(VLLM_SHIM)
 test-vllm: setup setup-vllm  ## Test the vLLM engine on both supported versions of vLLM, on the CPU.
 	@$(PYTEST) -m vllm $(ARGS)
 
+# vLLM's extensions load only with a CUDA driver. Each function of this one answers that there is no device.
+PAPER_GPU := .venv-vllm-cuda/stub/libcuda.so.1
+$(PAPER_GPU): HAS_GPU := true
+$(PAPER_GPU): .venv-vllm-cuda/.installed-$(VLLM_VERSION)
+	@mkdir -p $(@D)
+	@find .venv-vllm-cuda/lib/python*/site-packages/vllm -name '*.so' -exec nm --dynamic --undefined-only {} + \
+		| awk '$$2 ~ /^cu[A-Z]/ {print "int " $$2 "(void) { return 100; }"}' | sort -u \
+		| $(CC) -shared -fPIC -Wl,-soname,$(@F) -o $@ -x c -
+
+.PHONY: test-paper-gpu
+test-paper-gpu: setup $(PAPER_GPU)  ## Start and restore full-size models on a stand-in for a GPU (installs 9 GB).
+	@$(BIN)/python -m pytest tests/paper_gpu $(ARGS)
+
 # The shim needs none of these dependencies of vLLM, and keeps the CPU build of torch.
 GPU_PACKAGES := torch|nvidia|nvtx|pynv|flashinfer|tilelang|quack|tokenspeed|humming|fastsafetensors|instanttensor
 SHIM_PIP := .venv-vllm-shim/bin/python -m pip install

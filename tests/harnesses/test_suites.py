@@ -37,7 +37,7 @@ from tests.support.streams import record_stream
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(660)]
 
 
-@pytest.mark.parametrize("suite", ["agents", "cluster", "images"])
+@pytest.mark.parametrize("suite", ["agents", "cluster", "images", "paper_gpu"])
 def test_the_tests_that_pytest_ignores_can_be_imported(suite: str) -> None:
     assert [import_module(f"tests.{suite}.{path.stem}") for path in REPO_ROOT.glob(f"tests/{suite}/test_*.py")]
 

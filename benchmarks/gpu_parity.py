@@ -1,0 +1,145 @@
+"""Compare the vLLM engine with stock vLLM on a paper GPU: `make bench NAME=gpu_parity`.
+
+Both sides run vLLM's real scheduler on the KV cache that vLLM lays out for full-size models on H100s, and Segue's side
+is a real worker. **No figure is measured on a GPU.** Counts of tokens, bytes and conversations are exact for the assumed
+memory, rates are calculated from the batches, and only CPU times are measured. See tests/support/paper_gpu.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import random
+import tempfile
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+from benchmarks.support.cpu import cpu_seconds
+from benchmarks.support.report import progress, spread, write_report
+from tests.support.paper_gpu import families, servers, workloads
+from tests.support.paper_gpu.families import Family
+from tests.support.paper_gpu.servers import Server, Step
+
+Figures = dict[str, Any]
+
+SIDES = {"segue": servers.segue, "stock": servers.stock}
+CONVERSATIONS = 20
+TURNS, TURN_TOKENS = 4, 8_000
+STORED_PROMPT_TOKENS = 8_200
+CLIENTS = 192  # More than either server can run at once.
+MEASURED_TOKENS = (20_000, 120_000)
+LONG_PROMPT_TOKENS, LONG_ANSWER_TOKENS = 2_000, 6_000
+STREAMS, STREAM_TOKENS = 128, 60
+GRAMMAR = 'start: /[^"]*/'
+STEP_S = 0.02  # Both servers compute masks while the GPU runs, so these steps must take time.
+
+
+async def on_both(
+    folder: Path, family: Family, flags: str, measure: Callable[[Server], Awaitable[Figures]]
+) -> dict[str, Figures]:
+    """Measure each side in a new server, with the family's flags and further `flags`."""
+    results = {}
+    for side, start in SIDES.items():
+        async with start(family.write(folder), family.gpu, f"{family.flags} {flags}") as server:
+            results[side] = await measure(server) | {"cache_gib": round(server.gpu.cache_bytes / 2**30, 2)}
+        progress(f"{family.name}, {side}: {results[side]}")
+    return results
+
+
+async def conversations(folder: Path, _rounds: int) -> Figures:
+    async def measure(server: Server) -> Figures:
+        return {"kept": await workloads.kept_conversations(server, CONVERSATIONS, TURNS, TURN_TOKENS)}
+
+    # DeepSeek V4's own cache would take hundreds of conversations to fill.
+    cases = {families.DEEPSEEK_V4: "--kv-cache-memory-bytes 4G --max-model-len 40960", families.GEMMA4: ""}
+    return {family.name: await on_both(folder, family, flags, measure) for family, flags in cases.items()}
+
+
+async def storage(folder: Path, _rounds: int) -> Figures:
+    family = families.DEEPSEEK_V4
+    async with servers.segue(family.write(folder), family.gpu, family.flags, stores=True) as server:
+        prompt = workloads.text(STORED_PROMPT_TOKENS, random.Random(0))
+        stored, read = await workloads.store_and_restore(server, prompt)
+    return {family.name: {"stored_mib": round(stored / 2**20, 1), "read_mib": round(read / 2**20, 1)}}
+
+
+async def throughput(folder: Path, _rounds: int) -> Figures:
+    async def measure(server: Server) -> Figures:
+        figures = await workloads.saturate(server, CLIENTS, *MEASURED_TOKENS)
+        return figures | ({"pauses": server.pauses} if isinstance(server, servers.Segue) else {})
+
+    cases = {families.QWEN3_32B: "--max-model-len 16384", families.QWEN3_5_27B: ""}
+    return {family.name: await on_both(folder, family, flags, measure) for family, flags in cases.items()}
+
+
+async def long_answer(folder: Path, _rounds: int) -> Figures:
+    async def measure(server: Server) -> Figures:
+        prompt = workloads.text(LONG_PROMPT_TOKENS, random.Random(0), LONG_ANSWER_TOKENS)
+        return {"prefilled_tokens": await workloads.prefilled_tokens(server, prompt)}
+
+    return {families.NEMOTRON_3.name: await on_both(folder, families.NEMOTRON_3, "", measure)}
+
+
+async def step_cpu_ms(server: Server, grammar: str, source: random.Random) -> tuple[float, float]:
+    """Return the CPU time of the engine core's process and of this one for each token of all streams."""
+    marks, first = [], server.gpu.totals["generated_tokens"]
+
+    async def mark(_step: Step) -> None:
+        # The streams start and end at different times, so only the middle counts.
+        if 1 / 6 <= (tokens := server.gpu.totals["generated_tokens"] - first) / (STREAMS * STREAM_TOKENS) <= 5 / 6:
+            marks.append((tokens, cpu_seconds(server.gpu.pid), cpu_seconds(os.getpid())))
+        await asyncio.sleep(STEP_S)
+
+    server.gpu.on_step = [mark]  # Keeping Segue's worker in step would cost CPU time of its own.
+    # The first tokens are special ones, which a grammar forbids, so the limit ends these answers.
+    prompts = [workloads.text(20, source, answer_tokens=10_000) for _ in range(STREAMS)]
+    await asyncio.gather(*(server.generate(prompt, max_tokens=STREAM_TOKENS, grammar=grammar) for prompt in prompts))
+    tokens, core_s, driver_s = (last - first for first, last in zip(marks[0], marks[-1], strict=True))
+    return core_s / tokens * STREAMS * 1e3, driver_s / tokens * STREAMS * 1e3
+
+
+async def grammars(folder: Path, rounds: int) -> Figures:
+    family, source, results = families.QWEN3_8B, random.Random(0), {}
+    family.write(folder, full_vocabulary=True)
+    async with AsyncExitStack() as stack:
+        running = {side: await stack.enter_async_context(SIDES[side](folder, family.gpu, "")) for side in SIDES}
+        for name, grammar in {"without": "", "with": GRAMMAR}.items():
+            times = [[await step_cpu_ms(server, grammar, source) for server in running.values()] for _ in range(rounds)]
+            results[name] = {
+                "segue_host_ms": spread(host for (host, _), _ in times),
+                # Stock's counterpart of the worker is its API server, which does not run here.
+                "segue_worker_ms": spread(worker for (_, worker), _ in times),
+                "stock_core_ms": spread(core for _, (core, _) in times),
+                "host_ratio": spread(host / core for (host, _), (core, _) in times),
+                "host_and_worker_ratio": spread(sum(segue) / core for segue, (core, _) in times),
+            }
+    return results
+
+
+CASES = {case.__name__: case for case in (conversations, storage, throughput, long_answer, grammars)}
+
+
+async def run(cases: list[str], rounds: int) -> Figures:
+    results = {}
+    for name in cases:
+        with tempfile.TemporaryDirectory() as folder:
+            results[name] = await CASES[name](Path(folder), rounds)
+        progress(f"{name}: {results[name]}")
+    return results
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
+    parser.add_argument("--rounds", type=int, default=5, help="of the CPU times; default: %(default)s")
+    args = parser.parse_args()
+    with servers.shared_imports():
+        results = asyncio.run(run(args.cases, args.rounds))
+    write_report("gpu_parity", {"device": "a paper GPU; nothing was measured on a real one", **results})
+
+
+if __name__ == "__main__":
+    main()

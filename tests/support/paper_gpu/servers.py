@@ -1,0 +1,403 @@
+"""Serve a model on a paper GPU, with a real Segue worker or with stock vLLM's engine core, and drive both alike.
+
+The GPU has no speed. Each of its steps lasts until the worker has handled everything that came before, and the host has
+the worker's answers. So the worker reacts within one step, as it does beside a real GPU, on a machine of any speed.
+site/sitecustomize.py says what is real on the GPU's side, and what is not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import os
+import shlex
+import subprocess
+import tempfile
+from bisect import insort
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Protocol
+from unittest.mock import patch
+
+from segue.controller.catalog_facts import ChunkEntry
+from segue.controller.protocol import (
+    AssignmentId,
+    Candidate,
+    DeclineReason,
+    Delta,
+    GenerationRequest,
+    Offer,
+    OfferReply,
+    Result,
+    ResultStatus,
+    Sampling,
+    Tier,
+    TokenRun,
+)
+from segue.controller.worker import effects
+from segue.token_ids import TokenIds
+from segue_worker.engines.vllm.engine import VllmEngine
+from segue_worker.engines.vllm.factory import load_vllm_engine
+from segue_worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.serve_command import adopt_serve_command
+from segue_worker.kv_transfer.null import NullStorage
+from segue_worker.settings import WorkerSettings
+from segue_worker.worker import Worker
+from tests.services.worker.harness import SALT, FakeRegistration, until
+from tests.support.paper_gpu.store import MEMORY_BYTES, MemoryStore
+
+PYTHON = str(Path(__file__).with_name("python"))
+STOP_TOKEN = 5  # As in site/paper_runner.py.
+MAX_TOKENS = 8_000  # Clients ask for far more than most answers have.
+TIMEOUT_S = 600.0
+
+_SITE = Path(__file__).with_name("site")
+_MAX_LINE_BYTES = 1 << 24
+_RETRY_S = 0.05
+# One H100's memory bandwidth and 16-bit arithmetic, at the shares of their peaks that good kernels reach.
+_BYTES_PER_S, _FLOP_PER_S = 2.6e12, 500e12
+
+
+@contextmanager
+def shared_imports() -> Iterator[None]:
+    """Start the servers inside this context as forks of one process that has imported vLLM, unless one is named."""
+    if "PAPER_GPU_FORKS" in os.environ:
+        yield
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        command = [PYTHON, str(_SITE / "paper_forks.py"), "serve", path := f"{folder}/forks"]
+        environment = {"VLLM_LOGGING_LEVEL": "ERROR", **os.environ}
+        with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as forks:
+            if b"ready\n" not in forks.stdout:
+                raise RuntimeError(f"{PYTHON} cannot import vLLM; see its output above, and run make test-paper-gpu")
+            with patch.dict(os.environ, PAPER_GPU_FORKS=path):
+                yield
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One step of the GPU.
+
+    Attributes:
+        rows: The tokens that it computes.
+        contexts: The length of each of its sequences afterwards.
+        generated_tokens: New tokens, without any that follow a stop token.
+        right_blocks: The blocks of single layers in its cache hits that have the KV cache of that prefix.
+        wrong_blocks: Those that have anything else.
+    """
+
+    rows: int
+    contexts: Sequence[int]
+    prefilled_tokens: int = 0
+    generated_tokens: int = 0
+    right_blocks: int = 0
+    wrong_blocks: int = 0
+
+
+class Gpu:
+    """The driver of a paper GPU's model runner. All sizes are those of one rank.
+
+    Attributes:
+        pid: The process of the engine core.
+        totals: The sums of the counts in `Step`.
+        on_step: The functions that are awaited, in order, while a step runs.
+        erase: Set this to have the next step overwrite the whole KV cache with zeros.
+    """
+
+    pid: int
+    weight_bytes: int
+    cache_bytes: int
+
+    def __init__(self, *, tags: bool) -> None:
+        self.totals: Counter[str] = Counter()
+        self.on_step: list[Callable[[Step], Awaitable[None]]] = []
+        self.erase = False
+        self._tags = tags
+        self._groups: list[tuple[int, int, int | None, bool]] = []
+
+    def calculated_s(self, step: Step) -> float:
+        """Return a step's time on one H100 by the roofline model, for a dense model with 16-bit weights."""
+        cache_bytes = 0.0
+        for block_bytes, block_tokens, window, is_state in self._groups:
+            if is_state:  # It is read and written.
+                cache_bytes += 2 * block_bytes * len(step.contexts)
+            else:
+                cache_bytes += block_bytes / block_tokens * sum(min(size, window or size) for size in step.contexts)
+        # A parameter has two bytes, and takes two operations for each row.
+        weights_s = self.weight_bytes * max(1 / _BYTES_PER_S, step.rows / _FLOP_PER_S)
+        return weights_s + cache_bytes / _BYTES_PER_S
+
+    @asynccontextmanager
+    async def attached(self, model: str) -> AsyncIterator[None]:
+        """Drive the engine core that starts inside this context, on GPUs of this `model`."""
+        connections: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue(1)
+        with tempfile.TemporaryDirectory() as folder:
+            path = f"{folder}/driver"
+            listener = await asyncio.start_unix_server(lambda *streams: connections.put_nowait(streams), path)
+            try:
+                with patch.dict(os.environ, PAPER_GPU=model, PAPER_GPU_DRIVER=path):
+                    async with _running(self._drive(connections)):
+                        yield
+            finally:
+                listener.close()
+
+    async def _drive(self, connections: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]) -> None:
+        reader, writer = await connections.get()
+        try:
+            facts = json.loads(await reader.readline())
+            self._groups = facts.pop("groups")
+            vars(self).update(facts)
+            writer.write(json.dumps({"tags": self._tags}).encode() + b"\n")
+            async for line in reader:
+                counts = json.loads(line)
+                step = Step(**counts)
+                self.totals.update({name: count for name, count in counts.items() if name != "contexts"})
+                for function in tuple(self.on_step):
+                    await function(step)
+                writer.write(json.dumps({"erase": self.erase}).encode() + b"\n")
+                self.erase = False
+        except ConnectionError:
+            pass  # The server reports the end of its process.
+        finally:
+            writer.close()
+
+
+class Server(Protocol):
+    gpu: Gpu
+
+    async def generate(self, prompt: Sequence[int], *, max_tokens: int = MAX_TOKENS, grammar: str = "") -> list[int]:
+        """Wait for room behind the earlier requests, and return the whole answer."""
+        ...
+
+
+@dataclass(eq=False)
+class _Request:
+    """A request at its router, and the sink of its attempts."""
+
+    name: str
+    prompt: Sequence[int]
+    max_tokens: int
+    grammar: str
+    chain: tuple[ChunkEntry, ...]
+    on_closed: Callable[[_Request], None]
+    answer: asyncio.Future[list[int]] = field(default_factory=asyncio.Future)
+    output: list[int] = field(default_factory=list)
+    attempts: int = 0
+    last_message: OfferReply | Result | None = None
+    tunnel_id = 1
+
+    def send(self, message: OfferReply | Delta | TokenRun | Result) -> None:
+        if isinstance(message, Delta | TokenRun):
+            self.output += message.tokens
+        else:
+            self.last_message = message
+
+    def close(self) -> None:
+        self.on_closed(self)
+
+
+class Segue:
+    """A real worker, with the least of a router: it offers requests in their order, and resumes those that pause.
+
+    Attributes:
+        pauses: The attempts that the worker has paused.
+    """
+
+    def __init__(self, gpu: Gpu, worker: Worker, engine: VllmEngine) -> None:
+        self.gpu, self.worker, self.engine = gpu, worker, engine
+        self.pauses = 0
+        self._numbers = itertools.count(1)
+        self._waiting: list[_Request] = []
+        self._has_news = asyncio.Event()
+        gpu.on_step.append(self.keep_up)
+
+    @property
+    def store(self) -> MemoryStore:
+        assert isinstance(self.worker.storage, MemoryStore), "start the worker with `stores`"
+        return self.worker.storage
+
+    async def generate(
+        self, prompt: Sequence[int], *, max_tokens: int = MAX_TOKENS, grammar: str = "", restore: bool = False
+    ) -> list[int]:
+        """With `restore`, the offer lists the stored chunks."""
+        chain = self.store.chain(prompt) if restore else ()
+        request = _Request(f"{next(self._numbers):09}", list(prompt), max_tokens, grammar, chain, self._on_closed)
+        self._enqueue(request)
+        return await request.answer
+
+    async def keep_up(self, _step: Step | None = None) -> None:
+        """Handle the host's updates so far, make the offers that fit, and wait until the host has the commands."""
+        await self._round_trip()
+        self._offer_waiting()
+        await self._round_trip()
+
+    async def wait_idle(self) -> None:
+        """Wait until requests and checkpoints are over, and vLLM has every block back."""
+        await until(lambda: self.worker.interpreter.idle)
+        await self.worker.storage.checkpointer.drain(TIMEOUT_S)
+        await until(lambda: self.engine.last_update.free_blocks == self.engine.process.ready.total_blocks)
+
+    async def erase_device(self) -> None:
+        """Empty the prefix cache and overwrite its memory, so that only a restore can bring KV cache back."""
+        await self.wait_idle()
+        self.engine._host.send(protocol.Ping(clear_cache=True))
+        await until(lambda: not self.engine.stats().largest_group.resident)
+        self.gpu.erase = True
+        await self.generate([STOP_TOKEN])
+        await self.wait_idle()
+
+    async def route(self) -> None:
+        while True:
+            with suppress(TimeoutError):  # An idle GPU has no step in which to offer a declined request again.
+                await asyncio.wait_for(self._has_news.wait(), _RETRY_S)
+            self._has_news.clear()
+            self._offer_waiting()
+
+    async def _round_trip(self) -> None:
+        # Unlike a ping, an empty capture is answered during a step.
+        await self.engine._host.copy(protocol.Capture(-next(self._numbers), {}, {}))
+
+    def _enqueue(self, request: _Request) -> None:
+        insort(self._waiting, request, key=lambda request: request.name)
+        self._has_news.set()
+
+    def _offer_waiting(self) -> None:
+        while self._waiting:
+            request = self._waiting.pop(0)
+            request.attempts += 1
+            self.worker.interpreter.offer(self._offer(request), request.tunnel_id, request)
+            if request in self._waiting:  # It was declined.
+                return
+
+    def _offer(self, request: _Request) -> Offer:
+        tokens, model = [*request.prompt, *request.output], self.engine.describe().model
+        limit = min(request.max_tokens - len(request.output), model.max_context - len(tokens))
+        generation = GenerationRequest(
+            request.name,
+            "model",
+            TokenIds(tokens),
+            len(request.prompt),
+            limit if hasattr(effects, "Grow") else min(limit, 1_024),
+            sampling=Sampling(grammar=request.grammar),
+            stop_token_ids=(STOP_TOKEN,),
+            tenant_salt=SALT,
+            deadline_ms=3_600_000,
+        )
+        epoch, tier = self.worker.machine.epoch, Tier.OBJECT if request.chain else Tier.NONE
+        candidate = Candidate("w", epoch, model.fingerprint, tier, queue_ms=float("inf"))
+        assignment = AssignmentId(request.name, request.attempts)
+        return Offer(assignment, epoch, generation, model.fingerprint, candidate, request.chain)
+
+    def _on_closed(self, request: _Request) -> None:
+        if request.answer.done():  # Its client has left.
+            return
+        match request.last_message:
+            case OfferReply(reason=DeclineReason.INSUFFICIENT_PAGES | DeclineReason.QUEUE_FULL):
+                insort(self._waiting, request, key=lambda request: request.name)
+            case Result(status=ResultStatus.PAUSED):
+                self.pauses += 1
+                self._enqueue(request)
+            case Result(status=ResultStatus.COMPLETED) if (
+                request.output[-1] != STOP_TOKEN and len(request.output) < request.max_tokens
+            ):
+                self._enqueue(request)
+            case Result(status=ResultStatus.COMPLETED):
+                request.answer.set_result(request.output)
+                self._has_news.set()
+            case message:
+                request.answer.set_exception(RuntimeError(f"a request ended with {message}"))
+
+
+@asynccontextmanager
+async def segue(
+    folder: Path, gpu_model: str, flags: str, *, stores: bool = False, tags: bool = False
+) -> AsyncIterator[Segue]:
+    """Start and warm up a worker with `--vllm-args` of `flags`.
+
+    With `stores` it captures KV cache, and with `tags` the GPU checks the blocks of every cache hit.
+    """
+    settings = adopt_serve_command(
+        WorkerSettings(engine="vllm", model=str(folder), vllm_python=PYTHON, vllm_args=flags)
+    )
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context((gpu := Gpu(tags=tags)).attached(gpu_model))
+        engine = await load_vllm_engine(settings)
+        stack.push_async_callback(engine.aclose)
+        settings = settings.model_copy(update={"max_requests": max(settings.max_requests, 2 * engine.describe().lanes)})
+        memory = await engine.allocate_host_memory(MEMORY_BYTES)
+        storage = MemoryStore(engine, memory) if stores else NullStorage(engine)
+        worker = await stack.enter_async_context(Worker(settings, engine, storage, FakeRegistration()))
+        await engine.warm_up()
+        await worker.register("127.0.0.1:1")
+        gpu.totals.clear()
+        server = Segue(gpu, worker, engine)
+        await stack.enter_async_context(_running(worker.run(), server.route()))
+        try:
+            yield server
+        finally:
+            gpu.on_step.clear()
+            await server._round_trip()
+
+
+class StockStartError(RuntimeError):
+    """Stock vLLM has refused its flags or its model."""
+
+
+class Stock:
+    """The engine core of `vllm serve`."""
+
+    def __init__(self, gpu: Gpu, process: asyncio.subprocess.Process) -> None:
+        self.gpu = gpu
+        self._process = process
+        self._numbers = itertools.count()
+        self._answers: dict[str, tuple[list[int], asyncio.Event]] = {}
+
+    async def generate(self, prompt: Sequence[int], *, max_tokens: int = MAX_TOKENS, grammar: str = "") -> list[int]:
+        name = str(next(self._numbers))
+        output, finished = self._answers[name] = [], asyncio.Event()
+        self._process.stdin.write(json.dumps([name, prompt, max_tokens, STOP_TOKEN, grammar]).encode() + b"\n")
+        await finished.wait()
+        return output
+
+    async def read_answers(self) -> None:
+        async for line in self._process.stdout:
+            for name, tokens, finished in json.loads(line):
+                self._answers[name][0].extend(tokens)
+                if finished:
+                    self._answers.pop(name)[1].set()
+        raise RuntimeError("stock vLLM has exited; see its output above")
+
+
+@asynccontextmanager
+async def stock(folder: Path, gpu_model: str, flags: str) -> AsyncIterator[Stock]:
+    """Start stock vLLM with the engine arguments `flags`, or raise `StockStartError`."""
+    async with (gpu := Gpu(tags=False)).attached(gpu_model):
+        command = [PYTHON, str(_SITE / "paper_stock.py"), str(folder), *shlex.split(flags)]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        process = await asyncio.create_subprocess_exec(*command, limit=_MAX_LINE_BYTES, **pipes)
+        try:
+            if error := json.loads(await process.stdout.readline()):
+                raise StockStartError(error)
+            server = Stock(gpu, process)
+            async with _running(server.read_answers()):
+                yield server
+        finally:
+            process.stdin.close()
+            await asyncio.wait_for(process.communicate(), TIMEOUT_S)
+
+
+@asynccontextmanager
+async def _running(*loops: Coroutine[object, object, None]) -> AsyncIterator[None]:
+    """Run endless tasks beside the body. The first error of any ends them all, and is raised by itself."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(loop) for loop in loops]
+            yield
+            for task in tasks:
+                task.cancel()
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None

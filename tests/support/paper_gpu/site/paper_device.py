@@ -1,0 +1,67 @@
+"""The GPU that PAPER_GPU names, as PyTorch would report it, and the assumptions about its memory."""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+from types import SimpleNamespace
+from typing import Any
+
+GIB = 1 << 30
+COUNT = 8
+_MODELS = {"H100": ("NVIDIA H100 80GB HBM3", 79.18), "H200": ("NVIDIA H200", 139.8)}
+
+# Assumed, because only a GPU could measure them.
+CONTEXT_BYTES = 1 * GIB  # The CUDA context and NCCL, which exist before vLLM first looks at the memory.
+RUNTIME_BYTES = 4 * GIB  # Activations, CUDA graphs and workspaces.
+
+allocated: dict[str, int] = {}
+"""The bytes that would be on the device apart from the context and the KV cache, by purpose."""
+
+kv_cache: mmap.mmap
+"""The memory of the KV cache, once vLLM has allocated it."""
+
+
+def properties(*_: Any, **__: Any) -> SimpleNamespace:
+    name, gib = _MODELS[os.environ.get("PAPER_GPU", "H100")]
+    return SimpleNamespace(
+        name=name,
+        major=9,
+        minor=0,
+        total_memory=int(gib * GIB),
+        multi_processor_count=132,
+        L2_cache_size=50 << 20,
+        shared_memory_per_block_optin=227 << 10,
+        shared_memory_per_multiprocessor=228 << 10,
+        max_threads_per_multi_processor=2048,
+        regs_per_multiprocessor=1 << 16,
+        warp_size=32,
+        is_integrated=False,
+        uuid="paper",
+        gcnArchName="",
+    )
+
+
+def memory_info(*_: Any, **__: Any) -> tuple[int, int]:
+    """Return the free and the total bytes."""
+    total = properties().total_memory
+    return total - CONTEXT_BYTES - sum(allocated.values()), total
+
+
+def nothing(*_: Any, **__: Any) -> None:
+    pass
+
+
+class Inert(contextlib.nullcontext[None]):
+    """A stream, an event or a device guard."""
+
+    cuda_stream = 0
+    synchronize = wait_stream = wait_event = record = wait = record_event = nothing
+
+    def __init__(self, *_: Any, **__: Any) -> None:
+        super().__init__()
+
+    @staticmethod
+    def priority_range() -> tuple[int, int]:
+        return 0, -3

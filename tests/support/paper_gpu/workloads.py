@@ -1,0 +1,90 @@
+"""What the tests and the benchmark `gpu_parity` run on a paper GPU. Both servers get the same requests."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+
+from tests.support.paper_gpu.servers import STOP_TOKEN, Segue, Server, Step
+
+
+def text(length: int, source: random.Random, answer_tokens: int = 1) -> list[int]:
+    """Return `length` tokens that no other text begins with, and to which the model gives an answer of that length."""
+    return [*source.choices(range(10, 40_000), k=3), *[11] * (length - 4), STOP_TOKEN + answer_tokens]
+
+
+async def prefilled_tokens(server: Server, prompt: Sequence[int]) -> int:
+    """Run one request alone, and return how many tokens the GPU has prefilled for it."""
+    before = server.gpu.totals["prefilled_tokens"]
+    answer = await server.generate(prompt)
+    assert answer == list(range(prompt[-1] - 1, STOP_TOKEN - 1, -1)), "the answer has lost or repeated a token"
+    return server.gpu.totals["prefilled_tokens"] - before
+
+
+async def kept_conversations(server: Server, count: int, turns: int, turn_tokens: int) -> int:
+    """Hold `count` conversations one after another, and return how many can then continue from the GPU's cache.
+
+    The latest continues first, and the first miss ends the count, because its prefill evicts others.
+    """
+    source, conversations = random.Random(1), []
+    for _ in range(count):
+        conversations.append(history := [])
+        for _ in range(turns):
+            history += text(turn_tokens - 4, source, answer_tokens=4)
+            history += await server.generate(history)
+    for kept, history in enumerate(reversed(conversations)):
+        if await prefilled_tokens(server, history + text(8, source)) > turn_tokens // 2:
+            return kept
+    return count
+
+
+async def store_and_restore(server: Segue, prompt: Sequence[int]) -> tuple[int, int]:
+    """Answer a prompt, and answer it again from storage. Return the bytes stored, and the bytes that were read."""
+    await server.generate(prompt)
+    await server.erase_device()
+    stored_bytes = sum(len(view.data) for view in server.store.objects.values())
+    await server.generate(prompt, restore=True)
+    return stored_bytes, sum(len(view.data) for view in server.store.read)
+
+
+async def saturate(server: Server, clients: int, first_token: int, last_token: int) -> dict[str, float]:
+    """Keep the queue full of unshared prompts of about 1,000 tokens, with answers of about 250.
+
+    Returns:
+        The calculated rate, the mean batch, and the tokens prefilled for each generated one, over the steps that
+        generate the server's output from `first_token` to `last_token`.
+    """
+    source, total = random.Random(2), Counter[str]()
+
+    async def measure(step: Step) -> None:
+        if first_token < server.gpu.totals["generated_tokens"] <= last_token:
+            total.update(steps=1, generated=step.generated_tokens, prefilled=step.prefilled_tokens)
+            total["seconds"] += server.gpu.calculated_s(step)
+
+    def prompts() -> Iterator[list[int]]:
+        while True:
+            yield text(source.randint(500, 1_500), source, answer_tokens=source.randint(50, 450))
+
+    server.gpu.on_step.append(measure)
+    await _serve_until(server, prompts(), clients, lambda: server.gpu.totals["generated_tokens"] >= last_token)
+    return {
+        "tokens_per_s": round(total["generated"] / total["seconds"]),
+        "batch": round(total["generated"] / total["steps"], 1),
+        "prefilled_per_token": round(total["prefilled"] / total["generated"], 2),
+    }
+
+
+async def _serve_until(server: Server, prompts: Iterator[list[int]], clients: int, done: Callable[[], bool]) -> None:
+    async def client() -> None:
+        while not done():
+            await prefilled_tokens(server, next(prompts))
+
+    tasks = [asyncio.create_task(client()) for _ in range(clients)]
+    try:
+        await next(asyncio.as_completed(tasks))
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
