@@ -1,8 +1,8 @@
-"""Compare the vLLM engine with stock vLLM on a paper GPU: `make bench NAME=gpu_parity`.
+"""Compare the vLLM engine with stock vLLM on the paper GPU of tests/support/paper_gpu.
 
 Both sides run vLLM's real scheduler on the KV cache that vLLM lays out for full-size models on H100s, and Segue's side
-is a real worker. **No figure is measured on a GPU.** Counts of tokens, bytes and conversations are exact for the assumed
-memory, rates are calculated from the batches, and only CPU times are measured. See tests/support/paper_gpu.
+is a real worker. **No figure is measured on a GPU.** Counts of tokens, bytes and conversations are exact for the
+assumed memory, rates are calculated from the batches, and only CPU times are measured.
 """
 
 from __future__ import annotations

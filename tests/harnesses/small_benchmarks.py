@@ -135,6 +135,12 @@ RUNS = {
         ("swap_stall_ms",),
         {"HISTORY_TOKENS": 300, "SETTLE_S": 0.5, "POLL_S": 0.05},
     ),
+    "gpu_parity": SmallRun(
+        "--rounds 1",
+        ("throughput", "Qwen3-32B", "segue", "tokens_per_s"),
+        {"CONVERSATIONS": 1, "TURNS": 1, "STORED_PROMPT_TOKENS": 300, "CLIENTS": 2, "MEASURED_TOKENS": (0, 20)}
+        | {"LONG_ANSWER_TOKENS": 2, "STREAMS": 2, "STEP_S": 0},
+    ),
     "headline": SmallRun(
         "--systems segue --model tiny --system-tokens 32 --task-tokens 256 --pause-s 0 --agents 2 --steady-rounds 1 "
         "--steady-steps 1 --overflow-agents 2 --overflow-steps 1 --node-loss-steps 1",

@@ -18,7 +18,8 @@ from tests.support.processes import run_command
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(660)]
 
 
-@pytest.mark.parametrize("name", sorted(path.stem for path in REPO_ROOT.glob("benchmarks/[!_]*.py")))
+# `gpu_parity` needs the CUDA wheel of vLLM, so its small run is in tests/paper_gpu.
+@pytest.mark.parametrize("name", sorted({path.stem for path in REPO_ROOT.glob("benchmarks/[!_]*.py")} - {"gpu_parity"}))
 async def test_a_small_run_writes_its_report(name: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.harnesses.small_benchmarks", name, str(tmp_path)]
     result = await run_command(command, 600, cwd=REPO_ROOT, show_stderr=True)
