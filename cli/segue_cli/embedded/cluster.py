@@ -56,7 +56,7 @@ START_ERRORS = (
 """The expected reasons why a cluster fails to start. Their messages can be shown without a traceback."""
 
 _GPU_SHARE = 0.8
-"""Fraction of the GPU's memory that the workers split equally. The rest is left for the desktop."""
+"""Fraction of the GPU's memory that several workers split equally. One alone keeps its engine's default."""
 _RAM_SHARE = 0.1
 """Fraction of the memory that the workers' RAM tiers split equally."""
 _CALL_TIMEOUT_S = 30.0
@@ -329,12 +329,12 @@ class Cluster:
         }
         if spec.engine in ("native", "vllm"):
             num_workers = spec.workers * len(self.model_folders)
-            gpu_share = os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") or str(_GPU_SHARE / num_workers)
             settings |= {
                 "device": spec.device,
                 "threads": str(spec.threads or max(1, machine.usable_cores() // num_workers)),
-                "gpu_memory_utilization": gpu_share,
             }
+            if (share := os.environ.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION")) or num_workers > 1:
+                settings["gpu_memory_utilization"] = share or str(_GPU_SHARE / num_workers)
         child = self._spawn("worker", address, {**settings, **spec.worker_settings}, name)
         self.workers[name] = WorkerHandle(name, model, address.target, address.metrics_url, chunk_dir, child)
 

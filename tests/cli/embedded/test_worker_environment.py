@@ -23,11 +23,11 @@ def worker_spec(state: Path, models: int = 1, workers: int = 2) -> ChildSpec:
     return supervisor.spawn.call_args.args[0]
 
 
-@pytest.mark.parametrize(("models", "workers", "share"), [(1, 1, 0.8), (1, 2, 0.4), (2, 2, 0.2)])
-def test_workers_split_the_gpu(tmp_path: Path, models: int, workers: int, share: float) -> None:
+@pytest.mark.parametrize(("models", "workers", "share"), [(1, 1, None), (1, 2, "0.4"), (2, 2, "0.2")])
+def test_workers_split_the_gpu(tmp_path: Path, models: int, workers: int, share: str | None) -> None:
     env = worker_spec(tmp_path, models, workers).env
     assert env["SEGUE_WORKER_DEVICE"] == "auto"
-    assert float(env["SEGUE_WORKER_GPU_MEMORY_UTILIZATION"]) == share
+    assert env.get("SEGUE_WORKER_GPU_MEMORY_UTILIZATION") == share
 
 
 def test_workers_split_only_the_cores_in_the_affinity_mask(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -199,7 +199,11 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
     )
     if settings.ram_bytes is not None:
         return replace(without_ram, ram_bytes=int(settings.ram_bytes))
-    free = machine.memory_below_limit()
-    budget = machine.physical_memory() // _MACHINE_SHARE if free is None else free // 2
-    ram_bytes = max(budget - without_ram.host_memory_bytes(layout), chunk_bytes + state_bytes)
+    ram_bytes = max(default_host_memory_bytes() - without_ram.host_memory_bytes(layout), chunk_bytes + state_bytes)
     return replace(without_ram, ram_bytes=ram_bytes)
+
+
+def default_host_memory_bytes() -> int:
+    """Return what the RAM tier and transfers would take together now, if `ram_bytes` is not set."""
+    free = machine.memory_below_limit()
+    return machine.physical_memory() // _MACHINE_SHARE if free is None else free // 2

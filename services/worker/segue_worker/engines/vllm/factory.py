@@ -21,6 +21,7 @@ from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.identity import identify
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.process import HostProcess
+from segue_worker.kv_transfer.settings import default_host_memory_bytes
 from segue_worker.models.startup import fetch_metadata, fetch_weights, hash_weights
 from segue_worker.settings import WorkerSettings
 
@@ -107,7 +108,10 @@ async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess
         model = await fetch_metadata(settings)
         folder = await fetch_weights(model)
         log.info("starting vLLM", python=python, pid=process.pid)
-        start = protocol.Start(str(folder), vllm_arguments(settings), str(settings.tokenizer or ""))
+        pinned = int(settings.ram_bytes or default_host_memory_bytes())
+        start = protocol.Start(
+            str(folder), vllm_arguments(settings), str(settings.tokenizer or ""), pinned_bytes=pinned
+        )
         with startup_phase("start vLLM"):
             weights, _ = await asyncio.gather(hash_weights(folder), process.start(start))
         return await asyncio.to_thread(_describe, settings, folder, process.ready, weights), process

@@ -12,8 +12,6 @@ REQUIRED: Mapping[str, Any] = {
     "prefix_cache_retention_interval": None,  # Cache every sliding-window block, so that it can be captured.
     "scheduling_policy": "priority",  # Resumed requests go first.
     "language_model_only": True,  # Requests have no images, so a vision encoder would only take memory.
-    # That cache would fill the GPU, which also needs room for the page tables of the pinned RAM tier.
-    "enable_extensible_kv_cache": False,
 }
 
 # Arguments that must keep vLLM's default, by reason.

@@ -29,6 +29,7 @@ COPY_THREADS = 2  # One thread's DMA overlaps with the other's kernel and Python
 _BUFFER_BYTES = 64 << 20  # Larger copies pass through the buffer in pieces.
 _BUFFER_ROWS = 1 << 16
 _SELF_TEST_BYTES = 64 << 20  # The self-test needs room for two blocks of one layer.
+_BYTES_PER_PAGE_TABLE_BYTE = 512  # A GPU maps each 4 KiB of pinned memory with an entry of 8 bytes.
 _PINNED_PIECE_BYTES = 1 << 30  # Some drivers refuse much larger registrations.
 _PAGE_FAULT_THREADS = 8
 _TO_DEVICE, _TO_HOST = 1, 2  # Values of `cudaMemcpyKind`.
@@ -58,27 +59,31 @@ class Link(Protocol):
 
 # A connector is created only after the cache has been sized, so it finds these here.
 _reserved_links: list[Link] = []
-_self_test_room: list[Tensor] = []
+_spare_room: list[Tensor] = []  # For the self-test, and then for the page tables of the pinned memory.
 
 
-def reserve_links(device: torch.device) -> None:
-    """Allocate all the device memory that copies need. Call this before vLLM measures what is left for its cache."""
+def reserve_links(device: torch.device, pinned_bytes: int) -> None:
+    """Allocate all the device memory that copies need. Call this before vLLM measures what is left for its cache.
+
+    `pinned_bytes` is the size of the host memory that will be pinned after that.
+    """
     if device.type == "cuda":
         _reserved_links[:] = [CudaLink(device) for _ in range(COPY_THREADS)]
-        _self_test_room[:] = [torch.empty(_SELF_TEST_BYTES, dtype=torch.uint8, device=device)]
+        size = max(_SELF_TEST_BYTES, pinned_bytes // _BYTES_PER_PAGE_TABLE_BYTE)
+        _spare_room[:] = [torch.empty(size, dtype=torch.uint8, device=device)]
     else:
         _reserved_links[:] = [DirectLink() for _ in range(COPY_THREADS)]
 
 
 def take_links() -> list[Link]:
-    """Return the reserved links, and free the memory that was kept for the self-test.
+    """Return the reserved links, and free the memory that was kept for the self-test and the page tables.
 
     Raises:
         HostStartError: If `reserve_links` was not called in this process.
     """
     if not _reserved_links:
         raise HostStartError("vLLM sized its KV cache without room for Segue's copies: install an unmodified vLLM")
-    _self_test_room.clear()
+    _spare_room.clear()
     return _reserved_links
 
 
@@ -122,6 +127,7 @@ class CudaLink:
         torch.cuda.set_stream(self._stream)
 
     def pin(self, memory: Bytes) -> None:
+        torch.cuda.empty_cache()  # The driver cannot put page tables into memory that PyTorch has kept.
         # Most of the time goes to page faults, which the driver would take one after another.
         executor = ThreadPoolExecutor(_PAGE_FAULT_THREADS)
         try:

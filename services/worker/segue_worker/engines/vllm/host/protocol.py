@@ -91,11 +91,13 @@ class Start:
         model: The model's local directory.
         arguments: Engine arguments as `vllm serve` takes them. A later one overrides an earlier one.
         tokenizer: The path of a file that replaces the model's tokenizer.json, or an empty string.
+        pinned_bytes: About how much shared memory the ranks will pin. A GPU needs room for its page tables.
     """
 
     model: str
     arguments: tuple[str, ...]
     tokenizer: str = ""
+    pinned_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

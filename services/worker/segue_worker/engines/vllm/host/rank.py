@@ -220,7 +220,8 @@ def _named(layer: LayerFacts) -> str:
 def self_test_failed(problem: str) -> HostStartError:
     """Return the error that refuses a KV cache whose bytes are not where Segue expects them."""
     return unstorable(
-        f"a layout that fails the self-test ({problem})", "try another --attention-backend in --vllm-args"
+        f"a layout that fails the self-test ({problem})",
+        "try --no-enable-extensible-kv-cache or another --attention-backend in --vllm-args",
     )
 
 

@@ -68,7 +68,7 @@ def _start_engine(start: protocol.Start, ranks: Ranks) -> Any:
     check_model(model_facts(config))
     prepare_process(config)
     _start_thread(watch_ranks)
-    return start_engine(config)
+    return start_engine(config, start.pinned_bytes)
 
 
 class Server:

@@ -45,18 +45,20 @@ def describe(config: dict, *arguments: str, **fields):
         )
 
 
-def core_without_a_model(blocks: int) -> Core:
-    """Wrap vLLM's real scheduler, whose steps the test answers."""
+def core_without_a_model(blocks: int, window: int | None = None) -> Core:
+    """Wrap vLLM's real scheduler, whose steps the test answers. A step has up to 256 tokens with a `window`."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "config.json").write_text(json.dumps(LLAMA))
         own = {"model": folder, "skip_tokenizer_init": True, "kv_transfer_config": Ranks(Path(folder)).transfer_config}
-        config = create_config({**REQUIRED, **own, "block_size": 32})
+        steps = {"max_num_batched_tokens": 256, "max_num_seqs": 64} if window else {}
+        config = create_config({**REQUIRED, **own, **steps, "block_size": 32})
     config.cache_config.num_gpu_blocks = blocks + 1
-    cache = specs.KVCacheConfig(blocks + 1, [], [specs.KVCacheGroupSpec(["layer"], SPEC)])
+    layers = {None: SPEC} | ({window: specs.SlidingWindowSpec(**SHAPE, sliding_window=window)} if window else {})
+    groups = [specs.KVCacheGroupSpec([str(size)], spec) for size, spec in layers.items()]
+    cache = specs.KVCacheConfig(blocks + 1, [], groups)
     scheduler = AsyncHostScheduler(config, cache, StructuredOutputManager(config), block_size=32, hash_block_size=32)
-    model = describe_model(
-        model_facts(config), [CacheGroupFacts(None, 32, [LayerFacts(name="a", backend="", format={}, runs=(8,))])]
-    )
+    facts = [LayerFacts(name="a", backend="", format={}, runs=(8,))]
+    model = describe_model(model_facts(config), [CacheGroupFacts(size, 32, facts) for size in layers])
     core = Core(Mock(scheduler=scheduler, add_request=scheduler.add_request, batch_queue_size=2), model)
     core.observe_steps(threading.Lock(), Mock(), Mock(), Mock())
     return core

@@ -1,4 +1,4 @@
-"""Run `internals_checks` and `cache_checks` under vLLM's interpreter."""
+"""Run `internals_checks`, `budget_checks` and `cache_checks` under vLLM's interpreter."""
 
 import os
 
@@ -20,6 +20,10 @@ async def run_checks(python: str, module: str) -> None:
 
 async def test_refusals_and_overrides_against_vllm() -> None:
     await run_checks(VLLM_PYTHON, "internals_checks")
+
+
+async def test_reservations_against_vllms_scheduler() -> None:
+    await run_checks(VLLM_PYTHON, "budget_checks")
 
 
 @pytest.mark.parametrize("build", distinct(VLLM_036, VLLM_032_V1), ids=str)

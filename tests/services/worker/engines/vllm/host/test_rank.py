@@ -300,8 +300,19 @@ def test_links_must_be_reserved_before_the_cache_is_sized(monkeypatch) -> None:
     monkeypatch.setattr(links, "_reserved_links", [])
     with pytest.raises(HostStartError, match="sized its KV cache without room"):
         links.take_links()
-    links.reserve_links(torch.device("cpu"))
+    links.reserve_links(torch.device("cpu"), 0)
     assert len(links.take_links()) == links.COPY_THREADS
+
+
+def test_a_gpu_keeps_room_for_page_tables_until_the_memory_is_pinned(cuda: CudaRuntime, monkeypatch) -> None:
+    calls = Mock()
+    monkeypatch.setattr(links, "_reserved_links", [])
+    monkeypatch.setattr(torch, "empty", calls.allocate)
+    monkeypatch.setattr(torch.cuda, "empty_cache", lambda: calls.free(len(links._spare_room), len(cuda.pinned)))
+    links.reserve_links(torch.device("cuda"), 512 << 30)
+    assert calls.allocate.call_args.args == (1 << 30,)
+    links.take_links()[0].pin(host_memory())
+    calls.free.assert_called_once_with(0, 0)
 
 
 class CountCalls(TorchFunctionMode):

@@ -238,7 +238,7 @@ def test_a_release_waits_for_the_load(host: Host) -> None:
     host.wait(protocol.Released, holder=0)
 
 
-def test_an_idle_host_sleeps(host: Host) -> None:
+def test_a_host_sleeps_while_it_is_idle_or_its_jobs_wait_for_growth(host: Host) -> None:
     def steps_thread() -> list[str]:
         status = Path(f"/proc/{host.pid}/status").read_text().splitlines()
         return [line for line in status if "State" in line or "ctxt_switches" in line]
@@ -249,6 +249,14 @@ def test_an_idle_host_sleeps(host: Host) -> None:
         return "sleeping" in before[0] and steps_thread() == before
 
     wait_until(slept)
+    host.send(protocol.Submit(job := next(job_ids), ROOT, prompt(20), 20, 10**6, output_tokens=2))
+    host.send(protocol.Release(job))
+    host.wait(Output, 2, job=job)
+    wait_until(slept)
+    host.send(protocol.Grow(job, 3))
+    host.wait(Output, 3, job=job)
+    host.ask(protocol.Cancel(job), protocol.Released)
+    assert len(host.events(Output, job=job)) == 3
 
 
 @pytest.mark.skipif(DEVICE == "cuda", reason="a GPU pins all of it")

@@ -129,8 +129,8 @@ class AsyncHostScheduler(HostScheduler, AsyncScheduler):  # type: ignore[misc]
     """The scheduler for async scheduling."""
 
 
-def start_engine(config: Any) -> Any:
-    """Load the model, and return vLLM's `EngineCore`."""
+def start_engine(config: Any, pinned_bytes: int) -> Any:
+    """Load the model, and return vLLM's `EngineCore`. `pinned_bytes` is that of `Start`."""
     scheduling = config.scheduler_config
     if scheduling.scheduler_cls is not None:
         raise HostStartError(f"this model needs vLLM's scheduler {scheduling.scheduler_cls}: use --engine remote")
@@ -141,7 +141,7 @@ def start_engine(config: Any) -> Any:
     class ReservingExecutor(Executor.get_class(config)):  # type: ignore[misc]
         def determine_available_memory(self) -> Any:
             # vLLM leaves to its cache what is still free after a profiling run, with either model runner.
-            self.collective_rpc(_reserve_links)
+            self.collective_rpc(_reserve_links, args=(pinned_bytes,))
             return super().determine_available_memory()
 
     engine = EngineCore(config, ReservingExecutor, False)  # The versions name `log_stats` differently.
@@ -150,8 +150,8 @@ def start_engine(config: Any) -> Any:
     return engine
 
 
-def _reserve_links(rank: Any) -> None:
-    reserve_links(rank.device)
+def _reserve_links(rank: Any, pinned_bytes: int) -> None:
+    reserve_links(rank.device, pinned_bytes)
 
 
 class Core:

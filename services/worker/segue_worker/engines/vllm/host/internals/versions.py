@@ -13,9 +13,7 @@ from segue_worker.engines.vllm.host.internals.names import patch
 VERSION: str = vllm.__version__.partition("+")[0]
 _IS_0_32 = VERSION.startswith("0.32.")
 
-ABSENT_ARGUMENTS = frozenset(
-    ("async_scheduling_depth", "checkpoint_prepare_on_startup", "enable_extensible_kv_cache") if _IS_0_32 else ()
-)
+ABSENT_ARGUMENTS = frozenset(("async_scheduling_depth", "checkpoint_prepare_on_startup") if _IS_0_32 else ())
 """The engine arguments that Segue sets or refuses, but that this version does not have."""
 
 

@@ -1,0 +1,92 @@
+"""Reservations on vLLM's own scheduler, with two steps in flight. They use unittest, like `internals_checks`."""
+
+import random
+import unittest
+from collections import deque
+
+from vllm.v1.outputs import ModelRunnerOutput
+
+from segue.controller.protocol import GenerationRequest
+from segue_worker.engines.vllm.host.internals.requests import JobRequest
+from tests.services.worker.engines.vllm.host.internals_checks import core_without_a_model
+
+
+class Steps:
+    """Schedules each step before the previous one is done, as async scheduling does."""
+
+    def __init__(self, blocks: int, window: int | None = None) -> None:
+        self.core = core_without_a_model(blocks, window)
+        self.scheduler, self.grow = self.core.scheduler, self.core.budget.grow
+        self._in_flight: deque = deque()
+        self._jobs = 0
+
+    def add(self, prompt: int, reserved: int, answer: int) -> JobRequest:
+        self._jobs += 1
+        generation = GenerationRequest(str(self._jobs), "", (self._jobs,) * prompt, prompt, answer)
+        request = JobRequest(generation, {"max_tokens": answer}, None)
+        request.reserved_tokens = prompt + reserved
+        self.core.pool.use_page_keys(request, bytes(32))
+        self.core.add(request)
+        return request
+
+    def run(self, count: int = 1) -> None:
+        for _ in range(count):
+            step = self.scheduler.schedule()
+            ids = list(step.num_scheduled_tokens)
+            tokens = [[] if self.scheduler.requests[name].is_prefill_chunk else [7] for name in ids]
+            self._in_flight.append((step, ModelRunnerOutput(ids, {name: row for row, name in enumerate(ids)}, tokens)))
+            if len(self._in_flight) == 2:
+                self.scheduler.update_from_output(*self._in_flight.popleft())
+            assert not self.scheduler.preemptions
+
+
+class BudgetTest(unittest.TestCase):
+    def test_growth_before_the_last_reserved_token_costs_no_step(self) -> None:
+        steps = Steps(blocks=10)
+        request = steps.add(8, reserved=3, answer=100)
+        for count in range(100):
+            steps.run()
+            assert request.num_output_tokens == count
+            if request.reserved_tokens - request.num_tokens == 1:
+                steps.grow(request, request.reserved_tokens + 5)
+
+    def test_growth_that_does_not_fit_waits_for_another_request_to_end(self) -> None:
+        steps = Steps(blocks=4)
+        growing, other = steps.add(8, reserved=8, answer=100), steps.add(60, reserved=30, answer=30)
+        steps.run()
+        steps.grow(growing, 108)
+        steps.run(25)
+        assert growing.num_output_tokens == 8 and not other.is_finished()
+        steps.run(110)
+        assert growing.is_finished()
+
+    def test_a_request_that_is_held_after_its_prefill_keeps_only_its_window(self) -> None:
+        steps = Steps(blocks=100, window=512)
+        steps.add(1_024, reserved=1, answer=9)
+        steps.run(8)
+        assert (steps.core.pool.free_blocks, steps.scheduler.has_requests()) == (100 - 32 - 16, False)
+
+    def test_random_prefills_and_growth_in_a_tight_pool_all_finish(self) -> None:
+        for seed in range(6):
+            rng, steps = random.Random(seed), Steps(blocks=110, window=512)
+            steps.scheduler.scheduler_config.long_prefill_token_threshold = 50 * (seed % 3)  # Prefills then overlap.
+            requests = [steps.add(rng.randint(1, 1_200), 1, rng.randint(2, 60)) for _ in range(30)]
+            least_free = 110
+            for _ in range(5_000):
+                if not (requests := [request for request in requests if not request.is_finished()]):
+                    break
+                for request in steps.scheduler.running:
+                    assert request.num_tokens + request.num_output_placeholders <= request.reserved_tokens
+                held = [request for request in steps.scheduler.running if request.is_held]
+                if len(held) == len(steps.scheduler.running) > 1 and steps.core.budget.spare_blocks() < 2:
+                    steps.core.abort(int(held.pop().request_id))  # The worker would pause it.
+                elif held and steps.core.budget.spare_blocks() >= 2:
+                    steps.grow(request := rng.choice(held), request.reserved_tokens + rng.randint(1, 32))
+                steps.run()
+                least_free = min(least_free, steps.core.pool.free_blocks)
+            steps.run(2)
+            assert (requests, steps.core.pool.free_blocks) == ([], 110) and least_free < 10, (seed, least_free)
+
+
+if __name__ == "__main__":
+    unittest.main()
