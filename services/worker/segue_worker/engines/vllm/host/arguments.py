@@ -18,6 +18,7 @@ REQUIRED: Mapping[str, Any] = {
 _REFUSED: Mapping[str, tuple[str, ...]] = {
     "the model comes from the worker's own settings": (
         "model",
+        "model_share_config",
         "model_weights",
         "revision",
         "served_model_name",

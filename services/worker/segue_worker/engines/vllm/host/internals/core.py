@@ -20,6 +20,7 @@ from segue_worker.engines.vllm.host.internals.budget import BlockBudget
 from segue_worker.engines.vllm.host.internals.names import overrides, require
 from segue_worker.engines.vllm.host.internals.pool import VllmBlockPool
 from segue_worker.engines.vllm.host.internals.requests import StepOutput, read_outputs
+from segue_worker.engines.vllm.host.internals.versions import save_states_only_after_steps
 from segue_worker.engines.vllm.host.links import reserve_links
 from segue_worker.engines.vllm.host.protocol import (
     HostStartError,
@@ -169,6 +170,7 @@ class Core:
         self._full_blocks_per_page = {index: self.page_size // sizes[index] for index in full}  # By cache group.
         self.pool = VllmBlockPool(self.connector.cache_manager, self.page_size, model)
         self.budget = BlockBudget(engine, model)
+        save_states_only_after_steps(self.scheduler)
         require(self.scheduler, "num_prefill_lookahead")
         if self.scheduler.mamba_partial_cache_hit:
             raise HostStartError(

@@ -13,7 +13,9 @@ from segue_worker.engines.vllm.host.internals.names import patch
 VERSION: str = vllm.__version__.partition("+")[0]
 _IS_0_32 = VERSION.startswith("0.32.")
 
-ABSENT_ARGUMENTS = frozenset(("async_scheduling_depth", "checkpoint_prepare_on_startup") if _IS_0_32 else ())
+ABSENT_ARGUMENTS = frozenset(
+    ("async_scheduling_depth", "checkpoint_prepare_on_startup", "model_share_config") if _IS_0_32 else ()
+)
 """The engine arguments that Segue sets or refuses, but that this version does not have."""
 
 
@@ -67,6 +69,19 @@ def sample_logprobs(batch: Any, index: int) -> Any:
 def mask_rows(drafts: int, max_drafts: int) -> int:
     """Return how many rows of a step's grammar bitmask belong to a request that has this many draft tokens."""
     return 1 + (drafts if _IS_0_32 else max_drafts)
+
+
+def save_states_only_after_steps(scheduler: Any) -> None:
+    """Stop 0.36 from saving a recurrent state in the middle of every long prefill step.
+
+    Each would take a block that no reservation counts, for a position that the worker does not store.
+    """
+    if _IS_0_32:
+        return
+    patch(scheduler, "mamba_has_prefill_checkpoint_blocks", False)
+    for manager in scheduler.kv_cache_manager.coordinator.single_type_managers:
+        if type(manager).__name__ == "MambaManager":
+            patch(manager, "has_prefill_checkpoint_blocks", False)
 
 
 def reuse_whole_pages_with_drafter(config: Any) -> None:
