@@ -14,6 +14,7 @@ import sys
 from importlib import metadata
 from importlib.machinery import PathFinder
 from pathlib import Path
+from types import SimpleNamespace
 
 from shim_hooks import after_import
 
@@ -70,6 +71,12 @@ def _patch_language_once_per_launch(module):
 def _truncate_in_pytorch(module):
     """Top-k and top-p are the one sampling kernel that the interpreter cannot run."""
     module.apply_top_k_top_p_triton = lambda logits, k, p, **_: module.apply_top_k_top_p_pytorch(logits, k, p)
+
+
+@after_import("vllm.v1.worker.gpu.metrics.logits")
+def _find_nans_without_libdevice(module):
+    """The interpreter has no CUDA math library."""
+    module.libdevice = SimpleNamespace(isnan=lambda x: x != x)
 
 
 @after_import("vllm.platforms.cpu")

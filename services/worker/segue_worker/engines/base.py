@@ -68,6 +68,9 @@ from segue.token_ids import TokenIds
 
 MIN_LOGPROB = -9999.0  # JSON has no infinity. OpenAI and vLLM use the same floor.
 
+NAN_ERROR = "the model's output contains NaN; retry, and if this recurs, check the worker's device and dtype"
+"""The error of a job whose step has produced NaN. No KV cache of that step may be reused or stored."""
+
 # --- Description and statistics ---
 
 

@@ -97,6 +97,14 @@ class KVCache:
             # The job may be cancelled before its first step, and its pages must then be safe to reuse on other streams.
             torch.cuda.current_stream(self.device).synchronize()
 
+    def zero(self, group: str, table: Sequence[int], start: int, end: int) -> None:
+        """Reset the token positions [start, end) of a page table in every layer of a group, and wait for that."""
+        positions = range(start, end)
+        pages, slots = [table[at // self.page_size] for at in positions], [at % self.page_size for at in positions]
+        self.groups[group][:, pages, slots] = 0
+        if self.device.type == "cuda":
+            torch.cuda.current_stream(self.device).synchronize()
+
     def check_range(self, group: str, pages: Sequence[int], num_tokens: int) -> None:
         """Raise `ValueError` unless the page ids exist and the tokens fit into those pages."""
         count = self.pages[group]

@@ -16,10 +16,11 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from itertools import islice
 
 import torch
 from llguidance import LLTokenizer
@@ -27,6 +28,7 @@ from torch import Tensor
 
 from segue.controller.protocol import AssignmentId
 from segue_worker.engines.base import (
+    NAN_ERROR,
     EngineEvent,
     EventSink,
     InvalidJobError,
@@ -363,7 +365,7 @@ class DeviceLoop:
         """Run the forward pass, advance each lane, and sample where a lane has reached its last token."""
         spans = [*decodes, *prefills]
         try:
-            outputs = iter(self._forward(decodes, prefills))
+            outputs, nan_rows = self._forward(decodes, prefills)
         except Exception as error:
             return [self._fail(self._lanes[span.lane].job, error) for span in spans]
         tokens_ahead = 0
@@ -373,28 +375,41 @@ class DeviceLoop:
         events: list[EngineEvent] = []
         for span in spans:
             lane = self._lanes[span.lane]
+            logits, max_logit, argmax = next(outputs) if span.needs_logits else (None, 0.0, 0)
+            if any(list(islice(nan_rows, len(span.tokens)))) or math.isnan(max_logit):
+                events.append(self._fail_with_nan(lane, span))
+                continue
             lane.computed = span.end
-            if span.needs_logits:
-                events += self._sample(lane, *next(outputs))
+            if logits is not None:
+                events += self._sample(lane, logits, argmax)
             else:
                 events.append(PrefillProgress(lane.job.assignment, span.end))
         return events
 
-    def _forward(self, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan]) -> list[tuple[Tensor, float, int]]:
-        """Return the `[vocab]` logits, their maximum and their argmax for each span that needs logits.
+    def _forward(
+        self, decodes: Sequence[TokenSpan], prefills: Sequence[TokenSpan]
+    ) -> tuple[Iterator[tuple[Tensor, float, int]], Iterator[bool]]:
+        """Run the model, and wait for the device, because the step's events promise that its KV cache is complete.
 
-        This waits for the device, because the step's events promise that its KV cache is complete.
+        Returns:
+            The `[vocab]` logits, their maximum and their argmax for each span that needs logits, and whether the
+            model's output for each token contains NaN.
         """
         step = build_step(self._tables, decodes, prefills, self._model.dtype)
         hidden = self._model.hidden(StepState(step, self._kv, self._count_layer))
         self._score_prompts([*decodes, *prefills], hidden)
-        if not len(step.logit_rows):
-            if self._model.device.type == "cuda":
-                torch.cuda.current_stream(self._model.device).synchronize()
-            return []
-        logits = self._model.logits(hidden.index_select(0, step.logit_rows))
-        max_logits, argmax = logits.max(dim=1)
-        return list(zip(logits, max_logits.tolist(), argmax.tolist(), strict=True))
+        outputs: list[tuple[Tensor, float, int]] = []
+        if len(step.logit_rows):
+            logits = self._model.logits(hidden.index_select(0, step.logit_rows))
+            max_logits, argmax = logits.max(dim=1)
+            outputs = list(zip(logits, max_logits.tolist(), argmax.tolist(), strict=True))
+        return iter(outputs), iter(hidden.amax(dim=1).isnan().tolist())
+
+    def _fail_with_nan(self, lane: Lane, span: TokenSpan) -> JobEnded:
+        # Attention multiplies unused slots by zero, so the NaN would spread to the pages' next users.
+        for group in self._kv.layout.groups:
+            self._kv.zero(group.name, lane.job.pages.tables[group.name], span.start, span.end)
+        return self._fail(lane.job, NotFiniteError(NAN_ERROR))
 
     def _count_layer(self) -> None:
         self.layers_started += 1
@@ -406,10 +421,8 @@ class DeviceLoop:
                 scorer.add(hidden[row : row + len(span.tokens)], self._model.logits)
             row += len(span.tokens)
 
-    def _sample(self, lane: Lane, logits: Tensor, max_logit: float, argmax: int) -> list[EngineEvent]:
+    def _sample(self, lane: Lane, logits: Tensor, argmax: int) -> list[EngineEvent]:
         try:
-            if math.isnan(max_logit):
-                raise NotFiniteError(f"the logits at position {len(lane.tokens)} contain NaN")
             events = lane.sample(logits, argmax)
         except Exception as error:
             return [self._fail(lane.job, error)]

@@ -11,7 +11,7 @@ import mmap
 import socket
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,7 @@ import numpy as np
 
 from segue_worker.engines.vllm.host.internals import versions
 from segue_worker.engines.vllm.host.internals.cache import rank_cache
-from segue_worker.engines.vllm.host.internals.core import KVTransferConfig, PassiveConnector
+from segue_worker.engines.vllm.host.internals.core import KVTransferConfig, PassiveConnector, get_kv_transfer_group
 from segue_worker.engines.vllm.host.internals.names import overrides
 from segue_worker.engines.vllm.host.links import Bytes, Link, take_links
 from segue_worker.engines.vllm.host.model import unstorable
@@ -36,6 +36,7 @@ class SegueConnector(PassiveConnector):
     """Serves copies in a rank. In the scheduler, it makes vLLM wait for their blocks instead of preempting."""
 
     has_pending_block_frees: Callable[[], bool]  # The host sets this on the scheduler's instance.
+    rank_cache: RankCache
     _fence: StepFence | None = None
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
@@ -47,7 +48,7 @@ class SegueConnector(PassiveConnector):
         except HostStartError as error:
             host.send(StartFailed(str(error)))  # vLLM would bury an exception's text in its own.
             return
-        self._fence = cache.fence
+        self.rank_cache, self._fence = cache, cache.fence
         threading.Thread(target=_RankServer(host, cache).start, name="kv-setup", daemon=True).start()
 
     def finish_forward(self) -> None:
@@ -62,6 +63,11 @@ class SegueConnector(PassiveConnector):
     def wait_for_save(self) -> None:  # vLLM calls this after it has queued the draft model.
         if self._fence:
             self._fence.step_queued()
+
+
+def zero_blocks(_rank: Any, blocks: Sequence[int]) -> None:
+    """Call `RankCache.zero` in a rank, by way of vLLM's `collective_rpc`, which runs it after the queued steps."""
+    get_kv_transfer_group().rank_cache.zero(blocks)
 
 
 class _RankServer:

@@ -51,6 +51,9 @@ class BlockPool(Protocol):
     def count_unused(self, blocks: Iterable[int]) -> int:
         """Return how many of the blocks have no reference."""
 
+    def evict(self, blocks: Iterable[int]) -> None:
+        """Remove blocks from the prefix cache. Their users keep them."""
+
     def evict_unused(self, blocks: Iterable[int]) -> None:
         """Remove those of the blocks that have no reference from the prefix cache."""
 
@@ -116,6 +119,24 @@ class PageCache:
         held = self._held[holder]
         self._pool.unpin([block for block in held if block not in needed])
         self._held[holder] = [block for block in held if block in needed]
+
+    # --- Jobs with NaN logits ---
+
+    def quarantine(self, holder: int, blocks: Sequence[int]) -> None:
+        """Pin a failed job's blocks, and remove from the prefix cache those that no sound step has written."""
+        self.hold(holder, blocks)
+        self._pool.evict(block for block in blocks if block not in self._written)
+
+    def end_quarantine(self, holder: int) -> list[int]:
+        """Release a failed job's blocks after its last step. Evict and return those that have no other user.
+
+        The NaN may have come from the job's cached prefix, in which case a retry must not find that prefix.
+        """
+        blocks = dict.fromkeys(self._held[holder])
+        self.release(holder)
+        unused = [block for block in blocks if self._pool.count_unused([block])]
+        self._pool.evict(unused)
+        return unused
 
     # --- Copies, which finish in the order in which they began ---
 

@@ -124,6 +124,16 @@ class RankCache:
         finally:
             link.wait()  # Also after an error, because the blocks and the memory are then reused.
 
+    @torch.inference_mode()
+    def zero(self, blocks: Sequence[int]) -> None:
+        """Fill unused blocks with zeros in every layer, and wait for that."""
+        ids = torch.tensor(blocks, device=self._memory.device)
+        for of_layer in self._views.values():
+            for view in of_layer:
+                view.index_fill_(0, ids, 0)
+        if ids.is_cuda:
+            torch.cuda.current_stream().synchronize()
+
     def _runs(self, group: str, section: Section) -> list[_Run]:
         columns = [index for index, count in self._members[group].blocks_per_page.items() for _ in range(count)]
         return [

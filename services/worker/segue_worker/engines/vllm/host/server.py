@@ -23,9 +23,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from segue_worker.engines.base import NAN_ERROR
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
-from segue_worker.engines.vllm.host.connector import Ranks
+from segue_worker.engines.vllm.host.connector import Ranks, zero_blocks
 from segue_worker.engines.vllm.host.internals.cache import model_facts
 from segue_worker.engines.vllm.host.internals.config import create_config, parse_arguments, prepare_process
 from segue_worker.engines.vllm.host.internals.core import Core, Rows, start_engine, watch_ranks
@@ -43,7 +44,8 @@ class _Job:
     submit: protocol.Submit
     request: Any
     started: bool = False
-    cancelled: bool = False
+    ended: protocol.Ended | None = None  # Set if the host has ended it, and not vLLM.
+    had_nan: bool = False
     prefilled: bool = False
     steps_in_flight: int = 0
 
@@ -93,7 +95,7 @@ class Server:
         self._last_step_end = 0.0
         self._events: list[protocol.Event] = []
         self._prefilled_rows = 0
-        core.observe_steps(self._lock, self._on_scheduled, self._pages.hold, self._on_step_done)
+        core.observe_steps(self._lock, self._on_scheduled, self._pages.hold, self._on_nan, self._on_step_done)
         core.pool.observe(self._pages.on_cached, self._pages.on_evicting)
         core.connector.has_pending_block_frees = self._pages.is_copying
         worker.send(core.describe())
@@ -188,13 +190,25 @@ class Server:
                 if job := self._jobs.get(item.job):
                     self._core.budget.grow(job.request, job.request.input_tokens + item.output_tokens)
             case protocol.Cancel():
-                if self._core.abort(item.job):
-                    self._jobs[item.job].cancelled = True
-                    self._ending.append(self._jobs[item.job])
+                self._abort(protocol.Ended(item.job, cancelled=True))
             case protocol.Ping():
                 if item.clear_cache:
                     self._core.pool.evict_unused(range(self._core.pool.size))
                 self._events.append(protocol.Pong())
+
+    def _abort(self, ended: protocol.Ended) -> None:
+        """End a job with this event, unless it is unknown or already finished."""
+        if self._core.abort(ended.job):
+            self._jobs[ended.job].ended = ended
+            self._ending.append(self._jobs[ended.job])
+
+    def _on_nan(self, job_id: int) -> None:
+        job = self._jobs[job_id]
+        if not job.had_nan:
+            job.had_nan = True
+            self._abort(protocol.Ended(job_id, error=NAN_ERROR))
+            # Block 0 is vLLM's placeholder for a gap in a table.
+            self._pages.quarantine(job_id, [block for table in job.request.block_tables for block in table if block])
 
     def _on_scheduled(self, rows: Sequence[Rows]) -> None:
         self._steps.append(_Step(rows, time.monotonic(), self._pages.take_unwritten()))
@@ -223,6 +237,8 @@ class Server:
         for job_id, start, end in step.rows:
             job = self._jobs[job_id]
             job.steps_in_flight -= 1
+            if job.had_nan:
+                continue
             if job.prefilled:
                 decode_rows += 1
             else:
@@ -252,10 +268,11 @@ class Server:
         for job in [job for job in self._ending if not job.steps_in_flight]:
             self._ending.remove(job)
             del self._jobs[job.submit.job]
-            if job.cancelled:
-                self._events.append(protocol.Ended(job.submit.job, cancelled=True))
-            else:
-                self._events.append(self._translator.ended(job.submit, job.request))
+            if job.had_nan and (blocks := self._pages.end_quarantine(job.submit.job)):
+                # Some kernels multiply unused slots by zero, so the NaN would spread to the blocks' next users.
+                # Only the steps thread gets here, because it reports as soon as a job's last step is done.
+                self._core.engine.collective_rpc(zero_blocks, args=(blocks,))
+            self._events.append(job.ended or self._translator.ended(job.submit, job.request))
 
     def _release_holders(self) -> None:
         for holder in list(self._releasing):

@@ -14,6 +14,7 @@ import torch
 from segue.controller.protocol import Sampling
 from segue.paging.tables import JobStart
 from segue_worker.engines.base import (
+    NAN_ERROR,
     EngineEvent,
     InvalidJobError,
     JobEnded,
@@ -268,6 +269,24 @@ def test_nan_logits_fail_only_their_job(tiny: ModelPair, harness: Harness) -> No
     harness.finish("healthy", "damaged")
     assert harness.ended("damaged").error
     assert harness.ended("healthy").finish_reason
+
+
+@pytest.mark.parametrize(("position", "sound_steps"), [(70, [64]), (140, [64, 128])], ids=["mid-prefill", "last step"])
+def test_a_step_with_nan_is_not_cached_and_leaves_no_nan_in_its_pages(
+    folders: dict[str, Path], position: int, sound_steps: list[int]
+) -> None:
+    pair, poison = ModelPair.load(folders["llama"]), 5
+    embedding = next(module for module in pair.model.body.modules() if isinstance(module, torch.nn.Embedding))
+    embedding.register_forward_hook(lambda _, ids, rows: rows.masked_fill(ids[0][..., None] == poison, torch.nan))
+    prompt = pair.prompt(150, seed=11)
+    prompt[position] = poison
+    with Harness(pair) as harness:
+        job = harness.job("poisoned", prompt, 5)
+        harness.loop.submit(job)
+        harness.finish("poisoned")
+        assert harness.ended("poisoned") == JobEnded("poisoned", error=NAN_ERROR)
+        assert job.pages.ends == sound_steps
+        assert not any(tensors.isnan().any() for tensors in harness.kv.groups.values())
 
 
 def test_a_forward_pass_error_fails_only_its_batch(

@@ -60,7 +60,7 @@ def core_without_a_model(blocks: int, window: int | None = None) -> Core:
     facts = [LayerFacts(name="a", backend="", format={}, runs=(8,))]
     model = describe_model(model_facts(config), [CacheGroupFacts(size, 32, facts) for size in layers])
     core = Core(Mock(scheduler=scheduler, add_request=scheduler.add_request, batch_queue_size=2), model)
-    core.observe_steps(threading.Lock(), Mock(), Mock(), Mock())
+    core.observe_steps(threading.Lock(), Mock(), Mock(), Mock(), Mock())
     return core
 
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 from pydantic import ValidationError
+from vllm import envs
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.logger import configure_logging_if_needed
@@ -68,6 +69,8 @@ def check_assigned_names() -> None:
 def prepare_process(config: Any) -> None:
     """Set up this process as `vllm serve` sets up that of its engine core."""
     check_assigned_names()
+    require(envs, "VLLM_COMPUTE_NANS_IN_LOGITS")
+    os.environ["VLLM_COMPUTE_NANS_IN_LOGITS"] = "1"  # It costs one pass over the logits, and no wait for the GPU.
     configure_logging_if_needed(config.logging_config)
     maybe_register_config_serialize_by_value()  # The ranks cannot import a config class from remote code.
     if config.device_config.device_type != "cpu":

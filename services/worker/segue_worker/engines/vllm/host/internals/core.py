@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Any, NamedTuple, NoReturn
 
 from vllm.config import KVTransferConfig as KVTransferConfig
+from vllm.distributed.kv_transfer import get_kv_transfer_group as get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorMetadata, SupportsHMA
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.scheduler import Scheduler
@@ -52,6 +53,7 @@ class PassiveConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         self.cache_manager = kv_cache_manager
 
     def request_finished_all_groups(self, request: Any, block_ids: Sequence[Sequence[int]]) -> tuple[bool, None]:
+        request.block_tables = block_ids
         self.on_finished(int(request.request_id), block_ids)
         return False, None
 
@@ -71,6 +73,7 @@ Rows = tuple[int, int, int]
 class _StepObserver(NamedTuple):
     lock: threading.Lock
     on_scheduled: Callable[[Sequence[Rows]], None]
+    on_nan: Callable[[int], None]
     on_done: Callable[[Mapping[int, StepOutput], Sequence[int]], None]
 
 
@@ -93,6 +96,9 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
     def update_from_output(self, step: Any, result: Any) -> Any:
         with self.observer.lock:
             self.core.budget.invalidate()
+            for request_id, count in (result.num_nans_in_logits or {}).items():
+                if count:
+                    self.observer.on_nan(int(request_id))
             by_client = super().update_from_output(step, result)
             outputs = [output for batch in by_client.values() for output in batch.outputs]
             sampled = {job: output for batch in by_client.values() for job, output in read_outputs(batch).items()}
@@ -194,14 +200,16 @@ class Core:
         lock: threading.Lock,
         on_scheduled: Callable[[Sequence[Rows]], None],
         on_freeing: Callable[[int, Sequence[int]], None],
+        on_nan: Callable[[int], None],
         on_done: Callable[[Mapping[int, StepOutput], Sequence[int]], None],
     ) -> None:
         """Make the scheduler work under `lock` and report each step. The next may be scheduled before one is done.
 
         `on_freeing` receives a finished or aborted job and its full-attention blocks, just before vLLM frees them.
+        `on_nan` receives a job that had NaN logits, even in mid-prefill, before vLLM handles that step's output.
         `on_done` receives the output of each job that has new tokens, and the jobs that have finished.
         """
-        self.scheduler.observer = _StepObserver(lock, on_scheduled, on_done)
+        self.scheduler.observer = _StepObserver(lock, on_scheduled, on_nan, on_done)
         self.connector.on_finished = lambda job, tables: on_freeing(job, self._full_attention_blocks(tables))
 
     def add(self, request: Any, shared_tokens: int = 0) -> None:

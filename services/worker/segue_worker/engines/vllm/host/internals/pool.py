@@ -107,6 +107,9 @@ class VllmBlockPool:
     def count_unused(self, blocks: Iterable[int]) -> int:
         return sum(not self._pool.blocks[block].ref_cnt for block in blocks)
 
+    def evict(self, blocks: Iterable[int]) -> None:
+        self._pool.evict_blocks(set(blocks))
+
     def evict_unused(self, blocks: Iterable[int]) -> None:
         self._pool.evict_blocks({block for block in blocks if not self._pool.blocks[block].ref_cnt})
 

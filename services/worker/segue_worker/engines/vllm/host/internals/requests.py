@@ -36,6 +36,7 @@ class JobRequest(Request):  # type: ignore[misc]
         reserved_tokens: The length at which it waits for its reservation to grow.
     """
 
+    block_tables: Sequence[Sequence[int]] = ()  # The block ids of each cache group, once it has finished.
     on_v1 = False  # Whether it runs on an engine that `speculates_on_v1`.
 
     def __init__(self, request: GenerationRequest, parameters: Mapping[str, Any], masks: JobMasks | None) -> None:
@@ -135,6 +136,8 @@ def prepare_sampling(config: Any, core: Any) -> None:
     patch(core.structured_output_manager, "grammar_bitmask", _BitmaskBuilder(config))
     if uses_v1_runner(config):
         core.collective_rpc(_make_v1_resumable)
+    if config.speculative_config is not None:
+        core.collective_rpc(_count_nans_by_request_on_v1 if uses_v1_runner(config) else _count_nans_by_request)
 
 
 class _BitmaskBuilder:
@@ -154,6 +157,42 @@ class _BitmaskBuilder:
             start, end = end, end + mask_rows(len(tokens), self._max_drafts)
             masks.fill_rows(self._bitmask[start:end])
         return self._bitmask[:end]
+
+
+def _sum_rows(counts: torch.Tensor, first_rows: torch.Tensor, sampled: torch.Tensor) -> torch.Tensor:
+    """Add up each request's rows, without those of rejected draft tokens. An unfinished prefill has one row."""
+    totals = torch.nn.functional.pad(counts.cumsum(0), (1, 0))
+    return totals[first_rows + sampled.clamp(min=1)] - totals[first_rows]
+
+
+def _count_nans_by_request(worker: Any) -> None:
+    """Correct `num_nans_in_logits`, for which vLLM takes row i to be request i even if draft tokens add rows."""
+    sample = worker.model_runner.sample
+
+    def sample_and_count(hidden_states: Any, batch: Any, *args: Any) -> Any:
+        output, sampled, rejected = sample(hidden_states, batch, *args)
+        if len(output.num_nans) != batch.num_reqs:
+            output.num_nans = _sum_rows(output.num_nans, batch.cu_num_logits[: batch.num_reqs], sampled)
+        return output, sampled, rejected
+
+    patch(worker.model_runner, "sample", sample_and_count)
+
+
+def _count_nans_by_request_on_v1(worker: Any) -> None:
+    """Do the same for the older model runner, which counts after it has sampled."""
+    from vllm.v1.worker import gpu_model_runner
+
+    sample, count = worker.model_runner._sample, gpu_model_runner.count_nans_per_row
+
+    def sample_and_count(logits: Any, drafts: Any) -> Any:
+        counts, output = count(logits), sample(logits, drafts)
+        if drafts is not None:
+            first_rows = torch.nn.functional.pad(drafts.cu_num_sampled_tokens[:-1], (1, 0))
+            counts = _sum_rows(counts, first_rows, (output.sampled_token_ids >= 0).sum(1))
+        gpu_model_runner.count_nans_per_row = lambda _: counts
+        return output
+
+    patch(worker.model_runner, "_sample", sample_and_count)
 
 
 def _make_v1_resumable(worker: Any) -> None:
