@@ -88,8 +88,3 @@ def _look_up_builtins_late(module):
     """The interpreter replaces Triton's builtins at each launch, so an alias made at import is stale."""
     for name in ("exp", "exp2", "log", "log2"):
         setattr(module, name, lambda x, name=name: getattr(module.tl, name)(x))
-
-
-@after_import("vllm.v1.sample.ops.topk_topp_sampler")
-def _truncate_without_compiled_kernel(module):
-    module.apply_top_k_top_p_cpu = module.apply_top_k_top_p_pytorch

@@ -69,8 +69,9 @@ def _patch_language_once_per_launch(module):
 
 @after_import("vllm.v1.sample.ops.topk_topp_sampler")
 def _truncate_in_pytorch(module):
-    """Top-k and top-p are the one sampling kernel that the interpreter cannot run."""
+    """The interpreter cannot run the kernel for top-k and top-p, and the makers' wheel lacks the one for a CPU."""
     module.apply_top_k_top_p_triton = lambda logits, k, p, **_: module.apply_top_k_top_p_pytorch(logits, k, p)
+    module.apply_top_k_top_p_cpu = module.apply_top_k_top_p_pytorch
 
 
 @after_import("vllm.v1.worker.gpu.metrics.logits")

@@ -15,6 +15,7 @@ def test_other_arguments_and_required_values_are_accepted() -> None:
     [
         ("enable_prefix_caching", False, "--enable-prefix-caching .* True, not False"),
         ("kv_events_config", {}, "--kv-events-config .* tenants' tokens"),
+        ("model_share_config", {}, "--model-share-config .* worker's own settings"),
         ("pipeline_parallel_size", 2, "--pipeline-parallel-size .* --tensor-parallel-size"),
         ("distributed_executor_backend", "ray", "--distributed-executor-backend .* local"),
     ],

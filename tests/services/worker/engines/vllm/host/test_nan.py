@@ -70,7 +70,7 @@ def shared_host(
     weights = {name: tensor.clone() for name, tensor in load_file(folder / "model.safetensors").items()}
     next(tensor for name, tensor in weights.items() if "embed_tokens" in name)[POISON] = torch.nan
     save_file(weights, folder / "model.safetensors", {"format": "pt"})
-    arguments, step = (ngram_arguments(), 64) if model is FULL_ATTENTION_MODEL else ("", 600)  # Two pages a step.
+    arguments, step = (ngram_arguments(), 64) if model is FULL_ATTENTION_MODEL else ("", 640)  # Two pages a step.
     limits = {"max_context": 2_048, "lanes": 4, "max_num_batched_tokens": step, "kv_cache_bytes": "16MiB"}
     settings = WorkerSettings(**vllm_settings(arguments, build=build) | limits, threads=1)
     environment = host_environment(settings, os.environ)
