@@ -2,18 +2,20 @@
 
 llguidance limits the work to compile a grammar and to compute each token mask, but a hostile grammar can still take a
 second to reach those limits. Both therefore run on a thread pool, and an engine skips a job whose mask is late.
+A step computes a mask itself only if it would have to wait for that mask anyway.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -27,7 +29,7 @@ MAX_GRAMMAR_CHARS = 1 << 20
 MASK_WAIT_S = 0.005  # A job whose grammar takes longer than this sits out the step.
 NO_NEXT_TOKEN = "the grammar allows no next token, or is too complex to evaluate; simplify it"  # noqa: S105
 
-Mask = npt.NDArray[np.bool_]
+Mask = bytearray  # One bit per token, lowest first, padded with zeros to a multiple of 32 tokens.
 _T = TypeVar("_T")
 
 log = get_logger(__name__)
@@ -56,6 +58,19 @@ def validate_grammar(request: GenerationRequest, tokenizer: LLTokenizer | None) 
         raise InvalidJobError("a grammar needs a stop token to end the output; set stop_token_ids")
 
 
+def allows(mask: Mask, token: int) -> bool:
+    return bool(mask[token >> 3] >> (token & 7) & 1)
+
+
+def _allow(mask: Mask, tokens: Sequence[int]) -> None:
+    for token in tokens:
+        mask[token >> 3] |= 1 << (token & 7)
+
+
+def unpack(mask: Mask, vocab: int) -> npt.NDArray[np.bool_]:
+    return np.unpackbits(np.frombuffer(mask, np.uint8), count=vocab, bitorder="little").view(bool)
+
+
 class Grammar:
     """The state of one job's grammar. The earlier output of a resumed job is replayed into it.
 
@@ -66,39 +81,46 @@ class Grammar:
         executor: Runs the work.
 
     Attributes:
-        mask: The tokens that may come next, as a bool `[vocab]` array, or an `InvalidJobError`.
+        mask: The tokens that may come after the last `advance`, or an `InvalidJobError`.
         cpu_s: The CPU time of all the work so far.
     """
 
     _matcher: LLMatcher
+    _next_mask: Mask
 
     def __init__(self, request: GenerationRequest, tokenizer: LLTokenizer, vocab: int, executor: Executor) -> None:
         self._tokenizer = tokenizer
-        self._vocab = vocab
-        self._executor = executor
+        self.executor = executor
         self._stop_ids = [token for token in request.stop_token_ids if token < vocab]
+        self._empty = bytes(math.ceil(vocab / 32) * 4)
+        # The request decides which tokens end the output, not the tokenizer. Tokens without a logit are forbidden too.
+        unusable = (*tokenizer.eos_tokens, *range(vocab, tokenizer.vocab_size)[:32])
+        self._forbidden = [token for token in unusable if token < 8 * len(self._empty)]
         self.cpu_s = 0.0
-        self.mask: Future[Mask] = self._submit(lambda: self._compile(request))
+        self.mask: Future[Mask] = executor.submit(self._timed, self._compile, request)
 
     def advance(self, *tokens: int) -> None:
         """Consume tokens that their masks allow, and start computing the next mask."""
-        self.mask = self._submit(lambda: self._mask_after(self._matcher, tokens))
+        self.mask = self.executor.submit(self._timed, self._consume, tokens)
 
-    def preview(self, drafts: Sequence[int]) -> Future[list[Mask]]:
-        """Start computing the masks after each of `drafts`, without consuming them. Await the result before `advance`.
+    def masks_after(self, tokens: Sequence[int], drafts: Sequence[int]) -> list[Mask]:
+        """Consume `tokens` on the calling thread, and return the next mask and the one after each of `drafts`.
 
-        Returns:
-            The current mask, followed by one for each draft. The list ends early at a draft that is negative, forbidden
-            or a stop token, or after which the grammar fails. The future fails only if `mask` does.
+        The drafts are not consumed. The list ends early at a draft that is negative, forbidden or a stop token, or
+        after which the grammar fails.
+
+        Raises:
+            InvalidJobError: If the grammar fails before the first draft.
         """
-        return self._submit(lambda: self._masks_along(drafts))
+        self.mask.result()
+        return self._timed(self._masks_along, tokens, drafts)
 
     def consume_allowed(self, tokens: Sequence[int]) -> Future[int]:
         """Start consuming tokens that were drawn without a mask, up to the first forbidden one, and count them.
 
         This allows any tokenization of dictated text. It computes no mask, so call `advance` before reading `mask`.
         """
-        return self._submit(lambda: sum(1 for _ in takewhile(self._consume_if_allowed, tokens)))
+        return self.executor.submit(lambda: sum(1 for _ in takewhile(self._consume_if_allowed, tokens)))
 
     def _consume_if_allowed(self, token: int) -> bool:
         self.mask.result()  # Waits for the compilation, and raises its error.
@@ -108,24 +130,26 @@ class Grammar:
             return False
         return self._matcher.try_consume_tokens([token]) == 1
 
-    def _submit(self, work: Callable[[], _T]) -> Future[_T]:
-        def timed() -> _T:
-            began = time.thread_time()
-            try:
-                return work()
-            finally:
-                elapsed_s = time.thread_time() - began
-                self.cpu_s += elapsed_s
+    def _timed(self, work: Callable[..., _T], *args: Any) -> _T:
+        began = time.thread_time()
+        try:
+            return work(*args)
+        finally:
+            self.cpu_s += time.thread_time() - began
 
-        return self._executor.submit(timed)
+    def _consume(self, tokens: Sequence[int]) -> Mask:
+        self._next_mask = self._mask_after(self._matcher, tokens)
+        return self._next_mask
 
-    def _masks_along(self, drafts: Sequence[int]) -> list[Mask]:
-        masks = [self.mask.result()]
+    def _masks_along(self, tokens: Sequence[int], drafts: Sequence[int]) -> list[Mask]:
+        masks = [self._consume(tokens) if tokens else self._next_mask]
+        if not drafts:
+            return masks
         # llguidance cannot roll back an error, nor any token of a grammar that has `stop=` or `max_tokens=`.
         matcher = self._matcher.deep_copy()
         with suppress(InvalidJobError):
             for token in drafts:
-                if token < 0 or token in self._stop_ids or not masks[-1][token]:
+                if token < 0 or token in self._stop_ids or not allows(masks[-1], token):
                     break
                 masks.append(self._mask_after(matcher, (token,)))
         return masks
@@ -135,32 +159,32 @@ class Grammar:
         self._matcher = LLMatcher(self._tokenizer, request.sampling.grammar, log_level=0, limits=limits)
         if self._matcher.is_error():  # llguidance's messages quote the grammar, which must not reach logs or traces.
             raise InvalidJobError("the grammar is invalid or too complex to compile; correct or simplify it")
-        return self._mask_after(self._matcher, request.tokens[request.output_start :])
+        return self._consume(request.tokens[request.output_start :])
 
     def _mask_after(self, matcher: LLMatcher, tokens: Sequence[int]) -> Mask:
         for token in tokens:  # One call per token lets other threads take the GIL during a long replay.
             matcher.consume_token(token)
-        bits = np.frombuffer(matcher.compute_bitmask(), np.uint8)
-        # Padded logits have no token, and `count` fills their places with zeros.
-        allowed = np.unpackbits(bits, count=max(self._vocab, self._tokenizer.vocab_size), bitorder="little").view(bool)
-        if np.count_nonzero(allowed) == 1:
-            self._correct_forced_token(matcher, allowed)
-        # The request decides which tokens end the output, not the tokenizer.
-        allowed[self._tokenizer.eos_tokens] = False
+        bits = matcher.compute_bitmask()
+        mask = bytearray(bits.ljust(len(self._empty), b"\0"))  # Padded logits have no token.
+        if np.count_nonzero(np.frombuffer(bits, np.uint8)) == 1:
+            self._correct_forced_token(matcher, mask)
+        del mask[len(self._empty) :]
+        for token in self._forbidden:
+            mask[token >> 3] &= ~(1 << (token & 7))
         if matcher.is_accepting():
-            allowed[self._stop_ids] = True
-        allowed = allowed[: self._vocab]
-        if matcher.is_error() or not allowed.any():
+            _allow(mask, self._stop_ids)
+        if matcher.is_error() or mask == self._empty:
             raise InvalidJobError(NO_NEXT_TOKEN)
-        return allowed
+        return mask
 
-    def _correct_forced_token(self, matcher: LLMatcher, allowed: Mask) -> None:
+    def _correct_forced_token(self, matcher: LLMatcher, mask: Mask) -> None:
         """Replace the only allowed token with the next byte of dictated text, if the grammar would reject that token.
 
         llguidance tokenizes text that a grammar dictates. The tokenizer may read an added token such as `<b>` into it,
         or normalize it, and the result then no longer matches the grammar.
         """
-        token = int(allowed.argmax())
-        if not matcher.validate_tokens([token]) and (dictated := matcher.compute_ff_bytes()):
-            allowed[token] = False
-            allowed[self._tokenizer.tokenize_bytes(dictated[:1])] = True
+        byte = mask[index := int(np.frombuffer(mask, np.uint8).argmax())]
+        token = 8 * index + byte.bit_length() - 1
+        if byte.bit_count() == 1 and not matcher.validate_tokens([token]) and (dictated := matcher.compute_ff_bytes()):
+            mask[index] = 0
+            _allow(mask, self._tokenizer.tokenize_bytes(dictated[:1]))

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
 from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue_worker.engines.base import MIN_LOGPROB
-from segue_worker.engines.grammar import Mask
 from segue_worker.engines.remote.lark import to_lark
 from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
 from segue_worker.engines.vllm_sampling import choice_seed, clamped_bias, distribution_parameters
@@ -88,7 +88,7 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
     return body
 
 
-def restricted(body: Json, mask: Mask) -> Json:
+def restricted(body: Json, mask: npt.NDArray[np.bool_]) -> Json:
     """Return the body of a request for the next token alone, which the server must draw from `mask`."""
     allowed = np.flatnonzero(mask)
     if body["min_tokens"] and (others := np.setdiff1d(allowed, body["stop_token_ids"])).size:

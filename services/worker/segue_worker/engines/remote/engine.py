@@ -60,7 +60,7 @@ from segue_worker.engines.base import (
     TokensGenerated,
 )
 from segue_worker.engines.costs import WARMUP_NEW_TOKENS, StepCosts
-from segue_worker.engines.grammar import Grammar, validate_grammar
+from segue_worker.engines.grammar import Grammar, unpack, validate_grammar
 from segue_worker.engines.paged.scheduler import steps_until_free_lane
 from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.completions import Json, ServerError, Step, read_event, request_body, restricted
@@ -407,7 +407,7 @@ class RemoteEngine:
         """Replace a forbidden token with one from the grammar's mask. The reason is `LENGTH` unless it is a stop."""
         assert job.grammar is not None
         job.grammar.advance()
-        mask = await asyncio.wrap_future(job.grammar.mask)
+        mask = unpack(await asyncio.wrap_future(job.grammar.mask), self._info.model.vocab_size)
         if not job.request.unresumable:
             rest = job.remainder()
             body = await asyncio.wrap_future(self._grammar_threads.submit(restricted, self._body(rest), mask))

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason
 from segue_worker.engines.base import EngineEvent, JobEnded, TokensGenerated
-from segue_worker.engines.grammar import Grammar
+from segue_worker.engines.grammar import Grammar, unpack
 from segue_worker.engines.native.attention.step import TokenSpan
 from segue_worker.engines.native.runtime.logprobs import PromptScorer, token_logprobs
 from segue_worker.engines.native.runtime.sampling import Sampler
@@ -98,7 +98,7 @@ class Lane:
     def _allowed_tokens(self, vocab: int) -> Tensor | None:
         """Return the bool `[vocab]` mask of the next token, or None. `min_tokens` yields if it would leave no token."""
         request = self.job.request
-        allowed = torch.from_numpy(self.grammar.mask.result()) if self.grammar else None
+        allowed = torch.from_numpy(unpack(self.grammar.mask.result(), vocab)) if self.grammar else None
         if len(self.tokens) - request.output_start >= request.sampling.min_tokens:
             return allowed
         continuing = torch.ones(vocab, dtype=torch.bool) if allowed is None else allowed.clone()

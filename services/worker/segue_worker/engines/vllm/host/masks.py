@@ -4,25 +4,42 @@ vLLM asks for masks in the middle of a step, when it is too late to leave the jo
 its mask is ready. There are two exceptions: async scheduling plans a step before the previous token is known, and the
 masks that follow draft tokens are computed during the step. A job takes part in both until its masks have delayed the
 batch by `MAX_DELAY_S` in all. It then gets no draft tokens, and with async scheduling it runs in alternate steps.
+
+Waking a thread costs more than most masks do, so the step computes these two kinds itself, one after another, for as
+long as they are cheap. llguidance's own batches would not tell which grammar was slow.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Sequence
+from collections import deque
+from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import Future, wait
 
 import numpy as np
 import numpy.typing as npt
 
 from segue_worker.engines.base import InvalidJobError
-from segue_worker.engines.grammar import MASK_WAIT_S, NO_NEXT_TOKEN, Grammar, Mask
+from segue_worker.engines.grammar import MASK_WAIT_S, NO_NEXT_TOKEN, Grammar, Mask, allows
 
 MAX_DELAY_S = 0.25
+_HANDOVER_S = 0.0001  # The CPU time that it costs to have another thread compute a mask.
+
+
+def fill_bitmask(jobs: Iterable[tuple[JobMasks, Sequence[int], npt.NDArray[np.int32]]]) -> None:
+    """Write a step's masks, given each job, its draft tokens and its rows of the bitmask."""
+    rest, credit_s = deque(jobs), MASK_WAIT_S
+    while rest and credit_s > 0:
+        masks, drafts, rows = rest.popleft()
+        credit_s += _HANDOVER_S - masks.fill_rows(drafts, rows)
+    for masks, drafts, _ in rest:
+        masks.hand_over(drafts)
+    for masks, drafts, rows in rest:
+        masks.fill_rows(drafts, rows)
 
 
 class JobMasks:
-    """One job's grammar. Each step that samples calls `begin_step`, `fill_rows` and `accept_tokens`, in that order.
+    """One job's grammar. Each step that samples calls `fill_rows` and then `accept_tokens`.
 
     The last three methods are those that vLLM calls on a `StructuredOutputGrammar`.
 
@@ -35,10 +52,10 @@ class JobMasks:
         self._grammar = grammar
         self._stop_token_ids = stop_token_ids
         self._masks: list[Mask] = []  # Those of the step that is being sampled.
-        self._preview: Future[list[Mask]] | None = None
-        self._due_at = 0.0
-        self._delay_s = 0.0
-        self._counted_cpu_s = 0.0
+        self._handed_over: Future[list[Mask]] | None = None
+        self._joins_early = False  # Whether the next step was allowed to include the job before its token is known.
+        self._unconsumed: Sequence[int] = ()
+        self._due_at = self._delay_s = self._counted_cpu_s = 0.0
 
     @property
     def is_slow(self) -> bool:
@@ -61,40 +78,50 @@ class JobMasks:
 
     def can_join_step(self, *, token_pending: bool) -> bool:
         """Return whether to schedule the job now. `token_pending` means that its last token is still being sampled."""
+        self._joins_early = token_pending and not self.is_slow
         if token_pending:
-            return not self.is_slow
+            return self._joins_early
+        self._advance()
         return bool(wait([self._grammar.mask], max(0.0, self._due_at - time.monotonic())).done)
 
-    def begin_step(self, drafts: Sequence[int]) -> None:
-        """Start on the masks for a step's draft tokens. vLLM pads them with -1."""
-        self._preview = self._grammar.preview(drafts) if drafts else None
+    def _advance(self) -> None:
+        if self._unconsumed:
+            self._grammar.advance(*self._unconsumed)
+            self._unconsumed, self._due_at = (), time.monotonic() + MASK_WAIT_S
 
-    def fill_rows(self, rows: npt.NDArray[np.int32]) -> None:
-        """Wait for the step's masks, and write them as bits into `[at least 1 + drafts, ceil(vocab / 32)]` rows."""
-        began = time.monotonic()
+    def hand_over(self, drafts: Sequence[int]) -> None:
+        """Make another thread compute the masks for the next call of `fill_rows`."""
+        self._handed_over = self._grammar.executor.submit(self._grammar.masks_after, self._unconsumed, drafts)
+
+    def fill_rows(self, drafts: Sequence[int], rows: npt.NDArray[np.int32]) -> float:
+        """Write a step's masks into `[at least 1 + drafts, ceil(vocab / 32)]` rows, and return the delay in seconds."""
+        began, future = time.monotonic(), self._handed_over
         try:
-            self._masks = self._preview.result() if self._preview else [self._grammar.mask.result()]
+            self._masks = future.result() if future else self._grammar.masks_after(self._unconsumed, drafts)
         except Exception as error:
             self._masks, self.error = [], error
+        self._unconsumed, self._handed_over = (), None
         # A grammar is not slow merely because its thread had to wait for a core.
         cpu_s, self._counted_cpu_s = self._grammar.cpu_s - self._counted_cpu_s, self._grammar.cpu_s
-        self._delay_s += max(0.0, min(time.monotonic() - began, cpu_s) - MASK_WAIT_S)
-        for row, mask in zip(rows.view(np.uint8), self._masks, strict=False):
-            bits = np.packbits(mask, bitorder="little")
-            row[: len(bits)], row[len(bits) :] = bits, 0
+        delay_s = min(time.monotonic() - began, cpu_s)
+        self._delay_s += max(0.0, delay_s - MASK_WAIT_S)
+        for index, mask in enumerate(self._masks):
+            rows[index] = np.frombuffer(mask, np.int32)
         # The other rows follow a forbidden draft, a stop token or a failure. vLLM must still be able to sample them.
         rows[len(self._masks) :] = -1
+        return delay_s
 
     def accept_tokens(self, _request_id: str, tokens: Sequence[int]) -> bool:
-        """Start on the mask that follows a step's tokens, or return False to make vLLM end the job with an error."""
-        if not all(mask[token] for mask, token in zip(self._masks, tokens, strict=False)):
+        """Take a step's tokens for the next mask, or return False to make vLLM end the job with an error."""
+        if not all(map(allows, self._masks, tokens)):
             return False
-        if len(tokens) > len(self._masks):
+        if self.error or len(tokens) > len(self._masks):
             self.error = self.error or InvalidJobError(NO_NEXT_TOKEN)
             return False
         if tokens[-1] not in self._stop_token_ids:
-            self._grammar.advance(*tokens)
-            self._due_at = time.monotonic() + MASK_WAIT_S
+            self._unconsumed = tuple(tokens)
+        if not self._joins_early:
+            self._advance()
         return True
 
     def validate_tokens(self, drafts: list[int]) -> list[int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +14,7 @@ from llguidance import LLMatcher, LLTokenizer
 
 from segue.controller.protocol import Sampling
 from segue_worker.engines.base import InvalidJobError
-from segue_worker.engines.grammar import MAX_GRAMMAR_CHARS, Grammar, load_grammar_tokenizer
+from segue_worker.engines.grammar import MAX_GRAMMAR_CHARS, Grammar, load_grammar_tokenizer, unpack
 from tests.services.worker.engines.native.harness import TIMEOUT_S, Harness, ModelPair
 
 ANY_TEXT = Sampling(grammar="start: /.*/")
@@ -52,12 +53,13 @@ def test_dictated_text_may_spell_a_control_token(harness: Harness, tokenizer: LL
     assert not any(map(tokenizer.is_special_token, output))
 
 
-@pytest.mark.parametrize("vocab", [500, 512, 600])
+@pytest.mark.parametrize("vocab", [400, 500, 512, 600])
 def test_the_mask_fits_the_logits_and_the_stop_tokens(harness: Harness, tokenizer: LLTokenizer, vocab: int) -> None:
     request = harness.job("a", [2], 1, ANY_TEXT, stop=(4, 5, 9_999)).request
     with ThreadPoolExecutor(1) as executor:
-        mask = Grammar(request, tokenizer, vocab, executor).mask.result()
-    assert len(mask) == vocab and mask[499] and not mask[512:].any()
+        packed = Grammar(request, tokenizer, vocab, executor).mask.result()
+    mask = unpack(packed, 8 * len(packed))
+    assert len(mask) == 32 * math.ceil(vocab / 32) and mask[min(vocab, 500) - 1] and not mask[min(vocab, 512) :].any()
     assert mask[:6].nonzero()[0].tolist() == [4, 5]
 
 

@@ -16,7 +16,7 @@ from vllm.v1.request import Request, RequestStatus
 from segue.controller.protocol import FinishReason, GenerationRequest
 from segue_worker.engines.vllm.host.internals.names import patch
 from segue_worker.engines.vllm.host.internals.versions import mask_rows, sample_logprobs, uses_v1_runner
-from segue_worker.engines.vllm.host.masks import JobMasks
+from segue_worker.engines.vllm.host.masks import JobMasks, fill_bitmask
 
 # The sizes of the buffers in vllm.v1.worker.gpu.sample.logit_bias, which must not be imported before a rank starts.
 MAX_NUM_LOGIT_BIAS_TOKENS = 1024
@@ -141,7 +141,7 @@ def prepare_sampling(config: Any, core: Any) -> None:
 
 
 class _BitmaskBuilder:
-    """Collects a step's grammar masks. vLLM's own method would compute those of all draft tokens one after another."""
+    """Collects a step's grammar masks. vLLM's own method would compute even slow ones one after another."""
 
     def __init__(self, config: Any) -> None:
         self._max_drafts: int = config.num_speculative_tokens
@@ -149,13 +149,12 @@ class _BitmaskBuilder:
         self._bitmask = np.zeros((rows, math.ceil(config.model_config.get_vocab_size() / 32)), np.int32)
 
     def __call__(self, requests: Mapping[str, Any], ids: Sequence[str], drafts: Mapping[str, Sequence[int]]) -> Any:
-        jobs = [(requests[request_id].masks, drafts.get(request_id, ())) for request_id in ids]
-        for masks, tokens in jobs:
-            masks.begin_step(tokens)
-        end = 0
-        for masks, tokens in jobs:
+        jobs, end = [], 0
+        for request_id in ids:
+            tokens = drafts.get(request_id, ())
             start, end = end, end + mask_rows(len(tokens), self._max_drafts)
-            masks.fill_rows(self._bitmask[start:end])
+            jobs.append((requests[request_id].masks, tokens, self._bitmask[start:end]))
+        fill_bitmask(jobs)
         return self._bitmask[:end]
 
 
