@@ -45,6 +45,8 @@ class VllmBlockPool:
 
         def new_hashes(request: Any) -> list[bytes]:
             known = request.block_hashes
+            if request.num_tokens - len(known) * unit < self._page_size:  # vLLM asks after every token.
+                return []
             parent = known[-1][:KEY_BYTES] if known else root
             keys = page_keys(parent, request.all_token_ids[len(known) * unit :], self._page_size)
             return self._hashes(keys, unit)
