@@ -45,7 +45,7 @@ definitions:
       name: {type: string, pattern: "^[!-~]{1,256}$"}
       source: {type: string, minLength: 1}
       engine: {enum: [native, vllm, remote, echo]}
-      args: {type: array, items: {type: [string, number]}}
+      args: {type: [array, string], items: {type: [string, number]}}
       settings: {$ref: "#/definitions/workerSettings"}
       gpus: &count {type: integer, minimum: 0}
       runtimeClassName: {type: string}

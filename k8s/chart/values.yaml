@@ -16,16 +16,20 @@ models: {}
 # The defaults of every model. An entry's maps are merged with these, and its lists replace them.
 worker:
   # native, vllm or remote. Together with `gpus`, this selects the image.
+  # Data parallelism and replicas on several nodes need the remote engine.
   engine: native
-  # The vLLM engine's arguments, as for `vllm serve`.
+  # The vLLM engine's arguments, as for `vllm serve`: a list, or a string that is pasted from a shell.
   args: []
   # NVIDIA GPUs per worker. For more than one, add --tensor-parallel-size to `args`.
   gpus: 0
   # The compute threads follow the CPU limit. The RAM tier takes half of the memory that the loaded model leaves free.
   # Here and below, a memory request that is left out equals the limit. When you lower a limit, lower its request too.
-  resources:
-    requests: {cpu: 4}
-    limits: {cpu: 4, memory: 6Gi}
+  # The defaults follow `gpus`:
+  #
+  #                  requests.cpu  limits.cpu  limits.memory  disk.modelGiB  disk.ssdTierGiB
+  #   without GPUs   4             4           6Gi            4              16
+  #   for each GPU   8             12          144Gi          128            160
+  resources: {}
   scaling:
     # The number of workers. With a higher `max`, KEDA scales between the two, and `min` may be 0.
     min: 1
@@ -40,9 +44,7 @@ worker:
   # How many of a model's workers may be evicted at once.
   disruptionBudget: 1
   disk:
-    # Room for the weights and compiled kernels, and for the SSD tier of the KV cache.
-    modelGiB: 4
-    ssdTierGiB: 16
+    # `modelGiB` is the room for the weights and compiled kernels, and `ssdTierGiB` for the SSD tier of the KV cache.
     # By default a pod uses its node's disk. With a class, it gets a volume that is deleted with it.
     storageClass: ""
     # Keep each volume for the next pod, in a StatefulSet. That ties the pod to a node or zone, and cannot surge.

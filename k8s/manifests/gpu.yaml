@@ -1041,7 +1041,7 @@ spec:
             - {name: SEGUE_WORKER_CACHE_DIR, value: "/data/models"}
             - {name: SEGUE_WORKER_CATALOG, value: "segue-catalog:7000"}
             - {name: SEGUE_WORKER_CHUNK_DIR, value: "/data/chunks"}
-            - {name: SEGUE_WORKER_CHUNK_DIR_CAP, value: "120GiB"}
+            - {name: SEGUE_WORKER_CHUNK_DIR_CAP, value: "160GiB"}
             - {name: SEGUE_WORKER_CHUNK_DIR_EPHEMERAL, value: "true"}
             - {name: SEGUE_WORKER_DEVICE, value: "cuda"}
             - {name: SEGUE_WORKER_ENGINE, value: "vllm"}
@@ -1065,11 +1065,11 @@ spec:
           resources:
             limits:
               cpu: 12
-              memory: 64Gi
+              memory: 144Gi
               nvidia.com/gpu: 1
             requests:
               cpu: 8
-              ephemeral-storage: 160Gi
+              ephemeral-storage: 288Gi
           # /healthz checks only that the event loop responds, so neither a missing dependency nor a long download gets
           # the pod restarted. The probes use HTTP because gRPC probes cannot use TLS.
           startupProbe:

@@ -9,6 +9,7 @@ import yaml
 
 from k8s.render import HelmError, render
 from segue_worker.engines.vllm.factory import vllm_arguments
+from segue_worker.engines.vllm.serve_command import adopt_serve_command
 from tests.k8s.rendering import Object, Pod, Rendering, allows, environment, preset, selects
 from tests.support.paths import REPO_ROOT
 
@@ -46,6 +47,37 @@ def test_a_model_comes_from_a_bucket_and_its_worker_knows_the_limit_on_its_disk(
     assert (settings.model, settings.model_name) == ("s3://segue-models/qwen/v2/", "v2")
     assert settings.disk_limit_bytes == 9_000_000_000
     assert preset("evaluation").pod("worker").settings().disk_limit_bytes is None
+
+
+@pytest.mark.parametrize(
+    ("values", "cpu", "memory", "storage", "ssd_gib"),
+    [
+        ("models: {qwen: {gpus: 8}}", 96, "1152Gi", "2304Gi", 1_280),
+        ("models: {qwen: {gpus: 0, engine: native}}", 4, "6Gi", "20Gi", 16),
+        ("worker: {gpus: 2, resources: {limits: {memory: 64Gi}}, disk: {modelGiB: 40}}", 24, "64Gi", "360Gi", 320),
+        (
+            "{worker: {gpus: 2, resources: {limits: {cpu: null}}}, models: {qwen: {disk: {ssdTierGiB: 0}}}}",
+            0,
+            "288Gi",
+            "256Gi",
+            0,
+        ),
+    ],
+)
+def test_sizes_follow_the_gpus_unless_they_are_set(
+    values: str, cpu: int, memory: str, storage: str, ssd_gib: int
+) -> None:
+    pod = rendered(values, "gpu").pod("worker")
+    resources, settings = pod.containers[0]["resources"], pod.settings()
+    assert (resources["limits"].get("cpu", 0), resources["limits"]["memory"]) == (cpu, memory)
+    assert resources["requests"]["ephemeral-storage"] == storage
+    assert (settings.chunk_dir_cap if settings.chunk_dir else 0) == ssd_gib << 30
+
+
+def test_arguments_may_be_a_pasted_command() -> None:
+    command = "vllm serve Qwen/Qwen3-8B \\\n  --tool-call-parser hermes \\\n  --hf-overrides '{\"a\": 1}'\n"
+    settings = Rendering(render("gpu", {"models": {"qwen": {"args": command}}})).pod("worker").settings()
+    assert vllm_arguments(adopt_serve_command(settings)) == ("--hf-overrides", '{"a": 1}')
 
 
 def test_null_removes_an_inherited_limit() -> None:

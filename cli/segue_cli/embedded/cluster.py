@@ -295,7 +295,9 @@ class Cluster:
     async def _prepare(self, name: str) -> Path:
         settings = {**self._model_settings[name], **self.spec.worker_settings}
         tokenizer = settings.get("tokenizer") or os.environ.get("SEGUE_WORKER_TOKENIZER")
-        return await prepare(self._models[name], self.spec.model_cache, self._progress, self.spec.engine, tokenizer)
+        return await prepare(
+            self._models[name], self.spec.model_cache, self._progress, self.spec.engine, tokenizer, settings
+        )
 
     async def _remove_earlier_names(self) -> None:
         """Keep the API from listing an earlier run's models, or using its chat templates. Their KV cache stays."""
@@ -314,11 +316,15 @@ class Cluster:
     def _spawn_worker(self, name: str, model: str, own_settings: Mapping[str, str]) -> None:
         spec, address = self.spec, ServiceAddress.allocate()
         chunk_dir = spec.state / "workers" / name
+        # vLLM may run code from the user's own folder, so its worker must be able to tell that from a download.
+        source = self._models[model]
+        keeps_source = spec.engine == "vllm" and not source.startswith("s3://")
         settings = {
             "worker_id": name,
             "engine": spec.engine,
-            "model": str(self.model_folders[model]),
+            "model": source if keeps_source else str(self.model_folders[model]),
             "served_model_name": model,
+            "cache_dir": str(spec.model_cache),
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
             "min_tail_prefill_ms": os.environ.get("SEGUE_WORKER_MIN_TAIL_PREFILL_MS") or "0",  # MinIO bills no PUT.

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from segue_cli.embedded.state import user_cache
@@ -43,13 +44,19 @@ def served_name(model: str) -> str:
 
 
 async def prepare(
-    model: str, cache: Path, progress: Progress, engine: str = "native", tokenizer: str | None = None
+    model: str,
+    cache: Path,
+    progress: Progress,
+    engine: str = "native",
+    tokenizer: str | None = None,
+    settings: Mapping[str, str] | None = None,
 ) -> Path:
     """Return a Hugging Face model folder for `model`, downloading it if necessary.
 
     The work runs in a child process, which reports progress as JSON lines. That makes it cancellable and keeps torch
     out of this process. The native `engine` refuses an unknown model family before its weights are downloaded.
-    Without the path of a `tokenizer`, so is a model that has no tokenizer.json.
+    Without the path of a `tokenizer`, so is a model that has no tokenizer.json. The vLLM engine also checks the
+    workers' `settings` first.
 
     Raises:
         ModelUnavailableError: If the child process fails or times out.
@@ -58,6 +65,7 @@ async def prepare(
         sys.executable,
         *("-m", "segue_worker.prepare", "--model", model, "--cache-dir", str(cache), "--engine", engine),
         *(("--tokenizer", tokenizer) if tokenizer else ()),
+        env=os.environ | {f"SEGUE_WORKER_{name.upper()}": value for name, value in (settings or {}).items()},
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,

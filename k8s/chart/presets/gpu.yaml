@@ -1,4 +1,4 @@
-# A self-contained trial on two NVIDIA GPUs of at least 40 GB. The sizes are calculated (docs/deploy.md, "GPUs").
+# A self-contained trial on two NVIDIA GPUs. The default sizes suit H100 nodes; for smaller ones, see docs/deploy.md, "GPUs".
 models:
   qwen:
     source: Qwen/Qwen3-8B@b968826d9c46dd6066d109eabc6255188de91218
@@ -7,10 +7,6 @@ models:
 worker:
   engine: vllm
   gpus: 1
-  resources:
-    requests: {cpu: 8}
-    limits: {cpu: 12, memory: 64Gi}
-  disk: {modelGiB: 40, ssdTierGiB: 120}
   scaling: {targetRequests: 32}
   # For a network of 25 Gbit/s.
   settings: {upload_concurrency: 24, fetch_concurrency: 10}

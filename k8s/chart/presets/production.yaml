@@ -8,10 +8,6 @@ models:
 worker:
   engine: vllm
   gpus: 1
-  resources:
-    requests: {cpu: 8}
-    limits: {cpu: 12, memory: 64Gi}
-  disk: {modelGiB: 40, ssdTierGiB: 120}
   scaling: {targetRequests: 32}
   # For a network of 25 Gbit/s.
   settings: {upload_concurrency: 24, fetch_concurrency: 10}

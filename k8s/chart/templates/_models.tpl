@@ -4,6 +4,7 @@
 {{- range $key, $entry := .Values.models }}
 {{- if $entry }}
   {{- $model := mergeOverwrite (deepCopy $.Values.worker) (deepCopy $entry) }}
+  {{- $model = mergeOverwrite (include "segue.model.sizes" (int $model.gpus) | fromYaml) $model }}
   {{- $name := hasPrefix "s3://" $model.source | ternary (base $model.source) $model.source }}
   {{- $_ := set $model "name" ($model.name | default (splitList "@" $name | first)) }}
   {{- $_ = set $model.scaling "max" ($model.scaling.max | default $model.scaling.min) }}
@@ -23,6 +24,21 @@
 {{- toJson $models }}
 {{- end }}
 
+{{/* A worker's default resources and disk (docs/deploy.md, "GPUs"). Takes the number of its GPUs. */}}
+{{- define "segue.model.sizes" -}}
+{{- if . -}}
+resources:
+  requests: {cpu: {{ mul . 8 }}}
+  limits: {cpu: {{ mul . 12 }}, memory: {{ mul . 144 }}Gi}
+disk: {modelGiB: {{ mul . 128 }}, ssdTierGiB: {{ mul . 160 }}}
+{{- else -}}
+resources:
+  requests: {cpu: 4}
+  limits: {cpu: 4, memory: 6Gi}
+disk: {modelGiB: 4, ssdTierGiB: 16}
+{{- end }}
+{{- end }}
+
 {{/* The first mistake that the schema cannot see, if any. Takes the root context and a model. */}}
 {{- define "segue.model.problem" -}}
 {{- $model := index . 1 }}
@@ -38,8 +54,8 @@ source is {{ $model.source }}, in the bucket of the KV cache; use another bucket
 scaling.max is {{ $model.scaling.max }}; raise it to at least scaling.min, which is {{ $model.scaling.min }}
 {{- else if and $model.args (ne $model.engine "vllm") -}}
 args are vLLM's, but the engine is {{ $model.engine }}; use `settings` instead
-{{- else if regexMatch "(?m)^--?[^=\\s]+ " (join "\n" $model.args) -}}
-an item of args {{ toJson $model.args }} has a flag and its value; write --flag=value, or two items
+{{- else if and (kindIs "slice" $model.args) (regexMatch "(?m)^--?[^=\\s]+ " (join "\n" $model.args)) -}}
+an item of args {{ toJson $model.args }} has a flag and its value; write --flag=value, or two items, or all of args as one string
 {{- else if and (eq $model.engine "remote") $model.gpus -}}
 gpus is {{ $model.gpus }}, but the remote engine's worker uses none; set `gpus: 0`
 {{- else if and (eq $model.engine "vllm") (not $model.gpus) (not $model.image) -}}
@@ -68,8 +84,12 @@ spot is required, but spotNodeLabels is empty; add the label of your spot nodes
 {{- $storage := printf "%dGi" (add $disk.modelGiB $disk.ssdTierGiB) }}
 {{- $claim := include "segue.claim" (dict "storage" $storage "storageClass" $disk.storageClass) }}
 {{- $words := list }}
+{{- if kindIs "string" $model.args }}
+{{- $words = list $model.args }}
+{{- else }}
 {{- range $model.args }}
 {{- $words = append $words (include "segue.text" . | replace "'" "'\\''" | squote) }}
+{{- end }}
 {{- end -}}
 image: {{ if eq $model.engine "vllm" }}worker-vllm{{ else if $model.gpus }}worker-cuda{{ else }}worker{{ end }}
 serviceAccountName: segue-worker

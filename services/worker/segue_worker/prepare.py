@@ -1,11 +1,13 @@
 """Download a model in a separate process, so that the `segue` command need not import PyTorch.
 
 The output is JSON lines: `{"stage", "fraction"}` for progress, and finally either `{"folder"}` or `{"error"}`.
+For the vLLM engine, the worker's settings in the environment are checked before the weights are downloaded.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import os
 import sys
@@ -14,8 +16,13 @@ from urllib.parse import urlsplit
 
 from segue.models.errors import ModelError
 from segue.s3.settings import S3Config
+from segue.service.errors import StartError
+from segue.service.settings import SettingsError, load
 from segue_worker.engines.native.model.families import require_family
+from segue_worker.engines.vllm.factory import check_before_download
+from segue_worker.engines.vllm.serve_command import adopt_serve_command
 from segue_worker.models.source import open_model
+from segue_worker.settings import WorkerSettings
 
 
 def _print_event(**fields: object) -> None:
@@ -43,7 +50,7 @@ def main() -> int:
     parser.add_argument("--tokenizer", type=Path, help="a tokenizer.json that replaces the model's own")
     args = parser.parse_args()
     try:
-        folder = open_model(
+        model = open_model(
             args.model,
             args.cache_dir,
             _report,
@@ -51,8 +58,13 @@ def main() -> int:
             args.tokenizer,
             needs_weights=args.engine != "remote",
             store=_store_of_the_aws_cli(),
-        ).fetch_weights(_report)
-    except ModelError as error:
+        )
+        if args.engine == "vllm" and model.needs_download:
+            _report("checking vLLM's arguments", 0.0)
+            settings = load(WorkerSettings, ["--engine=vllm", f"--model={args.model}"], os.environ)
+            asyncio.run(check_before_download(adopt_serve_command(settings), model))
+        folder = model.fetch_weights(_report)
+    except (ModelError, SettingsError, StartError) as error:
         _print_event(error=str(error))
         return 1
     _print_event(folder=str(folder))

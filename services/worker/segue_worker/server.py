@@ -182,12 +182,14 @@ async def _open_storage(
     if settings.engine in ("echo", "remote"):
         return NullStorage(engine)
     # Imported here so that those engines run without the S3 client.
-    from segue_worker.kv_transfer.settings import storage_settings
+    from segue_worker.kv_transfer.settings import storage_settings, warn_of_small_ram_tier
     from segue_worker.kv_transfer.storage import open_storage
 
     keep_freed_memory(TRANSFER_BUFFER_BYTES)
+    chosen = storage_settings(settings, engine.describe().layout, worker_id)
+    warn_of_small_ram_tier(chosen.ram_bytes, engine.describe(), engine.stats())
     storage = await open_storage(
-        storage_settings(settings, engine.describe().layout, worker_id),
+        chosen,
         engine=engine,
         layout=engine.describe().layout,
         fingerprint=engine.describe().model.fingerprint,

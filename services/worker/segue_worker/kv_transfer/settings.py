@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -11,7 +12,11 @@ from segue.chunks.tiers.object_store import MAX_PUT_BYTES
 from segue.continuation.layout import Group, Layout
 from segue.s3.settings import S3Config, to_s3_config
 from segue.service import machine
+from segue.service.logs import get_logger
+from segue_worker.engines.base import EngineInfo, EngineStats
 from segue_worker.settings import WorkerSettings
+
+log = get_logger(__name__)
 
 TOKEN_ID_BYTES = 4
 """Each stored object contains its token ids next to the keys and values."""
@@ -207,3 +212,18 @@ def default_host_memory_bytes() -> int:
     """Return what the RAM tier and transfers would take together now, if `ram_bytes` is not set."""
     free = machine.memory_below_limit()
     return machine.physical_memory() // _MACHINE_SHARE if free is None else free // 2
+
+
+def warn_of_small_ram_tier(ram_bytes: int, info: EngineInfo, stats: EngineStats) -> None:
+    """Log a warning if the RAM tier holds fewer tokens than a GPU's KV cache, which it then mostly repeats."""
+    # Only full attention grows with the tokens. Its stored size counts a layer that all ranks replicate once.
+    group = next((group for group in info.layout.groups if group.window is None), info.layout.groups[0])
+    gpu_tokens, ram_tokens = stats.pages[group.name].total * info.page_size, ram_bytes // group.bytes_per_token
+    if info.model.variant.startswith("cuda") and 0 < ram_tokens < gpu_tokens:
+        needed_gib = math.ceil(gpu_tokens * group.bytes_per_token / (1 << 30))
+        log.warning(
+            "the RAM tier is smaller than the GPU's KV cache, so it will serve few restores",
+            ram_tokens=ram_tokens,
+            gpu_tokens=gpu_tokens,
+            remedy=f"set ram_bytes above {needed_gib}GiB; if it is unset, it takes half of the free memory limit",
+        )

@@ -43,6 +43,11 @@ class ModelFolder:
     shards: Mapping[str, int]
     repository: Repository
 
+    @property
+    def needs_download(self) -> bool:
+        """Whether a shard is not local yet."""
+        return not all((self.repository.folder / name).exists() for name in self.shards)
+
     def fetch_weights(self, progress: Progress) -> Path:
         """Download and hash the shards that are missing, check that all are complete, and return `path`.
 

@@ -1,10 +1,14 @@
 """The RAM tier and the transfer threads follow the machine and the model."""
 
+from unittest.mock import Mock
+
 import pytest
 
-from segue.continuation.layout import Layout
+from segue.continuation.layout import Layout, OpaqueGroup
+from segue.controller.protocol import Pages
 from segue.service import machine
-from segue_worker.kv_transfer.settings import StorageSettings, max_chunk_bytes, storage_settings
+from segue_worker.engines.base import EngineStats
+from segue_worker.kv_transfer.settings import StorageSettings, max_chunk_bytes, storage_settings, warn_of_small_ram_tier
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.kv_transfer.support.fake_engine import llama_layout
 
@@ -49,3 +53,15 @@ def test_threads_grow_with_the_cores_and_shrink_with_the_chunks(defaults, cores,
 def test_the_startup_wait_and_the_ssds_lifetime_reach_the_storage(defaults) -> None:
     settings = defaults(llama_layout(32), chunk_dir="chunks", chunk_dir_ephemeral=True, startup_wait_s=86_400)
     assert settings.ssd.ephemeral and settings.startup_wait_s == 86_400
+
+
+@pytest.mark.parametrize(
+    ("device", "ram_gib", "warns"), [("cuda", 3, True), ("cuda", 4, False), ("cuda", 0, False), ("cpu", 3, False)]
+)
+def test_a_ram_tier_below_the_gpus_cache_is_a_warning(caplog, device: str, ram_gib: int, warns: bool) -> None:
+    layout = Layout((OpaqueGroup(None, 64, 1 << 20), OpaqueGroup(128, 64, 16 << 20)))
+    info = Mock(layout=layout, page_size=64, **{"model.variant": f"{device}.bfloat16"})
+    warn_of_small_ram_tier(ram_gib * GIB, info, EngineStats({group.name: Pages(4_096) for group in layout.groups}, {}))
+    assert len(caplog.records) == warns
+    for fields in (record.segue_fields for record in caplog.records):
+        assert (fields["ram_tokens"], fields["gpu_tokens"]) == (196_608, 262_144) and "4GiB" in fields["remedy"]

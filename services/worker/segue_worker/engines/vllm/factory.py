@@ -22,6 +22,7 @@ from segue_worker.engines.vllm.identity import identify
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.process import HostProcess
 from segue_worker.kv_transfer.settings import default_host_memory_bytes
+from segue_worker.models.source import ModelFolder
 from segue_worker.models.startup import fetch_metadata, fetch_weights, hash_weights
 from segue_worker.settings import WorkerSettings
 
@@ -100,32 +101,64 @@ def _gpu_of(device: str, visible: str | None) -> str:
     return gpus[int(index)]
 
 
-async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess]:
-    python = os.path.expanduser(settings.vllm_python) or sys.executable  # noqa: ASYNC240, PTH111 - keeps a "./" prefix
-    # The process comes first, so that a wrong interpreter is reported before a long download.
+async def check_before_download(settings: WorkerSettings, model: ModelFolder) -> None:
+    """Run the checks with which `load_vllm_engine` precedes a download, for a program that fetches the weights itself.
+
+    Raises:
+        StartError: If vLLM cannot run the model with these settings.
+    """
+    process = _spawn_host(settings)
+    try:
+        await _check(settings, model.path, process)
+    finally:
+        await process.stop()
+
+
+def _spawn_host(settings: WorkerSettings) -> HostProcess:
+    python = os.path.expanduser(settings.vllm_python) or sys.executable  # noqa: PTH111 - keeps a "./" prefix
     process = HostProcess(python, host_environment(settings, os.environ))
+    log.info("starting vLLM", python=python, pid=process.pid)
+    return process
+
+
+async def _start_host(settings: WorkerSettings) -> tuple[EngineInfo, HostProcess]:
+    process = _spawn_host(settings)
     try:
         model = await fetch_metadata(settings)
+        if model.needs_download:
+            await _check(settings, model.path, process)
         folder = await fetch_weights(model)
-        log.info("starting vLLM", python=python, pid=process.pid)
-        pinned = int(settings.ram_bytes or default_host_memory_bytes())
-        start = protocol.Start(
-            str(folder), vllm_arguments(settings), str(settings.tokenizer or ""), pinned_bytes=pinned
-        )
         with startup_phase("start vLLM"):
-            weights, _ = await asyncio.gather(hash_weights(folder), process.start(start))
+            weights, _ = await asyncio.gather(hash_weights(folder), process.start(_start_message(settings, folder)))
         return await asyncio.to_thread(_describe, settings, folder, process.ready, weights), process
     except BaseException:
         await process.stop()
         raise
 
 
-def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, weights: str = "") -> EngineInfo:
-    if settings.device.partition(":")[0] not in ("auto", device := ready.model.variant.device):
+async def _check(settings: WorkerSettings, folder: Path, process: HostProcess) -> None:
+    with startup_phase("check vLLM's config"):
+        _check_device(settings, (await process.check(_start_message(settings, folder))).device)
+
+
+def _start_message(settings: WorkerSettings, folder: Path) -> protocol.Start:
+    given = Path(settings.model).expanduser().absolute()
+    # `segue up` names a download from a bucket by its place in the cache.
+    is_operators = given.is_dir() and not given.is_relative_to(settings.cache_dir.expanduser().absolute())
+    pinned = int(settings.ram_bytes or default_host_memory_bytes())
+    return protocol.Start(str(folder), vllm_arguments(settings), str(settings.tokenizer or ""), pinned, is_operators)
+
+
+def _check_device(settings: WorkerSettings, device: str) -> None:
+    if settings.device.partition(":")[0] not in ("auto", device):
         raise StartError(
             f"the device is {settings.device}, but this build of vLLM runs on {device}",
             remedy="use --device auto, or set --vllm-python to a build for that device",
         )
+
+
+def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, weights: str = "") -> EngineInfo:
+    _check_device(settings, ready.model.variant.device)
     if (page_tokens := ready.model.layout.groups[0].page_tokens) != ready.block_size:
         raise StartError(
             f"vLLM schedules blocks of {ready.block_size} tokens, but its cache groups make pages of {page_tokens}",

@@ -69,16 +69,28 @@ class HostProcess:
     def pid(self) -> int:
         return self._child.pid
 
+    async def check(self, start: protocol.Start) -> protocol.Checked:
+        """Have vLLM check the configuration without the weights. Call this at most once, before `start`.
+
+        Raises:
+            StartError: If vLLM refuses the configuration or exits.
+        """
+        checked: protocol.Checked = await self._ask_to_start(protocol.Check(start))
+        return checked
+
     async def start(self, start: protocol.Start) -> None:
         """Wait until vLLM has loaded the model. There is no deadline, because a large model can take an hour.
 
         Raises:
             StartError: If vLLM refuses the configuration or exits.
         """
-        answer = await self._ask(start, "startup", "check --vllm-python, --vllm-args and the free memory")
+        self.ready = await self._ask_to_start(start)
+
+    async def _ask_to_start(self, message: protocol.Check | protocol.Start) -> Any:
+        answer = await self._ask(message, "startup", "check --vllm-python, --vllm-args and the free memory")
         if isinstance(answer, protocol.StartFailed):
             raise StartError("vLLM did not start", remedy=answer.message)
-        self.ready = answer
+        return answer
 
     async def share_memory(self, size: int) -> memoryview:
         """Give the shared memory its size, and wait until every rank has mapped it. Call this once, after `start`.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from segue_worker.engines.vllm.host.protocol import HostStartError
@@ -11,6 +13,7 @@ REQUIRED: Mapping[str, Any] = {
     "enable_prefix_caching": True,
     "prefix_cache_retention_interval": None,  # Cache every sliding-window block, so that it can be captured.
     "scheduling_policy": "priority",  # Resumed requests go first.
+    "skip_tokenizer_init": True,  # vLLM sees only token ids, and a model's own tokenizer may be missing or be code.
     "language_model_only": True,  # Requests have no images, so a vision encoder would only take memory.
 }
 
@@ -50,28 +53,47 @@ _REFUSED: Mapping[str, tuple[str, ...]] = {
     ),
 }
 REFUSED_NAMES = tuple(name for names in _REFUSED.values() for name in names)
+_CODE_ELSEWHERE = re.compile(r'"[\w.-]+/[\w.-]+--\w+\.')  # An entry of `auto_map` such as OWNER/NAME--module.Class.
 _LOCAL_EXECUTORS = ("uni", "mp")
 # These keep only a request's tokens and a causal KV cache. `suffix` would draft from other tenants' answers.
 _SPECULATION_METHODS = ("ngram", "ngram_gpu", "mtp", "eagle", "eagle3", "draft_model")
 _EXACT_VERIFICATIONS = ("standard", "block")  # The others accept tokens that the model would not have chosen.
 
 
-def check_arguments(given: Mapping[str, Any], required: Mapping[str, Any]) -> None:
+def check_arguments(given: Mapping[str, Any], required: Mapping[str, Any], written: Mapping[str, str]) -> None:
     """Raise `HostStartError` for an argument that Segue cannot honour.
 
     Args:
         given: The operator's arguments that differ from vLLM's defaults, by `EngineArgs` field.
         required: The values that Segue sets.
+        written: The operator's spelling of the flags, by field.
     """
+
+    def refusal(name: str, reason: str) -> HostStartError:
+        flag = written.get(name, f"--{name.replace('_', '-')}")
+        return HostStartError(f"remove {flag} from --vllm-args: {reason}")
+
     for reason, names in _REFUSED.items():
         for name in names:
             if name in given:
-                raise _refusal(name, reason)
+                raise refusal(name, reason)
     for name, value in required.items():
         if given.get(name, value) != value:
-            raise _refusal(name, f"Segue needs it to be {value!r}, not {given[name]!r}")
+            raise refusal(name, f"Segue needs {name} to be {value!r}, not {given[name]!r}")
     if given.get("distributed_executor_backend", "mp") not in _LOCAL_EXECUTORS:
-        raise _refusal("distributed_executor_backend", "the ranks must be local processes ('uni' or 'mp')")
+        raise refusal("distributed_executor_backend", "the ranks must be local processes ('uni' or 'mp')")
+
+
+def check_own_code(model: str, given: Mapping[str, Any], *, allowed: bool) -> None:
+    """Raise `HostStartError` unless vLLM may run the code that the model in the folder `model` or its draft needs."""
+    draft = (given.get("speculative_config") or {}).get("model") or given.get("spec_model") or model
+    configs = [Path(folder, "config.json") for folder in (model, draft)]
+    if not allowed or not all(file.is_file() and not _CODE_ELSEWHERE.search(file.read_text()) for file in configs):
+        raise HostStartError(
+            "vLLM needs the model's own Python code, and Segue runs no code that it downloads: "
+            "put the model and any draft model in local folders together with all their code, "
+            "and add --trust-remote-code to --vllm-args"
+        )
 
 
 def check_speculation(method: str | None, verification: str) -> None:
@@ -85,7 +107,3 @@ def check_speculation(method: str | None, verification: str) -> None:
                 f"--speculative-config has the {field} {value!r}, which Segue does not support: "
                 f"use one of {', '.join(supported)}"
             )
-
-
-def _refusal(name: str, reason: str) -> HostStartError:
-    return HostStartError(f"remove --{name.replace('_', '-')} from --vllm-args: {reason}")

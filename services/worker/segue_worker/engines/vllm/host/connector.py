@@ -28,6 +28,7 @@ from segue_worker.engines.vllm.host.pages import Copy
 from segue_worker.engines.vllm.host.protocol import Channel, HostStartError, MapMemory, ModelDescription, StartFailed
 from segue_worker.engines.vllm.host.rank import RankCache, StepFence
 
+_SOCKET = "ranks"
 _CONNECT_TIMEOUT_S = 10.0  # The ranks have already connected when the host accepts them.
 
 
@@ -120,26 +121,26 @@ class _RankServer:
             self._host.socket.shutdown(socket.SHUT_RDWR)
 
 
+def transfer_config(directory: Path) -> Any:
+    """Return the engine argument that makes vLLM load the connector, which connects to the `Ranks` in `directory`."""
+    return KVTransferConfig(
+        kv_connector=SegueConnector.__name__,
+        kv_connector_module_path=__name__,
+        # For a consumer, vLLM frees no block that a step in flight uses, so a load may write to any free block.
+        kv_role="kv_both",
+        kv_connector_extra_config={"socket": str(directory / _SOCKET)},
+    )
+
+
 class Ranks:
     """The host's end of the sockets to the ranks' copy threads."""
 
     def __init__(self, directory: Path) -> None:
-        self._listener = socket.create_server(str(directory / "ranks"), family=socket.AF_UNIX)
+        self._listener = socket.create_server(str(directory / _SOCKET), family=socket.AF_UNIX)
         self._listener.settimeout(_CONNECT_TIMEOUT_S)
         self._channels: list[Channel] = []
         self._started, self._finished = itertools.count(), itertools.count()
         self._answers: dict[tuple[Channel, int], str] = {}  # A rank's threads can finish copies out of order.
-
-    @property
-    def transfer_config(self) -> Any:
-        """The engine argument that makes vLLM load the connector."""
-        return KVTransferConfig(
-            kv_connector=SegueConnector.__name__,
-            kv_connector_module_path=__name__,
-            # For a consumer, vLLM frees no block that a step in flight uses, so a load may write to any free block.
-            kv_role="kv_both",
-            kv_connector_extra_config={"socket": self._listener.getsockname()},
-        )
 
     def attach(self, count: int, memory_fd: int) -> ModelDescription:
         """Pass the memfd to the `count` ranks, and run their self-tests. Raise `HostStartError` if one refuses."""

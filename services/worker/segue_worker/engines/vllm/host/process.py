@@ -26,7 +26,14 @@ from pathlib import Path
 from typing import NoReturn
 
 from segue import portability
-from segue_worker.engines.vllm.host.protocol import VLLM_VERSION, VLLM_VERSIONS, Channel, HostStartError, StartFailed
+from segue_worker.engines.vllm.host.protocol import (
+    VLLM_VERSION,
+    VLLM_VERSIONS,
+    Channel,
+    Check,
+    HostStartError,
+    StartFailed,
+)
 
 _ALTERNATIVE = "Alternatively, run `vllm serve` yourself and use --engine remote, which stores no KV cache"
 _REQUIRED_ENVIRONMENT = {
@@ -50,8 +57,11 @@ def main(socket_fd: int, memory_fd: int) -> NoReturn:
         start = worker.receive()
         check_version()
         _prepare_environment(directory)
-        from segue_worker.engines.vllm.host.server import Server
+        from segue_worker.engines.vllm.host.server import Server, check_start
 
+        if isinstance(start, Check):
+            check_start(worker, start.start, directory)
+            start = worker.receive()
         server = Server(worker, start, memory_fd, directory)
     except HostStartError as error:
         worker.send(StartFailed(f"{error}. {_ALTERNATIVE}"))

@@ -2,6 +2,7 @@
 
 The worker runs `host_command` in a new session and passes it one end of a socket pair and an empty memfd. It sends
 `Start` and receives `Ready` or `StartFailed`. After that it sends commands and receives `Update`s, both in order.
+If the weights have yet to be downloaded, it first sends `Check` and receives `Checked` or `StartFailed`.
 Closing the socket or killing the host ends every vLLM process, and the worker reads end of file when they are gone.
 
 The two sides meet in vLLM's prefix cache. A *page* is `block_size` tokens of one layer group and takes one or more of
@@ -85,19 +86,35 @@ def host_command(python: str, socket_fd: int, memory_fd: int) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The worker's first message.
+    """Load the model.
 
     Attributes:
         model: The model's local directory.
         arguments: Engine arguments as `vllm serve` takes them. A later one overrides an earlier one.
         tokenizer: The path of a file that replaces the model's tokenizer.json, or an empty string.
         pinned_bytes: About how much shared memory the ranks will pin. A GPU needs room for its page tables.
+        may_run_code: Whether `--trust-remote-code` counts, because the operator and not Segue has filled `model`.
     """
 
     model: str
     arguments: tuple[str, ...]
     tokenizer: str = ""
     pinned_bytes: int = 0
+    may_run_code: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """Build and check vLLM's config for `start`, whose folder need not have the weights."""
+
+    start: Start
+
+
+@dataclass(frozen=True, slots=True)
+class Checked:
+    """The answer to `Check`. `device` is the kind that this build of vLLM runs on, such as "cuda"."""
+
+    device: str
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,17 +18,23 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from copy import deepcopy
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from segue_worker.engines.base import NAN_ERROR
 from segue_worker.engines.vllm.host import protocol
-from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
-from segue_worker.engines.vllm.host.connector import Ranks, zero_blocks
-from segue_worker.engines.vllm.host.internals.cache import model_facts
-from segue_worker.engines.vllm.host.internals.config import create_config, parse_arguments, prepare_process
+from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments, check_own_code
+from segue_worker.engines.vllm.host.connector import Ranks, transfer_config, zero_blocks
+from segue_worker.engines.vllm.host.internals.cache import check_windows, model_facts
+from segue_worker.engines.vllm.host.internals.config import (
+    create_config,
+    import_rank_modules,
+    parse_arguments,
+    prepare_process,
+)
 from segue_worker.engines.vllm.host.internals.core import Core, Rows, start_engine, watch_ranks
 from segue_worker.engines.vllm.host.model import check_model
 from segue_worker.engines.vllm.host.pages import BlockName, Copy, PageCache
@@ -59,18 +65,33 @@ class _Step:
     blocks: Mapping[int, BlockName]
 
 
-def _start_engine(start: protocol.Start, ranks: Ranks) -> Any:
-    required = {**REQUIRED, **ENGINE_ARGUMENTS, "model": start.model, "kv_transfer_config": ranks.transfer_config}
-    if start.tokenizer:
-        # vLLM only sees token ids, but would load the model's own tokenizer, which may be missing or be code.
-        required["skip_tokenizer_init"] = True
-    given = parse_arguments(start.arguments)
-    check_arguments(given, required)
-    config = create_config(given | required)
+def configure(start: protocol.Start, directory: Path) -> Any:
+    """Return vLLM's config. Raise `HostStartError` if the arguments or the model's config rule out a start."""
+    given, written = parse_arguments(start.arguments)
+    may_run_code = given.pop("trust_remote_code", False) and start.may_run_code
+    required = {**REQUIRED, **ENGINE_ARGUMENTS, "model": start.model, "kv_transfer_config": transfer_config(directory)}
+    check_arguments(given, required, written)
+    try:
+        # Even with the flag, vLLM's own classes come first, so that a fingerprint does not depend on the source.
+        config = create_config(deepcopy(given) | required)
+    except Exception as error:
+        if "trust_remote_code" not in str(error):
+            raise
+        check_own_code(start.model, given, allowed=may_run_code)
+        config = create_config(given | required | {"trust_remote_code": True})
+    check_windows(config)
     check_model(model_facts(config))
-    prepare_process(config)
-    _start_thread(watch_ranks)
-    return start_engine(config, start.pinned_bytes)
+    return config
+
+
+def check_start(worker: protocol.Channel, start: protocol.Start, directory: Path) -> None:
+    """Answer `Check`, or raise as `configure` does."""
+    # vLLM remembers by path what it has found in the weights' headers, so the folder gets another name for now.
+    alias = directory / "model-without-weights"
+    alias.symlink_to(Path(start.model).absolute())
+    config = configure(replace(start, model=str(alias)), directory)
+    worker.send(protocol.Checked(config.device_config.device_type))
+    import_rank_modules(config)
 
 
 class Server:
@@ -79,7 +100,10 @@ class Server:
     def __init__(self, worker: protocol.Channel, start: protocol.Start, memory_fd: int, directory: Path) -> None:
         self._worker = worker
         self._ranks = Ranks(directory)
-        engine = _start_engine(start, self._ranks)
+        config = configure(start, directory)
+        prepare_process(config)
+        _start_thread(watch_ranks)
+        engine = start_engine(config, start.pinned_bytes)
         config = engine.vllm_config
         model = self._ranks.attach(config.parallel_config.world_size, memory_fd)
         self._core = core = Core(engine, model)

@@ -18,7 +18,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 
 from segue.controller.protocol import GenerationRequest
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
-from segue_worker.engines.vllm.host.connector import Ranks
+from segue_worker.engines.vllm.host.connector import transfer_config
 from segue_worker.engines.vllm.host.internals.cache import model_facts
 from segue_worker.engines.vllm.host.internals.config import create_config, parse_arguments, prepare_process
 from segue_worker.engines.vllm.host.internals.core import AsyncHostScheduler, Core
@@ -36,8 +36,8 @@ def describe(config: dict, *arguments: str, **fields):
     """Take a model without weights through the host's checks."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "config.json").write_text(json.dumps(config))
-        given = parse_arguments(["--skip-tokenizer-init", "--enforce-eager", *arguments])
-        check_arguments(given, {})
+        given, written = parse_arguments(["--skip-tokenizer-init", "--enforce-eager", *arguments])
+        check_arguments(given, {}, written)
         model = model_facts(create_config(given | fields | {"model": folder}))
         check_model(model)
         return describe_model(
@@ -49,7 +49,7 @@ def core_without_a_model(blocks: int, window: int | None = None) -> Core:
     """Wrap vLLM's real scheduler, whose steps the test answers. A step has up to 256 tokens with a `window`."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "config.json").write_text(json.dumps(LLAMA))
-        own = {"model": folder, "skip_tokenizer_init": True, "kv_transfer_config": Ranks(Path(folder)).transfer_config}
+        own = {"model": folder, "skip_tokenizer_init": True, "kv_transfer_config": transfer_config(Path(folder))}
         steps = {"max_num_batched_tokens": 256, "max_num_seqs": 64} if window else {}
         config = create_config({**REQUIRED, **own, **steps, "block_size": 32})
     config.cache_config.num_gpu_blocks = blocks + 1
@@ -74,7 +74,7 @@ class InternalsTest(unittest.TestCase):
             ],
             "--calculate-kv-scales": [LLAMA, "--calculate-kv-scales"],  # Scales that are in no block and no weight.
             "LoRA": [LLAMA, "--enable-lora"],
-            "pipeline-parallel": [LLAMA, "-pp", "2"],
+            "remove -pp from": [LLAMA, "-pp", "2"],
             "pooling": [LLAMA, "--runner=pooling"],
             "dummy": [LLAMA, "--load-format=dummy"],
             "sequence length": [LLAMA | dynamic_rope, "--model-impl=transformers"],

@@ -7,7 +7,7 @@ from segue_worker.engines.vllm.host.protocol import HostStartError
 
 
 def test_other_arguments_and_required_values_are_accepted() -> None:
-    check_arguments({"tensor_parallel_size": 4, "quantization": "awq", "enable_prefix_caching": True}, REQUIRED)
+    check_arguments({"tensor_parallel_size": 4, "quantization": "awq", "enable_prefix_caching": True}, REQUIRED, {})
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ def test_other_arguments_and_required_values_are_accepted() -> None:
 )
 def test_a_refusal_names_the_argument_and_the_reason(name: str, value: object, message: str) -> None:
     with pytest.raises(HostStartError, match=message):
-        check_arguments({name: value}, REQUIRED)
+        check_arguments({name: value}, REQUIRED, {})
 
 
 @pytest.mark.parametrize(
@@ -30,6 +30,6 @@ def test_a_refusal_names_the_argument_and_the_reason(name: str, value: object, m
     [("suffix", "standard", "suffix"), ("medusa", "standard", "medusa"), ("mtp", "synthetic", "synthetic")],
 )
 def test_unsupported_speculation_is_refused_by_name(method: str, verification: str, refused: str) -> None:
-    check_arguments({"speculative_config": {"method": method}}, REQUIRED)
+    check_arguments({"speculative_config": {"method": method}}, REQUIRED, {})
     with pytest.raises(HostStartError, match=f"'{refused}', which Segue does not support: use one of"):
         check_speculation(method, verification)

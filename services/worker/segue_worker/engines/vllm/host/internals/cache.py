@@ -22,6 +22,9 @@ from segue_worker.engines.vllm.host.internals import versions
 from segue_worker.engines.vllm.host.model import CacheGroupFacts, LayerFacts, ModelFacts, check_model, unstorable
 from segue_worker.engines.vllm.host.rank import RankCache, by_block, runs_of, self_test_failed
 
+_CHUNKED_WINDOW = ("chunked local attention", "add --disable-hybrid-kv-cache-manager to --vllm-args")
+_REPLAYED_WINDOW = ("a window that vLLM replays after a hit", "add --no-swa-bounded-replay to --vllm-args")
+
 
 def model_facts(config: Any) -> ModelFacts:
     """Extract what affects the KV cache from a `VllmConfig`. Building the model may still change it.
@@ -35,6 +38,7 @@ def model_facts(config: Any) -> ModelFacts:
         return facts
     loading, folder = speculation.draft_load_config or config.load_config, draft.model
     if not Path(folder).is_dir():
+        check_model(facts)  # A refusal must not wait for the download.
         folder = download_weights_from_hf(draft.model, loading.download_dir, ["*.safetensors"], draft.revision)
     drafting = _facts_of(config, draft, loading, Path(folder))
     # These decide which inputs the draft layers' keys and values come from.
@@ -77,6 +81,16 @@ def _facts_of(config: Any, model: Any, loading: Any, folder: Path) -> ModelFacts
         runner="v1" if versions.uses_v1_runner(config) else "v2",
         ranks=config.parallel_config.tensor_parallel_size,
     )
+
+
+def check_windows(config: Any) -> None:
+    """Refuse, without building the model, the families that are known to get a cache group that `_window` refuses."""
+    family = config.model_config.hf_config.model_type
+    is_hybrid = not config.scheduler_config.disable_hybrid_kv_cache_manager
+    if family.startswith("llama4") and config.model_config.attention_chunk_size and is_hybrid:
+        raise unstorable(*_CHUNKED_WINDOW)
+    if family == "deepseek_v41" and getattr(config.cache_config, "swa_bounded_replay", False):
+        raise unstorable(*_REPLAYED_WINDOW)
 
 
 def rank_cache(config: Any, cache_config: Any, caches: Mapping[str, Any]) -> RankCache:
@@ -128,11 +142,11 @@ def _window(group: versions.CacheGroup) -> int | None:
         case "SlidingWindow" if group.prefix_cacheable and group.sliding_window:
             return max(group.sliding_window, STATE_WINDOW + 1)
         case "SlidingWindow":
-            raise unstorable("a window that vLLM replays after a hit", "add --no-swa-bounded-replay to --vllm-args")
+            raise unstorable(*_REPLAYED_WINDOW)
         case "Mamba":  # With prefix caching, vLLM always aligns states with blocks.
             return STATE_WINDOW
         case "ChunkedLocalAttention":
-            raise unstorable("chunked local attention", "add --disable-hybrid-kv-cache-manager to --vllm-args")
+            raise unstorable(*_CHUNKED_WINDOW)
         case other:
             raise unstorable(f"{other} layers")
 

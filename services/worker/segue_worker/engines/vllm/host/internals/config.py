@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import importlib
 import os
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
@@ -26,18 +28,28 @@ from segue_worker.engines.vllm.host.internals.speculation import configure_specu
 from segue_worker.engines.vllm.host.protocol import HostStartError
 
 
-def parse_arguments(arguments: Sequence[str]) -> dict[str, Any]:
-    """Parse engine arguments as `vllm serve` does, and return those that differ from the defaults."""
+def parse_arguments(arguments: Sequence[str]) -> tuple[dict[str, Any], dict[str, str]]:
+    """Parse engine arguments as `vllm serve` does.
+
+    Returns:
+        The values that differ from the defaults, and the flags as they were written, both by `EngineArgs` field.
+    """
 
     def refuse(message: str) -> NoReturn:
-        raise HostStartError(
-            f"--vllm-args: {message} (it takes vLLM's engine arguments, but not those of its HTTP server)"
-        )
+        if message.startswith("unrecognized arguments"):  # A value may be a secret, as that of --api-key is.
+            unknown = {word.partition("=")[0] for word in message.split()}
+            message = f"vLLM's engine has no {', '.join(flags[flag] for flag in flags if flag in unknown) or message}"
+            message += " (the ingress has its own settings in place of those of vLLM's HTTP server)"
+        raise HostStartError(f"--vllm-args: {message}")
 
+    as_written = (re.split("[=.]", word)[0] for word in arguments if word.startswith("-"))
+    flags = {flag.replace("_", "-"): flag for flag in as_written}
     parser = AsyncEngineArgs.add_cli_args(FlexibleArgumentParser(add_help=False))
     parser.error = refuse
     defaults, parsed = vars(parser.parse_args([])), vars(parser.parse_args(list(arguments)))
-    return {name: value for name, value in parsed.items() if name not in defaults or value != defaults[name]}
+    given = {name: value for name, value in parsed.items() if name not in defaults or value != defaults[name]}
+    options = parser._option_string_actions
+    return given, {options[flag].dest: written for flag, written in flags.items() if flag in options}
 
 
 def create_config(arguments: Mapping[str, Any]) -> Any:
@@ -56,6 +68,12 @@ def create_config(arguments: Mapping[str, Any]) -> Any:
         raise HostStartError("; ".join(map(": ".join, problems))) from None
     configure_speculation(config)
     return config
+
+
+def import_rank_modules(config: Any) -> None:
+    """Import the slow modules that a single rank needs in this process, while the worker downloads the weights."""
+    if config.parallel_config.world_size == 1:
+        importlib.import_module(config.parallel_config.worker_cls.rpartition(".")[0])
 
 
 def check_assigned_names() -> None:
