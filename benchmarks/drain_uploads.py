@@ -75,12 +75,12 @@ class _Handler(BaseHTTPRequestHandler):
 
 def policies(size_mib: int) -> dict[str, tuple[int, dict[str, int]]]:
     """Return each policy's number of concurrent uploads, and its arguments for the tier."""
-    is_state = size_mib == STATE_MIB
-    layers = range(32 if is_state else size_mib)  # A layer adds 1 MiB to a chunk.
+    is_window = size_mib == STATE_MIB
+    layers = range(32 if is_window else size_mib)  # A layer adds 1 MiB to a chunk.
     layout = Layout.from_layers([LayerSpec(index, None, 8, 128, "bfloat16") for index in layers])
     with patch("segue.service.machine.usable_cores", return_value=8):
         settings = storage_settings(WorkerSettings(), layout).checkpoint
-    uploads, few = (_STATES_AT_ONCE,) * 2 if is_state else (settings.upload_concurrency, settings.capture_threads)
+    uploads, few = (_STATES_AT_ONCE,) * 2 if is_window else (settings.upload_concurrency, settings.capture_threads)
     return {
         "parts": (few, {"part_threads": 4 * few, "max_put_bytes": 16 * MIB, "part_bytes": 16 * MIB}),
         "single": (16, {"max_put_bytes": 5 << 30}),

@@ -12,6 +12,7 @@ import grpc.aio
 import httpx2
 from prometheus_client.parser import text_string_to_metric_families
 
+from segue.continuation.layout import restorable_chunks
 from segue.continuation.tenancy import DEFAULT_TENANT, salt
 from segue.contracts.v1 import (
     catalog_pb2_grpc,
@@ -81,7 +82,7 @@ class AdminClient:
     async def wait_until_durable(self, tokens: Sequence[int], on_ssd_of: str | None = None) -> None:
         """Wait until the catalog lists the KV cache of `tokens`, rounded down to what the engine can checkpoint.
 
-        A model with recurrent state must also have its state there, so `tokens` must be a whole prompt or turn.
+        A model with sparse layer groups must also have its windows there, so `tokens` must be a whole prompt or turn.
 
         Args:
             tokens: Tokens that a worker has processed.
@@ -100,8 +101,9 @@ class AdminClient:
                 on_ssd = [objects for objects in held if objects.tier == common_pb2.TIER_SSD]
                 for chunk_hash, groups in stored.items():
                     groups &= {objects.group for objects in on_ssd if short_hash(chunk_hash) in objects.added}
-            usable = (entry.chunk.end for entry in entries if model.state_groups <= stored[entry.chunk.hash])
-            if max(usable, default=0) >= length and (on_ssd_of is None or all(stored.values())):
+            listed = list(stored.values())
+            count = restorable_chunks(model.sparse_groups, len(listed), lambda at, name: name in listed[at])  # noqa: B023
+            if (entries[count - 1].chunk.end if count else 0) >= length and (on_ssd_of is None or all(stored.values())):
                 return
 
     async def wait_for_worker(self, name: str, newer_than: int = 0) -> None:

@@ -8,6 +8,9 @@ and a group with sliding window w needs only [max(0, P - w), P). Keeping w posit
 the query in its window. A chunk without its sliding-window objects is therefore still useful for much later boundaries.
 The state of a recurrent layer sums up all earlier tokens, so it counts as a window of one token.
 
+Beside full attention, an opaque group with a window is *sparse*: only the chunks before a few boundaries have its
+objects (docs/vllm.md, "Windows and recurrent state"). Every chunk has the other groups, which link it into its prefix.
+
 The boundary may fall inside a chunk, for example because the last prompt token must be recomputed for its logits. The
 whole chunk is then fetched and its extra rows are ignored.
 
@@ -15,8 +18,9 @@ Frozen (stored caches depend on it): the group names and `Layout.json`, which ar
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import TYPE_CHECKING, ClassVar, Generic, TypeVar
 
 from segue.continuation.canonical import canonical_json
@@ -27,9 +31,6 @@ from segue.continuation.errors import IdentityError
 DTYPES: dict[str, tuple[str, int]] = {"float32": ("F32", 4), "float16": ("F16", 2), "bfloat16": ("BF16", 2)}
 
 STATE_WINDOW = 1
-
-STATE_GROUP_PREFIX = "state-"
-"""How the name of every group with recurrent state begins."""
 
 _OPAQUE_NAME = re.compile(r"(?:full|(state)|w([1-9][0-9]*))-raw-p([1-9][0-9]*)-b([1-9][0-9]*)")
 _GROUP_NAME = re.compile(r"(?:full|w([1-9][0-9]*))-kv([1-9][0-9]*)-d([1-9][0-9]*)-([a-z0-9]+)")
@@ -118,7 +119,7 @@ class OpaqueGroup:
 
     @property
     def recurrent(self) -> bool:
-        """Whether a page is the state after its last token. Only some chunks have one, and they store just the last."""
+        """Whether a page is the state after its last token."""
         return self.window == STATE_WINDOW
 
     @property
@@ -129,8 +130,8 @@ class OpaqueGroup:
 
     @property
     def chunking(self) -> Chunking:
-        """The lengths that the group's objects may have. A state in a tail would be lost with the tail."""
-        return Chunking.of_pages(self.page_tokens, tails=not self.recurrent)
+        """The lengths that the group's objects may have. A window is stored only at the end of a chunk."""
+        return Chunking.of_pages(self.page_tokens, tails=self.window is None)
 
     @property
     def bytes_per_token(self) -> int:
@@ -138,8 +139,8 @@ class OpaqueGroup:
         return 0 if self.recurrent else -(-self.page_bytes // self.page_tokens)
 
     def stored_bytes(self, tokens: int) -> int:
-        """Return the KV cache bytes in an object of `tokens` tokens."""
-        return self.page_bytes * (1 if self.recurrent else tokens // self.page_tokens)
+        """Return the KV cache bytes in an object of `tokens` tokens, which has no page before its last window."""
+        return self.page_bytes * ((tokens - self.first_needed(tokens)) // self.page_tokens)
 
     def first_needed(self, boundary: int) -> int:
         """Return the start of the first page that this group needs to continue after `boundary` tokens."""
@@ -178,6 +179,31 @@ def parse_group_name(name: str, layers: tuple[int, ...]) -> Group:
 def group_chunking(name: str) -> Chunking:
     """Return the lengths that objects of the group with this name may have."""
     return parse_group_name(name, ()).chunking if _OPAQUE_NAME.fullmatch(name) else NATIVE_CHUNKING
+
+
+@lru_cache(256)
+def _window_chunks(name: str) -> int:
+    group = parse_group_name(name, ()) if _OPAQUE_NAME.fullmatch(name) else None
+    return -(-(group.window or 0) // group.chunking.chunk_tokens) if group else 0
+
+
+def sparse_groups(names: Collection[str]) -> dict[str, int]:
+    """Return the sparse ones among a model's group names, each with the number of chunks that its window spans."""
+    spans = {name: span for name in names if (span := _window_chunks(name))}
+    return spans if len(spans) < len(names) else {}
+
+
+def restorable_chunks(spans: Mapping[str, int], count: int, is_stored: Callable[[int, str], bool]) -> int:
+    """Return how many of `count` consecutive chunks lead up to the last boundary at which every window is whole.
+
+    Args:
+        spans: The model's `sparse_groups`.
+        count: The number of chunks. The prefix before the first is taken to have its windows.
+        is_stored: Tells whether the chunk with an index has the object of a group.
+    """
+    while not all(is_stored(count - back, name) for name in spans for back in range(1, min(spans[name], count) + 1)):
+        count -= 1
+    return count
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,9 +248,9 @@ class Layout(Generic[GroupT_co]):
         return common_chunking(group.chunking for group in self.groups)
 
     @property
-    def state_groups(self) -> frozenset[str]:
-        """The names of the groups that hold recurrent state, which only some chunks have."""
-        return frozenset(group.name for group in self.groups if group.recurrent)
+    def sparse_groups(self) -> dict[str, int]:
+        """The groups that only some chunks have, by name, each with the number of chunks that its window spans."""
+        return sparse_groups([group.name for group in self.groups])
 
     @property
     def json(self) -> str:

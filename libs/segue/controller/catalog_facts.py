@@ -6,11 +6,11 @@ chunk change often and are known only to routers, so `ChunkEntry` keeps the two 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking, common_chunking
-from segue.continuation.layout import DTYPES, STATE_WINDOW, OpaqueGroup
+from segue.continuation.layout import DTYPES, OpaqueGroup, restorable_chunks, sparse_groups
 
 MAX_CRASH_REPORTS = 256
 """The catalog and each router keep this many crash reports, and forget the oldest first."""
@@ -40,11 +40,6 @@ class LayerGroup:
     page_bytes: int = 0
 
     @property
-    def recurrent(self) -> bool:
-        """Whether the group holds recurrent state, which only some chunks have."""
-        return self.window == STATE_WINDOW and self.page_tokens > 0
-
-    @property
     def chunking(self) -> Chunking:
         """The lengths that the group's objects may have."""
         return self._opaque().chunking if self.page_tokens else NATIVE_CHUNKING
@@ -58,7 +53,9 @@ class LayerGroup:
 
     def stored_bytes(self, tokens: int) -> int:
         """Return the KV cache bytes in an object of `tokens` tokens."""
-        return self.page_bytes if self.recurrent else tokens * self.bytes_per_token
+        if self.page_tokens:
+            return self._opaque().stored_bytes(tokens + -tokens % self.page_tokens)
+        return tokens * self.bytes_per_token
 
     def _opaque(self) -> OpaqueGroup:
         return OpaqueGroup(self.window or None, self.page_tokens, self.page_bytes)
@@ -82,9 +79,15 @@ class Model:
         return common_chunking(group.chunking for group in self.groups)
 
     @property
-    def state_groups(self) -> frozenset[str]:
-        """The names of the groups that hold recurrent state. A prefix is reusable only where its state was kept."""
-        return frozenset(group.name for group in self.groups if group.recurrent)
+    def sparse_groups(self) -> dict[str, int]:
+        """The groups that only some chunks have, by name, each with the number of chunks that its window spans."""
+        return sparse_groups([group.name for group in self.groups])
+
+    def restorable(self, entries: Sequence[ChunkEntry]) -> int:
+        """Return how many of a prefix's entries lead up to the last boundary whose windows the object store has."""
+        return restorable_chunks(
+            self.sparse_groups, len(entries), lambda index, group: entries[index].chunk.has_groups([group])
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -333,7 +333,7 @@ class Offer:
     chain: tuple[ChunkEntry, ...] = ()
     tenant_weight: float = 0.0  # 0 means 1.
     suspect: int = 0  # The prompt's key if it may have crashed a worker; see `router.quarantine`.
-    shared_tokens: int = 0  # Where a model with recurrent state should store it; see worker.proto.
+    shared_tokens: int = 0  # Where to store sliding windows or recurrent state; see worker.proto.
     overdue_ms: int = 0
     save_room: bool = False  # See `worker.saved_room`.
 

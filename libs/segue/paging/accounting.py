@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 from array import array
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Sequence
 
 from segue.continuation.chain import node_hash
@@ -18,13 +18,11 @@ from segue.paging.allocator import PageAllocator, PageState, pop_lowest
 from segue.paging.errors import PageStateError
 from segue.paging.eviction import EvictionReason
 from segue.paging.prefix_cache import Match, PrefixCache
-from segue.paging.ranges import CheckpointRange
 from segue.paging.sequence import UNMAPPED, CachedSequence, Capture, Namespace, Reservation
 from segue.paging.sizing import GroupSpec, PageSizes, window_start
 from segue.paging.tables import PageCopy
 
 # Overflow is harmless: the checkpointer also notices an eviction when it tries to capture the pages.
-_MAX_EVICTED_RANGES = 4_096
 
 
 class PageAccounting:
@@ -36,7 +34,6 @@ class PageAccounting:
         reservations: The current reservations, in order of admission.
         captures: The copies that checkpoints are making.
         evicted_pages: The number of pages that have lost their contents, by reason.
-        evicted_ranges: Pending checkpoints whose sequences were evicted, until the checkpointer collects them.
     """
 
     def __init__(self, groups: Sequence[GroupSpec], sizes: PageSizes) -> None:
@@ -50,7 +47,6 @@ class PageAccounting:
         self.reservations: dict[AssignmentId, Reservation] = {}
         self.captures: set[Capture] = set()
         self.evicted_pages: Counter[EvictionReason] = Counter()
-        self.evicted_ranges: deque[CheckpointRange] = deque(maxlen=_MAX_EVICTED_RANGES)
         self._sequence_ids = itertools.count(1)
         # For each (group id, page) that is unmapped but still pinned: the reservation that gets it afterwards.
         self._recycle_after_unpin: dict[tuple[int, int], Reservation | None] = {}
@@ -150,7 +146,6 @@ class PageAccounting:
     def evict(self, sequence: CachedSequence, reason: EvictionReason) -> None:
         """Remove a sequence, and free the pages that no other sequence shares."""
         del self.sequences[sequence.id]
-        self.evicted_ranges.extend(sequence.pending_checkpoints.values())
         self.prefix_cache.remove(sequence)
         for group_id in range(len(self.groups)):
             self.evicted_pages[reason] += self.truncate(sequence, group_id, 0)
@@ -161,7 +156,6 @@ class PageAccounting:
             self.evict(sequence, EvictionReason.PURGE)
             return
         sequence.purged = True
-        self.evicted_ranges.extend(sequence.pending_checkpoints.values())
         sequence.pending_checkpoints.clear()
         self.prefix_cache.remove(sequence)
 

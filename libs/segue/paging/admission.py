@@ -159,7 +159,7 @@ class Admission:
         accounting.reservations[assignment] = reservation
         reservation.spare = accounting.allocate(own_pages)
         sequence.tokens, sequence.chunk_hashes = array("I", request.tokens.data), chunk_hashes
-        sequence.prompt_end, sequence.last_used_s, sequence.may_backfill = len(request.tokens), now_s, True
+        sequence.prompt_end, sequence.last_used_s = len(request.tokens), now_s
         if branch:
             self._give_replacements(branch, replacements)
             if copy_source:

@@ -19,7 +19,7 @@ lock and does no I/O. Times are seconds on any monotonic clock.
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
@@ -109,7 +109,7 @@ class PagePool:
             sequence.end = sequence.known_end
             del sequence.tokens[sequence.end :]
             del sequence.chunk_hashes[sequence.end // self.sizes.chunk :]
-            sequence.reservation, sequence.last_used_s, sequence.may_backfill = None, now_s, True
+            sequence.reservation, sequence.last_used_s = None, now_s
             for group_id in range(len(self.groups)):
                 accounting.truncate(sequence, group_id, self.sizes.num_pages(sequence.end))
                 accounting.free_spares(reservation, group_id)
@@ -308,37 +308,20 @@ class PagePool:
                 self._accounting.trim_idle_sequence(sequence)
             self._accounting.sync(sequence)
 
-    def take_evicted(self) -> list[CheckpointRange]:
-        """Return the pending ranges that were evicted since the last call."""
-        with self._lock:
-            ranges = list(self._accounting.evicted_ranges)
-            self._accounting.evicted_ranges.clear()
-            return ranges
-
-    def backfill(self, failed: CheckpointRange) -> list[CheckpointRange]:
-        """Announce a sequence's ranges again from position 0, because a chunk before `failed` is missing from storage.
-
-        Returns:
-            The ranges that are not already pending. Empty if the sequence was evicted, or was already backfilled since
-            a request last started or ended on it.
-        """
+    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> list[CheckpointRange]:
+        """Announce the ranges up to `failed` again, other than pending ones and those whose hashes are in `skip`."""
         with self._lock:
             sequence, chunk = self._accounting.sequences.get(failed.sequence_id), self.sizes.chunk
-            if sequence is None or sequence.purged or not sequence.may_backfill:
+            # A pending range at the same position supersedes the failed one.
+            if sequence is None or sequence.purged or failed.start in sequence.pending_checkpoints:
                 return []
-            if failed.start in sequence.pending_checkpoints:  # That range supersedes the failed one.
-                return []
-            sequence.may_backfill, sequence.durable_end = False, 0
-            ranges = [
-                self._announce(sequence, failed.assignment, start, start + chunk)
-                for start in range(0, sequence.announced_end, chunk)
-                if start not in sequence.pending_checkpoints
+            sequence.durable_end = 0
+            hashes = (*sequence.chunk_hashes[: failed.start // chunk], failed.hash)
+            return [
+                self._announce(sequence, failed.assignment, start, min(start + chunk, failed.end))
+                for start, digest in zip(range(0, failed.end, chunk), hashes, strict=True)
+                if start not in sequence.pending_checkpoints and digest not in skip
             ]
-            if sequence.announced_end not in sequence.pending_checkpoints:
-                sequence.announced_tail_end = 0
-                if sequence.reservation is None:  # Otherwise `release` announces the tail.
-                    ranges += self._announce_tail(sequence, failed.assignment)
-            return ranges
 
     def _sequence_of_pending(self, token_range: CheckpointRange) -> CachedSequence | None:
         sequence = self._accounting.sequences.get(token_range.sequence_id)

@@ -24,7 +24,7 @@ class CheckpointRange:
         tail: Whether this is a final, partial chunk.
         tokens: Token ids at positions [start, end).
         traceparent: The request's W3C trace context, or empty. The request may end before its checkpoint starts.
-        with_state: Whether to store the recurrent state after the last token too. Few chunks have one.
+        with_window: Whether to store the sparse layer groups too: sliding windows or recurrent state.
     """
 
     sequence_id: int
@@ -38,4 +38,4 @@ class CheckpointRange:
     tail: bool
     tokens: TokenIds = field(repr=False)
     traceparent: str = field(default="", compare=False)
-    with_state: bool = False
+    with_window: bool = False

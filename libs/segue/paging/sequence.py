@@ -54,7 +54,6 @@ class CachedSequence:
         announced_tail_end: The same for partial chunks.
         durable_end: End of the last range that is known to be stored.
         pending_checkpoints: Ranges that were announced but are not yet stored or dropped, by start position.
-        may_backfill: Cleared by a backfill and set when a request starts or ends, so a lasting failure cannot loop.
         page_hashes: The hash of the prefix that ends with each full computed page.
         indexed_pages: The table indices whose `page_hashes` are in the prefix cache.
         turn_ends: Positions at which earlier requests ended. They are in the prefix cache too.
@@ -79,7 +78,6 @@ class CachedSequence:
     announced_tail_end: int = 0
     durable_end: int = 0
     pending_checkpoints: dict[int, CheckpointRange] = field(default_factory=dict)
-    may_backfill: bool = True
 
     page_hashes: list[str] = field(default_factory=list)
     indexed_pages: range = range(0)

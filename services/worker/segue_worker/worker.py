@@ -55,7 +55,7 @@ class Worker:
         )
         self.observer = Observer(registration.worker_id, settings.zone, self.machine, engine, storage, bundle)
         self.heartbeats = HeartbeatSender(self.observer)
-        self.restores = RestoreManager(engine, storage.restorer, info.layout.state_groups)
+        self.restores = RestoreManager(engine, storage.restorer, info.layout.sparse_groups)
         self.watchdog = EngineWatchdog(engine, settings.effective_engine_timeout_s)
         self.interpreter = Interpreter(
             self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, self.watchdog, settings.crash_on

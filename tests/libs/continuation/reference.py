@@ -154,7 +154,7 @@ def opaque_vectors(ids: dict, spec: dict) -> dict:
     page = spec["page_tokens"]
     chunk = next(length for length in range(page, page + 256, page) if length >= 256)
     sizes = {f"{scope}-raw-p{page}-b{size}": size for scope, size in spec["page_bytes"].items()}
-    step = chunk if "state" in spec["page_bytes"] else page
+    step = page if list(spec["page_bytes"]) == ["full"] else chunk
     last = len(tokens) - len(tokens) % step
     hashes = [derive("root", bytes.fromhex(ids["fingerprint"]), u64(chunk), bytes.fromhex(ids["salt"]))]
     for start in range(0, last, chunk):
@@ -164,7 +164,9 @@ def opaque_vectors(ids: dict, spec: dict) -> dict:
     for group, size in sizes.items():
         metadata = {"fingerprint": ids["fingerprint"], "parent": hashes[-2].hex(), "hash": hashes[-1].hex()}
         metadata |= {"owner": ids["owner"], "group": group, "start": start, "end": last}
-        count = 1 if group.startswith("state") else len(node) // page
+        scope = group.partition("-")[0]
+        window = len(node) if scope == "full" else 1 if scope == "state" else int(scope[1:])
+        count = -(-min(window, len(node)) // page)
         pages = ("pages", "U8", [count, size], tensor_bytes(group, count * size))
         data = safetensors_file(metadata, [("tokens", "I32", [len(node)], packed(node)), pages])
         header = data[8 : 8 + int.from_bytes(data[:8], "little")].decode()

@@ -79,7 +79,7 @@ def test_the_library_and_the_reference_give_the_golden_ids_of_opaque_groups(mode
     assert reference.opaque_vectors(IDS, spec) == expected
 
     tokens = [(7919 * i + 13) % 262144 for i in range(spec["token_count"])]
-    windows = {"full": None, "w512": 512, "state": layout.STATE_WINDOW}
+    windows = {"full": None, "w512": 512, "w100": 100, "state": layout.STATE_WINDOW}
     groups = layout.Layout(
         tuple(
             layout.OpaqueGroup(windows[scope], spec["page_tokens"], size) for scope, size in spec["page_bytes"].items()

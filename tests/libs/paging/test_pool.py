@@ -51,7 +51,6 @@ def test_pending_checkpoints_protect_only_the_pages_that_are_being_copied() -> N
     pool.check_integrity()
     pool.end_capture(chunk)
     assert pool.pages()["w0"].free == 16
-    assert pool.take_evicted() == ranges
     assert pool.begin_capture(ranges[1]) is None
 
 

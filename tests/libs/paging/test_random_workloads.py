@@ -200,8 +200,8 @@ class Workload:
         if not self._is_being_captured(token_range.sequence_id):
             self.engine.checkpoints.remove(token_range)
             self.pool.settle_checkpoint(token_range, durable=durable)
-            if not durable:
-                self.engine.checkpoints += self.pool.backfill(token_range)
+            if not durable and self.rng.random() < 0.3:
+                self.engine.checkpoints += self.pool.backfill(token_range, ())
 
     def _is_being_captured(self, sequence_id: int) -> bool:
         return any(capture.sequence_id == sequence_id for capture in self._captures)

@@ -145,14 +145,14 @@ class PublishResponse(_message.Message):
     def __init__(self, chunks: _Optional[_Iterable[_Union[Published, _Mapping]]] = ...) -> None: ...
 
 class Use(_message.Message):
-    __slots__ = ("owner", "short_hashes", "state_chunks")
+    __slots__ = ("owner", "short_hashes", "prompt_chunks")
     OWNER_FIELD_NUMBER: _ClassVar[int]
     SHORT_HASHES_FIELD_NUMBER: _ClassVar[int]
-    STATE_CHUNKS_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_CHUNKS_FIELD_NUMBER: _ClassVar[int]
     owner: str
     short_hashes: bytes
-    state_chunks: int
-    def __init__(self, owner: _Optional[str] = ..., short_hashes: _Optional[bytes] = ..., state_chunks: _Optional[int] = ...) -> None: ...
+    prompt_chunks: int
+    def __init__(self, owner: _Optional[str] = ..., short_hashes: _Optional[bytes] = ..., prompt_chunks: _Optional[int] = ...) -> None: ...
 
 class RecordUseRequest(_message.Message):
     __slots__ = ("uses",)

@@ -4,8 +4,8 @@ A prompt is hashed into a chain of chunks, whose length depends on the model. Ea
 equal hashes mean equal prefixes. The prefix index supplies the matches in GPU pages and running prefills, and the tier
 index those in RAM and on SSD. The catalog's entries add the object store; the other tiers do not depend on them.
 
-A model with recurrent state can continue only where that state was kept. Its other matches show how much of the prompt
-is shared with earlier requests, and so where a state is worth storing.
+A model with sparse layer groups can continue only where their windows were kept. Its other matches show how much of the
+prompt is shared with earlier requests, and so where a window is worth storing.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from segue.continuation import chain as chains
 from segue.continuation.chunking import Chunking
+from segue.continuation.layout import restorable_chunks
 from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model
 from segue.controller.protocol import GenerationRequest, Tier
 from segue.controller.routing.fleet import Fleet
@@ -89,13 +90,9 @@ class StoredChunk:
     entry: ChunkEntry
     copies: list[Copies]
 
-    @property
-    def lacks_state(self) -> bool:
-        """Whether the model has recurrent state, and no tier has it at the end of this chunk."""
-        return any(
-            copies.group.recurrent and not (copies.ram or copies.ssd or copies.in_object_store)
-            for copies in self.copies
-        )
+    def has(self, group: str) -> bool:
+        """Return whether any tier has the object of this layer group."""
+        return any(part.ram or part.ssd or part.in_object_store for part in self.copies if part.group.name == group)
 
 
 class PrefixMatch:
@@ -104,13 +101,11 @@ class PrefixMatch:
     Attributes:
         prompt_tokens: Length of the input.
         total_tokens: Length of the input plus the longest possible output.
-        bytes_per_token: KV cache size of one token over all layers.
-        state_bytes: Size of the recurrent state, which a restore reads once, or 0.
-        stored: The prompt's chunks, up to the last one with a copy outside GPU pages, including any recurrent state.
+        stored: The prompt's chunks, up to the last one that has a copy outside GPU pages and whole sparse windows.
         gpu: Each worker's longest prefix in device pages.
-        inflight: Each worker's longest prefixes in running prefills, longest first. Empty with recurrent state.
+        inflight: Each worker's longest prefixes in running prefills, longest first. Empty with sparse groups.
         local_tokens: The end of each worker's last chunk or page in its own GPU, RAM or SSD.
-        shared_tokens: For a model with recurrent state, the longest prefix that any worker has computed or is
+        shared_tokens: For a model with sparse groups, the longest prefix that any worker has computed or is
             computing, whether or not it can be reused. Otherwise 0.
         claimable: Workers that count as having room, because they may pause other answers or save room.
         suspended: Suspended workers that this request may not probe.
@@ -133,20 +128,20 @@ class PrefixMatch:
         self.fingerprint = variant.model.fingerprint
         self.prompt_tokens = len(request.tokens)
         self.total_tokens = request.total_tokens
-        self.bytes_per_token = sum(group.bytes_per_token for group in variant.model.groups)
-        self.state_bytes = sum(group.page_bytes for group in variant.model.groups if group.recurrent)
+        groups, sparse = variant.model.groups, variant.model.sparse_groups
+        self._bytes_per_token = sum(group.bytes_per_token for group in groups if group.name not in sparse)
+        self._window_bytes = sum(group.stored_bytes(group.window) for group in groups if group.name in sparse)
         self.stored = _stored_chunks(request, variant, fleet.held)
         self.gpu: dict[str, Prefix] = {}
         self.inflight: dict[str, list[Prefix]] = {}
         self.local_tokens: dict[str, int] = {}
         self._match_device_pages(fleet.index)
         self.shared_tokens = 0
-        if self.state_bytes:
+        if sparse:
             on_devices = [*map(self.gpu_tokens, self.gpu), *map(self.inflight_tokens, self.inflight)]
             self.shared_tokens = max([self.stored_tokens, *on_devices])
-            self.inflight.clear()  # A running prefill leaves a state at few positions, and does not report which.
-            while self.stored and self.stored[-1].lacks_state:
-                self.stored.pop()
+            self.inflight.clear()  # A running prefill leaves windows at few positions, and does not report which.
+            del self.stored[restorable_chunks(sparse, len(self.stored), lambda at, name: self.stored[at].has(name)) :]
         for worker in fleet.stale_workers(request.request_id):
             self.gpu.pop(worker, None)
             self.inflight.pop(worker, None)
@@ -154,7 +149,7 @@ class PrefixMatch:
             if following is not None and following.copies is stored.copies:
                 continue
             for copies in stored.copies:
-                if copies.group.recurrent or not self.state_bytes:
+                if copies.group.name in sparse or not sparse:
                     self.local_tokens.update(dict.fromkeys([*copies.ram, *copies.ssd], stored.entry.chunk.end))
         for worker, prefix in self.gpu.items():
             self.local_tokens[worker] = max(prefix.tokens, self.local_tokens.get(worker, 0))
@@ -165,8 +160,8 @@ class PrefixMatch:
         return self.stored[-1].entry.chunk.end if self.stored else 0
 
     def restore_bytes(self, tokens: int) -> int:
-        """Estimate the bytes that restoring this many tokens reads, as if no layer had a sliding window."""
-        return tokens * self.bytes_per_token + self.state_bytes
+        """Estimate the bytes that restoring this many tokens reads. Only sparse groups count as windows."""
+        return tokens * self._bytes_per_token + self._window_bytes
 
     def gpu_tokens(self, worker: str) -> int:
         """Return the length of the worker's longest prefix in device pages."""

@@ -52,9 +52,9 @@ class UsageRecorder:
         ends = {chunk_key(search.use.owner, search.short_hash(search.low)) for search in searches if search.low}
         await self._records.update(sorted(ends), self._mark_used)
         if prompt_ends := {
-            chunk_key(search.use.owner, search.short_hash(search.use.state_chunks))
+            chunk_key(search.use.owner, search.short_hash(search.use.prompt_chunks))
             for search in searches
-            if 0 < search.use.state_chunks <= search.low
+            if 0 < search.use.prompt_chunks <= search.low
         }:
             await self._records.update(sorted(prompt_ends), _mark_prompt_end)
         return chunks_pb2.RecordUseResponse()
@@ -67,7 +67,7 @@ class UsageRecorder:
 
 
 def _mark_prompt_end(record: Record) -> bool | None:
-    """Tell the state after a prompt from those that the slices of its answer leave (`gc/ranking.py`)."""
+    """Tell the window after a prompt from those that a long answer leaves (`gc/ranking.py`)."""
     if not record.published or record.chunk.ends_prompt:
         return None
     record.chunk.ends_prompt = True

@@ -21,10 +21,10 @@ from segue_catalog.gc.run import Phase, Run
 TARGET_RATIO = 0.99
 """Eviction goes a little below the budget, so that it works in batches."""
 
-# A plan covers this part of a tenant's chunks. States that are superseded meanwhile wait for the next plan.
+# A plan covers this part of a tenant's chunks. Windows that are superseded meanwhile wait for the next plan.
 PLAN_FRACTION = 1 / 4
-# Fewer superseded states than this part of a tenant's bytes are not worth a scan of their own.
-_MIN_STATES_FRACTION = 0.02
+# Fewer superseded windows than this part of a tenant's bytes are not worth a scan of their own.
+_MIN_WINDOWS_FRACTION = 0.02
 _PLAN_TTL_S = 3_600
 _MAX_PLANS = 10_000
 # Each tenant costs several requests, however little it loses. Beyond this number, fewer tenants lose more each.
@@ -109,9 +109,9 @@ class Evictor:
 def _choose(resource: _Resource, level: int, forest: ChunkForest) -> tuple[maintenance_pb2.CollectReason, Ids, int]:
     """Return a plan's reason and chunks, and by how much the published chunks exceed `level`."""
     amount = forest.size if resource == "bytes" else len(forest)
-    if resource == "bytes":  # Removing a state frees no record.
-        states, size = forest.superseded_states()
-        if size and size >= amount * _MIN_STATES_FRACTION:
-            return maintenance_pb2.COLLECT_REASON_SUPERSEDED, states, amount - level
+    if resource == "bytes":  # Removing a window frees no record.
+        windows, size = forest.superseded_windows()
+        if size and size >= amount * _MIN_WINDOWS_FRACTION:
+            return maintenance_pb2.COLLECT_REASON_SUPERSEDED, windows, amount - level
     count = int(len(forest) * max(PLAN_FRACTION, 1 - level / max(1, amount))) + 1
     return maintenance_pb2.COLLECT_REASON_EVICTED, forest.least_recently_used(count), amount - level

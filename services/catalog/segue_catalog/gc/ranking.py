@@ -14,7 +14,7 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
-from segue.continuation.layout import STATE_GROUP_PREFIX
+from segue.continuation.layout import sparse_groups
 from segue.contracts.v1 import chunks_pb2
 
 Ids = NDArray[np.uint64]
@@ -22,8 +22,8 @@ Ids = NDArray[np.uint64]
 ID_BYTES = 8
 
 _RECENT_TURNS = 2
-_STATES_PER_TURN = 2
-"""A turn leaves a state after its prompt and one after its answer. A long answer leaves another for each slice."""
+_WINDOWS_PER_TURN = 2
+"""A turn leaves a window after its prompt and one after its answer. A long answer leaves more at intervals."""
 _USE_DELAY_MS = 60_000
 """A worker reports a prompt within this time, which may be after the conversation's next turn."""
 
@@ -32,9 +32,10 @@ def chunk_id(raw_hash: bytes) -> int:
     return int.from_bytes(raw_hash[:ID_BYTES])
 
 
-def states_of(chunk: chunks_pb2.StoredChunk) -> list[chunks_pb2.StoredObject]:
-    """Return the objects that a restore reads only if its prefix ends at this chunk."""
-    return [stored for stored in chunk.objects if stored.group.startswith(STATE_GROUP_PREFIX)]
+def windows_of(chunk: chunks_pb2.StoredChunk) -> list[chunks_pb2.StoredObject]:
+    """Return the objects of sparse layer groups, which a restore reads only if its prefix ends at or near the chunk."""
+    sparse = sparse_groups([stored.group for stored in chunk.objects])
+    return [stored for stored in chunk.objects if stored.group in sparse]
 
 
 class ChunkForest:
@@ -47,8 +48,8 @@ class ChunkForest:
     def __init__(self) -> None:
         self.size = 0
         self._ids, self._parent_ids, self._starts = array("Q"), array("Q"), array("I")
-        self._created_ms, self._used_ms, self._state_bytes = array("q"), array("q"), array("q")
-        self._ends_prompt = array("b")
+        self._created_ms, self._used_ms, self._window_bytes = array("q"), array("q"), array("q")
+        self._ends_prompt, self._window_chunks = array("b"), array("I")
 
     def __len__(self) -> int:
         return len(self._ids)
@@ -62,9 +63,9 @@ class ChunkForest:
         self._ends_prompt.append(chunk.ends_prompt)
         for stored in chunk.objects:
             self.size += stored.size
-        # A model with nothing but state has no chunk without it.
-        states = states_of(chunk) if len(chunk.objects) > 1 else ()
-        self._state_bytes.append(sum(stored.size for stored in states) if states else 0)
+        sparse = sparse_groups([stored.group for stored in chunk.objects]) if len(chunk.objects) > 1 else {}
+        self._window_bytes.append(sum(stored.size for stored in windows_of(chunk)) if sparse else 0)
+        self._window_chunks.append(max(sparse.values(), default=0))
 
     def least_recently_used(self, count: int) -> Ids:
         """Return the chunks that have gone longest without a use of themselves or of a descendant."""
@@ -84,31 +85,35 @@ class ChunkForest:
         detached = (self._parents < 0) & (np.asarray(self._starts) > 0) & (np.asarray(self._created_ms) <= before_ms)
         return self._select(self._with_descendants(detached | np.isin(self._ids, np.asarray(lost, np.uint64))))
 
-    def superseded_states(self) -> tuple[Ids, int]:
-        """Return the chunks whose states are superseded, least recently used first, and the bytes of those states.
+    def superseded_windows(self) -> tuple[Ids, int]:
+        """Return the chunks whose windows are superseded, least recently used first, and the bytes of those windows.
 
-        A state is superseded if as many follow it as two turns leave, unless it ends one of the last two prompts or is
-        the last one of a shared prefix.
+        A window is superseded if as many follow it as two turns leave, unless it ends one of the last two prompts or is
+        the last one of a shared prefix. A window can span several chunks, each of which then counts as a part of one.
         """
-        state_bytes = np.asarray(self._state_bytes)
-        has_state = state_bytes > 0
-        if not has_state.any():
+        window_bytes, spans = np.asarray(self._window_bytes), np.asarray(self._window_chunks, np.int32)
+        has_window = spans > 0
+        if not has_window.any():
             return np.empty(0, np.uint64), 0
-        states_below, ends_prompt = self._count_below(has_state), np.asarray(self._ends_prompt, np.bool_)
-        is_needed = self._is_shared_end(states_below + has_state >= _STATES_PER_TURN)
+        parts, ends_prompt = has_window / np.maximum(1, spans), np.asarray(self._ends_prompt, np.bool_)
+        windows_below = self._sum_below(parts)
+        is_needed = self._is_shared_end(windows_below + parts >= _WINDOWS_PER_TURN)
+        is_needed |= ends_prompt & (self._sum_below(ends_prompt.astype(np.float64)) < _RECENT_TURNS)
+        # For each chunk, the fewest chunks with a window that follow it up to a needed boundary.
+        passed = np.where(is_needed, 0, len(self) + spans.max())
         for level, parents in self._upwards():
-            is_needed[parents[is_needed[level] & ~has_state[level]]] = True
-        is_needed |= ends_prompt & (self._count_below(ends_prompt) < _RECENT_TURNS)
-        superseded = np.flatnonzero(has_state & (states_below >= _RECENT_TURNS * _STATES_PER_TURN) & ~is_needed)
+            np.minimum.at(passed, parents, passed[level] + has_window[level])
+        is_old = windows_below >= _RECENT_TURNS * _WINDOWS_PER_TURN
+        superseded = np.flatnonzero(has_window & is_old & (passed >= spans))
         superseded = superseded[np.argsort(np.asarray(self._used_ms)[superseded], kind="stable")]
-        return np.asarray(self._ids)[superseded], int(state_bytes[superseded].sum())
+        return np.asarray(self._ids)[superseded], int(window_bytes[superseded].sum())
 
-    def _count_below(self, marked: NDArray[np.bool_]) -> NDArray[np.int32]:
-        """Count each chunk's marked descendants, on the path that has the most."""
-        counts = np.zeros(len(self), np.int32)
+    def _sum_below(self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Add up the weights of each chunk's descendants, on the path that has the most."""
+        sums = np.zeros(len(self))
         for level, parents in self._upwards():
-            np.maximum.at(counts, parents, counts[level] + marked[level])
-        return counts
+            np.maximum.at(sums, parents, sums[level] + weights[level])
+        return sums
 
     def _is_shared_end(self, has_whole_turn: NDArray[np.bool_]) -> NDArray[np.bool_]:
         """Mark the chunks at which a prompt has ended or branched off after a conversation had continued past them.

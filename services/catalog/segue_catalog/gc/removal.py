@@ -15,7 +15,7 @@ from segue.contracts.v1 import chunks_pb2, maintenance_pb2
 from segue_catalog.chunks.budget import Usage
 from segue_catalog.chunks.records import Record, decode_chunk, has_object, remove_objects, stored_object
 from segue_catalog.etcd.transaction import MAX_OPERATIONS
-from segue_catalog.gc.ranking import ID_BYTES, ChunkForest, Ids, chunk_id, states_of
+from segue_catalog.gc.ranking import ID_BYTES, ChunkForest, Ids, chunk_id, windows_of
 from segue_catalog.gc.run import Phase, Run
 from segue_catalog.parallel import batched, gather
 
@@ -34,7 +34,7 @@ class Plan:
 
     Attributes:
         revision: etcd's revision when the scan began. A chunk that was written later is kept, with its ancestors.
-        ids: The remaining chunks, children first. With the reason SUPERSEDED, only their states are removed.
+        ids: The remaining chunks, children first. With the reason SUPERSEDED, only their windows are removed.
         has_kept_child: The ids of the chunks that must stay for a child's sake.
     """
 
@@ -214,7 +214,9 @@ class Remover:
 
 
 def _planned_objects(plan: Plan, record: Record) -> Sequence[chunks_pb2.StoredObject]:
-    return states_of(record.chunk) if plan.reason == maintenance_pb2.COLLECT_REASON_SUPERSEDED else record.chunk.objects
+    return (
+        windows_of(record.chunk) if plan.reason == maintenance_pb2.COLLECT_REASON_SUPERSEDED else record.chunk.objects
+    )
 
 
 def _count_to_free(size: int, plan: Plan, records: Sequence[Record]) -> int:

@@ -35,13 +35,12 @@ def explain_response(explanation: Explanation) -> router_pb2.ExplainResponse:
 def _explained_chain(variant: Variant) -> router_pb2.ExplainedChain:
     """List the prompt's full chunks and its tail (a final partial chunk), marking those in object storage.
 
-    With recurrent state, the chunks after the last stored state cannot be restored, and so are not marked.
+    With sparse layer groups, the chunks after the last stored window cannot be restored, and so are not marked.
     """
     chain = variant.chain
     message = router_pb2.ExplainedChain(fingerprint=variant.model.fingerprint, root=chain.base)
-    stored, state_groups = [entry.chunk for entry in variant.entries], variant.model.state_groups
-    restorable_end = max((chunk.end for chunk in stored if chunk.has_groups(state_groups)), default=0)
-    durable = {chunk.hash for chunk in stored if chunk.receipts and chunk.end <= restorable_end}
+    restorable = variant.entries[: variant.model.restorable(variant.entries)]
+    durable = {entry.chunk.hash for entry in restorable if entry.chunk.receipts}
     for node in chain.chunks:
         message.nodes.append(_chain_node(node, node.hash in durable))
     known_end = variant.entries[-1].chunk.end if variant.entries else 0

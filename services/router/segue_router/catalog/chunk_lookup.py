@@ -4,8 +4,8 @@ A prompt maps to a hash chain of full chunks, optionally followed by a shorter *
 their catalog entries are cached and only the uncached suffix is fetched. A chunk can be deleted, so the whole
 chain is fetched again once an entry is stale. Concurrent requests with a common prefix share one fetch.
 
-A chunk can gain its recurrent state at any time. For a model with state, the suffix therefore begins after the last
-chunk that is known to have one.
+A chunk can gain the objects of sparse layer groups at any time. For a model with such groups, the suffix therefore
+begins after the last chunk that is known to have its windows.
 
 While the catalog or etcd hangs, requests skip their lookups, and one small lookup is repeated until it is answered.
 """
@@ -149,11 +149,8 @@ class ChunkLookup:
 
     def _cached_chunks(self, variant: Variant) -> tuple[tuple[ChunkEntry, ...], bool]:
         """Return the cached entries that need no fetch unless one is stale, and whether one is."""
-        known, state_groups = self._known(variant), variant.model.state_groups
-        count = len(known.entries)
-        while count and not known.entries[count - 1].chunk.has_groups(state_groups):
-            count -= 1
-        return known.entries[:count], known.stale
+        known = self._known(variant)
+        return known.entries[: variant.model.restorable(known.entries)], known.stale
 
     def _known(self, variant: Variant) -> KnownPrefix:
         return self.cache.known(variant.model.fingerprint, [node.hash for node in variant.chain.chunks], now_ms())

@@ -233,7 +233,7 @@ class TokensGenerated:
 class RangeCompleted:
     """A full chunk of KV cache, from prefill or decode, is final and can be captured.
 
-    Chunks arrive in order, but a chunk is announced again if its recurrent state turns out to be worth storing.
+    Chunks arrive in order, but a chunk is announced again if its window turns out to be worth storing.
     """
 
     assignment: AssignmentId
@@ -334,8 +334,8 @@ class KVConnector(Protocol):
         """Copy an announced, unsettled range straight into the KV tensors of stored objects, by layer group name.
 
         The checkpointer calls this on several threads at once, also for one sequence, while decode continues. A
-        waiting checkpoint must not block admission, so the range may have been evicted by then. A target for recurrent
-        state is passed only with a range `with_state`. The device has stopped writing when the call ends in any way.
+        waiting checkpoint must not block admission, so the range may have been evicted by then. A target for a sparse
+        group is passed only with a range `with_window`. The device has stopped writing when the call ends in any way.
 
         Returns:
             The targets that were filled: all but those whose sliding window or state has left the range. None if the
@@ -344,19 +344,18 @@ class KVConnector(Protocol):
         ...
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
-        """Record that the checkpointer has stored (`durable`) or dropped a range. Unknown ranges are ignored."""
+        """Record that the checkpointer has stored (`durable`) or dropped a range. Unknown ranges are ignored.
+
+        For a range `with_window`, this is the window's result, and the other groups may still be captured afterwards.
+        """
         ...
 
-    def take_evicted(self) -> Sequence[CheckpointRange]:
-        """Return the unsettled ranges evicted since the last call. The checkpointer polls this to drop them early."""
-        ...
-
-    def backfill(self, failed: CheckpointRange) -> Sequence[CheckpointRange]:
-        """Announce a sequence's ranges again from position 0, after the checkpointer found a gap before `failed`.
+    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
+        """Announce the chunks up to `failed` again, and `failed` itself, after the checkpointer found a gap there.
 
         Returns:
-            The ranges that are not already pending, in order; the caller must settle each. Empty if the sequence was
-            evicted, or was already backfilled since a request last started or ended on it.
+            The ranges in order, without those whose hashes are in `skip`; the caller must settle each. Empty if
+            `failed` has been evicted.
         """
         ...
 
@@ -416,7 +415,7 @@ class Engine(KVConnector, Protocol):
             min_cached_tokens: Prefix length that the router expects to be cached, or being computed, on the device.
             chain: Stored chunks that could extend that prefix. They are ignored unless they match the prompt.
             shared_tokens: Prefix length that earlier requests have computed anywhere, whether or not it is usable. A
-                model with recurrent state stores its state there, for the next request with that prefix.
+                model with sparse layer groups stores its windows there, for the next request with that prefix.
 
         Raises:
             AdmissionError: If the request does not fit or the expected prefix is gone. Nothing changes in that case.

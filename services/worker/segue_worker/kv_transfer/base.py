@@ -107,7 +107,7 @@ class Outcome(enum.Enum):
     LOCAL_ONLY = "local only"
     """The settings keep the chunk in RAM and on the SSD, unless a drain uploads it."""
     EVICTED = "evicted"
-    """The engine evicted the chunk while it waited for capture."""
+    """The engine evicted the chunk before its capture."""
     NOT_RESIDENT = "not resident"
     """When its turn to be uploaded came, the chunk had left the device, RAM and the SSD."""
     FAILED = "failed"

@@ -84,7 +84,7 @@ class CheckpointSettings:
         max_pending: Maximum chunks that wait for their capture, and maximum captured chunks that are not yet durable.
         timeout_s: A chunk that was not reused is dropped if it waits this long for its upload, or for its publication.
         upload_concurrency: Chunks uploaded concurrently.
-        state_uploads: How many of these uploads may be recurrent states, which take far more memory.
+        window_uploads: How many of these uploads may be of sparse layer groups, which take far more memory.
         upload_bytes_per_s: Maximum average upload rate, or 0 for no limit.
         upload_only_in_drain: Whether chunks stay in RAM and on the SSD until a drain.
         min_tail_prefill_ms: A tail that is computed faster than this is not uploaded, except during a drain.
@@ -95,7 +95,7 @@ class CheckpointSettings:
     max_pending: int = 4_096
     timeout_s: float = 60.0
     upload_concurrency: int = 4
-    state_uploads: int = 4
+    window_uploads: int = 4
     upload_bytes_per_s: int = 0
     upload_only_in_drain: bool = False
     min_tail_prefill_ms: float = 0.0
@@ -129,10 +129,10 @@ class StorageSettings:
     def host_memory_bytes(self, layout: Layout) -> int:
         """Return the size of the engine's host memory: the RAM tier, and room for all transfers in progress."""
         uploads = self.checkpoint.upload_concurrency
-        states = min(uploads, self.checkpoint.state_uploads)
-        threads = self.checkpoint.capture_threads + states + self.restore.max_hedges
+        windows = min(uploads, self.checkpoint.window_uploads)
+        threads = self.checkpoint.capture_threads + windows + self.restore.max_hedges
         transfers = self.restore.fetch_bytes + self.write_buffer_bytes + threads * max_checkpoint_bytes(layout)
-        transfers += (uploads - states) * max_chunk_bytes(layout, layout.state_groups)
+        transfers += (uploads - windows) * max_chunk_bytes(layout, layout.sparse_groups)
         return aligned(self.ram_bytes + transfers)
 
 
@@ -152,17 +152,17 @@ def max_chunk_bytes(layout: Layout, skip_groups: Collection[str] = ()) -> int:
 
 
 def max_checkpoint_bytes(layout: Layout) -> int:
-    """Return the most memory that one checkpoint needs: for a full chunk, or for a recurrent state if that is more."""
-    chunk_bytes = max_chunk_bytes(layout, layout.state_groups)
+    """Return the most memory that one checkpoint needs: for a chunk's sparse layer groups, or for its others."""
+    chunk_bytes = max_chunk_bytes(layout, layout.sparse_groups)
     return max(chunk_bytes, max_chunk_bytes(layout) - chunk_bytes)
 
 
 def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = "") -> StorageSettings:
     """Extract the storage configuration from the worker's settings. Call it once the engine has taken its memory."""
     cores = machine.usable_cores()
-    chunk_bytes = max_chunk_bytes(layout, layout.state_groups)
-    state_bytes = max_chunk_bytes(layout) - chunk_bytes
-    # A restore reads one recurrent state, but all captures in progress may be states.
+    chunk_bytes = max_chunk_bytes(layout, layout.sparse_groups)
+    window_bytes = max_chunk_bytes(layout) - chunk_bytes
+    # Few of a restore's chunks have a window, but all captures in progress may be windows.
     checkpoint_bytes = max_checkpoint_bytes(layout)
 
     def threads(wanted: int, size: int) -> int:
@@ -174,13 +174,13 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
         slack_ms=settings.restore_slack_ms,
         min_hedge_delay_ms=settings.min_hedge_delay_ms,
     )
-    fetch_bytes = (restore.read_threads + restore.concurrent_loads) * chunk_bytes + state_bytes
+    fetch_bytes = (restore.read_threads + restore.concurrent_loads) * chunk_bytes + window_bytes
     scale = min(max(1, chunk_bytes / _BYTES_PER_UPLOAD), _MAX_UPLOADS_PER_THREAD) if chunk_bytes <= MAX_PUT_BYTES else 1
     uploads = settings.upload_concurrency or round(scale * threads(max(4, cores // 2), chunk_bytes))
     checkpoint = CheckpointSettings(
         capture_threads=threads(max(4, cores // 2), checkpoint_bytes),
         upload_concurrency=uploads,
-        state_uploads=threads(uploads, checkpoint_bytes),
+        window_uploads=threads(uploads, checkpoint_bytes),
         upload_bytes_per_s=int(settings.upload_bytes_per_s),
         upload_only_in_drain=settings.upload == "drain",
         min_tail_prefill_ms=settings.min_tail_prefill_ms,
@@ -204,7 +204,7 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
     )
     if settings.ram_bytes is not None:
         return replace(without_ram, ram_bytes=int(settings.ram_bytes))
-    ram_bytes = max(default_host_memory_bytes() - without_ram.host_memory_bytes(layout), chunk_bytes + state_bytes)
+    ram_bytes = max(default_host_memory_bytes() - without_ram.host_memory_bytes(layout), chunk_bytes + window_bytes)
     return replace(without_ram, ram_bytes=ram_bytes)
 
 

@@ -28,11 +28,11 @@ REQUEST = make_request(1_700)
 UNSTORED = make_variant(HYBRID, REQUEST)
 
 
-def stored(*states: int) -> Variant:
+def stored(*states: int, sparse: LayerGroup = STATE) -> Variant:
     """Return the prompt with all its chunks in the object store, and with states at the given positions."""
     entries = []
     for node in UNSTORED.chain.chunks:
-        groups = (FULL, STATE) if node.end in states else (FULL,)
+        groups = (FULL, sparse) if node.end in states else (FULL,)
         receipts = tuple(Receipt(group.name, "b", "k", group.page_bytes, "c") for group in groups)
         entries.append(ChunkEntry(Chunk(node.hash, node.parent, node.start, node.end, receipts=receipts)))
     return replace(UNSTORED, entries=tuple(entries))
@@ -55,6 +55,16 @@ def test_a_restore_ends_at_the_last_state_and_reads_only_that_one() -> None:
 def test_chunks_without_a_state_are_shared_but_not_reused() -> None:
     (only,) = plan_request(REQUEST, [stored()], fleet_with(), 0.0).ranked
     assert (only.candidate.tier, only.shared_tokens) == (Tier.NONE, 1_600)
+
+
+def test_a_restore_ends_only_where_every_chunk_of_its_window_is_stored() -> None:
+    window = LayerGroup("w800-raw-p400-b30000", (), 800, page_tokens=400, page_bytes=30_000)
+    model = Model(MODEL.fingerprint, (FULL, window), 400)
+    variant = replace(stored(400, 800, 1_600, sparse=window), model=model)
+    best = plan_request(REQUEST, [variant], fleet_with(), 0.0).ranked[0]
+    assert (best.candidate.cached_tokens, best.candidate.cached_bytes) == (800, 2 * 4_000 + 2 * 30_000)
+    assert (best.shared_tokens, PrefixMatch(REQUEST, variant, fleet_with()).stored_tokens) == (1_600, 800)
+    assert model.restorable(variant.entries) == 2
 
 
 def test_ram_counts_up_to_its_last_state() -> None:

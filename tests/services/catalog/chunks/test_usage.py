@@ -45,7 +45,7 @@ async def test_later_slice_marks_the_end_of_its_prompt_without_using_it() -> Non
     await cluster.checkpoint(chain[:2])
     cluster.now_ms += 1
     request = TENANTS[0].use(chain)
-    for request.uses[0].state_chunks, marked in ((3, []), (1_000, []), (1, [chain[0].hash]), (1, [chain[0].hash])):
+    for request.uses[0].prompt_chunks, marked in ((3, []), (1_000, []), (1, [chain[0].hash]), (1, [chain[0].hash])):
         await cluster.process().usage.record(request)
         assert [name for name, record in cluster.records().items() if record.chunk.ends_prompt] == marked
         assert just_used(cluster) == {chain[1].hash}

@@ -31,7 +31,7 @@ class Node:
         yield from self.parent.lineage() if self.parent else ()
 
 
-def forest_of(nodes: Iterable[Node]) -> ChunkForest:
+def forest_of(nodes: Iterable[Node], window: chunks_pb2.StoredObject = STATE) -> ChunkForest:
     forest = ChunkForest()
     for node in sorted(nodes, key=lambda node: node.id):
         chunk = chunks_pb2.StoredChunk(
@@ -39,7 +39,7 @@ def forest_of(nodes: Iterable[Node]) -> ChunkForest:
             start=256 * (len(list(node.lineage())) - 1),
             created_ms=node.created_ms,
             used_ms=node.used_ms,
-            objects=[KV, STATE] if node.has_state else [KV],
+            objects=[KV, window] if node.has_state else [KV],
             ends_prompt=node.ends_prompt,
         )
         forest.add(node.id.to_bytes(8) + bytes(24), chunk)
@@ -87,7 +87,7 @@ def test_selections_agree_with_a_naive_reference(nodes: list[Node], time_ms: int
     assert checked(forest.unreachable([node.id for node in lost], time_ms)) == {
         node.id for node in nodes if set(path(node)) & {*lost, *detached}
     }
-    assert forest.superseded_states()[1] == 0
+    assert forest.superseded_windows()[1] == 0
 
 
 class Conversations:
@@ -106,8 +106,8 @@ class Conversations:
             self.nodes.append(parent)
         return self.nodes[start:]
 
-    def superseded(self) -> list[Node]:
-        ids, size = forest_of(self.nodes).superseded_states()
+    def superseded(self, window: chunks_pb2.StoredObject = STATE) -> list[Node]:
+        ids, size = forest_of(self.nodes, window).superseded_windows()
         assert size == STATE.size * len(ids)
         return [self.nodes[number - 1] for number in ids.tolist()]
 
@@ -150,9 +150,26 @@ def test_state_is_kept_if_a_prompt_ends_there_after_its_conversation_has_moved_o
     assert chats.superseded() == [first]
 
 
+def test_a_window_of_several_chunks_is_kept_or_superseded_whole() -> None:
+    chats, window = Conversations(), chunks_pb2.StoredObject(group="w512-raw-p256-b100", size=100)
+    *shared, fork = chats.extend(None, "-SS-")
+    old = chats.extend(fork, "SP-SS")
+    chats.extend(old[-1], "-SP-SS-SS-SS-SS-SP-SS")
+    chats.extend(fork, "-")
+    superseded = chats.superseded(window)
+    assert superseded == [chats.nodes[at] for at in (4, 5, 7, 8, 13, 14, 16, 17)]
+    assert not set(superseded) & set(shared)
+
+
+def test_native_sliding_windows_are_never_superseded() -> None:
+    chats = Conversations()
+    chats.extend(None, "S" * 20)
+    assert not chats.superseded(chunks_pb2.StoredObject(group="w256-kv1-d256-float32", size=100))
+
+
 def test_states_of_a_model_without_attention_are_never_superseded() -> None:
     forest = ChunkForest()
     for number in range(1, 8):
         chunk = chunks_pb2.StoredChunk(parent=(number - 1).to_bytes(8), start=256 * (number - 1), objects=[STATE])
         forest.add(number.to_bytes(8), chunk)
-    assert not len(forest.superseded_states()[0])
+    assert not len(forest.superseded_windows()[0])

@@ -121,7 +121,11 @@ class Driver:
         """Capture the named layer groups, or all that a checkpoint would. Return None if the range is gone."""
         targets = {}
         for group in self.info.layout.groups:
-            if (chunk.with_state or not group.recurrent) if groups is None else group.name in groups:
+            if (
+                (chunk.with_window or group.name not in self.info.layout.sparse_groups)
+                if groups is None
+                else group.name in groups
+            ):
                 metadata = ObjectMetadata(
                     chunk.fingerprint, chunk.parent, chunk.hash, chunk.owner, group.name, chunk.start, chunk.end
                 )

@@ -115,7 +115,7 @@ async def test_warm_up_provides_costs_and_leaves_nothing_behind(driver: Driver) 
     engine = driver.engine
     await engine.warm_up()
     assert engine.prefill_costs() and engine.decode_costs()
-    assert not driver.sink_threads and not engine.take_evicted() and not engine.residency_since(None).added
+    assert not driver.sink_threads and not engine.residency_since(None).added
     assert set(engine.stats().pages) == {group.name for group in driver.info.model.groups}
     assert all(pages.free == pages.total for pages in engine.stats().pages.values())
     assert engine.queue_ms() == 0
@@ -259,8 +259,7 @@ async def test_a_purge_forgets_the_cached_prefixes_and_checkpoints_of_one_tenant
     assert not engine.purge(owner(SALT))
     assert set(engine.residency_since(cached.version).removed) == {prefix.hash for prefix in cached.added} != set()
     assert set(engine.residency_since(None).added) == set(others.added)
-    assert list(engine.take_evicted()) == first.ranges
-    assert await driver.capture(first.ranges[0]) is None and not engine.backfill(first.ranges[-1])
+    assert await driver.capture(first.ranges[0]) is None and not engine.backfill(first.ranges[-1], ())
     assert (await driver.generate(prompt(300), tenant_salt="cd" * 32)).computed_tokens <= driver.info.page_size
     for _ in range(2):
         again = await driver.generate(prompt(300))
@@ -315,7 +314,7 @@ async def test_checkpoints_that_are_never_settled_neither_block_admission_nor_pi
         engine.release(filler.assignment)
     runs = [await driver.generate(prompt(768, seed), 1) for seed in range(12)]
     announced = {chunk for run in runs for chunk in run.ranges}
-    evicted = set(engine.take_evicted())
+    evicted = {chunk for chunk in announced if await driver.capture(chunk) is None}
     assert evicted >= set(runs[0].ranges) and evicted < announced
     assert (len(announced) - len(evicted)) * 256 <= engine.stats().largest_group.total * driver.info.page_size
     for chunk in evicted:
@@ -442,15 +441,14 @@ async def test_chunks_that_were_not_loaded_do_not_count(driver: Driver) -> None:
     assert driver.engine.load_meter is not None
 
 
-async def test_a_dropped_chain_can_be_backfilled_once(driver: Driver) -> None:
+async def test_a_dropped_chain_can_be_backfilled(driver: Driver) -> None:
     engine, run = driver.engine, await driver.generate(prompt(300))
     for chunk in run.ranges:
         engine.settle_checkpoint(chunk, durable=False)
-    assert list(engine.backfill(run.ranges[-1])) == run.ranges
+    assert not engine.backfill(run.ranges[-1], {chunk.hash for chunk in run.ranges})
+    assert [chunk.hash for chunk in engine.backfill(run.ranges[-1], ())] == [chunk.hash for chunk in run.ranges]
     _, *others = (group.name for group in driver.info.layout.groups)
     assert {group for _, group in await driver.capture(run.ranges[0], others)} == set(others)
-    await driver.checkpoint(run)
-    assert not engine.backfill(run.ranges[-1])
 
 
 async def test_a_prefix_is_reported_as_in_flight_then_cached_then_evicted(driver: Driver) -> None:
@@ -474,6 +472,5 @@ async def test_a_prefix_is_reported_as_in_flight_then_cached_then_evicted(driver
             for chunk in (await driver.generate(prompt(768, seed), 1)).ranges:
                 engine.settle_checkpoint(chunk, durable=True)
     assert digest in engine.residency_since(cached.version).removed
-    assert list(engine.take_evicted()) == run.ranges
     assert await driver.capture(run.ranges[0]) is None
     assert sum(engine.stats().evicted_pages.values()) > 0

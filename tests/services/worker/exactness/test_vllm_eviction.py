@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from segue.continuation.layout import STATE_GROUP_PREFIX
 from segue.contracts.v1 import chunks_pb2
 from segue.controller.protocol import Tier
 from segue_catalog.gc.eviction import TARGET_RATIO
@@ -46,7 +45,7 @@ async def stored_objects(catalog: RunningCatalog) -> tuple[dict[int, chunks_pb2.
     states, attention = {}, {}
     for listed in (await catalog.chunks()).values():
         for receipt in listed.chunk.receipts:
-            kind = states if receipt.group.startswith(STATE_GROUP_PREFIX) else attention
+            kind = states if receipt.group.startswith("state-") else attention
             kind[listed.chunk.end // CHUNK_TOKENS] = receipt
     in_bucket = {key for key in await catalog.objects() if key.startswith(CHUNK_OBJECTS_PREFIX)}
     assert in_bucket == {receipt.key for receipt in (*states.values(), *attention.values())}

@@ -25,6 +25,7 @@ from tests.services.worker.kv_transfer.support.faults import stalled
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, TIMEOUT_S, StorageWorker
 
 FULL, STATE = OpaqueGroup(None, 400, 4_000), OpaqueGroup(STATE_WINDOW, 400, 30_000)
+TWO_CHUNKS = OpaqueGroup(800, 400, 30_000)
 HYBRID = Layout((FULL, STATE))
 SMALL_PAGES = Layout((OpaqueGroup(None, 48, 1_000),))
 TOKENS = random_tokens(4 * 400 + 90)
@@ -44,8 +45,8 @@ def start(start_worker):
 
 
 def computed(worker: StorageWorker, *states: int) -> list[CheckpointRange]:
-    """Compute `TOKENS`, and return its ranges, of which those that end at `states` are `with_state`."""
-    ranges = [replace(chunk, with_state=chunk.end in states) for chunk in worker.model.ranges(TOKENS)]
+    """Compute `TOKENS`, and return its ranges, of which those that end at `states` are `with_window`."""
+    ranges = [replace(chunk, with_window=chunk.end in states) for chunk in worker.model.ranges(TOKENS)]
     worker.engine.compute(ranges)
     return ranges
 
@@ -81,7 +82,7 @@ async def test_states_survive_a_rebuild_and_are_restored(start, catalog, s3):
 async def test_a_chunk_that_is_announced_again_gains_only_its_state(start, when):
     worker = await start("origin", ram_bytes=RAM_BYTES)
     ranges = computed(worker)
-    again = replace(ranges[1], with_state=True)
+    again = replace(ranges[1], with_window=True)
     if when == "captured":
         loop, capture = asyncio.get_running_loop(), worker.engine.capture
 
@@ -139,12 +140,13 @@ async def test_a_state_is_captured_before_the_backlog_of_chunks(start):
     assert (token_range, list(targets)) == (ranges[-1], [STATE.name])
 
 
-async def test_a_failed_restore_goes_straight_to_the_previous_state(start, catalog):
-    worker = await start("origin")
-    worker.enqueue(computed(worker, 400, 1_600))
+@pytest.mark.parametrize(("window", "stored"), [(STATE, (400, 1_600)), (TWO_CHUNKS, (400, 1_200, 1_600))])
+async def test_a_failed_restore_goes_straight_to_the_previous_whole_window(start, catalog, window, stored):
+    worker = await start("origin", Model(layout := Layout((FULL, window))))
+    worker.enqueue(computed(worker, *stored))
     assert await worker.drain() == 0
     entries = tuple(await worker.lookup(TOKENS))
-    await catalog.store.remove(next(item.key for item in entries[-1].chunk.receipts if item.group == STATE.name))
+    await catalog.store.remove(next(item.key for item in entries[-1].chunk.receipts if item.group == window.name))
 
     engine = Mock(plan_load=Mock(side_effect=lambda _, chunks: worker.plan(chunks, TOKENS).chunks))
     engine.finish_load = lambda _, end: end
@@ -152,7 +154,7 @@ async def test_a_failed_restore_goes_straight_to_the_previous_state(start, catal
     fingerprint, assignment = worker.model.fingerprint, worker.plan(entries, TOKENS).assignment
     offer = Offer(assignment, 1, request, fingerprint, Candidate("origin", 1, fingerprint, Tier.OBJECT), entries)
     done = asyncio.get_running_loop().create_future()
-    manager = RestoreManager(engine, worker.storage.restorer, HYBRID.state_groups)
+    manager = RestoreManager(engine, worker.storage.restorer, layout.sparse_groups)
     manager.start(offer, Reservation(0, entries), done.set_result)
     assert isinstance(await asyncio.wait_for(done, TIMEOUT_S), RestoreFailed)
     assert [call.args[1][-1].chunk.end for call in engine.plan_load.call_args_list] == [1_600, 400]
@@ -167,15 +169,15 @@ async def test_tails_of_whole_pages_are_restored(start):
 
 
 async def test_fewer_states_than_chunks_are_uploaded_at_once(start):
-    worker = await start("origin", checkpoint=CheckpointSettings(upload_concurrency=8, state_uploads=1))
+    worker = await start("origin", checkpoint=CheckpointSettings(upload_concurrency=8, window_uploads=1))
     puts: list[None] = []
 
-    def is_state(key, _parts) -> bool:
+    def is_window(key, _parts) -> bool:
         if key.group == STATE.name:
             puts.append(None)
         return key.group == STATE.name
 
-    with stalled(worker.store, "put", when=is_state):
+    with stalled(worker.store, "put", when=is_window):
         worker.enqueue(computed(worker, 400, 800, 1_200))
         async for _ in poll("all chunks are stored, and only the states are left"):
             if puts and len(await worker.lookup(TOKENS)) >= 4 and worker.checkpointer._counts.uploading == 3:

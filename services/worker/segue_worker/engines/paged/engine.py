@@ -7,7 +7,7 @@ import mmap
 import threading
 import time
 from abc import abstractmethod
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 
@@ -306,11 +306,8 @@ class PagedEngine(Engine):
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         self.pool.settle_checkpoint(token_range, durable=durable)
 
-    def take_evicted(self) -> Sequence[CheckpointRange]:
-        return self.pool.take_evicted()
-
-    def backfill(self, failed: CheckpointRange) -> Sequence[CheckpointRange]:
-        return self.pool.backfill(failed)
+    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
+        return self.pool.backfill(failed, skip)
 
     # --- Observation ---
 

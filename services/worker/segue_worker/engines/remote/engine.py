@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
@@ -320,10 +320,7 @@ class RemoteEngine:
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         pass
 
-    def take_evicted(self) -> Sequence[CheckpointRange]:
-        return ()
-
-    def backfill(self, failed: CheckpointRange) -> Sequence[CheckpointRange]:
+    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
         return ()
 
     # --- One job ---

@@ -64,7 +64,7 @@ class Copier:
 
     def _pages_of(self, part: GroupRange, stored: ObjectView) -> _Pages:
         page_tokens, pages = self._process.ready.block_size, stored.array(PAGES_TENSOR)
-        first = stored.metadata.end // page_tokens - len(pages)  # Recurrent state has only the last page.
+        first = stored.metadata.end // page_tokens - len(pages)  # An object has no page before its window.
         start, end = part.start // page_tokens - first, part.end // page_tokens - first
         if not 0 <= start < end <= len(pages):
             raise ValueError(f"the object that ends at {stored.metadata.end} lacks {part}")

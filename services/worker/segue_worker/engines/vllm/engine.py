@@ -13,7 +13,7 @@ import itertools
 import secrets
 import time
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from segue.chunks.cost import CostMeter
@@ -61,6 +61,7 @@ from segue_worker.engines.costs import WARMUP_NEW_TOKENS, StepCosts, measure_ste
 from segue_worker.engines.vllm.connection import EngineFailedError, HostConnection
 from segue_worker.engines.vllm.copies import Copier
 from segue_worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.host.retention import answer_interval
 from segue_worker.engines.vllm.job import Job, JobStage
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.prefixes import PrefixTree
@@ -202,7 +203,7 @@ class VllmEngine(Engine):
             self._info.page_size,
             layout.chunking,
             shared_tokens,
-            recurrent=bool(layout.state_groups),
+            window_interval=answer_interval(layout),
             chunk_hashes=hashes,
             keys=self._prefixes.known_keys(hashes),
             output_tokens=request.max_new_tokens if output_tokens is None else output_tokens,
@@ -426,18 +427,17 @@ class VllmEngine(Engine):
         if not keys or self._host.closed:
             return None
         groups = [self._info.layout.group(name) for name in targets]
-        pages = {group.name: keys[-1:] if group.recurrent else keys for group in groups}
+        pages = {
+            group.name: keys[group.first_needed(len(token_range.tokens)) // self._info.page_size :] for group in groups
+        }
         captured = self._copier.capture(pages, targets) if pages else ()
         return captured if all(group.window or group.name in captured for group in groups) else None
 
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         self._prefixes.settle(token_range, durable=durable)
 
-    def take_evicted(self) -> Sequence[CheckpointRange]:
-        return self._prefixes.take_evicted()
-
-    def backfill(self, failed: CheckpointRange) -> Sequence[CheckpointRange]:
-        return self._prefixes.backfill(failed)
+    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
+        return self._prefixes.backfill(failed, skip)
 
     # --- Observation ---
 

@@ -41,7 +41,7 @@ class Job:
         page_size: Tokens per page.
         chunking: The lengths of the model's chunks and tails.
         shared_tokens: The prefix of the input that earlier requests have computed too, on any worker.
-        recurrent: Whether the model has recurrent state.
+        window_interval: Tokens between the windows that its answer leaves, or 0 without sparse layer groups.
         chunk_hashes: The hash of each full chunk of the input.
         keys: The key of each full page of `tokens`. Only those that are not passed in are computed.
         tokens: The input and the output so far.
@@ -66,7 +66,7 @@ class Job:
     page_size: int
     chunking: Chunking
     shared_tokens: int = 0
-    recurrent: bool = False
+    window_interval: int = 0
     chunk_hashes: Sequence[str] = field(default=(), repr=False)
     keys: list[bytes] = field(default_factory=list, repr=False)
     tokens: array[int] = field(init=False, repr=False)
@@ -120,13 +120,20 @@ class Job:
         """Round a position down to a page boundary."""
         return position // self.page_size * self.page_size
 
-    def state_positions(self) -> tuple[int, int]:
+    def window_positions(self) -> tuple[int, int]:
         """Return where a later request is likely to continue this input: at the end of its shared prefix, or its own.
 
         The second serves a resumed stream, and a next turn whose history differs from the answer that was generated.
         """
         size, last = self.chunking.chunk_tokens, len(self.request.tokens) - 1
         return min(self.shared_tokens, last) // size * size, last // size * size
+
+    def leaves_window(self, end: int) -> bool:
+        """Return whether the windows at this end of a chunk are worth storing, even if the turn goes on."""
+        shared, last = self.window_positions()
+        return bool(self.window_interval) and (
+            end == shared or (end >= last and not (end - last) % self.window_interval)
+        )
 
     def keys_between(self, start: int, end: int) -> list[bytes]:
         """Return the keys of the pages that end after position `start` and no later than `end`."""
@@ -135,17 +142,17 @@ class Job:
     def tokens_shared_with(self, other: Job) -> int:
         """Return the length of the prefix that this job can expect to reuse from the whole chunks of another's input.
 
-        With recurrent state, it ends where `other` starts or has yet to leave a state. The prefix index knows whether
-        the states that `other` has passed are still cached.
+        With sparse layer groups, it ends where `other` starts or has yet to leave a window. The prefix index knows
+        whether the windows that `other` has passed are still cached.
         """
         if self.root_key != other.root_key:
             return 0
         chunks = common_chunks(self.chunk_hashes, other.chunk_hashes)
         common = min(chunks * self.chunking.chunk_tokens, self.reusable_tokens)
-        if not self.recurrent:
+        if not self.window_interval:
             return common
         first = max(other.start, other.computed)
-        return max((end for end in (other.start, *other.state_positions()) if first <= end <= common), default=0)
+        return max((end for end in (other.start, *other.window_positions()) if first <= end <= common), default=0)
 
     def submit_command(self) -> protocol.Submit:
         request = self.request

@@ -5,8 +5,8 @@ that jobs have computed or restored connects the two. A prefix is *usable* if th
 pages and each sliding-window group has its last window. Recurrent state is a window of one page. Routers are told
 those usable prefixes that `segue.paging.advertised` selects.
 
-vLLM leaves a state at the end of each prefill step and of each decoded page, and a state is as large as the attention
-KV of thousands of tokens. Only those at `Job.state_positions` and at the last chunk of a turn are checkpointed.
+Sparse layer groups are checkpointed only at the boundaries that `host.retention` lists. A window can span several
+chunks, so a boundary announces each of them again, unless an earlier boundary has announced its window.
 
 Evicting a full-attention page removes its whole subtree, so the tree is no larger than the cache. If a model has only
 sliding windows, a page stays until neither it nor a descendant is cached.
@@ -15,7 +15,6 @@ sliding windows, a page stays until neither it nor a descendant is cached.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import deque
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -27,8 +26,6 @@ from segue.token_ids import TokenIds
 from segue_worker.engines.base import CheckpointRange, EngineInfo, ResidencyUpdate
 from segue_worker.engines.vllm.host.protocol import PageKeys
 from segue_worker.engines.vllm.job import Job
-
-_MAX_EVICTED_RANGES = 4_096
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -42,11 +39,6 @@ class _Page:
         hash: The hash of that chunk or tail. A tail's is empty until it is advertised or announced.
         chunk_keys: The keys of a full chunk's pages, which spare a later request from hashing them.
         announced: Whether the chunk or tail was enqueued for checkpointing, or came from storage.
-        wants_state: Whether a request is likely to continue from here, so that its recurrent state is worth storing.
-        state_announced: Like `announced`, for that state. It is cleared if the state is evicted or its checkpoint is
-            dropped.
-        pending: Its latest checkpoint, until that is settled.
-        may_backfill: Cleared by a backfill and set when a job uses the page, so a lasting failure cannot loop.
     """
 
     key: bytes
@@ -59,10 +51,6 @@ class _Page:
     chunk_keys: Sequence[bytes] = ()
     children: dict[bytes, _Page] = field(default_factory=dict)
     announced: bool = False
-    wants_state: bool = False
-    state_announced: bool = False
-    pending: CheckpointRange | None = None
-    may_backfill: bool = True
 
     def chunk_pages(self) -> list[_Page]:
         """Return the pages of the chunk or tail that ends here, in order."""
@@ -88,7 +76,7 @@ class PrefixTree:
     """The cached prefixes of one engine. Only `keys_of` may be called off the event loop.
 
     Attributes:
-        evicted_pages: Pages that vLLM has evicted, over all layer groups.
+        evicted_pages: Pages that vLLM has evicted, over all layer groups that are not sparse.
     """
 
     def __init__(self, info: EngineInfo) -> None:
@@ -96,7 +84,9 @@ class PrefixTree:
         self._fingerprint = info.model.fingerprint
         self._page_size = info.page_size
         self._chunking = info.layout.chunking
-        self._state_group = next((group.name for group in info.layout.groups if group.recurrent), None)
+        self._spans = info.layout.sparse_groups
+        # The last page keys of the chunks whose windows were announced or restored, until they are evicted or dropped.
+        self._announced_windows: dict[str, set[bytes]] = {name: set() for name in self._spans}
         # The window of each layer group in pages, or 0 for full attention.
         self._windows = {group.name: -(-(group.window or 0) // info.page_size) for group in info.layout.groups}
         self._cached: dict[str, set[bytes]] = {name: set() for name in self._windows}
@@ -105,7 +95,6 @@ class PrefixTree:
         self._by_hash: dict[str, _Page] = {}
         self._root_owners: dict[bytes, str] = {}  # By the key of each page without a parent.
         self._advertised = AdvertisedPrefixes(self._chunking.chunk_tokens)
-        self._evicted_ranges: deque[CheckpointRange] = deque(maxlen=_MAX_EVICTED_RANGES)
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -165,19 +154,19 @@ class PrefixTree:
         known = bisect_left(job.keys, True, hi=stop, key=lambda key: key not in self._by_key)
         first = min(first, known)
         stop = self._first_gap(job.keys, first, stop)
-        ranges, state_positions = [], job.state_positions()
+        ranges: list[CheckpointRange] = []
         boundaries = page_boundaries(self._chunking, job.start, job.request.output_start)
         for index in self._pages_to_visit(range(first, stop), known, boundaries):
             page = self._by_key.get(job.keys[index]) or self._add(job, index)
-            page.may_backfill, job.indexed_pages = True, index + 1
+            job.indexed_pages = index + 1
             if (page.ends_chunk or page.end in boundaries) and self._has_windows(job.keys, index + 1):
                 self._advertise(page)
             if restored:
                 page.announced |= page.ends_chunk or page.end == job.computed
-                if page.end == job.computed and self._has_state(page):
-                    page.wants_state = page.state_announced = True
+                if page.end == job.computed:
+                    self._mark_windows(page, restored=True)
             elif page.ends_chunk:
-                ranges += self._announce_once(page, job, want_state=page.end in state_positions)
+                ranges += self._announce_once(page, job, is_boundary=job.leaves_window(page.end))
         return ranges
 
     def purge(self, owner: str) -> None:
@@ -192,9 +181,6 @@ class PrefixTree:
         chunk_ends = range(pages.start // per_chunk * per_chunk + per_chunk - 1, stop, per_chunk)
         inside = (end // size - 1 for end in boundaries if pages.start < end // size <= stop)
         return sorted([*chunk_ends, *inside, *range(stop, pages.stop)])
-
-    def _has_state(self, page: _Page) -> bool:
-        return self._state_group is not None and page.key in self._cached[self._state_group]
 
     def _add(self, job: Job, index: int) -> _Page:
         start, end = index * self._page_size, (index + 1) * self._page_size
@@ -226,14 +212,14 @@ class PrefixTree:
             self._by_hash[page.hash] = page
 
     def _evict(self, group: str, key: bytes) -> None:
-        self.evicted_pages += 1
+        self.evicted_pages += group not in self._spans  # Most of the others are discarded on purpose.
+        self._announced_windows.get(group, set()).discard(key)
         page, window = self._by_key.get(key), self._windows[group]
         if page is None:
             return
         if not window:
             self._remove(page)
             return
-        page.state_announced &= group != self._state_group
         # The next missing page has a window of its own to withdraw, which reaches further.
         for dependent in page.subtree(self._cached[group], page.end + (window - 1) * self._page_size):
             self._withdraw(dependent)
@@ -251,8 +237,6 @@ class PrefixTree:
             self._by_hash.pop(page.hash, None)
             page.children.clear()
             self._withdraw(page)
-            if page.pending:
-                self._evicted_ranges.append(page.pending)
 
     def _advertise(self, page: _Page) -> None:
         self._ensure_hash(page)
@@ -264,7 +248,7 @@ class PrefixTree:
     # --- Checkpoints: see `KVConnector` ---
 
     def announce_end(self, job: Job) -> list[CheckpointRange]:
-        """Advertise an ended job's turn end, and return what has no checkpoint there: its tail, or its last state."""
+        """Advertise an ended job's turn end, and return what has no checkpoint there: its tail, or its windows."""
         step = self._chunking.tail_tokens // self._page_size
         pages = job.indexed_pages // step * step
         page = self._by_key.get(job.keys[pages - 1]) if pages else None
@@ -272,7 +256,7 @@ class PrefixTree:
             return []
         if self._has_windows(job.keys, pages):
             self._advertise(page)
-        return self._announce_once(page, job, want_state=True)
+        return self._announce_once(page, job, is_boundary=True)
 
     def keys_of(self, token_range: CheckpointRange) -> list[bytes]:
         """Return a range's page keys, or none if it was evicted. It follows only links that never change."""
@@ -281,38 +265,45 @@ class PrefixTree:
 
     def settle(self, token_range: CheckpointRange, *, durable: bool) -> None:
         page = self._by_hash.get(token_range.hash)
-        if page and token_range.with_state and not durable:
-            page.state_announced = False
-        if page and page.pending == token_range:
-            page.pending = None
+        if page and token_range.with_window and not durable:
+            for announced in self._announced_windows.values():
+                announced.discard(page.key)
 
-    def take_evicted(self) -> list[CheckpointRange]:
-        ranges = sorted(self._evicted_ranges, key=lambda token_range: token_range.start)
-        self._evicted_ranges.clear()
-        return ranges
-
-    def backfill(self, failed: CheckpointRange) -> list[CheckpointRange]:
+    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> list[CheckpointRange]:
         ranges = []
         page = self._by_hash.get(failed.hash)
-        while page and page.may_backfill:
-            page.may_backfill = False
-            if page.pending is None:
+        while page:
+            if page.hash not in skip:
                 ranges.append(self._announce(page, failed.sequence_id, failed.assignment, failed.owner))
             page = self._by_hash.get(page.previous_chunk)
         return ranges[::-1]
 
-    def _announce_once(self, page: _Page, job: Job, *, want_state: bool) -> list[CheckpointRange]:
-        adds_state = want_state and self._has_state(page) and not page.state_announced
-        page.wants_state |= adds_state
-        if page.announced and not adds_state:
-            return []
-        return [self._announce(page, job.id, job.assignment, job.owner)]
+    def _announce_once(self, page: _Page, job: Job, *, is_boundary: bool) -> list[CheckpointRange]:
+        is_usable = is_boundary and self._has_windows(job.keys, page.end // self._page_size)
+        pages = self._mark_windows(page) if is_usable else []
+        if not page.announced and page not in pages:
+            pages.append(page)
+        return [self._announce(page, job.id, job.assignment, job.owner) for page in pages]
+
+    def _mark_windows(self, boundary: _Page, *, restored: bool = False) -> list[_Page]:
+        """Record that the windows at a boundary are stored or announced, and return the chunks that gain one."""
+        gained: set[_Page] = set()
+        for name, span in self._spans.items():
+            page: _Page | None = boundary
+            while page and page.end > boundary.end - span * self._chunking.chunk_tokens:
+                # A restore loads only the part of an object that lies inside the window.
+                keys = page.chunk_keys[-1 if restored else -self._windows[name] :]
+                if page.key not in self._announced_windows[name] and self._cached[name].issuperset(keys):
+                    self._announced_windows[name].add(page.key)
+                    gained.add(page)
+                page = self._by_hash.get(page.previous_chunk)
+        return sorted(gained, key=lambda page: page.end)
 
     def _announce(self, page: _Page, sequence_id: int, assignment: AssignmentId, tenant: str) -> CheckpointRange:
         self._ensure_hash(page)
         tokens = page.chunk_tokens()
-        page.announced, page.state_announced = True, page.wants_state and self._has_state(page)
-        page.pending = CheckpointRange(
+        page.announced = True
+        return CheckpointRange(
             sequence_id=sequence_id,
             assignment=assignment,
             fingerprint=self._fingerprint,
@@ -323,6 +314,5 @@ class PrefixTree:
             end=page.end,
             tail=not page.ends_chunk,
             tokens=tokens,
-            with_state=page.state_announced,
+            with_window=any(page.key in announced for announced in self._announced_windows.values()),
         )
-        return page.pending

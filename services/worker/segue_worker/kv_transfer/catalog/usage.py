@@ -22,11 +22,11 @@ class UsageReporter:
         self._catalog = catalog
         self._pending: dict[str, chunks_pb2.Use] = {}  # By the prompt's last hash, oldest first.
 
-    def record(self, owner: str, hashes: Sequence[str], state_chunks: int = 0) -> None:
+    def record(self, owner: str, hashes: Sequence[str], prompt_chunks: int = 0) -> None:
         """Note a prompt, given the hashes of its chunks and its tail. If too many are pending, forget the oldest."""
         if hashes:
             packed = bytes.fromhex("".join([chunk_hash[:SHORT_HASH_DIGITS] for chunk_hash in hashes]))
-            self._pending[hashes[-1]] = chunks_pb2.Use(owner=owner, short_hashes=packed, state_chunks=state_chunks)
+            self._pending[hashes[-1]] = chunks_pb2.Use(owner=owner, short_hashes=packed, prompt_chunks=prompt_chunks)
         if len(self._pending) > _MAX_PENDING:
             del self._pending[next(iter(self._pending))]
 

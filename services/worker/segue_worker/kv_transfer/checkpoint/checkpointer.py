@@ -12,13 +12,14 @@ evicted before its capture. A chunk that is not durable has four more chances:
 
 - *Reuse:* when a new prompt contains it, it is queued again, ahead of the chunks that were used only once.
 - *Restore:* the same happens when it is restored from a cache, even if another process has computed it.
-- *Backfill:* when a gap in a stored prefix is found, the engine enqueues the sequence again from its start.
+- *Backfill:* when a gap in a stored prefix is found, the engine announces the prefix again from its start. That
+  happens to a chunk once between the requests that use it, so that a lasting failure cannot loop.
 - *Drain:* before shutdown, recently dropped chunks are retried, since no other worker may have them.
 
 No upload starts while publications keep failing, and the catalog deletes the objects that were uploaded in vain.
 
-A range `with_state` becomes two checkpoints, one for the chunk and one for its recurrent state. If the chunk is pending
-or durable already, only the state is added.
+A range `with_window` becomes two checkpoints, one for the chunk and one for its sparse layer groups. If the chunk is
+pending or durable already, only those are added.
 
 The event loop only does bookkeeping. Copying, hashing and writing run on low-priority threads.
 """
@@ -34,6 +35,8 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar
+
+from cachetools import LRUCache
 
 from segue.chunks.errors import TierError
 from segue.chunks.tiers.ram import BorrowedObject
@@ -56,7 +59,6 @@ from segue_worker.kv_transfer.checkpoint.queue import (
     Checkpoint,
     CheckpointQueue,
     Settlement,
-    SettlementJoin,
     Stage,
     checkpoint_key,
 )
@@ -78,6 +80,7 @@ _BATCH_SIZE = 16
 _EXPIRY_INTERVAL_S = 0.5
 _PUT_TIMEOUT_BYTES = 16 << 20
 _MAX_RETRYABLE = 4_096
+_MAX_BACKFILLED = 32_768
 _MAX_UNPUBLISHED = 10_000  # Any others are left to the catalog's search for orphans.
 _ABANDON_INTERVAL_S = 1.0
 _ABANDON_BATCH_SIZE = 500
@@ -118,17 +121,18 @@ class ChunkCheckpointer:
         self._settings = settings
         self._counts = counts
         self._queue = CheckpointQueue(
-            settings.max_pending, [group.name for group in layout.groups], layout.state_groups
+            settings.max_pending, [group.name for group in layout.groups], layout.sparse_groups
         )
-        self._join = SettlementJoin()
         self._tracer = CheckpointTracer()
         self._capture_executor = background_executor(settings.capture_threads, "capture")
         self._upload_executor = background_executor(settings.upload_concurrency, "upload")
-        self._state_uploads = asyncio.Semaphore(settings.state_uploads)
+        self._window_uploads = asyncio.Semaphore(settings.window_uploads)
         self._pacer = UploadPacer(settings.upload_bytes_per_s)
         self._copying: list[Checkpoint] = []  # Captures and uploads in progress.
         self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()  # By checkpoint key.
-        self._recent = RecentChunks(settings.max_pending // 2)  # The rest is for requests during the drain.
+        self._backfilled: LRUCache[str, None] = LRUCache(_MAX_BACKFILLED)  # Chunk hashes.
+        # Half of the queue is for requests during the drain.
+        self._recent = RecentChunks(settings.max_pending // 2, max(layout.sparse_groups.values(), default=1))
         self._unpublished: OrderedDict[ObjectKey, str] = OrderedDict()  # Each uploaded object's checkpoint key.
         self._can_publish = asyncio.Event()  # Cleared while publications keep failing.
         self._publish_retry = RetryDelay()
@@ -151,13 +155,13 @@ class ChunkCheckpointer:
         settlements: list[Settlement] = []
         if self._waits_for_drain:
             self._recent.add(token_range)
-        for is_state in (False, True) if token_range.with_state else (False,):
+        for is_window in (False, True) if token_range.with_window else (False,):
             self._counts.enqueued += 1
-            self._tracer.start(token_range, is_state=is_state)
+            self._tracer.start(token_range, is_window=is_window)
             if self._closed:
-                settlements.append(Settlement(token_range, Outcome.CLOSED, is_state))
+                settlements.append(Settlement(token_range, Outcome.CLOSED, is_window))
             else:
-                settlements += self._queue.enqueue(token_range, time.monotonic(), is_state=is_state)
+                settlements += self._queue.enqueue(token_range, time.monotonic(), is_window=is_window)
         self._apply(settlements)
 
     @property
@@ -173,16 +177,18 @@ class ChunkCheckpointer:
         hashes, full_end = [root(fingerprint, tenant_salt, chunking), *chunk_hashes], len(chunk_hashes) * size
         if tail := Chain(hashes[-1], full_end, chunking=chunking).extend(tokens[full_end:]).tail:
             hashes.append(tail.hash)
-        state_chunks = max(0, request.output_start - 1) // size if self._layout.state_groups else 0
-        self._usage.record(owner(tenant_salt), hashes[1:], state_chunks)
+        prompt_chunks = max(0, request.output_start - 1) // size if self._layout.sparse_groups else 0
+        self._usage.record(owner(tenant_salt), hashes[1:], prompt_chunks)
         for tier in self._tiers.local.tiers:
             tier.touch(hashes)
+        for key in hashes if self._backfilled else ():
+            self._backfilled.pop(key, None)
         for key in filter(self._recent.__contains__, hashes):
             self._recent.move_to_end(key)
             if is_reuse:
                 self._queue.note_reuse(key)
-        if state_chunks and self._waits_for_drain:
-            self._recent.mark_prompt_end(hashes[state_chunks])
+        if prompt_chunks and self._waits_for_drain:
+            self._recent.mark_prompt_end(hashes[prompt_chunks])
         dropped = self._queue.mark_reused(hashes[1:]) if is_reuse and not self._queue.all_durable else []
         indices = {digest: index for index, digest in enumerate(hashes[1:])} if dropped else {}
         for key in dropped:
@@ -198,11 +204,11 @@ class ChunkCheckpointer:
     def enqueue_restored(self, restore: RestorePlan, load: ChunkLoad) -> None:
         """Queue, as reused, a restored chunk that has no receipt, unless it is pending or known to be durable."""
         chunk = load.entry.chunk
-        with_state = any(part.group in self._layout.state_groups for part in load.ranges)
-        keys = [checkpoint_key(chunk.hash, is_state) for is_state in {False, with_state}]
+        with_window = any(part.group in self._layout.sparse_groups for part in load.ranges)
+        keys = [checkpoint_key(chunk.hash, is_window) for is_window in {False, with_window}]
         if [key for key in keys if self._queue.needs_saving(key)]:
             token_range = _unannounced(restore.fingerprint, restore.owner, chunk, load.tokens)
-            self._enqueue_again(replace(token_range, with_state=with_state), "restore")
+            self._enqueue_again(replace(token_range, with_window=with_window), "restore")
 
     def forget_durable(self, chunk_hash: str) -> None:
         """Note that S3 has lost an object of a chunk, so that `enqueue_restored` does not skip it."""
@@ -219,8 +225,8 @@ class ChunkCheckpointer:
 
     def _enqueue_again(self, token_range: CheckpointRange, reason: str) -> None:
         self._counts.retries[reason] += 1
-        if token_range.with_state:
-            self._retryable.pop(checkpoint_key(token_range.hash, is_state=True), None)
+        if token_range.with_window:
+            self._retryable.pop(checkpoint_key(token_range.hash, is_window=True), None)
         self.enqueue(token_range)
 
     def begin_drain(self) -> None:
@@ -233,8 +239,8 @@ class ChunkCheckpointer:
             self._retry(key, "drain")
         for token_range in self._recent.take_prefixes():
             if self._queue.was_reused(token_range.parent):  # The last turn goes with the rest of its conversation.
-                for is_state in (False, True):
-                    self._queue.note_reuse(checkpoint_key(token_range.hash, is_state))
+                for is_window in (False, True):
+                    self._queue.note_reuse(checkpoint_key(token_range.hash, is_window))
             self._enqueue_again(token_range, "drain")
         self._changed.set()
 
@@ -251,7 +257,7 @@ class ChunkCheckpointer:
     async def drop_owner(self, owner_id: str) -> None:
         """Drop a tenant's checkpoints, and wait for their captures and uploads, but not for those of later ones."""
         # Children go first, so that none is kept for a retry as an orphan.
-        for checkpoint in sorted(self._queue.pending(), key=lambda other: (-other.range.start, not other.is_state)):
+        for checkpoint in sorted(self._queue.pending(), key=lambda other: (-other.range.start, not other.is_window)):
             if checkpoint.range.owner == owner_id:
                 self._settle(checkpoint, Outcome.PURGED)
         for ranges in (self._retryable, self._recent):
@@ -298,18 +304,28 @@ class ChunkCheckpointer:
 
     async def _capture_loop(self) -> None:
         while True:
-            self._drop_evicted()
             if (checkpoint := self._queue.start_capture()) is None:
                 await self._wait_for_change()
                 continue
             # If RAM has no room now, the upload tries again.
             with self._copy_of(checkpoint) as held, suppress(TierError):
-                for cached in await self._gather(checkpoint, self._groups_of(checkpoint), self._capture_executor, held):
-                    self._tiers.local.write_behind(cached)
+                await self._capture(checkpoint, held)
             if self._waits_for_drain:
                 self._settle(checkpoint, Outcome.LOCAL_ONLY)
             self._apply(self._queue.finish_capture(checkpoint))
             await asyncio.sleep(0)  # Chunks that are in RAM already involve no wait, and there may be hundreds.
+
+    async def _capture(self, checkpoint: Checkpoint, held: ExitStack) -> None:
+        """Bring a checkpoint into the local tiers, or drop it if the engine has evicted its only copy."""
+        groups, tried_ranges = self._groups_of(checkpoint), len(checkpoint.ranges)
+        objects = await self._gather(checkpoint, groups, self._capture_executor, held)
+        for cached in objects:
+            self._tiers.local.write_behind(cached)
+        is_first = checkpoint.stage is Stage.CAPTURING and checkpoint.range.sequence_id != _NO_SEQUENCE
+        if is_first and len(checkpoint.ranges) == tried_ranges:  # Otherwise the upload looks for another copy.
+            needed = (_request(checkpoint, group) for group in _missing(groups, objects) if not group.window)
+            if not all(map(self._tiers.candidates, needed)):
+                self._settle(checkpoint, Outcome.EVICTED)
 
     @contextmanager
     def _copy_of(self, checkpoint: Checkpoint) -> Iterator[ExitStack]:
@@ -356,7 +372,7 @@ class ChunkCheckpointer:
             if not chain:
                 await self._wait_for_change()
                 continue
-            ranges = {checkpoint.range.hash: checkpoint.range for checkpoint in chain}  # A state repeats its chunk.
+            ranges = {checkpoint.range.hash: checkpoint.range for checkpoint in chain}  # A window repeats its chunk.
             parent_was_pending = chain[0].parent_key in self._queue
             try:
                 stored = await self._catalog.stored_groups(list(ranges.values()))
@@ -415,7 +431,7 @@ class ChunkCheckpointer:
         self._counts.uploading += 1
         with self._copy_of(checkpoint) as held:
             try:
-                async with self._state_uploads if checkpoint.is_state else nullcontext():
+                async with self._window_uploads if checkpoint.is_window else nullcontext():
                     await self._upload(checkpoint, held)
             except TierError as error:
                 if not self._uploads_failing:
@@ -546,19 +562,9 @@ class ChunkCheckpointer:
             self.expire(time.monotonic())
 
     def expire(self, now: float) -> None:
-        """Drop the checkpoints that were evicted, or that have timed out by `now` on the monotonic clock."""
-        self._drop_evicted()
+        """Drop the checkpoints that have timed out by `now` on the monotonic clock."""
         for checkpoint in self._queue.overdue(now, self._settings.timeout_s):
             self._settle(checkpoint, Outcome.TIMED_OUT)
-
-    def _drop_evicted(self) -> None:
-        settlements: list[Settlement] = []
-        # Children go first, so that each chunk is counted as evicted rather than as an orphan.
-        for token_range in reversed(self._engine.take_evicted()):
-            settlements += self._queue.drop_evicted(token_range)
-        # They are applied together, because a backfill must not join a checkpoint that is about to be dropped.
-        if settlements:
-            self._apply(settlements)
 
     def _settle(self, checkpoint: Checkpoint, outcome: Outcome) -> None:
         self._apply(self._queue.settle(checkpoint, outcome))
@@ -569,18 +575,26 @@ class ChunkCheckpointer:
             self._tracer.finish(settlement)
             self._count(settlement.outcome)
             self._track_for_retry(settlement)
-            if (durable := self._join.add(settlement)) is not None:
-                self._engine.settle_checkpoint(settlement.range, durable=durable)
+            if settlement.is_window == settlement.range.with_window:  # A window is durable only after its chunk.
+                self._engine.settle_checkpoint(settlement.range, durable=settlement.outcome.durable)
         # The first settlement is the cause; any others are its duplicates and descendants.
-        chunks = [settlement for settlement in settlements if not settlement.is_state]  # A lost state leaves no gap.
+        chunks = [settlement for settlement in settlements if not settlement.is_window]  # A window leaves no gap.
         if chunks and chunks[0].outcome in _BACKFILL_AFTER:
-            for settlement in chunks:
-                for token_range in self._engine.backfill(settlement.range):
-                    self._enqueue_again(token_range, "backfill")
-                    if not token_range.with_state:
-                        self._retry(checkpoint_key(token_range.hash, is_state=True), "backfill")
+            for settlement in sorted(chunks, key=lambda other: -other.range.end):  # The first covers its ancestors.
+                self._backfill(settlement.range)
         self._counts.pending = len(self._queue)
         self._changed.set()
+
+    def _backfill(self, failed: CheckpointRange) -> None:
+        if failed.hash in self._backfilled:
+            return
+        # A tail ends a request, and is the last chance for a prefix whose earlier backfill has failed too.
+        ranges = self._engine.backfill(failed, () if failed.tail else self._backfilled)
+        self._backfilled.update((token_range.hash, None) for token_range in ranges)
+        for token_range in ranges:
+            self._enqueue_again(token_range, "backfill")
+            if not token_range.with_window:
+                self._retry(checkpoint_key(token_range.hash, is_window=True), "backfill")
 
     def _count(self, outcome: Outcome) -> None:
         if outcome is Outcome.LOCAL_ONLY:

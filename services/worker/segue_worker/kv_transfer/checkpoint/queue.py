@@ -11,15 +11,15 @@ A checkpoint is *settled* when its chunk is durable or dropped, which can happen
 - A chunk is published only after its parent, the preceding chunk of its prefix.
 - In S3, a chunk is useless without its parent, so dropping one also drops its descendants as *orphans*, each once it is
   captured. That includes descendants enqueued later, until the dropped chunk itself is enqueued again.
-- A chunk's recurrent state is a checkpoint of its own, whose parent is the chunk and which has no children. It can
-  therefore be added at any time, and dropping it affects nothing else.
+- A chunk's *window*, the objects of its sparse layer groups, is a checkpoint of its own, whose parent is the chunk and
+  which has no children. It can therefore be added at any time, and dropping it affects no other checkpoint.
 
 The *write policy* matters when the object store cannot keep up, which is normal beside a GPU. A chunk is *reused* if it
 appears in the prompt of a request that arrives after the chunk was first enqueued.
 
 - Tenants take turns to capture, to look up and to upload a chunk. In a drain, only those with reused chunks do, if any.
 - A tenant's reused chunks go first. Otherwise its oldest goes first, so parents precede their children.
-- A tenant's states are captured before all its chunks, because the engine evicts them sooner.
+- A tenant's windows are captured before all its chunks, because the engine evicts them sooner.
 - Reused chunks never time out, so they outlast an outage.
 - A full queue makes room at the expense of the tenant with the longest backlog. Before the capture, it drops that
   tenant's newest chunk. After it, it drops the end of the oldest prefix that was not reused, or else a reused one.
@@ -31,7 +31,7 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
@@ -68,45 +68,45 @@ _RETRY_STAGE = {
 }
 
 
-def checkpoint_key(chunk_hash: str, is_state: bool) -> str:
-    """Return the identity of a chunk's checkpoint, or that of its recurrent state's."""
-    return f"{chunk_hash}/state" if is_state else chunk_hash
+def checkpoint_key(chunk_hash: str, is_window: bool) -> str:
+    """Return the identity of a chunk's checkpoint, or that of its window's."""
+    return f"{chunk_hash}/window" if is_window else chunk_hash
 
 
 @dataclass(frozen=True, slots=True)
 class Settlement:
-    """The final result of one enqueued range, for its chunk or for its recurrent state."""
+    """The final result of one enqueued range, for its chunk or for its window."""
 
     range: CheckpointRange
     outcome: Outcome
-    is_state: bool = False
+    is_window: bool = False
 
     @property
     def key(self) -> str:
-        return checkpoint_key(self.range.hash, self.is_state)
+        return checkpoint_key(self.range.hash, self.is_window)
 
 
 @dataclass(eq=False, slots=True)
 class Checkpoint:
-    """One chunk, or the recurrent state at its end, in the queue.
+    """One chunk, or its window, in the queue.
 
     Attributes:
         ranges: Every range that was enqueued for this chunk. Any of them can be captured.
         waiting_since: When its timeout began, in seconds: with its first range, its upload's end or a drain.
         reused: Whether the write policy prefers this chunk.
-        is_state: Whether it saves the recurrent state, rather than all other layer groups.
+        is_window: Whether it saves the sparse layer groups, rather than all others.
         stored_groups: Those of its layer groups that the lookup found in S3 already.
         size: Total bytes of the objects that were copied from the device.
         upload_failed: Whether an attempt to upload it has failed.
         lost_uploads: How often garbage collection has taken its objects before their publication.
         record: The catalog record to publish. Set after the upload.
-        children: Captured chunks that directly follow this one, and its state.
+        children: Captured chunks that directly follow this one, and its window.
     """
 
     ranges: list[CheckpointRange]
     waiting_since: float
     reused: bool = False
-    is_state: bool = False
+    is_window: bool = False
     stage: Stage = Stage.AWAITING_CAPTURE
     stored_groups: frozenset[str] = frozenset()
     size: int = 0
@@ -121,11 +121,11 @@ class Checkpoint:
 
     @property
     def key(self) -> str:
-        return checkpoint_key(self.range.hash, self.is_state)
+        return checkpoint_key(self.range.hash, self.is_window)
 
     @property
     def parent_key(self) -> str:
-        return self.range.hash if self.is_state else self.range.parent
+        return self.range.hash if self.is_window else self.range.parent
 
     @property
     def settled(self) -> bool:
@@ -135,8 +135,8 @@ class Checkpoint:
 class _Line:
     """The checkpoints that wait in one stage. Tenants take turns, and a tenant's most urgent checkpoint goes first."""
 
-    def __init__(self, *, states_first: bool) -> None:
-        self._states_first = states_first
+    def __init__(self, *, windows_first: bool) -> None:
+        self._windows_first = windows_first
         self._tenants: dict[str, list[dict[Checkpoint, None]]] = {}  # In turn, each by rank and then by arrival.
         self.lengths: Counter[str] = Counter()
 
@@ -181,25 +181,28 @@ class _Line:
         return None
 
     def _rank(self, checkpoint: Checkpoint) -> int:
-        return 2 * (self._states_first and not checkpoint.is_state) + (not checkpoint.reused)
+        return 2 * (self._windows_first and not checkpoint.is_window) + (not checkpoint.reused)
 
 
 class CheckpointQueue:
     """Up to `max_pending` checkpoints that wait for their capture, and as many that wait for S3 or the catalog.
 
-    `groups` names all layer groups of the model, and `state_groups` those among them that hold recurrent state.
+    `groups` names all layer groups of the model, and `sparse_groups` is that of its `Layout`.
 
     Attributes:
         draining: Whether reused chunks go before those of all tenants.
     """
 
-    def __init__(self, max_pending: int, groups: Collection[str], state_groups: Collection[str] = ()) -> None:
+    def __init__(
+        self, max_pending: int, groups: Collection[str], sparse_groups: Mapping[str, int] | None = None
+    ) -> None:
         self.draining = False
         self._max_pending = max_pending
         self._groups = frozenset(groups)
-        self._state_groups = frozenset(state_groups)
+        self._sparse_groups = frozenset(sparse_groups or ())
+        self._window_chunks = max((sparse_groups or {}).values(), default=0)
         self._pending: dict[str, Checkpoint] = {}
-        self._lines = {stage: _Line(states_first=stage is Stage.AWAITING_CAPTURE) for stage in _WAITING_STAGES}
+        self._lines = {stage: _Line(windows_first=stage is Stage.AWAITING_CAPTURE) for stage in _WAITING_STAGES}
         self._uploading: set[Checkpoint] = set()
         self._dropped_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
         self._durable_hashes: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)
@@ -217,16 +220,16 @@ class CheckpointQueue:
 
     def groups_of(self, checkpoint: Checkpoint) -> frozenset[str]:
         """Return the layer groups that a checkpoint saves."""
-        return self._state_groups if checkpoint.is_state else self._groups - self._state_groups
+        return self._sparse_groups if checkpoint.is_window else self._groups - self._sparse_groups
 
-    def enqueue(self, token_range: CheckpointRange, now: float, *, is_state: bool = False) -> list[Settlement]:
-        """Queue a chunk or its state, and return what was dropped: itself, or a checkpoint that made room for it."""
-        checkpoint = Checkpoint([token_range], now, is_state=is_state)
+    def enqueue(self, token_range: CheckpointRange, now: float, *, is_window: bool = False) -> list[Settlement]:
+        """Queue a chunk or its window, and return what was dropped: itself, or a checkpoint that made room for it."""
+        checkpoint = Checkpoint([token_range], now, is_window=is_window)
         key = checkpoint.key
         line = self._lines[Stage.AWAITING_CAPTURE]
         if (existing := self._pending.get(key)) is not None:
             if len(existing.ranges) == _MAX_RANGES:
-                return [Settlement(token_range, Outcome.QUEUE_FULL, is_state)]
+                return [Settlement(token_range, Outcome.QUEUE_FULL, is_window)]
             existing.ranges.append(token_range)
             if existing not in line and line.lengths.total() < self._max_pending:
                 line.add(existing)
@@ -263,14 +266,14 @@ class CheckpointQueue:
     def mark_reused(self, prompt_hashes: Sequence[str]) -> list[str]:
         """Mark a new prompt's chunks as reused, up to the last pending or dropped one. Return the dropped ones' keys.
 
-        Of the prompt's unsaved states, only the last counts, because a restore reads no other.
+        Of the prompt's unsaved windows, only the last counts, because a restore reads no other.
         """
         prefix = list(prompt_hashes)
         while prefix and not self._is_unsaved(prefix[-1]):
             prefix.pop()
-        if self._state_groups:
-            states = (checkpoint_key(chunk_hash, is_state=True) for chunk_hash in reversed(prompt_hashes))
-            prefix += islice(filter(self._is_unsaved, states), 1)
+        if self._sparse_groups:
+            windows = (checkpoint_key(chunk_hash, is_window=True) for chunk_hash in reversed(prompt_hashes))
+            prefix += islice(filter(self._is_unsaved, windows), self._window_chunks)
         for key in prefix:
             self.note_reuse(key)
         return [key for key in prefix if key in self._dropped_hashes]
@@ -319,7 +322,7 @@ class CheckpointQueue:
             batch.append(first)
         while 0 < len(batch) < max_chunks:
             waiting = (child for child in batch[-1].children if child.stage is Stage.AWAITING_LOOKUP)
-            if (child := min(waiting, key=lambda child: (child.is_state, not child.reused), default=None)) is None:
+            if (child := min(waiting, key=lambda child: (child.is_window, not child.reused), default=None)) is None:
                 break
             self._move(child, Stage.LOOKING_UP)
             batch.append(child)
@@ -359,7 +362,7 @@ class CheckpointQueue:
         """Take uploaded chunks of one model whose parents have left the queue or come earlier in the batch."""
         batch: dict[str, Checkpoint] = {}
         fingerprint = ""
-        for checkpoint in sorted(self._lines[Stage.UPLOADED], key=lambda other: (other.range.start, other.is_state)):
+        for checkpoint in sorted(self._lines[Stage.UPLOADED], key=lambda other: (other.range.start, other.is_window)):
             token_range = checkpoint.range
             waits_for_parent = checkpoint.parent_key in self._pending and checkpoint.parent_key not in batch
             if waits_for_parent or (batch and token_range.fingerprint != fingerprint):
@@ -394,16 +397,6 @@ class CheckpointQueue:
             and checkpoint.stage not in (Stage.CAPTURING, Stage.UPLOADING)
         ]
 
-    def drop_evicted(self, token_range: CheckpointRange) -> list[Settlement]:
-        """Drop an evicted chunk, unless its capture has begun or can read another request's copy.
-
-        Of a range `with_state`, only the state is dropped. If the chunk is gone too, its capture finds that out.
-        """
-        checkpoint = self._pending.get(checkpoint_key(token_range.hash, token_range.with_state))
-        if checkpoint is None or checkpoint.ranges != [token_range] or checkpoint.stage is not Stage.AWAITING_CAPTURE:
-            return []
-        return self.settle(checkpoint, Outcome.EVICTED)
-
     def settle(self, checkpoint: Checkpoint, outcome: Outcome) -> list[Settlement]:
         """End a checkpoint. Return its settlements, then those of its orphans; none if it had already ended."""
         settlements: list[Settlement] = []
@@ -416,7 +409,7 @@ class CheckpointQueue:
             del self._pending[checkpoint.key]
             if (parent := self._pending.get(checkpoint.parent_key)) is not None:
                 parent.children.pop(checkpoint, None)
-            settlements += (Settlement(token_range, outcome, checkpoint.is_state) for token_range in checkpoint.ranges)
+            settlements += (Settlement(token_range, outcome, checkpoint.is_window) for token_range in checkpoint.ranges)
             if outcome.durable:
                 self._durable_hashes[checkpoint.key] = None
             # Dropping a repeated range of a durable chunk must not orphan its descendants.
@@ -431,9 +424,9 @@ class CheckpointQueue:
         self._durable_hashes.clear()
 
     def forget_durable(self, chunk_hash: str) -> None:
-        """Forget that one chunk and its state are durable."""
-        for is_state in (False, True):
-            self._durable_hashes.pop(checkpoint_key(chunk_hash, is_state), None)
+        """Forget that one chunk and its window are durable."""
+        for is_window in (False, True):
+            self._durable_hashes.pop(checkpoint_key(chunk_hash, is_window), None)
 
     def _take(self, stage: Stage, *, reused_only: bool = False) -> Checkpoint | None:
         line = self._lines[stage]
@@ -457,24 +450,3 @@ class CheckpointQueue:
 def _longest(backlogs: Counter[str], newcomer: str) -> str:
     """Return the tenant with the longest backlog. A tie goes against the tenant whose chunk has just been added."""
     return max(backlogs, key=lambda owner: (backlogs[owner], owner == newcomer))
-
-
-class SettlementJoin:
-    """Combines the two settlements of a range `with_state`, because the engine expects one for each range."""
-
-    def __init__(self) -> None:
-        self._first_halves: dict[CheckpointRange, list[Settlement]] = {}
-
-    def add(self, settlement: Settlement) -> bool | None:
-        """Return whether all of the range is durable, or None while its other checkpoint is pending."""
-        token_range = settlement.range
-        if not token_range.with_state:
-            return settlement.outcome.durable
-        waiting = self._first_halves.setdefault(token_range, [])
-        if not waiting or waiting[0].is_state == settlement.is_state:  # A range may be enqueued several times.
-            waiting.append(settlement)
-            return None
-        other = waiting.pop(0)
-        if not waiting:
-            del self._first_halves[token_range]
-        return other.outcome.durable and settlement.outcome.durable

@@ -11,25 +11,29 @@ from segue_worker.engines.base import CheckpointRange
 
 
 class RecentChunks(OrderedDict[str, CheckpointRange]):
-    """Up to `max_chunks` ranges by chunk hash, from the least to the most recently used."""
+    """Up to `max_chunks` ranges by chunk hash, from the least to the most recently used.
 
-    def __init__(self, max_chunks: int) -> None:
+    `window_chunks` is the number of chunks that the longest window of a sparse layer group spans.
+    """
+
+    def __init__(self, max_chunks: int, window_chunks: int = 1) -> None:
         super().__init__()
         self._max_chunks = max_chunks
+        self._window_chunks = window_chunks
         self._prompt_ends: LRUCache[str, None] = LRUCache(max(1, max_chunks))
 
     def add(self, token_range: CheckpointRange) -> None:
         known = self.pop(token_range.hash, token_range)
-        self[token_range.hash] = known if known.with_state else token_range
+        self[token_range.hash] = known if known.with_window else token_range
         if len(self) > self._max_chunks:
             self.popitem(last=False)
 
     def mark_prompt_end(self, chunk_hash: str) -> None:
-        """Note the chunk at which a prompt leaves its recurrent state. The chunk may be added later."""
+        """Note the chunk at which a prompt leaves its window. The chunk may be added later."""
         self._prompt_ends[chunk_hash] = None
 
     def take_prefixes(self) -> list[CheckpointRange]:
-        """Remove and return whole prefixes, the most recent first, without superseded tails and states."""
+        """Remove and return whole prefixes, the most recent first, without superseded tails and windows."""
         taken: dict[str, CheckpointRange] = {}
         while self:
             prefix = [self.popitem()[1]]
@@ -38,9 +42,10 @@ class RecentChunks(OrderedDict[str, CheckpointRange]):
             while parent := self.pop(prefix[-1].parent, None):
                 prefix.append(parent)
             taken |= {chunk.hash: chunk for chunk in reversed(prefix)}
-            # The next turn continues from the last state, or from the prompt's if the answer comes back rewritten.
-            # Each slice of the answer has left a state between these two.
-            earlier = [chunk for chunk in prefix if chunk.with_state][1:]
-            for chunk in sorted(earlier, key=lambda chunk: chunk.hash not in self._prompt_ends)[1:]:
-                taken[chunk.hash] = replace(chunk, with_state=False)
+            # The next turn continues from the last window, or from the prompt's if the answer comes back rewritten.
+            # A long answer has left more windows between these two.
+            windows, span = [chunk for chunk in prefix if chunk.with_window], self._window_chunks
+            prompt_end = next((at for at, chunk in enumerate(windows) if at and chunk.hash in self._prompt_ends), span)
+            for chunk in windows[span:prompt_end] + windows[prompt_end + span :]:
+                taken[chunk.hash] = replace(chunk, with_window=False)
         return list(taken.values())

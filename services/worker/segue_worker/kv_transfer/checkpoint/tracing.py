@@ -1,7 +1,7 @@
 """Records a `worker.checkpoint` span for each chunk, in the trace of the request that computed it.
 
 The span lasts from `enqueue` until the chunk is durable or dropped, so it may outlive the request. `segue.bytes` is 0
-if the chunk was already in RAM or was captured on behalf of another request. A recurrent state has a span of its own.
+if the chunk was already in RAM or was captured on behalf of another request. A chunk's window has a span of its own.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ class CheckpointTracer:
     def __init__(self) -> None:
         self._open: dict[tuple[int, str], _OpenSpan] = {}
 
-    def start(self, token_range: CheckpointRange, *, is_state: bool) -> None:
+    def start(self, token_range: CheckpointRange, *, is_window: bool) -> None:
         """Open the span of an enqueued range."""
         if token_range.traceparent:
-            self._open[token_range.sequence_id, checkpoint_key(token_range.hash, is_state)] = _OpenSpan(time.time_ns())
+            self._open[token_range.sequence_id, checkpoint_key(token_range.hash, is_window)] = _OpenSpan(time.time_ns())
 
     def record_capture(self, checkpoint: Checkpoint) -> None:
         """Note how many bytes were captured for a checkpoint."""

@@ -5,7 +5,7 @@ the engine computes whatever is missing.
 
 Sliding-window groups load only the chunks near the end of the prefix. When a restore stops early, the window of the
 shorter prefix is therefore still missing. The manager plans again for the position it reached, until a plan succeeds
-or no chunk is left. With recurrent state, it goes back to the last chunk that has a state.
+or no chunk is left. With sparse layer groups, it goes back to the last chunk whose windows are stored.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from segue.continuation.layout import restorable_chunks
 from segue.continuation.tenancy import owner
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import AssignmentId, Offer, Tier, TierTokens
@@ -61,11 +62,11 @@ class _Restore:
 class RestoreManager:
     """Runs one task per restore. `engine` selects the chunks, and `restorer` fetches and loads one plan.
 
-    `state_groups` names the model's layer groups of recurrent state.
+    `sparse_groups` is that of the model's `Layout`.
     """
 
-    def __init__(self, engine: KVConnector, restorer: Restorer, state_groups: Collection[str]) -> None:
-        self._state_groups = frozenset(state_groups)
+    def __init__(self, engine: KVConnector, restorer: Restorer, sparse_groups: Mapping[str, int]) -> None:
+        self._sparse_groups = sparse_groups
         self._engine = engine
         self._restorer = restorer
         self._running: dict[AssignmentId, _Restore] = {}
@@ -119,12 +120,13 @@ class RestoreManager:
         while True:
             outcome = await self._attempt(restore, chunks)
             # Always dropping the last chunk guarantees that the loop ends.
-            reached = [entry for entry in chunks[:-1] if entry.chunk.end <= outcome.boundary]
-            while reached and not _listed_groups(reached[-1]) >= self._state_groups:
-                reached.pop()
-            chunks = tuple(reached)
+            chunks = self._restorable(tuple(entry for entry in chunks[:-1] if entry.chunk.end <= outcome.boundary))
             if outcome.end in (RestoreEnd.DONE, RestoreEnd.STOPPED) or not chunks:
                 return outcome
+
+    def _restorable(self, chunks: tuple[ChunkEntry, ...]) -> tuple[ChunkEntry, ...]:
+        count = restorable_chunks(self._sparse_groups, len(chunks), lambda at, name: name in _listed_groups(chunks[at]))
+        return chunks[:count]
 
     async def _attempt(self, restore: _Restore, chunks: tuple[ChunkEntry, ...]) -> RestoreOutcome:
         offer = restore.offer

@@ -47,10 +47,11 @@ async def prefilled_ranges(driver: Driver, host: ScriptedHost, tokens: int) -> l
     return [event.range for event in run.events_of(RangeCompleted)]
 
 
-@pytest.mark.parametrize(("window", "skipped_pages"), [(3 * PAGE, 5), (STATE_WINDOW, 0)])
+@pytest.mark.parametrize(("window", "skipped_pages"), [(3 * PAGE, 0), (11 * PAGE, 5), (STATE_WINDOW, 0)])
 async def test_a_load_points_at_its_pages_within_each_object(window: int, skipped_pages: int) -> None:
     async with scripted(make_ready((None, window))) as (driver, host):
-        run, (_, last) = plan(driver, 512)
+        run, loads = plan(driver, 512)
+        last = next(load for load in loads if len(load.ranges) == 2)
         full, partial = objects = objects_of(driver, last)
         full.array(PAGES_TENSOR)[0], partial.array(PAGES_TENSOR)[skipped_pages] = 1, 2
         loading = asyncio.create_task(driver.engine.load(run.assignment, last, objects))

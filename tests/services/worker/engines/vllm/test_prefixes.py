@@ -54,7 +54,7 @@ def test_advertised_prefixes_are_usable_under_any_order_of_eviction(windows, rng
         index.apply(dict.fromkeys(names, job.keys), {})
         index.extend(job)
         before = advertised()
-        boundaries = page_boundaries(job.chunking, 0, job.computed)
+        boundaries = page_boundaries(info.layout.chunking, 0, job.computed)
         assert before >= {digest for end, digest in hashes.items() if end in boundaries or end % 256 == 0}
         evict(min(len(cached), rng.randrange(4)))
         assert advertised() == {digest for digest in before if needs[digest] <= cached}
@@ -97,11 +97,11 @@ def test_few_positions_inside_chunks_are_advertised() -> None:
 
 
 def test_a_turn_end_whose_window_is_evicted_is_not_advertised() -> None:
-    job = computed_job([0] * 1_000)
+    job = computed_job([0] * 1_024)
     index, (_, window) = indexed(job, (None, 64))
     index.apply({}, {window: job.keys[-1:]})
     index.announce_end(job)
-    assert max(advertised_tails(index)) == 960
+    assert {prefix.end for prefix in index.changes_since(None).added} == {256, 512, 768}
 
 
 def test_a_prefill_that_stops_in_the_middle_can_checkpoint_its_tail() -> None:

@@ -84,7 +84,7 @@ async def test_a_full_queue_drops_chunks_at_once_and_a_drain_retries_them(start_
     # The chunks were never captured, so the engine has to announce them again.
     announced_again = deque(worker.model.ranges(PROMPT)[2:])
 
-    def backfill(failed):
+    def backfill(failed, _skip):
         return [announced_again.popleft() for each in list(announced_again) if each.start <= failed.start]
 
     worker.engine.backfill = backfill
@@ -121,7 +121,7 @@ async def test_a_chunk_that_is_no_longer_resident_orphans_its_descendants(start_
     assert await worker.drain() == 4
     assert len(worker.files()) == 2 * 4, "an orphan is still cached"
     assert worker.engine.outcomes(ranges) == [True, False, False, False, False]
-    assert (worker.counts.checkpoint.dropped["not_resident"], worker.counts.checkpoint.dropped["orphan"]) == (1, 3)
+    assert (worker.counts.checkpoint.dropped["evicted"], worker.counts.checkpoint.dropped["orphan"]) == (1, 3)
     assert len(await worker.lookup()) == 1
     await worker.save()
 
@@ -130,6 +130,7 @@ async def test_a_copy_that_is_offered_while_an_upload_finds_none_is_saved(start_
     worker = await start_worker()
     evicted = model.ranges(PROMPT[:256])
     worker.engine.compute(evicted)
+    worker.checkpointer._capture = AsyncMock()  # As if RAM had no room before the upload.
     capture_resident = worker.engine.capture
     worker.engine.capture = lambda source, targets: None if source in evicted else capture_resident(source, targets)
     with stalled(worker.engine, "capture", when=lambda *_: worker.counts.checkpoint.uploading) as upload_is_capturing:

@@ -55,10 +55,6 @@ class QueueMachine(RuleBasedStateMachine):
         for checkpoint in self.queue.overdue(self.now, 10):
             self.settled += self.queue.settle(checkpoint, Outcome.TIMED_OUT)
 
-    @rule(path=st.text("ab", min_size=1, max_size=3))
-    def evict(self, path):
-        self.settled += self.queue.drop_evicted(chunk(path, owner=path[0]))
-
     @rule(limit=st.integers(1, 5), stored_chunks=st.integers(0, 5), unavailable=st.booleans())
     def look_up(self, limit, stored_chunks, unavailable):
         chain = self.queue.start_lookup(limit)

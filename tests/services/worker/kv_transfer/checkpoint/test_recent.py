@@ -9,8 +9,17 @@ from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, Model,
 def test_the_latest_prefix_goes_first_with_its_last_two_states_and_the_oldest_is_forgotten():
     model, recent = Model(), RecentChunks(max_chunks=6)
     oldest, older = (model.ranges(random_tokens(512, seed)) for seed in range(2))
-    latest = [replace(chunk, with_state=True) for chunk in model.ranges(PROMPT[:1_024])]
-    for chunk in (*oldest, *older, *latest, replace(latest[-1], with_state=False)):
+    latest = [replace(chunk, with_window=True) for chunk in model.ranges(PROMPT[:1_024])]
+    for chunk in (*oldest, *older, *latest, replace(latest[-1], with_window=False)):
         recent.add(chunk)
-    assert recent.take_prefixes() == [*(replace(chunk, with_state=False) for chunk in latest[:2]), *latest[2:], *older]
+    assert recent.take_prefixes() == [*(replace(chunk, with_window=False) for chunk in latest[:2]), *latest[2:], *older]
     assert not recent
+
+
+def test_windows_of_several_chunks_are_taken_whole():
+    recent = RecentChunks(max_chunks=8, window_chunks=2)
+    chunks = Model().ranges(random_tokens(8 * 256))
+    recent.mark_prompt_end(chunks[2].hash)
+    for chunk in chunks:
+        recent.add(replace(chunk, with_window=True))
+    assert [chunk.end // 256 for chunk in recent.take_prefixes() if chunk.with_window] == [2, 3, 7, 8]

@@ -8,7 +8,7 @@ import mmap
 import random
 import secrets
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from segue.chunks.cost import CostMeter, ReadCost
@@ -133,7 +133,7 @@ class FakeEngine:
     def capture(self, token_range: CheckpointRange, targets: Mapping[str, ObjectView]) -> Collection[str] | None:
         groups = self.resident.get(token_range.hash)
         # Like the paged engine, this one refuses a settled range even while its KV cache is resident.
-        if groups is None or any(settled == token_range for settled, _ in self.settled):
+        if groups is None or any(settled == token_range and not settled.with_window for settled, _ in self.settled):
             return None
         self.captures[token_range.hash] += 1
         filled = [name for name in targets if name in groups]
@@ -146,10 +146,7 @@ class FakeEngine:
     def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
         self.settled.append((token_range, durable))
 
-    def take_evicted(self) -> Sequence[CheckpointRange]:
-        return ()
-
-    def backfill(self, failed: CheckpointRange) -> Sequence[CheckpointRange]:
+    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> Sequence[CheckpointRange]:
         return ()
 
 

@@ -11,7 +11,7 @@ from segue_worker.engines.vllm.host.protocol import HostStartError
 
 REQUIRED: Mapping[str, Any] = {
     "enable_prefix_caching": True,
-    "prefix_cache_retention_interval": None,  # Cache every sliding-window block, so that it can be captured.
+    "prefix_cache_retention_interval": None,  # The host keeps windows sparse itself; see `retention`.
     "scheduling_policy": "priority",  # Resumed requests go first.
     "skip_tokenizer_init": True,  # vLLM sees only token ids, and a model's own tokenizer may be missing or be code.
     "language_model_only": True,  # Requests have no images, so a vision encoder would only take memory.

@@ -82,6 +82,7 @@ class PageCache:
         self._cache_groups = cache_groups
         self._written: set[int] = set()
         self._unwritten: dict[int, BlockName] = {}  # Cached blocks that `take_unwritten` has not returned yet.
+        self._kept: set[int] = set()  # Cached blocks from which some request has started, or is likely to.
         self._held: defaultdict[int, list[int]] = defaultdict(list)
         self._doubtful: set[int] = set()  # Holders whose pins may not add up to a usable prefix.
         self._waiting: deque[Load | Capture] = deque()
@@ -91,12 +92,11 @@ class PageCache:
     # --- Pins ---
 
     def pin(self, command: Pin) -> None:
-        found: list[int | None] = []
-        for group, keys in command.pages.items():
-            found += self._pool.find_pages(self._cache_groups[group], keys)
+        found = self._find(command.pages)
         blocks = [block for block in found if block is not None]
         if len(blocks) < len(found):
             self._doubtful.add(command.holder)
+        self._kept.update(blocks)
         self.hold(command.holder, blocks)
 
     def hold(self, holder: int, blocks: Sequence[int]) -> None:
@@ -119,6 +119,19 @@ class PageCache:
         held = self._held[holder]
         self._pool.unpin([block for block in held if block not in needed])
         self._held[holder] = [block for block in held if block in needed]
+
+    # --- Retention ---
+
+    def keep(self, pages: PageKeys) -> None:
+        """Protect those of the pages that are cached from `discard`, though not from eviction."""
+        self._kept.update(block for block in self._find(pages) if block is not None)
+
+    def discard(self, pages: PageKeys) -> None:
+        """Remove pages from the prefix cache, so that vLLM reuses their blocks first, unless they were ever kept."""
+        blocks = [block for block in self._find(pages) if block is not None and block not in self._kept]
+        self._pool.pin(blocks)  # A free block gets a new place in the order of eviction only when it is freed again.
+        self._pool.evict(blocks)
+        self._pool.unpin(blocks)
 
     # --- Jobs with NaN logits ---
 
@@ -228,11 +241,14 @@ class PageCache:
             self._changed[name] = None
             # vLLM reuses the oldest of equal blocks, but the worker expects later jobs to share the one that is in use.
             if (oldest := self._pool.find(name)) is not None and oldest != block:
+                if oldest in self._kept:
+                    self._kept.add(block)
                 self._pool.evict_unused([oldest])
 
     def on_evicting(self, block: int) -> None:
         """Record that vLLM is about to discard a block's contents."""
         self._written.discard(block)
+        self._kept.discard(block)
         if (name := self._pool.name_of(block)) is not None:
             self._changed[name] = None
 
@@ -245,6 +261,9 @@ class PageCache:
                 (cached if self._find_written(group, [key]) else evicted).setdefault(group, []).append(key)
         self._changed.clear()
         return cached, evicted
+
+    def _find(self, pages: PageKeys) -> list[int | None]:
+        return [block for group in pages for block in self._pool.find_pages(self._cache_groups[group], pages[group])]
 
     def _find_written(self, group: str, keys: Sequence[bytes]) -> dict[BlockName, int]:
         """Return all blocks of these pages, or none if any is missing."""

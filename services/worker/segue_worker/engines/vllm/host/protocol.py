@@ -220,8 +220,7 @@ class Submit:
 
     Attributes:
         root: The parent of the first page key: a one-way hash of the tenant's salt, `KEY_BYTES` long.
-        shared_tokens: The prefix that other workers have computed too. Prefill leaves a recurrent state at its last
-            chunk boundary, and at that of the input.
+        shared_tokens: The prefix that other workers have computed too. Prefill leaves windows at its end.
         keys: The keys of the input's first pages. The host computes only those that follow.
         output_tokens: The new tokens that are reserved, or None for all. After them, the job waits for a `Grow`.
     """

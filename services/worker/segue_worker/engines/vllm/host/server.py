@@ -38,6 +38,7 @@ from segue_worker.engines.vllm.host.internals.config import (
 from segue_worker.engines.vllm.host.internals.core import Core, Rows, start_engine, watch_ranks
 from segue_worker.engines.vllm.host.model import check_model
 from segue_worker.engines.vllm.host.pages import BlockName, Copy, PageCache
+from segue_worker.engines.vllm.host.retention import WindowRetention
 from segue_worker.engines.vllm.host.sampling import ENGINE_ARGUMENTS, Translator
 
 _BLOCKED_RETRY_S = 0.002  # The pause between steps while every job waits for its grammar or for blocks.
@@ -49,7 +50,7 @@ _SWITCH_INTERVAL_S = 0.0005
 class _Job:
     submit: protocol.Submit
     request: Any
-    started: bool = False
+    retention: WindowRetention | None = None  # Set when it starts.
     ended: protocol.Ended | None = None  # Set if the host has ended it, and not vLLM.
     had_nan: bool = False
     prefilled: bool = False
@@ -108,6 +109,7 @@ class Server:
         model = self._ranks.attach(config.parallel_config.world_size, memory_fd)
         self._core = core = Core(engine, model)
         self._translator = Translator(config, engine, Path(start.tokenizer) if start.tokenizer else None)
+        self._layout = model.layout
         self._pages = PageCache(core.pool, model.cache_groups)
         self._lock = threading.Lock()
         # The worker's admission bounds this queue.
@@ -239,9 +241,11 @@ class Server:
         for job_id, start, _ in rows:
             job = self._jobs[job_id]
             job.steps_in_flight += 1
-            if not job.started:
-                job.started = True
-                self._events.append(protocol.Started(job_id, start, self._core.shared_tokens(job.request)))
+            if job.retention is None:
+                shared = self._core.shared_tokens(job.request)
+                job.retention = WindowRetention(self._layout, start, shared, len(job.submit.tokens))
+                self._pages.keep(self._core.pool.keys_of(job.request, job.retention.first_pages()))
+                self._events.append(protocol.Started(job_id, start, shared))
                 self._pages.release(job_id)  # vLLM holds the job's blocks until it ends.
         self._report()
 
@@ -251,10 +255,19 @@ class Server:
         self._pages.on_written({**step.blocks, **self._pages.take_unwritten()})
         if step.rows:
             self._count_rows(step)
+            self._retain_windows(step)
         if outputs := [self._translator.output(self._jobs[job].submit, output) for job, output in sampled.items()]:
             self._events.append(protocol.Sampled(outputs))
         self._ending += (self._jobs[job] for job in finished)
         self._report()
+
+    def _retain_windows(self, step: _Step) -> None:
+        for job_id, _, end in step.rows:
+            request, retention = self._jobs[job_id].request, self._jobs[job_id].retention
+            # The rows may include rejected draft tokens.
+            if retention and (sorted_pages := retention.advance(min(end, request.num_tokens - 1))):
+                self._pages.keep(self._core.pool.keys_of(request, sorted_pages[0]))
+                self._pages.discard(self._core.pool.keys_of(request, sorted_pages[1]))
 
     def _count_rows(self, step: _Step) -> None:
         prefill_rows = decode_rows = 0
@@ -292,6 +305,8 @@ class Server:
         for job in [job for job in self._ending if not job.steps_in_flight]:
             self._ending.remove(job)
             del self._jobs[job.submit.job]
+            if job.retention:
+                self._pages.keep(self._core.pool.keys_of(job.request, job.retention.last_pages()))
             if job.had_nan and (blocks := self._pages.end_quarantine(job.submit.job)):
                 # Some kernels multiply unused slots by zero, so the NaN would spread to the blocks' next users.
                 # Only the steps thread gets here, because it reports as soon as a job's last step is done.

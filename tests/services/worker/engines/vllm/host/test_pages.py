@@ -9,7 +9,7 @@ from segue_worker.engines.vllm.host.protocol import Capture, Copied, Load, Pin
 
 
 class Pool:
-    """Has one block per page, and evicts nothing."""
+    """Has one block per page, and evicts nothing by itself."""
 
     def __init__(self, size: int) -> None:
         self.size = size
@@ -44,6 +44,9 @@ class Pool:
 
     def unpin(self, blocks: Sequence[int]) -> None:
         self.references.subtract(blocks)
+
+    def evict(self, blocks: Iterable[int]) -> None:
+        self.cached = {name: block for name, block in self.cached.items() if block not in blocks}
 
     def count_unused(self, blocks: Iterable[int]) -> int:
         return sum(not self.references[block] for block in blocks)
@@ -111,3 +114,13 @@ def test_a_failed_load_caches_and_holds_nothing() -> None:
     assert begin(cache, pool, *map(load, range(20))) == [Copy] * 16
     assert [cache.finish_copy("Xid 79") for _ in range(16)] == [Copied(page, (), "Xid 79") for page in range(16)]
     assert not pool.cached and pool.spare_blocks() == 100
+
+
+def test_a_job_cannot_discard_a_page_that_another_has_pinned_or_kept() -> None:
+    cache = PageCache(pool := Pool(100), {"window": (0,)})
+    pool.cached = {(0, key): block for block, key in enumerate((b"pinned", b"kept", b"neither"))}
+    cache.pin(Pin(1, {"window": [b"pinned"]}))
+    cache.release(1)
+    cache.keep({"window": [b"kept", b"absent"]})
+    cache.discard({"window": [b"pinned", b"kept", b"neither", b"absent"]})
+    assert list(pool.cached) == [(0, b"pinned"), (0, b"kept")] and not +pool.references

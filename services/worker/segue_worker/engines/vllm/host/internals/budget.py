@@ -18,9 +18,6 @@ from segue_worker.engines.vllm.host.internals.names import require
 from segue_worker.engines.vllm.host.needs import BlockNeeds, GroupNeeds
 from segue_worker.engines.vllm.host.protocol import ModelDescription
 
-# A job keeps this much of a shorter sliding window, so that a chunk is still whole for a while after its last token.
-_MIN_WINDOW_CHUNKS = 2
-
 
 class BlockBudget:
     """The blocks that the running requests may still take. Use it under the scheduler's lock.
@@ -159,12 +156,6 @@ class BlockBudget:
             return GroupNeeds(group.name, 1, size, 2, 1 + self._steps_in_flight, kept_tokens=1, scratch_blocks=drafts)
         if group.window is None:
             return GroupNeeds(group.name, 1, size)
-        extra = 0
-        if group.window > self._scheduler.block_size:  # Otherwise only the end of each page is stored.
-            extra = max(0, _MIN_WINDOW_CHUNKS * group.chunking.chunk_tokens - group.window)
-        skipped = manager.get_num_skipped_tokens
-        manager.get_num_skipped_tokens = lambda computed: max(0, skipped(computed) - extra)
-        manager.max_admission_blocks_per_request += math.ceil(extra / size)
         context: int = self._scheduler.max_model_len
         kept = context - manager.get_num_skipped_tokens(context)
         decode = math.ceil((kept + 1 + self._steps_in_flight + self._lookahead) / size) + 1

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id, make_block_hash_with_group_id
 
 from segue_worker.engines.vllm.host.internals.names import patch, require
-from segue_worker.engines.vllm.host.protocol import KEY_BYTES, ModelDescription, page_keys, stored_blocks
+from segue_worker.engines.vllm.host.protocol import KEY_BYTES, ModelDescription, PageKeys, page_keys, stored_blocks
 
 _OFFSET_BYTES = 4
 
@@ -54,6 +54,11 @@ class VllmBlockPool:
         request.block_hashes[:] = self._hashes(first_keys, unit)
         patch(request, "_block_hasher", new_hashes)
         request.update_block_hashes()
+
+    def keys_of(self, request: Any, pages: Mapping[str, Iterable[int]]) -> PageKeys:
+        """Return the keys of a request's pages, which are given as indices by layer group name."""
+        hashes, step = request.block_hashes, self._page_size // self._pool.hash_block_size
+        return {group: [hashes[index * step][:KEY_BYTES] for index in indices] for group, indices in pages.items()}
 
     def observe(self, on_cached: Callable[[int], None], on_evicting: Callable[[int], None]) -> None:
         """Report each block after it has entered the prefix cache, and just before it leaves.

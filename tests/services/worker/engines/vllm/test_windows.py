@@ -1,4 +1,4 @@
-"""A recurrent state is checkpointed only where a later request is likely to continue, and is reused only there."""
+"""Windows and recurrent states are checkpointed only where a later request is likely to continue."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PAGE = 400
 
 
 class Hybrid:
-    """An engine whose host leaves a state at the end of every page, which is the most that vLLM would."""
+    """An engine whose host keeps the window or state of every page, which is the most that vLLM would."""
 
     def __init__(self, driver: Driver, host: ScriptedHost) -> None:
         self.engine, self.driver, self._host = driver.engine, driver, host
@@ -54,13 +54,14 @@ class Hybrid:
 
 @pytest.fixture
 async def hybrid(request: pytest.FixtureRequest) -> AsyncIterator[Hybrid]:
-    ready = make_ready((None, STATE_WINDOW), page=getattr(request, "param", PAGE))
+    window, page = getattr(request, "param", (STATE_WINDOW, PAGE))
+    ready = make_ready((None, window), blocks=1_000, page=page)
     async with scripted(ready) as (driver, host):
         yield Hybrid(driver, host)
 
 
 def states(ranges: Sequence[CheckpointRange]) -> list[int]:
-    return [token_range.end for token_range in ranges if token_range.with_state]
+    return [token_range.end for token_range in ranges if token_range.with_window]
 
 
 async def test_a_turn_stores_every_chunk_but_only_the_states_at_the_end_of_its_prompt_and_its_answer(
@@ -98,10 +99,10 @@ async def test_only_boundaries_with_a_state_are_advertised_and_reused(hybrid: Hy
     assert hybrid.driver.reserve(prompt(1_700)).reservation.cached_tokens == 800
 
 
-@pytest.mark.parametrize("hybrid", [96], indirect=True)
+@pytest.mark.parametrize("hybrid", [(STATE_WINDOW, 96)], indirect=True)
 async def test_with_small_pages_a_state_is_stored_at_the_end_of_a_chunk_and_never_in_a_tail(hybrid: Hybrid) -> None:
     ranges = await hybrid.turn(prompt(800))
-    assert [(token_range.end, token_range.with_state) for token_range in ranges] == [(288, False), (576, True)]
+    assert [(token_range.end, token_range.with_window) for token_range in ranges] == [(288, False), (576, True)]
     assert await hybrid.capture(ranges[1]) == {hybrid.full: 3, hybrid.state: 1}
 
 
@@ -120,3 +121,47 @@ async def test_a_request_waits_for_a_restore_only_if_it_can_use_its_state(hybrid
     assert len(leader.reservation.chunks_to_restore) == 3
     driver.submit(driver.reserve(earlier[:common] + prompt(100, seed=1)))
     assert hybrid.engine.stats().coalesced_jobs == waits
+
+
+async def test_a_long_answer_leaves_a_state_at_intervals(hybrid: Hybrid) -> None:
+    assert states(await hybrid.turn(prompt(500), output=3_000)) == [400, 1_600, 2_800, 3_200]
+
+
+THREE_CHUNKS = pytest.mark.parametrize("hybrid", [(600, 32)], indirect=True)
+
+
+@THREE_CHUNKS
+async def test_a_boundary_adds_its_window_to_earlier_chunks_unless_another_boundary_has(hybrid: Hybrid) -> None:
+    ranges = await hybrid.turn(prompt(1_600), output=300)
+    assert {token_range.end for token_range in ranges} == set(range(256, 1_900, 256))
+    assert states(ranges) == [1_024, 1_280, 1_536, 1_792]
+    assert await hybrid.capture(ranges[-1]) == {hybrid.full: 8, hybrid.state: 8}
+    assert states(await hybrid.turn(prompt(1_600) + prompt(500, seed=1), cached=1_600)) == [1_792, 2_048]
+
+
+@THREE_CHUNKS
+async def test_a_shared_prefix_gains_its_whole_window(hybrid: Hybrid) -> None:
+    system = prompt(1_100)
+    assert states(await hybrid.turn(system + prompt(1_000, seed=1))) == [1_536, 1_792, 2_048]
+    second = await hybrid.turn(system + prompt(1_000, seed=2), shared=1_088)
+    assert states(second) == [512, 768, 1_024, 1_536, 1_792, 2_048]
+
+
+@THREE_CHUNKS
+async def test_a_window_that_vllm_has_evicted_in_part_is_not_stored(hybrid: Hybrid) -> None:
+    tokens = prompt(2_100)
+    for token_range in await hybrid.turn(tokens):
+        hybrid.engine.settle_checkpoint(token_range, durable=False)
+    await hybrid.evict_states([hybrid.keys[1_500 // 32]])
+    run = hybrid.driver.submit(hybrid.driver.reserve(tokens, max_new_tokens=1))
+    job = (await hybrid._host.take(protocol.Submit)).job
+    await hybrid._host.report(protocol.Started(job, 2_080), protocol.Prefilled(job, 2_100, 20), sampled(job, 7))
+    await hybrid._host.report(protocol.Ended(job, FinishReason.LENGTH), protocol.Released(job))
+    assert not (await hybrid.driver.finish(run)).ranges
+
+
+@pytest.mark.parametrize("hybrid", [(100, 32)], indirect=True)
+async def test_of_a_window_shorter_than_a_chunk_only_its_pages_are_stored(hybrid: Hybrid) -> None:
+    ranges = await hybrid.turn(prompt(900))
+    assert states(ranges) == [768]
+    assert await hybrid.capture(ranges[-1]) == {hybrid.full: 8, hybrid.state: 4}
