@@ -12,7 +12,6 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from segue.continuation.chunking import TAIL_TOKENS
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, worker_pb2_grpc
 from segue.controller.catalog_facts import ChunkEntry, Replica
 from segue.controller.protocol import (
@@ -150,7 +149,7 @@ class ModelWorker(Worker):
 
     async def wait_until_stored(self, turn: Turn) -> tuple[ChunkEntry, ...]:
         await self.wait_idle()
-        unit = max(TAIL_TOKENS, self.engine.describe().page_size)
+        unit = max(self.engine.describe().layout.chunking.tail_tokens, self.engine.describe().page_size)
         end = (len(turn.tokens) - 1) // unit * unit
         async for _ in poll(f"{end} tokens are stored", TIMEOUT_S):
             if (chain := await self.lookup(turn)) and chain[-1].chunk.end >= end:

@@ -173,13 +173,13 @@ def model(case: Case, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 async def conversation(case: Case, model: Path, tmp_path_factory: pytest.TempPathFactory) -> Conversation:
-    """The first answer completes a chunk. It also completes a tail, unless the model has recurrent state."""
+    """The first answer completes a chunk. It also completes a tail, if the model has only full attention."""
     text = PromptGenerator(model, seed=17)
     if STATE_WINDOW in case.groups:
         stored_tokens, new_tokens = 2 * case.chunk_tokens, 12
         messages = [text.prompt(stored_tokens - 9), text.continuation(2)]
     else:
-        stored_tokens, new_tokens = 800, 38
+        stored_tokens, new_tokens = 768 if any(case.groups) else 800, 38
         messages = [text.prompt(765), text.continuation(20)]
     if case.build is VLLM_032_V1:
         answers = await answers_in_plain_vllm(model, messages, new_tokens, tmp_path_factory.mktemp("plain"))

@@ -33,10 +33,9 @@ class VllmWorker(ModelWorker):
         await until(lambda: not self.engine.stats().largest_group.resident)
 
     async def wait_until_stored(self, turn: Turn) -> tuple[ChunkEntry, ...]:
-        """Also wait for the last chunk's recurrent state, which may be stored after its other objects."""
-        groups = len(self.engine.describe().layout.groups)
-        async for _ in poll("the last chunk has all its layer groups", TIMEOUT_S):
-            if len((chain := await super().wait_until_stored(turn))[-1].chunk.receipts) >= groups:
+        """Also wait for the windows at the turn's end, which may be stored after the other objects of their chunks."""
+        async for _ in poll("the last chunk has all its windows", TIMEOUT_S):
+            if self.engine.describe().model.restorable(chain := await super().wait_until_stored(turn)) == len(chain):
                 break
         return chain
 
