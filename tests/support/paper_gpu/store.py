@@ -84,10 +84,12 @@ class MemoryStore(NullStorage):
         return RestoreOutcome(RestoreEnd.DONE, plan.boundary)
 
     async def _capture(self, token_range: CheckpointRange) -> None:
+        layout = self._engine.describe().layout
         targets = {
             group.name: begin_object(object_metadata(token_range, group), group, token_range.tokens, self._allocate)
-            for group in self._engine.describe().layout.groups
-            if (token_range.with_state or not group.recurrent) and (token_range.hash, group.name) not in self.objects
+            for group in layout.groups
+            if (token_range.with_window or group.name not in layout.sparse_groups)
+            and (token_range.hash, group.name) not in self.objects
         }
         filled = await asyncio.to_thread(self._engine.capture, token_range, targets)
         if filled is not None:

@@ -134,9 +134,12 @@ async def test_events_follow_the_documented_order(driver: Driver) -> None:
     assert run.events[-1] == JobEnded(run.assignment, FinishReason.LENGTH)
     assert (run.computed_tokens, len(run.tokens)) == (500, 24 + page)
     assert all(len(event.logprobs) == len(event.tokens) for event in run.events_of(TokensGenerated))
-    assert [(chunk.start, chunk.end) for chunk in run.ranges] == [(0, 256), (256, 512), (512, 512 + page)]
+    chunks = {chunk.hash: (chunk.start, chunk.end) for chunk in run.ranges}  # One that gains a window is repeated.
+    tails = [] if driver.info.layout.sparse_groups else [(512, 512 + page)]
+    assert list(chunks.values()) == [(0, 256), (256, 512), *tails]
+    assert len(run.ranges) == len(chunks) or any(chunk.with_window for chunk in run.ranges)
     expected = stored_chain(driver.info.model, prompt(500) + run.tokens[:-1])
-    assert [chunk.hash for chunk in run.ranges] == [entry.chunk.hash for entry in expected]
+    assert list(chunks) == [entry.chunk.hash for entry in expected]
 
 
 async def test_a_job_waits_at_the_end_of_its_reservation_and_continues_when_that_grows(driver: Driver) -> None:
@@ -373,8 +376,10 @@ async def test_captured_chunks_replace_prefill_on_another_engine(
     driver: Driver, new_driver, available_chunks: int, restored_tokens: int
 ) -> None:
     tokens = prompt(900)
+    restored_tokens -= restored_tokens % driver.info.layout.chunking.tail_tokens
+    objects = await driver.checkpoint(await driver.generate(tokens[:513], 1))  # It leaves its windows at 512.
     original = await driver.generate(tokens, 8)
-    objects = await driver.checkpoint(original)
+    objects |= await driver.checkpoint(original)
 
     other, chain = await new_driver(), stored_chain(driver.info.model, tokens)
     run = other.reserve(tokens, 8, chain=chain)
@@ -417,7 +422,7 @@ async def test_overlapped_loads_restore_several_requests(driver: Driver, new_dri
     for tokens in prompts:
         original = await driver.generate(tokens, 8)
         objects |= await driver.checkpoint(original)
-        expected.append((original.tokens, len(tokens) % driver.info.page_size))
+        expected.append((original.tokens, len(tokens) % driver.info.layout.chunking.tail_tokens))
 
     other = await new_driver()
     runs = [other.reserve(tokens, 8, chain=stored_chain(other.info.model, tokens)) for tokens in prompts]
@@ -426,7 +431,7 @@ async def test_overlapped_loads_restore_several_requests(driver: Driver, new_dri
         *(other.load(run, [chunk], objects) for run, plan in zip(runs, plans, strict=True) for chunk in plan)
     )
     for run, tokens in zip(runs, prompts, strict=True):
-        end = len(tokens) - len(tokens) % other.info.page_size
+        end = len(tokens) - len(tokens) % other.info.layout.chunking.tail_tokens
         assert other.engine.finish_load(run.assignment, end) == end
         await other.finish(other.submit(run))
     assert [(run.tokens, run.computed_tokens) for run in runs] == expected

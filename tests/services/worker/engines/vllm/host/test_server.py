@@ -89,7 +89,7 @@ def prompt(length: int) -> tuple[int, ...]:
 
 def pages(host: Host, tokens: tuple[int, ...], chunk: int) -> protocol.PageKeys:
     keys = protocol.page_keys(ROOT, tokens[: (chunk + 1) * 256], PAGE)[chunk * 256 // PAGE :]
-    return dict.fromkeys(host.ready.model.cache_groups, keys)
+    return {group.name: keys[-(group.window or 256) // PAGE :] for group in host.ready.model.layout.groups}
 
 
 def offsets(host: Host, place: int) -> dict[str, int]:
@@ -123,7 +123,7 @@ def test_chunks_captured_at_the_first_chance_restore_the_same_answer(host: Host)
     job = submit(host, tokens, 12)
     steps = itertools.count(1)
     for chunk in range(4):
-        while not host.ask(capture(host, tokens, chunk), protocol.Copied).groups:
+        while len(host.ask(capture(host, tokens, chunk), protocol.Copied).groups) < (2 if chunk == 3 else 1):
             host.wait(protocol.Stepped, next(steps))
         assert host.events(protocol.Prefilled, job=job)[-1].end >= (chunk + 1) * 256
     expected = answer(host, job)
@@ -173,12 +173,19 @@ def test_an_ended_job_keeps_its_full_attention_pages_until_its_release(host: Hos
     host.ask(protocol.Release(job), protocol.Released)
 
 
-@pytest.mark.parametrize(("length", "blocks"), [(400, 13 + 13), (1200, 38 + 17)])
-def test_a_short_window_keeps_two_chunks_and_no_more(host: Host, length: int, blocks: int) -> None:
+@pytest.mark.parametrize(("length", "blocks"), [(400, 13 + 5), (1200, 38 + 5)])
+def test_a_job_holds_only_the_blocks_inside_its_window(host: Host, length: int, blocks: int) -> None:
     job = submit(host, prompt(length), 8)
     host.wait(Output, 4, job=job)
     assert 120 - host.updates[-1].free_blocks == blocks
     answer(host, job)
+
+
+def test_the_windows_that_a_long_prompt_has_passed_displace_no_other_prefix(host: Host) -> None:
+    answer(host, submit(host, prompt(513), 1))
+    answer(host, submit(host, prompt(2_000), 1))  # With all its windows, it would take 126 of the 120 blocks.
+    answer(host, job := submit(host, prompt(513), 1))
+    assert host.wait(protocol.Started, job=job).cached_tokens == 512
 
 
 def test_a_cancelled_job_ends_with_the_step_that_was_in_flight(host: Host) -> None:
@@ -199,20 +206,20 @@ def test_jobs_that_would_outgrow_the_cache_wait_instead_of_being_preempted(host:
 
 
 def test_loads_share_equal_pages_and_fail_when_the_cache_is_full(host: Host) -> None:
-    for length in (256, 256, *range(257, 264)):
+    for length in (256, 256, *range(257, 267)):
         host.ask(load(host, prompt(length)), protocol.Copied)
-    assert [bool(copied.groups) for copied in host.events(protocol.Copied)] == [True] * 8 + [False]
+    assert [bool(copied.groups) for copied in host.events(protocol.Copied)] == [True] * 11 + [False]
     host.ask(protocol.Release(0), protocol.Released)
 
 
 def test_loads_get_exactly_the_blocks_that_a_decoding_job_will_not_need(host: Host) -> None:
-    job = submit(host, prompt(20), 1700)  # It grows to 54 full-attention blocks and 18 for the window.
+    job = submit(host, prompt(20), 1700)  # It grows to 54 full-attention blocks and 6 for the window.
     host.wait(Output, job=job)
-    for length in (256, 257, 258, PAGE):
+    for length in range(256, 262):
         host.ask(load(host, prompt(length)), protocol.Copied)
     host.ask(protocol.Cancel(job), protocol.Released)
     host.ask(protocol.Release(0), protocol.Released)
-    assert [bool(copied.groups) for copied in host.events(protocol.Copied)] == [True, True, True, False]
+    assert [bool(copied.groups) for copied in host.events(protocol.Copied)] == [True] * 5 + [False]
 
 
 def test_a_load_that_fails_in_the_ranks_caches_nothing(host: Host) -> None:
@@ -234,7 +241,7 @@ def test_a_release_waits_for_the_load(host: Host) -> None:
     host.send(protocol.Release(0))
     first = host.ask(protocol.Release(-1), protocol.Released)
     os.kill(rank, signal.SIGCONT)
-    assert (first.holder, host.updates[-1].free_blocks) == (-1, 120 - 16)
+    assert (first.holder, host.updates[-1].free_blocks) == (-1, 120 - 12)
     host.wait(protocol.Released, holder=0)
 
 
