@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from segue.controller.protocol import GROWTH_TOKENS, TURN_TOKENS
+
 
 @dataclass(frozen=True, slots=True)
 class RouterKnobs:
@@ -15,7 +17,7 @@ class RouterKnobs:
 
     Attributes:
         offer_timeout_ms: Time after which an unanswered offer is cancelled and the next candidate is tried.
-        default_deadline_ms: Deadline of a request that does not set one.
+        default_deadline_ms: The longest wait for a token, if a request does not set it.
         max_inflight_offers: Unanswered offers allowed per worker process. Further requests for it are queued.
         max_attempts: Failed attempts after which a request fails. Declines for load and offer timeouts do not count.
         drop_window_ms: An attempt that broke off this shortly before its worker crashed is attributed to that crash.
@@ -60,6 +62,9 @@ class WorkerKnobs:
             the worker's own copy of the prefix saves.
         queue_margin_ms: The absolute part of that margin.
         attempts_remembered: Finished requests whose last attempt number is kept to detect duplicate offers.
+        growth_tokens: Output tokens that are reserved ahead of an answer, again whenever half of them are used.
+        turn_tokens: Output after which an attempt yields to requests that have waited too long.
+        max_lane_wait_ms: The wait for a lane after which a request gets one from its own tenant's long answers.
     """
 
     max_requests: int = 64
@@ -69,6 +74,9 @@ class WorkerKnobs:
     queue_margin_ratio: float = 0.5
     queue_margin_ms: float = 200.0
     attempts_remembered: int = 8_192
+    growth_tokens: int = GROWTH_TOKENS
+    turn_tokens: int = TURN_TOKENS
+    max_lane_wait_ms: float = 30_000.0
 
 
 @dataclass(frozen=True, slots=True)

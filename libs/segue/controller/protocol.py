@@ -21,8 +21,10 @@ FORGIVING_TOKENS = 256
 """Output without a crash after which a request is no longer blamed for earlier ones; see `router.quarantine`."""
 MAX_PROMPT_LOGPROBS = 1 << 19
 """Limit on prompt tokens times `Sampling.prompt_logprobs`. At up to 7 bytes each, the values fit one tunnel frame."""
-
-_PREDICTED_SLICE_TOKENS = 1_024
+GROWTH_TOKENS = 64
+"""Output tokens for which a worker reserves KV cache ahead of an answer; see `worker.machine`."""
+TURN_TOKENS = 1_024
+"""Output after which an attempt has had its *turn*, and yields to requests that have waited too long."""
 
 
 class Tier(IntEnum):
@@ -88,7 +90,6 @@ class StatusCode(IntEnum):
     ALREADY_EXISTS = 6
     RESOURCE_EXHAUSTED = 8
     FAILED_PRECONDITION = 9
-    OUT_OF_RANGE = 11
     INTERNAL = 13
     UNAVAILABLE = 14
 
@@ -133,7 +134,7 @@ class GenerationRequest:
     """A tokenized request for one completion.
 
     `tokens[:output_start]` is the prompt. When a stream is resumed on another worker, the tokens generated so far are
-    appended to `tokens`, and `max_new_tokens` and `deadline_ms` are reduced.
+    appended to `tokens`, and `max_new_tokens` is reduced.
     """
 
     request_id: str
@@ -146,7 +147,7 @@ class GenerationRequest:
     sampling: Sampling = Sampling()
     stop_token_ids: tuple[int, ...] = ()
     choice_index: int = 0
-    deadline_ms: int = 0  # Time remaining; 0 selects the router's default.
+    deadline_ms: int = 0  # Time remaining until the next token; 0 selects the router's default.
     priority: int = 0
     trace: TraceContext = TraceContext()
     preferred_worker: str = ""
@@ -174,14 +175,20 @@ class GenerationRequest:
         return self.priority < 0
 
     @property
-    def total_tokens(self) -> int:
-        """The input plus the longest possible output, for which a worker reserves KV cache."""
-        return len(self.tokens) + self.max_new_tokens
+    def shortest_sequence(self) -> int:
+        """The tokens that a worker must be able to hold. An answer that outgrows one worker can move to another."""
+        return len(self.tokens) + (self.max_new_tokens if self.unresumable else 1)
 
-    @property
-    def predicted_limit(self) -> int:
-        """`max_new_tokens` for predicting waits. An unsliced answer's limit is often the whole context, and unused."""
-        return min(self.max_new_tokens, _PREDICTED_SLICE_TOKENS) if self.unresumable else self.max_new_tokens
+    def first_step(self, growth_tokens: int = GROWTH_TOKENS) -> int:
+        """Return the output tokens that a worker reserves at first. An answer that cannot pause needs all of them."""
+        return self.max_new_tokens if self.unresumable else min(self.max_new_tokens, growth_tokens)
+
+    def predicted_tokens(self, generated: int = 0) -> int:
+        """Return the output to expect after `generated` tokens, for predicting waits.
+
+        `max_new_tokens` is often the rest of the context, and unused. So this counts at most to the end of a turn.
+        """
+        return min(self.max_new_tokens - generated, TURN_TOKENS - generated % TURN_TOKENS)
 
     @property
     def tenant_tag(self) -> str:
@@ -377,9 +384,9 @@ class SavedRoom:
     all_tenants: bool = False
     spare_tokens: int = 0
 
-    def holds_back(self, request: GenerationRequest) -> bool:
-        """Return whether the worker declines a request in order to keep this room."""
-        if request.request_id == self.request_id or request.total_tokens <= self.spare_tokens:
+    def holds_back(self, request: GenerationRequest, tokens: int) -> bool:
+        """Return whether the worker refuses a request this many tokens of KV cache in order to keep this room."""
+        if request.request_id == self.request_id or tokens <= self.spare_tokens:
             return False
         return request.priority <= self.priority if request.tenant_tag == self.tenant else self.all_tenants
 
@@ -397,6 +404,7 @@ class Load:
     queue_full: bool = False
     saved: tuple[SavedRoom, ...] = ()
     background_tenants: tuple[str, ...] = ()  # The `tenant_tag` of each tenant with background work that can be paused.
+    headroom_tokens: int = 0  # Available KV cache that offers cannot get, because accepted answers will grow into it.
 
 
 @dataclass(frozen=True, slots=True)
@@ -599,16 +607,14 @@ class Submission:
         delivered: Tokens at the end of `request.tokens` that the client already received.
         fingerprint: The model variant that generated those tokens and must continue. Empty allows any variant.
         last_attempt: The attempt number after which numbering continues.
-        sliced: Whether the request is one slice of a longer output, which the ingress can shorten.
         has_alternative: Whether the ingress can try another router if this one reaches no worker.
-        admitted: Whether it is a later choice or slice of a client request, and so must not be shed.
+        admitted: Whether it is a later choice or submission of a client request, and so must not be shed.
     """
 
     request: GenerationRequest
     delivered: int = 0
     fingerprint: str = ""
     last_attempt: int = 0
-    sliced: bool = False
     has_alternative: bool = False
     admitted: bool = False
 
@@ -710,16 +716,16 @@ Process = tuple[str, int]
 """A worker process, identified by worker id and epoch."""
 
 
-def pages_needed(tokens: int, max_new_tokens: int, page_tokens: int, resident_tokens: int) -> int:
-    """Return the number of new pages that a request needs for its input and its maximum output.
+def pages_needed(tokens: int, new_tokens: int, page_tokens: int, resident_tokens: int) -> int:
+    """Return the number of new pages that a request needs for its input and `new_tokens` of output.
 
     Full pages of the cached prefix (`resident_tokens`) are shared and cost nothing.
 
     Raises:
         ValueError: If `page_tokens` is less than 1 or a token count is negative.
     """
-    if page_tokens < 1 or min(tokens, max_new_tokens, resident_tokens) < 0:
+    if page_tokens < 1 or min(tokens, new_tokens, resident_tokens) < 0:
         raise ValueError(f"page_tokens {page_tokens} must be at least 1 and token counts not negative")
-    total = -(-(tokens + max_new_tokens) // page_tokens)
+    total = -(-(tokens + new_tokens) // page_tokens)
     # A partly filled last page is not subtracted, because it is copied before it is written.
     return max(0, total - resident_tokens // page_tokens)

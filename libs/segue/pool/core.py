@@ -327,7 +327,7 @@ class PoolCore:
 
     def _restore_deadline(self, record: WriterRecord) -> None:
         """Apply the force-close deadline to a writer that is now retired for more than a routine reason."""
-        if record.postponed:
+        if record.routine:
             record.since = self._now
         record.routine = False
 

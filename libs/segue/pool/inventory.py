@@ -132,7 +132,7 @@ class WriterRecord:
 
     @property
     def postponed(self) -> bool:
-        """Whether the writer is exempt from the force-close deadline, because routine work must end no answer."""
+        """Whether the writer is the last to be closed, because routine work must end no answer."""
         return self.routine and self.unresumable > 0
 
     @property
@@ -379,8 +379,8 @@ def sweep_draining(records: Sequence[WriterRecord], policy: PoolPolicy, now: flo
     """Select the draining writers to close or warn about. Fallbacks are exempt.
 
     A writer is closed when it has no routes, at the force-close deadline, or when it is among the oldest of an endpoint
-    that exceeds `drain_threshold`. Reaching `drain_ttl_s` only causes a warning. A postponed writer has no deadline,
-    and is the last to be closed for the threshold.
+    that exceeds `drain_threshold`. Reaching `drain_ttl_s` only causes a warning. A writer that a timer replaced has no
+    deadline, since an answer can run for an hour. If it is postponed, it is the last to be closed for the threshold.
     """
     draining = [r for r in records if r.contour is Contour.DRAINING and r.live and not r.fallback]
     close: dict[WriterRecord, Transition] = {}
@@ -389,7 +389,7 @@ def sweep_draining(records: Sequence[WriterRecord], policy: PoolPolicy, now: flo
         age = now - record.since
         if not record.bound:
             close[record] = Transition.EMPTIED
-        elif record.postponed:
+        elif record.routine:
             continue
         elif age >= policy.force_close_after_s:
             close[record] = Transition.DEADLINE

@@ -58,14 +58,11 @@ class World:
         queue, routers = self.env.queue, self.cluster.routers.values()
         durability = DurabilityChecker(self.env.storage)
         busy_until_ms = max((fault.at_ms + fault.duration_ms for fault in self.schedule.faults), default=0.0)
-        last_deadline_ms = max((spec.at_ms + spec.deadline_ms for spec in self.schedule.requests), default=0.0)
         while queue.step():
             self.steps += 1
             durability.check()
-            # A duplicate submission has no client, but may occupy a router until its deadline.
-            if self.cluster.ingress.unfinished or (
-                queue.now < last_deadline_ms and any(len(router.machine) for router in routers)
-            ):
+            # A duplicate submission has no client, but may occupy a router until it ends.
+            if self.cluster.ingress.unfinished or any(router.alive and len(router.machine) for router in routers):
                 busy_until_ms = max(busy_until_ms, queue.now)
             elif queue.now > busy_until_ms + self.env.settings.settle_ms:
                 return

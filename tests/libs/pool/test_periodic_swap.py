@@ -34,15 +34,19 @@ def bind(sim: Simulation, worker: str = "w0", unresumable: bool = True) -> Sessi
 
 
 @pytest.mark.parametrize("close_covered", [False, True])
-def test_a_periodic_swap_waits_only_for_unresumable_routes(sim: Simulation, close_covered: bool) -> None:
+def test_a_periodic_swap_waits_for_routes_and_with_close_covered_only_for_unresumable_ones(
+    sim: Simulation, close_covered: bool
+) -> None:
     sim.feed(SetPolicy(POLICY.updated(close_covered=close_covered)))
     unresumable, neighbour, resumable = bind(sim), bind(sim, unresumable=False), bind(sim, "w1", unresumable=False)
     sim.run(3 * SWAP_S)
-    assert sim.core.generations.active == 4 and sim.contours() == {Contour.ACTIVE: 4, Contour.DRAINING: 1}
-    assert resumable.closes and not unresumable.closes and not neighbour.closes
-    sim.finish(unresumable)
+    assert sim.core.generations.active == 4
+    assert sim.contours() == {Contour.ACTIVE: 4, Contour.DRAINING: 1 if close_covered else 2}
+    assert bool(resumable.closes) == close_covered and not unresumable.closes and not neighbour.closes
+    for session in (unresumable, neighbour, resumable):
+        sim.finish(session)
     sim.run(20)
-    assert neighbour.closes and sim.contours() == {Contour.ACTIVE: 4}
+    assert sim.contours() == {Contour.ACTIVE: 4}
 
 
 @pytest.mark.parametrize("after_periodic_swap", [False, True])

@@ -24,22 +24,20 @@ class AttachMessage(_message.Message):
     def __init__(self, submit: _Optional[_Union[GenerateRequest, _Mapping]] = ..., cancel: _Optional[_Union[CancelRequest, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., run: _Optional[_Union[_common_pb2.TokenRun, _Mapping]] = ...) -> None: ...
 
 class GenerateRequest(_message.Message):
-    __slots__ = ("request", "delivered", "fingerprint", "last_attempt", "sliced", "admitted", "has_alternative")
+    __slots__ = ("request", "delivered", "fingerprint", "last_attempt", "admitted", "has_alternative")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     DELIVERED_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     LAST_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
-    SLICED_FIELD_NUMBER: _ClassVar[int]
     ADMITTED_FIELD_NUMBER: _ClassVar[int]
     HAS_ALTERNATIVE_FIELD_NUMBER: _ClassVar[int]
     request: _common_pb2.GenerationRequest
     delivered: int
     fingerprint: str
     last_attempt: int
-    sliced: bool
     admitted: bool
     has_alternative: bool
-    def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., delivered: _Optional[int] = ..., fingerprint: _Optional[str] = ..., last_attempt: _Optional[int] = ..., sliced: _Optional[bool] = ..., admitted: _Optional[bool] = ..., has_alternative: _Optional[bool] = ...) -> None: ...
+    def __init__(self, request: _Optional[_Union[_common_pb2.GenerationRequest, _Mapping]] = ..., delivered: _Optional[int] = ..., fingerprint: _Optional[str] = ..., last_attempt: _Optional[int] = ..., admitted: _Optional[bool] = ..., has_alternative: _Optional[bool] = ...) -> None: ...
 
 class CancelRequest(_message.Message):
     __slots__ = ("request_id",)

@@ -93,7 +93,7 @@ class OfferReply(_message.Message):
     def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., accepted: _Optional[bool] = ..., reason: _Optional[_Union[_common_pb2.DeclineReason, str]] = ..., detail: _Optional[str] = ..., load: _Optional[_Union[Load, _Mapping]] = ...) -> None: ...
 
 class Load(_message.Message):
-    __slots__ = ("queue_ms", "active", "decoding", "waiting", "pages", "dominant_tenant", "queue_full", "saved", "background_tenants")
+    __slots__ = ("queue_ms", "active", "decoding", "waiting", "pages", "dominant_tenant", "queue_full", "saved", "background_tenants", "headroom_tokens")
     QUEUE_MS_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     DECODING_FIELD_NUMBER: _ClassVar[int]
@@ -103,6 +103,7 @@ class Load(_message.Message):
     QUEUE_FULL_FIELD_NUMBER: _ClassVar[int]
     SAVED_FIELD_NUMBER: _ClassVar[int]
     BACKGROUND_TENANTS_FIELD_NUMBER: _ClassVar[int]
+    HEADROOM_TOKENS_FIELD_NUMBER: _ClassVar[int]
     queue_ms: float
     active: int
     decoding: int
@@ -112,7 +113,8 @@ class Load(_message.Message):
     queue_full: bool
     saved: _containers.RepeatedCompositeFieldContainer[SavedRoom]
     background_tenants: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, queue_ms: _Optional[float] = ..., active: _Optional[int] = ..., decoding: _Optional[int] = ..., waiting: _Optional[int] = ..., pages: _Optional[_Union[Pages, _Mapping]] = ..., dominant_tenant: _Optional[str] = ..., queue_full: _Optional[bool] = ..., saved: _Optional[_Iterable[_Union[SavedRoom, _Mapping]]] = ..., background_tenants: _Optional[_Iterable[str]] = ...) -> None: ...
+    headroom_tokens: int
+    def __init__(self, queue_ms: _Optional[float] = ..., active: _Optional[int] = ..., decoding: _Optional[int] = ..., waiting: _Optional[int] = ..., pages: _Optional[_Union[Pages, _Mapping]] = ..., dominant_tenant: _Optional[str] = ..., queue_full: _Optional[bool] = ..., saved: _Optional[_Iterable[_Union[SavedRoom, _Mapping]]] = ..., background_tenants: _Optional[_Iterable[str]] = ..., headroom_tokens: _Optional[int] = ...) -> None: ...
 
 class SavedRoom(_message.Message):
     __slots__ = ("request_id", "tenant", "priority", "all_tenants", "spare_tokens")

@@ -62,8 +62,8 @@ class Backlog:
                 del self._entries[request.model]
 
     def learn(self, request: GenerationRequest, generated_tokens: int) -> None:
-        """Record how many of its `predicted_limit` a request has used."""
-        sample = generated_tokens / request.predicted_limit
+        """Record how many of its `predicted_tokens` a request has used."""
+        sample = min(1.0, generated_tokens / request.predicted_tokens())
         average = self._output_fractions.get(request.tenant, sample)
         self._output_fractions[request.tenant] = average + _SMOOTHING * (sample - average)
 

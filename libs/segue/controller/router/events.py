@@ -95,7 +95,7 @@ class RequestOverdue:
 
 @dataclass(frozen=True, slots=True)
 class DeadlineReached:
-    """The deadline of the submission identified by `origin` passed."""
+    """The deadline timer of the submission identified by `origin` fired. Tokens may have renewed the deadline."""
 
     request_id: str
     origin: int

@@ -46,7 +46,7 @@ class Waiter:
     Attributes:
         uninterrupted: False for a stream that was paused or lost its worker and is not background work.
         key: The request id.
-        cost: Input plus maximum output tokens, so that tenants share work rather than request counts.
+        cost: Input plus predicted output tokens, so that tenants share work rather than request counts.
         admitted: Whether the request was admitted before, which exempts it from the size limit.
         process: For an offer slot, the worker process.
     """

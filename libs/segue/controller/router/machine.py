@@ -20,9 +20,13 @@ round, and a request that cannot use the slot (a *miss*) passes it on. Every hea
 rationed: beyond `MAX_MISSES`, a round wakes only the first request, and each acceptance wakes the next.
 
 A new request is planned at once, so that an impossible one fails fast, but it then queues behind the requests that
-already wait, and so does the next slice of a long answer. A new request whose predicted wait is too long is shed (see
+already wait, and so does a later submission of an answer. A new request whose predicted wait is too long is shed (see
 `backlog`). A request that a worker pauses is resumed like one whose worker failed, except that nothing counts against
-it. An `unresumable` request is retried only until its first token, and fails if it is interrupted later.
+it, and that it ends with LENGTH if it has outgrown every worker. An `unresumable` request is retried only until its
+first token, and fails if it is interrupted later.
+
+The deadline bounds the wait for the next token. Tokens bypass the machine, so it looks at a stream every
+`PROGRESS_CHECK_MS`, and may notice a stall that much too late.
 
 Passing the slot on could starve a large request. Each tenant's oldest blocked request therefore becomes *overdue* after
 `overdue_ms`. It is then offered once a second to a worker that saves room for it (see `worker.saved_room`).
@@ -33,7 +37,7 @@ worker is then the last candidate of each plan, so that the request returns ther
 Request ids can repeat, so each submission has its own number, its *origin*. Whatever workers and the network do, each
 submission gets:
 
-- exactly one final delivery, at its deadline at the latest;
+- exactly one final delivery, at the latest when a token misses its deadline;
 - consecutive tokens without gaps or repeats, from one attempt at a time;
 - all its tokens from the same model variant.
 """
@@ -60,6 +64,7 @@ from segue.controller.fences import Fence, RouterFence
 from segue.controller.knobs import ROUTER_KNOBS, RouterKnobs
 from segue.controller.protocol import (
     MAX_PROMPT_LOGPROBS,
+    TURN_TOKENS,
     AssignmentId,
     Cancel,
     CancelledDelivery,
@@ -200,6 +205,7 @@ MIN_REQUESTS_AHEAD = 16
 MAX_MISSES = 128
 """Woken requests that may find no room within `MISS_WINDOW_MS`. With 200 workers, each costs about 1 ms of CPU."""
 MISS_WINDOW_MS = 500.0
+PROGRESS_CHECK_MS = 10_000.0
 
 
 class RouterMachine:
@@ -266,13 +272,13 @@ class RouterMachine:
     def movable(self, process: Process, now_ms: float) -> list[Movable]:
         """Return the requests that are being handed over from any worker, then those that could leave `process`."""
         moving = [
-            Movable(state.request, state.way_back.candidate.fingerprint)
+            state.movable(state.way_back.candidate.fingerprint)
             for state in self._requests.values()
             if state.way_back is not None and state.resumable
         ]
         states = (self._requests[request_id] for request_id in self._by_process.get(process, ()))
         return moving + [
-            Movable(state.request, _active_attempt(state).candidate.fingerprint)
+            state.movable(_active_attempt(state).candidate.fingerprint)
             for state in states
             if _may_hand_over(state, now_ms)
         ]
@@ -353,12 +359,12 @@ class RouterMachine:
             crashes=CrashHistory(prompt_key(request), output),
             fingerprint=event.submission.fingerprint,
             has_alternative=event.submission.has_alternative,
-            sliced=event.submission.sliced,
+            renewed_at_index=delivered_elsewhere,
             admitted=event.submission.admitted or delivered_elsewhere > 0,
             attempt_number=event.submission.last_attempt,
         )
         self._requests[request.request_id] = state
-        self._effects.append(SetTimer(TimerId(TimerKind.DEADLINE, request.request_id, event.origin), budget_ms))
+        self._effects.append(SetTimer(_deadline_timer(state), budget_ms))
         self._request_plan(state, query_catalog=True)
 
     def _on_planned(self, event: Planned) -> None:
@@ -396,7 +402,11 @@ class RouterMachine:
                 self._offer_next(state)
             return
         state.obstacle = obstacle = plan.obstacle
-        if (error := self._fatal_error(state, obstacle)) is not None:
+        # After the loss of a worker, the answer waits instead, because that worker may have been the largest.
+        if obstacle.kind is ObstacleKind.TOO_LONG and state.delivered and (state.paused or not state.interrupted):
+            if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
+                self._complete(state, FinishReason.LENGTH)
+        elif (error := self._fatal_error(state, obstacle)) is not None:
             if self._begin_or_fence(state, Trigger.PLAN_IMPOSSIBLE, event):
                 self._end_request(state, error)
         elif self._begin_or_fence(state, Trigger.PLAN_BLOCKED, event) and self._admit(state, plan.demand):
@@ -472,7 +482,7 @@ class RouterMachine:
             state.first = attempt
         if not state.workers or state.workers[-1] != attempt.candidate.worker:
             state.workers += (attempt.candidate.worker,)
-        state.phase = Phase.STREAMING
+        state.phase, state.paused = Phase.STREAMING, False
         self._effects.append(
             Deliver(
                 state.origin,
@@ -488,6 +498,7 @@ class RouterMachine:
                 ),
             )
         )
+        self._renew_deadline(state, check_progress=True)
 
     def _on_result(self, event: ResultReceived) -> None:
         result = event.result
@@ -506,7 +517,10 @@ class RouterMachine:
                 handed_over = state.way_back is not None
                 detail = "handed over by a draining worker" if handed_over else "paused for another request"
                 self._end_attempt(state, Outcome.PAUSED, detail, count_failure=False, avoid=handed_over)
-                state.remaining = []  # The plan is as old as the attempt.
+                state.remaining, state.paused = [], True  # The plan is as old as the attempt.
+                if delivered:  # Answers that take turns must not keep a request that has had none from being overdue.
+                    self._arrivals += 1
+                    state.arrival = self._arrivals
                 self._offer_next(state)
         elif result.status is not ResultStatus.COMPLETED:
             failed = result.status is ResultStatus.FAILED
@@ -537,9 +551,7 @@ class RouterMachine:
             # back from a handover.
             if not (state.request.preferred_worker or state.request.scores_prompt) and state.handed_over_ms is None:
                 self._effects.append(_measurement(attempt, result))
-            self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=True))
-            if not state.request.interrupted:
-                self._share(self._quarantine.completed(state.crashes, attempt.resumed_at, self._now))
+            self._credit(state)
             self._complete(state, result.finish_reason)
 
     def _on_offer_timeout(self, event: OfferTimedOut) -> None:
@@ -608,7 +620,15 @@ class RouterMachine:
         state = self._find_request(event, event.request_id)
         if state is None or self.fence.stops(RouterFence.OTHER_ORIGIN, event.origin != state.origin, event):
             return
-        if self._begin_or_fence(state, Trigger.DEADLINE, event):
+        if state.delivered > state.renewed_at_index:
+            self._renew_deadline(state, check_progress=True)
+            attempt = _active_attempt(state)
+            if state.delivered - attempt.resumed_at >= TURN_TOKENS and not attempt.credited:
+                self._credit(state)
+        elif not state.deadline_is_next:
+            state.deadline_is_next = True
+            self._effects.append(SetTimer(_deadline_timer(state), max(0.0, state.deadline_at_ms - self._now)))
+        elif self._begin_or_fence(state, Trigger.DEADLINE, event):
             cause = f" while queued: {state.obstacle.detail}" if state.obstacle else ""
             self._abandon(state, Outcome.DEADLINE, "deadline reached")
             self._fail(state, StatusCode.DEADLINE_EXCEEDED, f"deadline passed{cause}")
@@ -731,8 +751,6 @@ class RouterMachine:
         request_id, kind = state.request.request_id, obstacle.kind
         if kind is ObstacleKind.REFUSED or (kind in _UNCOVERED and state.has_alternative):
             return replace(self._error(request_id, StatusCode.UNAVAILABLE, obstacle.detail, state), refused=True)
-        if kind is ObstacleKind.TOO_LONG and state.sliced and not state.output.tokens:
-            return self._error(request_id, StatusCode.OUT_OF_RANGE, obstacle.detail, state)
         # A stream that has begun was feasible once, so it waits until its deadline for a suitable worker.
         if kind.code is None or state.delivered:
             return None
@@ -850,6 +868,22 @@ class RouterMachine:
         timer = TimerId(TimerKind.OFFER, attempt.assignment.request_id, attempt.assignment.attempt)
         self._effects += [CancelTimer(timer), OfferAccepted(attempt.assignment)]
 
+    def _renew_deadline(self, state: RequestState, *, check_progress: bool) -> None:
+        """Begin the wait for the token after those that are delivered."""
+        budget_ms = state.request.deadline_ms or self.knobs.default_deadline_ms
+        after_ms = min(budget_ms, PROGRESS_CHECK_MS) if check_progress else budget_ms
+        state.deadline_at_ms, state.renewed_at_index = self._now + budget_ms, state.delivered
+        state.deadline_is_next = after_ms == budget_ms
+        self._effects.append(SetTimer(_deadline_timer(state), after_ms))
+
+    def _credit(self, state: RequestState) -> None:
+        """Count an attempt that has completed, or run for a whole turn, in favour of its worker and its prompt."""
+        attempt = _active_attempt(state)
+        attempt.credited = True
+        self._effects.append(AttemptJudged(attempt.assignment, state.request.tenant, completed=True))
+        if not state.request.interrupted:
+            self._share(self._quarantine.completed(state.crashes, attempt.resumed_at, self._now))
+
     def _end_attempt(
         self,
         state: RequestState,
@@ -875,6 +909,8 @@ class RouterMachine:
         attempt = _active_attempt(state)
         assignment, candidate = attempt.assignment, attempt.candidate
         state.active, state.output.bound_attempt = None, UNBOUND
+        if state.delivered > state.renewed_at_index and outcome is not Outcome.COMPLETED:
+            self._renew_deadline(state, check_progress=False)
         delivered = state.delivered - attempt.resumed_at
         if attempt.usage.generated_tokens < delivered:  # Token runs carry no usage, and no result has arrived.
             attempt.usage = replace(attempt.usage, generated_tokens=delivered)
@@ -1077,7 +1113,7 @@ class RouterMachine:
         state.phase = Phase.DONE
         del self._requests[request_id]
         self._effects += [
-            CancelTimer(TimerId(TimerKind.DEADLINE, request_id, state.origin)),
+            CancelTimer(_deadline_timer(state)),
             Deliver(state.origin, delivery),
         ]
         if state.wakes_left:
@@ -1095,9 +1131,13 @@ class RouterMachine:
 def _waiter(state: RequestState, reason: WaitReason, process: Process | None) -> Waiter:
     """Build the request's entry for the queue."""
     request = state.request
-    cost = float(len(request.tokens) + request.predicted_limit)
+    cost = float(len(request.tokens) + request.predicted_tokens())
     order = (request.is_background or not state.interrupted, -request.priority, state.arrival)
     return Waiter(*order, request.request_id, request.model, request.tenant, cost, state.admitted, reason, process)
+
+
+def _deadline_timer(state: RequestState) -> TimerId:
+    return TimerId(TimerKind.DEADLINE, state.request.request_id, state.origin)
 
 
 def _overdue_timer(state: RequestState) -> TimerId:

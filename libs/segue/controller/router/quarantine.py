@@ -6,7 +6,7 @@ A router cannot see which request caused a crash, so it counts the crash for eve
 - The second crash quarantines the prompt for `prompt_quarantine_ms`, and each further one multiplies that by `GROWTH`.
   Requests wait out a short quarantine, and fail otherwise.
 - `FORGIVING_TOKENS` of output without a crash forgive the crashes before them. Positions are absolute, so this holds
-  across slices and routers, and a resent prompt gains nothing from repeating the output before its crash.
+  across attempts and routers, and a resent prompt gains nothing from repeating the output before its crash.
 - Crashes that lie that far ahead of a request count only if the prompt has crashed twice at about one position.
 - An uninterrupted answer that passes a crash's position clears the prompt of that crash for good.
 
@@ -143,7 +143,7 @@ class Quarantine:
             del self._retries[history.prompt]
 
     def completed(self, history: CrashHistory, start: int, now_ms: float) -> list[CrashReport]:
-        """Record an attempt that ran from position `start` to its end. Return the reports that this changes."""
+        """Record an attempt that has run from position `start` without a crash. Return the changed reports."""
         changed = []
         if history.interrupted_on is None:  # A retry also completes if its prompt crashes a worker every few tokens.
             for process, (crashed_ms, position) in self._crashes(history.prompt, now_ms).items():

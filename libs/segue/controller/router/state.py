@@ -22,6 +22,7 @@ from segue.controller.router.effects import AttemptRecord, Decision
 from segue.controller.router.fair_queue import FlowKey, Waiter
 from segue.controller.router.output import Output
 from segue.controller.router.quarantine import CrashHistory
+from segue.controller.routing.handover import Movable
 from segue.controller.routing.plan import Obstacle, Plan
 
 NO_USAGE, NO_TIMINGS, NO_PLAN = Usage(), Timings(), Plan()
@@ -48,6 +49,7 @@ class Attempt:
     offered_ms: float
     resumed_at: int  # The index of its first token.
     first_delta_ms: float | None = None  # Time from the offer to the first token.
+    credited: bool = False  # Whether it has been counted as a success.
     usage: Usage = NO_USAGE
     timings: Timings = NO_TIMINGS
 
@@ -82,10 +84,9 @@ class RequestState:
     output: Output
     arrival: int  # Sequence number for queue ordering.
     submitted_ms: float
-    deadline_at_ms: float
+    deadline_at_ms: float  # For the next token after `renewed_at_index`.
     crashes: CrashHistory
     fingerprint: str = ""  # The model variant, fixed by the first token. Empty allows any.
-    sliced: bool = False  # Whether the submission is one slice of a longer output.
     has_alternative: bool = False  # Whether the ingress can try another router.
     admitted: bool = False  # A worker accepted it or another part of the client's request, so it is never shed.
     phase: Phase = Phase.PLANNING
@@ -96,6 +97,9 @@ class RequestState:
     active: Attempt | None = None
     last: Attempt | None = None  # The most recent attempt, even if it has ended.
     last_failure: str = ""
+    paused: bool = False  # Whether a worker has paused it since its last token.
+    renewed_at_index: int = 0  # Output tokens delivered when the deadline was set.
+    deadline_is_next: bool = True  # Whether the deadline timer is set for the deadline, rather than for a check.
     # The current plan.
     plans: int = 0  # The number of plans that were requested.
     plan_id: int = 0
@@ -125,7 +129,7 @@ class RequestState:
 
     @property
     def interrupted(self) -> bool:
-        """Whether the stream was paused or lost its worker or router. The end of a slice is no interruption."""
+        """Whether the stream was paused or lost its worker or router. A later submission is no interruption."""
         return self.request.interrupted or bool(self.output.tokens)
 
     @property
@@ -147,6 +151,10 @@ class RequestState:
         """The interpreter's id of the submission."""
         return self.output.origin
 
+    def movable(self, fingerprint: str) -> Movable:
+        """Describe the room that the request needs on another worker."""
+        return Movable(self.request, fingerprint, len(self.output.tokens))
+
     def finished_early(self) -> FinishReason | None:
         """Return the finish reason if all tokens were delivered and only the worker's result was lost."""
         if self.delivered and (self.output.tokens or self.request.tokens)[-1] in self.request.stop_token_ids:
@@ -154,7 +162,7 @@ class RequestState:
         return FinishReason.LENGTH if self.output.budget <= 0 else None
 
     def attempt_request(self, now_ms: float) -> GenerationRequest:
-        """Build the request for a new attempt: delivered tokens are appended, and budget and deadline reduced."""
+        """Build the request for a new attempt: delivered tokens are appended, and the budget is reduced."""
         return replace(
             self.request,
             tokens=self.request.tokens + self.output.tokens,

@@ -39,15 +39,15 @@ def is_not_draining(view: WorkerView, _match: PrefixMatch) -> bool:
 
 
 def fits_context(view: WorkerView, match: PrefixMatch) -> bool:
-    """Accept a worker whose context limit covers prompt and output. A limit of 0 means none was reported."""
+    """Accept a worker whose context limit lets the answer begin. A limit of 0 means none was reported."""
     limit = view.heartbeat.max_context
-    return not limit or match.total_tokens <= limit
+    return not limit or match.shortest_sequence <= limit
 
 
 def fits_kv_cache(view: WorkerView, match: PrefixMatch) -> bool:
-    """Accept a worker whose KV cache could hold the sequence if it were empty."""
+    """Accept a worker whose KV cache would let the answer begin if it were empty."""
     capacity = view.load.pages.total * (view.heartbeat.page_tokens or 1)
-    return not capacity or match.total_tokens <= capacity
+    return not capacity or match.shortest_sequence <= capacity
 
 
 def has_not_failed(view: WorkerView, match: PrefixMatch) -> bool:
@@ -67,13 +67,15 @@ def has_queue_room(view: WorkerView, match: PrefixMatch) -> bool:
 
 def leaves_saved_room(view: WorkerView, match: PrefixMatch) -> bool:
     """Accept a worker unless the request would take the room that it is saving for an overdue one."""
-    saved = view.load.saved
-    return not saved or view.worker in match.claimable or not any(room.holds_back(match.request) for room in saved)
+    if not view.load.saved or view.worker in match.claimable:
+        return True
+    return not any(room.holds_back(match.request, match.prompt_tokens + match.first_step) for room in view.load.saved)
 
 
 def has_capacity(view: WorkerView, match: PrefixMatch) -> bool:
     """Accept a worker that has enough pages now, counting those that it can share with a cached prefix."""
-    if match.total_tokens <= (view.free_pages + view.load.pages.evictable) * view.heartbeat.page_tokens:
+    available = (view.free_pages + view.load.pages.evictable) * view.heartbeat.page_tokens - view.load.headroom_tokens
+    if match.prompt_tokens + match.first_step <= available:
         return True
     return can_allocate(view, match, max(match.gpu_tokens(view.worker), match.inflight_tokens(view.worker)))
 
@@ -110,11 +112,12 @@ def filter_workers(views: Iterable[WorkerView], match: PrefixMatch) -> tuple[lis
 
 
 def can_allocate(view: WorkerView, match: PrefixMatch, resident_tokens: int) -> bool:
-    """Return whether free and evictable pages cover the sequence if its first `resident_tokens` are in pages."""
+    """Return whether free and evictable pages cover the first reservation, given `resident_tokens` in pages."""
     pages, page_tokens = view.load.pages, view.heartbeat.page_tokens or 1
     if not pages.total or view.worker in match.claimable:
         return True
     # The pages of the reused prefix cannot also be evicted to make room.
     evictable = max(0, pages.evictable - resident_tokens // page_tokens)
-    needed = pages_needed(match.prompt_tokens, match.request.max_new_tokens, page_tokens, resident_tokens)
+    first_step = max(0, min(match.first_step, pages.total * page_tokens - match.prompt_tokens))
+    needed = pages_needed(match.prompt_tokens, first_step + view.load.headroom_tokens, page_tokens, resident_tokens)
     return needed <= view.free_pages + evictable

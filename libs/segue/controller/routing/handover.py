@@ -16,10 +16,11 @@ from segue.controller.routing.fleet import Fleet, WorkerView
 
 @dataclass(frozen=True, slots=True)
 class Movable:
-    """A request that needs room on a worker with the model variant `fingerprint`."""
+    """A request that needs room on a worker with the model variant `fingerprint`, after `generated` new tokens."""
 
     request: GenerationRequest
     fingerprint: str
+    generated: int = 0
 
 
 @dataclass(slots=True)
@@ -30,7 +31,7 @@ class _Room:
 
     def take(self, movable: Movable) -> bool:
         request, heartbeat = movable.request, self.heartbeat
-        tokens = request.total_tokens
+        tokens = len(request.tokens) + min(movable.generated + request.first_step(), request.max_new_tokens)
         fits = (
             self.requests > 0
             and tokens <= min(self.tokens, heartbeat.max_context or tokens)
@@ -52,6 +53,6 @@ def fitting_elsewhere(fleet: Fleet, requests: Sequence[Movable]) -> tuple[str, .
 def _room(view: WorkerView) -> _Room:
     heartbeat, pages = view.heartbeat, view.load.pages
     available = pages.free + pages.evictable - sum(assumed.pages for assumed in view.assumed_loads.values())
-    tokens = available * (heartbeat.page_tokens or 1) if pages.total else math.inf
+    tokens = available * (heartbeat.page_tokens or 1) - view.load.headroom_tokens if pages.total else math.inf
     # Routers do not know a worker's `max_requests`, so it gets at most one batch at a time.
     return _Room(heartbeat, max(1, heartbeat.lanes), tokens)

@@ -68,7 +68,7 @@ class Demand:
 
     Attributes:
         prefill_ms: Time to restore and prefill its input.
-        decode_ms: Its part of the decode steps of a full batch, if it generates all of its `max_new_tokens`.
+        decode_ms: Its part of the decode steps of a full batch, if it generates its `predicted_tokens`.
         workers: The workers that serve the model, times the fraction of their assignments that came from this router.
         free_lanes: The same part of the lanes that are not decoding and that the KV cache has room for.
     """

@@ -193,7 +193,7 @@ def _obstacle(request: GenerationRequest, variants: Sequence[Variant], rejected:
     if not variants:
         detail = f"model {request.model!r} is not known: list the served names with ListModels"
         return Obstacle(ObstacleKind.UNKNOWN_MODEL, detail)
-    tokens = request.total_tokens
+    tokens = request.shortest_sequence
     max_context = max(variant.model.max_context for variant in variants)
     if max_context and tokens > max_context:
         detail = f"{tokens} tokens (prompt plus output) exceed the model's context of {max_context}: shorten either"

@@ -270,7 +270,7 @@ class Scorer:
             free_pages=view.free_pages,
             evictable_pages=view.load.pages.evictable,
             needed_pages=pages_needed(
-                match.prompt_tokens, match.request.max_new_tokens, heartbeat.page_tokens or 1, resident_tokens
+                match.prompt_tokens, match.first_step, heartbeat.page_tokens or 1, resident_tokens
             ),
             max_context=heartbeat.max_context,
             prefix_hash=prefix.hash,

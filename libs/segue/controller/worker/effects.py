@@ -9,13 +9,32 @@ from segue.controller.protocol import AssignmentId, Delta, GenerationRequest, Of
 
 @dataclass(frozen=True, slots=True)
 class Reserve:
-    """Atomically reserve KV cache capacity for the offer's input and maximum output.
+    """Atomically reserve KV cache capacity for the offer's input and its first `output_tokens` new tokens.
 
     The interpreter must answer with `ReservationMade` or `ReservationRefused`. The reservation also protects the cached
     prefix from eviction. `offer.candidate` has the prefix that the router expects to be cached.
     """
 
     offer: Offer
+    output_tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class Grow:
+    """Atomically extend a reservation to `output_tokens` new tokens in all.
+
+    If that fails, the interpreter must answer with `GrowthRefused` before it reports more of the engine's events.
+    """
+
+    assignment: AssignmentId
+    output_tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class SetGrowthTimer:
+    """Answer with `GrowthDue` after this time."""
+
+    after_ms: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,4 +108,16 @@ class Release:
     assignment: AssignmentId
 
 
-WorkerEffect = Reserve | Reply | StartRestore | StartRun | Stop | EmitDelta | EmitRun | EmitResult | Release
+WorkerEffect = (
+    Reserve
+    | Grow
+    | SetGrowthTimer
+    | Reply
+    | StartRestore
+    | StartRun
+    | Stop
+    | EmitDelta
+    | EmitRun
+    | EmitResult
+    | Release
+)

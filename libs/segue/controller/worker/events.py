@@ -77,6 +77,18 @@ class ReservationRefused:
 
 
 @dataclass(frozen=True, slots=True)
+class GrowthRefused:
+    """`Grow` found no room, and the reservation is unchanged."""
+
+    assignment: AssignmentId
+
+
+@dataclass(frozen=True, slots=True)
+class GrowthDue:
+    """The timer of `SetGrowthTimer` fired. An engine can gain room without any event, for example when a copy ends."""
+
+
+@dataclass(frozen=True, slots=True)
 class FetchStarted:
     """The restore stopped queueing and began to read. This event is optional and only affects timings."""
 
@@ -128,12 +140,13 @@ class PrefillDone:
 
 @dataclass(frozen=True, slots=True)
 class TokensSampled:
-    """One engine step generated these tokens, and `WorkerMachine.next_run` did not take them."""
+    """One engine step generated these tokens, and `WorkerMachine.next_run` did not take them. `pages` are current."""
 
     assignment: AssignmentId
     tokens: tuple[int, ...]
     logprobs: tuple[TokenLogprobs, ...] = ()
     prompt_logprobs: PromptLogprobs = NO_PROMPT_LOGPROBS
+    pages: Pages = NO_PAGES
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,6 +209,8 @@ WorkerEvent = (
     | HandOverReceived
     | ReservationMade
     | ReservationRefused
+    | GrowthRefused
+    | GrowthDue
     | FetchStarted
     | RestoreDone
     | RestoreFailed

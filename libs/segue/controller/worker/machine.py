@@ -18,6 +18,11 @@ next, and which assignments to *pause* for a tenant that has less than its share
 PAUSED, after which the router resumes the request. An offer that needs the paused assignments' pages is CLAIMING until
 they are released. An overdue request that can claim nothing gets room saved for it instead (see `saved_room`).
 
+A reservation covers the input and `growth_tokens` of output, and *grows* whenever half of those are used, so that the
+engine does not wait. Offers must leave *headroom* for this. A reservation that cannot grow is tried again, oldest
+first, whenever room may have come free. Just before it runs out, `shares` chooses assignments to pause. An answer that
+reaches the end of this worker's context or KV cache is paused too, because another worker may be larger.
+
 A draining worker declines offers. While it is `handing_over`, it pauses each assignment for which a router has found
 room elsewhere, and accepts that request again if the other workers decline it after all.
 
@@ -65,9 +70,11 @@ from segue.controller.worker.effects import (
     EmitDelta,
     EmitResult,
     EmitRun,
+    Grow,
     Release,
     Reply,
     Reserve,
+    SetGrowthTimer,
     StartRestore,
     StartRun,
     Stop,
@@ -79,6 +86,8 @@ from segue.controller.worker.events import (
     DrainRequested,
     FetchStarted,
     Finished,
+    GrowthDue,
+    GrowthRefused,
     HandoverDue,
     HandOverReceived,
     LaneGranted,
@@ -113,6 +122,7 @@ class Trigger(StrEnum):
     LANE_GRANTED = "lane-granted"
     PREFILLED = "prefilled"
     TOKENS = "tokens"
+    GROWTH_REFUSED = "growth-refused"
     FINISHED = "finished"
     RUN_FAILED = "run-failed"
     QUIESCED = "quiesced"
@@ -137,6 +147,7 @@ TABLE: dict[tuple[Phase, Trigger], frozenset[Phase]] = {
     (Phase.QUEUED, Trigger.PREFILLED): frozenset({Phase.DECODING}),
     (Phase.PREFILLING, Trigger.PREFILLED): frozenset({Phase.DECODING}),
     (Phase.DECODING, Trigger.TOKENS): frozenset({Phase.DECODING}),
+    (Phase.DECODING, Trigger.GROWTH_REFUSED): frozenset({Phase.DECODING}),
     (Phase.DECODING, Trigger.FINISHED): frozenset({Phase.ENDING}),
     **{
         (phase, Trigger.RUN_FAILED): frozenset({Phase.ENDING})
@@ -160,6 +171,9 @@ _ANY_TUNNEL = None
 _NOT_STARTED = frozenset({Phase.CLAIMING, Phase.RESERVING, Phase.RESTORING, Phase.WAITING, Phase.QUEUED})
 # In these phases the assignment sends no more messages, and late engine events are expected.
 _CLOSED = frozenset({Phase.VOIDED, Phase.ENDING, Phase.FENCED})
+
+_GROWTH_RETRY_MS = 100.0
+_RELEASE_MS = 200.0  # An engine in another process frees the pages of a released reservation a little later.
 
 
 class WorkerMachine:
@@ -192,6 +206,10 @@ class WorkerMachine:
         self._shares = TenantShares(knobs)
         self._claims: list[AssignmentState] = []  # The CLAIMING assignments, oldest first.
         self._tickets = Tickets()
+        self._starved: dict[AssignmentState, None] = {}  # An ordered set of those whose last growth was refused.
+        self._has_growth_timer = False
+        self._freeing: dict[AssignmentId, int] = {}  # Those just paused for their KV cache, with its tokens.
+        self._freed_at_ms = 0.0
         self._arrivals = 0
         # The highest attempt seen per (request id, tunnel), oldest first. The tunnel is part of the key because a
         # router that takes over a request numbers its attempts from 1 again.
@@ -226,8 +244,8 @@ class WorkerMachine:
         queue_full = len(phases) >= self.knobs.max_requests
         dominant = self._shares.dominant_tenant(Resource.ASSIGNMENTS if queue_full else Resource.KV_TOKENS)
         decoding, saved = phases.count(Phase.DECODING), self._saved_room(pages, now_ms)
-        background = self._shares.background_tenants()
-        return Load(queue_ms, len(phases), decoding, waiting, pages, dominant, queue_full, saved, background)
+        background, headroom = self._shares.background_tenants(), self._shares.headroom_tokens()
+        return Load(queue_ms, len(phases), decoding, waiting, pages, dominant, queue_full, saved, background, headroom)
 
     # --- Events ---
 
@@ -237,13 +255,13 @@ class WorkerMachine:
         """Count a step's tokens and return the message to send, if they only continue an open stream.
 
         Otherwise nothing changes, and the caller must pass them to `handle` as `TokensSampled`. That is so for an
-        attempt's first tokens, for late or impossible ones, and for those after which the shares may pause it.
+        attempt's first tokens, for late or impossible ones, and for those after which it must grow or may be paused.
         """
         state = self._assignments.get(assignment)
         if state is None or state.phase is not Phase.DECODING:
             return None
         before, after = state.generated_tokens, state.generated_tokens + len(tokens)
-        if not 0 < before < after <= state.offer.request.max_new_tokens or before < MIN_RUN_TOKENS <= after:
+        if not 0 < before < after < state.review_at or before < MIN_RUN_TOKENS <= after:
             return None
         state.generated_tokens = after
         return TokenRun(state.first_index + before, tokens, logprobs)
@@ -277,17 +295,23 @@ class WorkerMachine:
                     self._handed_over.clear()
                     for state in tuple(self._assignments.values()):
                         self._cancel(state, Trigger.CANCEL, event, "the worker's grace period is over")
+            case GrowthDue():
+                self._has_growth_timer = False
+                self._retry_growth()
             case Restarted():
                 # Pages and tunnels ended with the old process, so there is nothing to release or send.
                 self.epoch, self.draining, self.handing_over = event.epoch, False, False
                 self._handed_over.clear()
                 self._assignments.clear()
                 self._attempts.clear()
+                self._starved, self._freeing, self._has_growth_timer = {}, {}, False
                 self._shares, self._claims, self._tickets = TenantShares(self.knobs), [], Tickets()
             case _:
                 self._on_local_event(event)
         self._fill_lanes()
         self._retry_claims()
+        if any(isinstance(effect, Release) for effect in self._effects):
+            self._retry_growth()
         return self._effects
 
     def _on_local_event(self, event: WorkerEvent) -> None:
@@ -299,6 +323,9 @@ class WorkerMachine:
             case ReservationRefused():
                 if state := self._state_for(event.assignment, Trigger.REFUSED, event):
                     self._on_refused(state, event)
+            case GrowthRefused():
+                if state := self._state_for(event.assignment, Trigger.GROWTH_REFUSED, event):
+                    self._on_growth_refused(state)
             case FetchStarted():
                 if state := self._state_for(event.assignment, Trigger.FETCH_STARTED, event):
                     state.fetch_at_ms = self._now
@@ -352,12 +379,11 @@ class WorkerMachine:
 
     def _on_offer(self, event: OfferReceived) -> None:
         offer = event.offer
-        refusal = self._check_admission(event)
+        state = self._new_state(event)
+        refusal = self._check_admission(state, event)
         if offer.epoch == self.epoch:
             self._supersede(offer.assignment, event)
             self._remember_attempt(offer.assignment, event.tunnel)
-        self._arrivals += 1
-        state = AssignmentState(offer, event.tunnel, self._arrivals)
         is_full = refusal is not None and refusal[0] is DeclineReason.QUEUE_FULL and not self._has_other_suspect(offer)
         victims = self._victims(state, Resource.ASSIGNMENTS, shortfall=1) if is_full else []
         if refusal is not None and not victims:
@@ -368,10 +394,24 @@ class WorkerMachine:
         if victims:
             state.phase = Phase.CLAIMING
             self._claim(state, victims)
+        elif self._shares.headroom_tokens() and self._shares.needed_tokens(state) > self._available_tokens(event.pages):
+            reason, detail = DeclineReason.INSUFFICIENT_PAGES, "the running answers need the KV cache that is left"
+            self._on_refused(state, ReservationRefused(offer.assignment, reason, detail, event.queue_ms, event.pages))
         else:
-            self._effects.append(Reserve(offer))
+            self._effects.append(Reserve(offer, state.reserved_tokens))
 
-    def _check_admission(self, event: OfferReceived) -> tuple[DeclineReason, str] | None:
+    def _new_state(self, event: OfferReceived) -> AssignmentState:
+        offer, request = event.offer, event.offer.request
+        max_tokens = request.max_new_tokens
+        if not request.unresumable:
+            context = self._contexts.get(offer.fingerprint, 0)
+            longest = min(context, event.pages.total * self.knobs.page_tokens or context)
+            max_tokens = min(max_tokens, max(1, longest - len(request.tokens)))
+        self._arrivals += 1
+        reserved = min(request.first_step(self.knobs.growth_tokens), max_tokens)
+        return AssignmentState(offer, event.tunnel, self._arrivals, self._now - request.age_ms, max_tokens, reserved)
+
+    def _check_admission(self, state: AssignmentState, event: OfferReceived) -> tuple[DeclineReason, str] | None:
         """Return the reason and message of the first admission check that fails, or None if all pass."""
         offer = event.offer
         request = offer.request
@@ -382,8 +422,8 @@ class WorkerMachine:
             return DeclineReason.MODEL_NOT_LOADED, f"{offer.fingerprint[:16]} is not loaded"
         if not request.suits_tokenizer(self.tokenizer):
             return DeclineReason.MODEL_NOT_LOADED, f"tokenizer {request.tokenizer[:16]} is not loaded"
-        if request.total_tokens > context:
-            return DeclineReason.CONTEXT_EXCEEDED, f"{request.total_tokens} tokens exceed the context of {context}"
+        if request.shortest_sequence > context:
+            return DeclineReason.CONTEXT_EXCEEDED, f"{request.shortest_sequence} tokens exceed the context of {context}"
         if request.deadline_ms <= 0:
             return DeclineReason.DEADLINE_PASSED, "the deadline has passed"
         known = max(self._attempts.get((request.request_id, tunnel), 0) for tunnel in (event.tunnel, _ANY_TUNNEL))
@@ -394,7 +434,7 @@ class WorkerMachine:
         # The router offers a paused request again at once, and it must not take back the pages that it is giving up.
         if any(paused.request.tenant == request.tenant for claim in self._claims for paused in claim.paused_for_it):
             return DeclineReason.INSUFFICIENT_PAGES, "room is being made for another request"
-        if any(room.holds_back(request) for room in self._saved_room(event.pages, self._now)):
+        if any(room.holds_back(request, state.sequence_tokens) for room in self._saved_room(event.pages, self._now)):
             return DeclineReason.INSUFFICIENT_PAGES, "room is saved for an overdue request"
         if len(self._assignments) >= self.knobs.max_requests:
             return DeclineReason.QUEUE_FULL, f"{len(self._assignments)} assignments are already active"
@@ -417,17 +457,19 @@ class WorkerMachine:
         return self._tickets.saved(self._available_tokens(pages) if has_spare_assignment else 0, now_ms)
 
     def _available_tokens(self, pages: Pages) -> float:
-        """Return the tokens that free and evictable pages hold. An engine that reports no pages has no limit."""
-        return (pages.free + pages.evictable) * self.knobs.page_tokens if pages.total else math.inf
+        """Return the tokens in free and evictable pages, less the headroom. No reported pages means no limit."""
+        if not pages.total:
+            return math.inf
+        return (pages.free + pages.evictable) * self.knobs.page_tokens - self._shares.headroom_tokens()
 
     def _save_room(self, state: AssignmentState, pages: Pages) -> None:
         """Give a declined offer its tenant's ticket, unless the worker is idle and so has no room left to gain."""
         if all(other is state for other in self._assignments.values()):
             return
         request, page_tokens = state.offer.request, self.knobs.page_tokens
-        tokens = request.total_tokens
-        if state.offer.assignment in self._assignments:  # The engine refused, so it needs more than is available.
-            tokens = max(tokens, (pages.free + pages.evictable + 1) * page_tokens)
+        tokens = state.sequence_tokens
+        if state.offer.assignment in self._assignments and pages.total:  # It needs more than is available.
+            tokens = max(tokens, int(self._available_tokens(pages)) + page_tokens)
         capacity_tokens = pages.total * page_tokens or math.inf
         self._tickets.issue(state.offer, tokens, capacity_tokens, request.tenant in self._shares, self._now)
 
@@ -441,7 +483,7 @@ class WorkerMachine:
         """Claim the missing pages from background work and from tenants above their share, or decline the offer."""
         if state.phase is Phase.RESERVING:
             if event.reason is DeclineReason.INSUFFICIENT_PAGES:
-                available = (event.pages.free + event.pages.evictable) * self.knobs.page_tokens
+                available = int(self._available_tokens(event.pages)) if event.pages.total else 0
                 # Token counts only approximate pages. If the estimate is too low, the claim is repeated.
                 shortfall = max(1, self._shares.needed_tokens(state) - available)
                 if victims := self._victims(state, Resource.KV_TOKENS, shortfall):
@@ -469,7 +511,7 @@ class WorkerMachine:
         for state in tuple(self._claims):
             if not any(paused.assignment in self._assignments for paused in state.paused_for_it):
                 self._transition(state, Trigger.ROOM_MADE, Phase.RESERVING)
-                self._effects.append(Reserve(state.offer))
+                self._effects.append(Reserve(state.offer, state.reserved_tokens))
 
     def _supersede(self, assignment: AssignmentId, event: OfferReceived) -> None:
         """Cancel earlier attempts of the request. A new attempt means that the router abandoned them."""
@@ -497,6 +539,73 @@ class WorkerMachine:
         load = self.load(queue_ms, pages, self._now)
         reply = OfferReply(state.offer.assignment, self.epoch, False, reason, detail, load)
         self._effects.append(Reply(state.tunnel, reply))
+
+    # --- Growth ---
+
+    def _review(self, state: AssignmentState, pages: Pages) -> None:
+        """Grow a reservation that is running out, unless its answer must yield or has outgrown this worker."""
+        if state.generated_tokens >= state.max_tokens:
+            if state.max_tokens < state.offer.request.max_new_tokens:
+                self._pause(state)
+        elif state.reserved_tokens == state.max_tokens:
+            # The last token of a complete answer needs no decision.
+            state.review_at = state.max_tokens + (state.max_tokens == state.offer.request.max_new_tokens)
+        elif state.generated_tokens < state.reserved_tokens - self.knobs.growth_tokens // 2:
+            state.review_at = state.reserved_tokens - self.knobs.growth_tokens // 2
+        elif state.generated_tokens >= self.knobs.turn_tokens and (next_up := self._shares.successor(state, self._now)):
+            self._start(next_up, [state])
+        else:
+            self._yield_saved_room(pages)
+            if state.phase is Phase.DECODING:
+                self._grow(state)
+
+    def _grow(self, state: AssignmentState) -> None:
+        step = self.knobs.growth_tokens
+        self._starved.pop(state, None)
+        state.reserved_before = state.reserved_tokens
+        self._shares.resize(state, min(state.generated_tokens + step, state.max_tokens))
+        state.review_at = state.reserved_tokens - step // 2
+        self._effects.append(Grow(state.offer.assignment, state.reserved_tokens))
+
+    def _retry_growth(self) -> None:
+        for state in sorted(self._starved, key=lambda state: state.received_at_ms):
+            self._grow(state)
+
+    def _on_growth_refused(self, state: AssignmentState) -> None:
+        """Wait for other answers to end while the reservation lasts, and then make room for all that cannot grow."""
+        self._transition(state, Trigger.GROWTH_REFUSED, Phase.DECODING)
+        self._shares.resize(state, state.reserved_before)
+        self._starved[state] = None
+        state.review_at = state.reserved_tokens - self.knobs.growth_tokens // 4
+        if state.generated_tokens >= state.review_at:
+            state.review_at = state.max_tokens
+            while state in self._starved and self._freeing_tokens() < len(self._starved) * self.knobs.growth_tokens:
+                self._pause_for_room(self._shares.growth_victim(state))
+        if self._starved and not self._has_growth_timer:
+            self._has_growth_timer = True
+            self._effects.append(SetGrowthTimer(_GROWTH_RETRY_MS))
+
+    def _yield_saved_room(self, pages: Pages) -> None:
+        """Pause answers that have had their turn until each overdue request that holds them back would fit."""
+        while not self.draining and self._tickets:
+            has_place = (
+                sum(state.phase not in _CLOSED for state in self._assignments.values()) < self.knobs.max_requests
+            )
+            available = self._available_tokens(pages) + self._freeing_tokens() if has_place else 0
+            if (victim := self._shares.yielding_to(self._tickets.unmet(available, self._now))) is None:
+                return
+            self._pause_for_room(victim)
+
+    def _freeing_tokens(self) -> int:
+        """Return the KV cache that recent pauses will free, which the engine's counts may not show yet."""
+        if self._now >= self._freed_at_ms and self._assignments.keys().isdisjoint(self._freeing):
+            self._freeing.clear()
+        return sum(self._freeing.values())
+
+    def _pause_for_room(self, state: AssignmentState) -> None:
+        self._freeing[state.offer.assignment] = self._shares.discard(state)
+        self._freed_at_ms = self._now + _RELEASE_MS
+        self._pause(state)
 
     # --- Guards ---
 
@@ -565,11 +674,13 @@ class WorkerMachine:
     def _fill_lanes(self) -> None:
         """Submit waiting assignments to the engine in fair order, pausing others where the shares demand it."""
         while turn := self._shares.next_turn():
-            state, victims = turn
-            for victim in victims:
-                self._pause(victim)
-            self._transition(state, Trigger.SUBMITTED, Phase.QUEUED)
-            self._effects.append(StartRun(state.offer.assignment, state.offer.request, state.cached_tokens))
+            self._start(*turn)
+
+    def _start(self, state: AssignmentState, victims: list[AssignmentState]) -> None:
+        for victim in victims:
+            self._pause(victim)
+        self._transition(state, Trigger.SUBMITTED, Phase.QUEUED)
+        self._effects.append(StartRun(state.offer.assignment, state.offer.request, state.cached_tokens))
 
     def _on_reserved(self, state: AssignmentState, event: ReservationMade) -> None:
         if state.phase is Phase.VOIDED:
@@ -610,6 +721,8 @@ class WorkerMachine:
         else:
             self._effects.append(EmitRun(state.tunnel, assignment, TokenRun(index, event.tokens, event.logprobs)))
         self._transition(state, Trigger.TOKENS, Phase.DECODING)
+        if state.generated_tokens >= state.review_at:
+            self._review(state, event.pages)
 
     def _emit_result(
         self,
@@ -632,6 +745,7 @@ class WorkerMachine:
             state.paused_for_it = ()
         if phase in _CLOSED or phase is Phase.GONE:
             self._shares.discard(state)
+            self._starved.pop(state, None)
         state.phase = phase
 
     def _remove(self, state: AssignmentState, release: bool, trigger: Trigger) -> None:

@@ -4,10 +4,13 @@ A router repeats an overdue request's offer about once a second, with `save_room
 *ticket* that lasts a few seconds. Until the request is accepted or the ticket expires, the worker declines the offers
 that would take its room. Only the worker can decide this, because the offers come from several routers.
 
+Running answers yield in the same way. Each attempt is owed one turn of output, or two requests that do not fit together
+would displace each other every few seconds. After that, answers are paused until the room is there, youngest first.
+
 Each tenant has one ticket, which goes to the highest priority and then to the longest wait. It always holds back the
 tenant's own offers. It also holds back other tenants', within limits that keep a greedy tenant from stalling them:
 
-- Its tenant must have nothing left on the worker. Other tenants then wait only for each other's answers to end.
+- Its tenant must have nothing left on the worker. Other tenants then wait only for each other's turns to end.
 - Only the ticket with the longest wait does. A request's wait begins when its tenant's previous one has started, so
   tenants take turns however long their backlogs are.
 - Tickets for more than a quarter of the KV cache do so for at most a minute at a time, and a quarter of all time.
@@ -54,6 +57,9 @@ class Tickets:
         self._holding_since_ms: float | None = None  # Set while large tickets may hold back other tenants.
         self._rest_until_ms = -math.inf
 
+    def __len__(self) -> int:
+        return len(self._tickets)
+
     def issue(self, offer: Offer, tokens: int, capacity_tokens: float, has_others: bool, now_ms: float) -> None:
         """Issue or renew the ticket of a declined offer, unless a more urgent request of its tenant has it.
 
@@ -83,6 +89,11 @@ class Tickets:
         if ticket is not None and ticket.request_id == offer.request.request_id:
             del self._tickets[offer.request.tenant_tag]
             self._advance(now_ms)
+
+    def unmet(self, available_tokens: float, now_ms: float) -> list[SavedRoom]:
+        """Return the saved rooms that are larger than `available_tokens`."""
+        rooms = self.saved(available_tokens, now_ms)
+        return [room for room in rooms if self._tickets[room.tenant].tokens > available_tokens]
 
     def saved(self, available_tokens: float, now_ms: float) -> tuple[SavedRoom, ...]:
         """Return the room that is saved, given the tokens of KV cache that a new assignment could get."""

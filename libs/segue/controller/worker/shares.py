@@ -13,6 +13,10 @@ out, a tenant may claim it from another under either of two rules:
 Within a tenant, a request of negative priority, such as a background response, gives up its lane, KV cache and place
 among `max_requests` to any other. KV cache and places are claimed from other tenants only after that.
 
+A reservation that cannot grow takes room from the tenant with the highest usage, which may be its own, and there from
+the youngest answer. An answer that has had its *turn* of `turn_tokens` also yields to requests that could otherwise
+wait for its end: see `successor` and `yielding_to`.
+
 An `unresumable` answer is never paused once it has a token, so a claim may have to wait for it to end.
 
 Only the worker can decide this, because a tenant's requests reach it through several routers.
@@ -28,11 +32,13 @@ from enum import Enum, auto
 from itertools import count
 
 from segue.controller.knobs import WorkerKnobs
+from segue.controller.protocol import SavedRoom
 from segue.controller.worker.state import ACCOUNTING_TOKENS, AssignmentState, Phase
 
 MIN_RUN_TOKENS = 32
 """Tokens that a tenant's only assignment generates before it may be paused."""
 PREFILL_STEPS_AHEAD = 4  # Enough that the engine never waits for the next prompt.
+_OUTPUT_PER_HEADROOM_TOKEN = 16
 
 
 class Resource(Enum):
@@ -122,7 +128,7 @@ class _Tenant:
 
 
 class TenantShares:
-    """The accepted assignments of one worker by tenant. This class reads their phases and never changes them."""
+    """The accepted assignments of one worker by tenant. This class never changes their phases."""
 
     def __init__(self, knobs: WorkerKnobs) -> None:
         self._knobs = knobs
@@ -140,14 +146,33 @@ class TenantShares:
         self._tenants[name].weight = _weight(state)
         self._tenants[name].add(state)
 
-    def discard(self, state: AssignmentState) -> None:
-        """Stop counting an assignment, if it is counted."""
+    def discard(self, state: AssignmentState) -> int:
+        """Stop counting an assignment, if it is counted, and return the tokens of KV cache that this frees."""
         name = state.offer.request.tenant
         tenant = self._tenants.get(name)
-        if tenant is not None and state in tenant.assignments:
-            tenant.remove(state)
-            if not tenant.assignments:
-                del self._tenants[name]
+        if tenant is None or state not in tenant.assignments:
+            return 0
+        freed = tenant.free(state, Resource.KV_TOKENS)
+        if not tenant.assignments:
+            del self._tenants[name]
+        return freed
+
+    def resize(self, state: AssignmentState, reserved_tokens: int) -> None:
+        """Change the reserved output of a counted assignment."""
+        self._tenants[state.offer.request.tenant].other_tokens += reserved_tokens - state.reserved_tokens
+        state.reserved_tokens = reserved_tokens
+
+    def headroom_tokens(self) -> int:
+        """Return the KV cache to keep from offers, so that the accepted answers can grow until some of them end.
+
+        Each answer gets its next growth. A long one tends to go on for long, and gets more.
+        """
+        least, total = self._knobs.growth_tokens // 2, 0
+        for tenant in self._tenants.values():
+            for state in tenant.assignments:
+                expected = (state.first_index + state.generated_tokens) // _OUTPUT_PER_HEADROOM_TOKEN
+                total += min(max(least, expected), state.max_tokens - state.reserved_tokens)
+        return total
 
     def dominant_tenant(self, resource: Resource) -> str:
         """Return the tag of the tenant with the highest usage of a resource, or an empty string if there is none."""
@@ -192,6 +217,49 @@ class TenantShares:
                 tenant.submit(state)
                 return state, [max(background, key=_pause_order)]
         return None
+
+    def successor(self, state: AssignmentState, now_ms: float) -> AssignmentState | None:
+        """Give the lane of an answer that has had its turn to a waiting assignment, and return that one, if any.
+
+        It belongs to a tenant without a lane, or is of the same tenant and is more urgent or has waited too long.
+        """
+        knobs, own = self._knobs, self._tenants[state.offer.request.tenant]
+        if sum(len(tenant.submitted) for tenant in self._tenants.values()) < knobs.lanes:
+            return None
+        without_lane = (tenant for tenant in self._tenants.values() if not tenant.submitted)
+        for tenant in sorted(without_lane, key=lambda tenant: tenant.turn):
+            if first := tenant.next_to_run(knobs.step_tokens):
+                tenant.turn = next(self._turns)
+                tenant.submit(first)
+                return first
+
+        def claim(other: AssignmentState) -> tuple[int, float]:
+            return other.offer.request.priority, now_ms - (other.accepted_at_ms or 0.0)
+
+        first = max((other for other in own.assignments if other.phase is Phase.WAITING), key=claim, default=None)
+        if first is None or claim(first) < (state.offer.request.priority, knobs.max_lane_wait_ms):
+            return None
+        own.submit(first)
+        return first
+
+    def yielding_to(self, rooms: Collection[SavedRoom]) -> AssignmentState | None:
+        """Return the answer to pause for saved room, among those that it holds back and that have had their turn."""
+        states = (state for tenant in self._tenants.values() for state in tenant.assignments)
+        due = (state for state in states if state.generated_tokens >= self._knobs.turn_tokens and state.pausable)
+        held_back = (state for state in due if any(room.holds_back(state.offer.request, 1) for room in rooms))
+        return max(held_back, key=_pause_order, default=None)
+
+    def growth_victim(self, state: AssignmentState) -> AssignmentState:
+        """Return the assignment to pause because a reservation cannot grow. It may be the one with that reservation."""
+        if background := self._tenants[state.offer.request.tenant].background(Resource.KV_TOKENS):
+            return max(background, key=_pause_order)
+        donors = [tenant for tenant in self._tenants.values() if any(one.pausable for one in tenant.assignments)]
+        donor = max(donors, key=lambda tenant: tenant.usage(Resource.KV_TOKENS))
+        if len(donor.assignments) == 1:  # Under the second rule, it would claim its room back at once.
+            others = sum(tenant.held(Resource.KV_TOKENS) for tenant in self._tenants.values() if tenant is not donor)
+            majority = (tenant for tenant in donors if 2 * tenant.held(Resource.KV_TOKENS) > others)
+            donor = next((tenant for tenant in majority if len(tenant.assignments) > 1), donor)
+        return max((one for one in donor.assignments if one.pausable), key=_pause_order)
 
     def victims(self, state: AssignmentState, resource: Resource, shortfall: int) -> list[AssignmentState]:
         """Return the assignments to pause so that `shortfall` of a resource is freed, or none if no rule allows it."""
@@ -262,13 +330,14 @@ def _queue_order(state: AssignmentState) -> tuple[bool, bool, int, int]:
     return _is_background(state), not (request.interrupted or state.offer.suspect), -request.priority, state.arrival
 
 
-def _pause_order(state: AssignmentState) -> tuple[bool, bool, int, int]:
-    """The greatest is paused first: an assignment without a lane, then the lowest priority, then the newest.
+def _pause_order(state: AssignmentState) -> tuple[bool, bool, int, float, int]:
+    """The greatest is paused first: an assignment without a lane, then the lowest priority, then the youngest.
 
     An overdue request is paused last until it has run, or the room that was saved for it would be lost at once.
     """
-    has_had_turn = not state.offer.overdue_ms or state.generated_tokens >= MIN_RUN_TOKENS
-    return has_had_turn, state.phase in (Phase.RESTORING, Phase.WAITING), -state.offer.request.priority, state.arrival
+    has_run = not state.offer.overdue_ms or state.generated_tokens >= MIN_RUN_TOKENS
+    lacks_lane = state.phase in (Phase.RESTORING, Phase.WAITING)
+    return has_run, lacks_lane, -state.offer.request.priority, state.received_at_ms, state.arrival
 
 
 def _weight(state: AssignmentState) -> float:
@@ -277,8 +346,7 @@ def _weight(state: AssignmentState) -> float:
 
 
 def _other_tokens(state: AssignmentState) -> int:
-    request = state.offer.request
-    return len(request.tokens) % ACCOUNTING_TOKENS + request.max_new_tokens
+    return len(state.offer.request.tokens) % ACCOUNTING_TOKENS + state.reserved_tokens
 
 
 def _subtract(counts: Counter[int], keys: Iterable[int]) -> None:

@@ -36,6 +36,11 @@ class AssignmentState:
     offer: Offer
     tunnel: int
     arrival: int  # Sequence number for queue ordering.
+    received_at_ms: float  # When the ingress received the request, so that a resumed answer keeps its age.
+    max_tokens: int  # The output that fits `max_new_tokens`, the context and the whole KV cache.
+    reserved_tokens: int  # The output that the reservation covers. It counts a `Grow` unless that is refused.
+    reserved_before: int = 0  # The same before the last `Grow`.
+    review_at: int = 0  # The number of generated tokens at which the machine next decides about growth.
     phase: Phase = Phase.RESERVING
     paused_for_it: tuple[Offer, ...] = ()  # While CLAIMING: the assignments whose release it waits for.
     cached_tokens: int = 0  # Prefix length on the device when the run starts, including restored tokens.
@@ -58,6 +63,11 @@ class AssignmentState:
     def pausable(self) -> bool:
         """Whether another attempt could continue the answer."""
         return not (self.offer.request.unresumable and self.generated_tokens)
+
+    @property
+    def sequence_tokens(self) -> int:
+        """The input and the reserved output."""
+        return len(self.offer.request.tokens) + self.reserved_tokens
 
     @cached_property
     def chunk_keys(self) -> tuple[int, ...]:

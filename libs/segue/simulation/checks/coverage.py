@@ -60,6 +60,7 @@ def coverage_targets() -> list[str]:
     names += [f"discovery rejection/{rejection.value}" for rejection in Rejection]
     names += [f"router fence/{fence.value}" for fence in RouterFence]
     names += [f"worker fence/{fence.value}" for fence in WorkerFence]
+    names += ["pause/GrowthRefused", "pause/TokensSampled"]  # For lack of room, and at the end of a turn or a worker.
     for category, union in (
         ("router event", RouterEvent),
         ("worker event", WorkerEvent),

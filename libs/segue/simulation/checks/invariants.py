@@ -9,7 +9,7 @@ class Invariant(StrEnum):
     """The name under which a violation is reported."""
 
     TERMINATION = "termination"
-    """Every request gets exactly one final delivery by its deadline. Until then a plan, timer or attempt is pending."""
+    """Every request gets its next token or its one final delivery in time. Until then, something is pending for it."""
 
     EXACT_TOKENS = "exact-tokens"
     """The client receives the expected tokens once each and in order, and the reported usage matches them."""
@@ -27,10 +27,12 @@ class Invariant(StrEnum):
     """No page is released or reassigned while it is in use, and every page read holds the expected tokens."""
 
     RESERVATION = "reservation"
-    """An accepted assignment never runs out of pages."""
+    """Output never exceeds its reservation, which grows in time and only within the worker's limits."""
 
     FAIRNESS = "fairness"
-    """No lane is idle, or held beyond a tenant's share, while a request waits. A lone tenant is never paused."""
+    """No lane is idle, or held beyond a tenant's share, while a request waits. Every pause has a reason, a tenant's
+    oldest answer is the last to lose its room, and an answer that has had its turn does not grow into saved room.
+    """
 
     STARVATION = "starvation"
     """Every request that fits a worker gets its first token within the schedule's bound, if it has one."""

@@ -69,6 +69,7 @@ class TrackedRequest:
     spec: RequestSpec
     origin: int
     delivered: int  # Includes tokens that other routers delivered.
+    delivered_at_timer: int = 0  # The same when its deadline timer was last set.
     streaming: bool = False  # Whether this router has delivered tokens.
     last_attempt: int = 0
     plan_id: int = 0
@@ -83,11 +84,12 @@ class RouterChecker:
         active: Their active attempts by request id.
     """
 
-    def __init__(self, machine: RouterMachine, specs: Mapping[str, RequestSpec]) -> None:
+    def __init__(self, machine: RouterMachine, specs: Mapping[str, RequestSpec], always_fits: int) -> None:
         self.requests: dict[str, TrackedRequest] = {}
         self.active: dict[str, ActiveAttempt] = {}
         self._machine = machine
         self._specs = specs
+        self._always_fits = always_fits
         self._by_origin: dict[int, TrackedRequest] = {}
         self._timers: set[TimerId] = set()
         self._had_interruption: set[Process] = set()
@@ -109,7 +111,13 @@ class RouterChecker:
             self._had_interruption |= {
                 (each.worker, each.cancel.epoch) for each in effects if isinstance(each, SendCancel)
             }
-        if expected is _Expected.APPLY:
+        ends = isinstance(event, events.RequestCancelled)
+        if isinstance(event, events.DeadlineReached):
+            request = self.requests[event.request_id]
+            ends = not any(isinstance(effect, SetTimer) and effect.timer.event() == event for effect in effects)
+            if ends and request.delivered > request.delivered_at_timer:
+                raise Invariant.TERMINATION.violated(f"{event} ended a request whose tokens were flowing")
+        if expected is _Expected.APPLY and (ends or not isinstance(event, events.DeadlineReached)):
             self._check_attempts_end(event, effects)
         self._record_event(event)
         affected = {_request_id(event)}
@@ -119,7 +127,7 @@ class RouterChecker:
                 affected.add(effect.request_id)
             elif isinstance(effect, SendOffer):
                 affected.add(effect.offer.assignment.request_id)
-        if isinstance(event, events.RequestCancelled | events.DeadlineReached) and event.request_id in self.requests:
+        if ends and _request_id(event) in self.requests:
             raise Invariant.TERMINATION.violated(f"{event} did not end its request")
         for request_id in sorted(affected):
             if request_id in self.requests and (reason := self._stall_reason(request_id)):
@@ -132,7 +140,7 @@ class RouterChecker:
         if relayed != (is_bound and request is not None and request.origin == origin and _continues(request, run)):
             raise Invariant.FENCING.violated(f"{run} of {assignment} was {'relayed' if relayed else 'ignored'}")
         if relayed and request is not None:
-            check_delivery(request.spec, run, request.delivered)
+            check_delivery(request.spec, run, request.delivered, self._always_fits)
             request.delivered += len(run.tokens)
 
     def _expected_reaction(self, event: events.RouterEvent) -> _Expected:
@@ -222,6 +230,9 @@ class RouterChecker:
                 self._record_delivery(effect)
             case SetTimer():
                 self._timers.add(effect.timer)
+                if effect.timer.kind is TimerKind.DEADLINE:
+                    request = self.requests[effect.timer.request_id]
+                    request.delivered_at_timer = request.delivered
             case CancelTimer():
                 self._timers.discard(effect.timer)
             case PlanRequested():
@@ -252,7 +263,7 @@ class RouterChecker:
         request = self._by_origin.get(effect.origin)
         if request is None or request.spec.name != delivery.request_id:
             raise Invariant.TERMINATION.violated(f"{delivery} is for a submission that has ended or never existed")
-        check_delivery(request.spec, delivery, request.delivered)
+        check_delivery(request.spec, delivery, request.delivered, self._always_fits)
         if isinstance(delivery, TokensDelivery):
             request.delivered += len(delivery.tokens)
             request.streaming = self.active[delivery.request_id].bound = True

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from segue.controller.protocol import CompletedDelivery, Delivery, ErrorDelivery, StatusCode, TokenRun, TokensDelivery
+from segue.controller.protocol import (
+    CompletedDelivery,
+    Delivery,
+    ErrorDelivery,
+    FinishReason,
+    StatusCode,
+    TokenRun,
+    TokensDelivery,
+)
 from segue.simulation.checks.invariants import Invariant
 from segue.simulation.core import workload
 from segue.simulation.core.schedule import RequestSpec
@@ -11,8 +19,11 @@ from segue.simulation.core.schedule import RequestSpec
 _ADMISSION_ERRORS = (StatusCode.RESOURCE_EXHAUSTED, StatusCode.INVALID_ARGUMENT, StatusCode.NOT_FOUND)
 
 
-def check_delivery(spec: RequestSpec, delivery: Delivery | TokenRun, delivered: int) -> None:
-    """Raise `ViolationError` unless `delivery` may follow the first `delivered` output tokens."""
+def check_delivery(spec: RequestSpec, delivery: Delivery | TokenRun, delivered: int, longest: int) -> None:
+    """Raise `ViolationError` unless `delivery` may follow the first `delivered` output tokens.
+
+    An answer may end early once its sequence has `longest` tokens, because it may then have outgrown every worker.
+    """
     violated = Invariant.EXACT_TOKENS.violated
     match delivery:
         case TokensDelivery() | TokenRun():
@@ -26,7 +37,10 @@ def check_delivery(spec: RequestSpec, delivery: Delivery | TokenRun, delivered: 
             if isinstance(delivery, TokenRun):
                 return
         case CompletedDelivery():
-            if (delivered, delivery.finish_reason) != (workload.output_length(spec), workload.finish_reason(spec)):
+            expected = (workload.output_length(spec), workload.finish_reason(spec))
+            if delivered < expected[0] and spec.prompt_tokens + delivered >= longest:
+                expected = (delivered, FinishReason.LENGTH)
+            if (delivered, delivery.finish_reason) != expected:
                 raise violated(f"{spec.name} completed with {delivery.finish_reason.name} after {delivered} tokens")
         case ErrorDelivery():
             if delivered and delivery.code in _ADMISSION_ERRORS:

@@ -8,6 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from enum import Enum
 
+from segue.controller.protocol import GROWTH_TOKENS, TURN_TOKENS
+
 OBJECT_STORE = "object"
 OPERATIONS = ("prefill", "decode", "ram", "ssd", "peer", "object")
 """The operations of a worker that have a cost and can be slowed down. The last four are reads from a tier."""
@@ -137,6 +139,13 @@ class WorkerSpec:
     queue_margin_ms: float = 200.0
     reports_lane: bool = True
     start_ms: float = 0.0
+    growth_tokens: int = GROWTH_TOKENS
+    turn_tokens: int = TURN_TOKENS
+    max_lane_wait_ms: float = 30_000.0
+
+    @property
+    def longest_sequence(self) -> int:
+        return min(self.context, self.pages * self.page_tokens)
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +181,11 @@ class Settings:
     checkpoints: bool = True
     settle_ms: float = 3_000.0
     start_within_ms: float = 0.0
+
+    @property
+    def always_fits(self) -> int:
+        """The longest sequence that fits whichever workers a router can reach."""
+        return min(worker.longest_sequence for worker in self.workers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,6 +285,7 @@ _POSITIVE_FIELDS = {
     "pages",
     "page_tokens",
     "max_requests",
+    "growth_tokens",
     "max_new_tokens",
     "deadline_ms",
 }

@@ -72,5 +72,6 @@ def build_request(spec: RequestSpec, delivered: tuple[int, ...], deadline_ms: in
         stop_token_ids=(STOP_TOKEN,),
         deadline_ms=max(1, deadline_ms),
         priority=spec.priority,
+        interrupted=bool(delivered),
         unresumable=spec.unresumable,
     )

@@ -54,7 +54,10 @@ _KINDS = [kind for kind, weight in _WEIGHTS.items() for _ in range(weight)]
 
 
 def generate(seed: int) -> Schedule:
-    """Return the schedule for `seed`. One in five has a burst of requests with the same new prefix."""
+    """Return the schedule for `seed`. One in five has a burst of requests with the same new prefix.
+
+    In a quarter of the others, long answers grow their reservations in small steps, and take short turns.
+    """
     rng = random.Random(seed)
     burst = rng.random() < 0.2
     settings = _settings(rng, burst)
@@ -70,6 +73,8 @@ def generate(seed: int) -> Schedule:
         # Prefill takes longer than predicted, so requests that wait for it run into their deadlines.
         unsorted += [Fault(0.0, FaultKind.SLOW, worker.name, "prefill", 1_000.0, n=4) for worker in settings.workers]
     faults = tuple(sorted(unsorted, key=lambda fault: fault.at_ms))
+    if not burst and rng.random() < 0.25:
+        settings, requests = _add_long_answers(rng, settings, requests)
     return Schedule(f"seed-{seed}", settings, requests, faults, seed=seed)
 
 
@@ -168,6 +173,33 @@ def _add_prefix_burst(rng: random.Random, requests: tuple[RequestSpec, ...]) -> 
         for request in requests[: rng.randint(3, 6)]
     ]
     return (*burst, *requests[len(burst) :])
+
+
+def _add_long_answers(
+    rng: random.Random, settings: Settings, requests: tuple[RequestSpec, ...]
+) -> tuple[Settings, tuple[RequestSpec, ...]]:
+    """Lengthen most answers and shrink the KV caches, so that answers compete for room and some outgrow a worker."""
+    growth_tokens, turn_tokens = rng.choice((4, 8, 16)), rng.choice((8, 24, 1_024))
+    workers = tuple(
+        replace(
+            worker,
+            lanes=worker.lanes + 1,
+            pages=rng.randint(6, 9) * 16 // worker.page_tokens,
+            growth_tokens=growth_tokens,
+            turn_tokens=turn_tokens,
+            max_lane_wait_ms=200.0,
+        )
+        for worker in settings.workers
+    )
+
+    def lengthen(request: RequestSpec) -> RequestSpec:
+        if request.crashes_every or request.unresumable or rng.random() < 0.2:
+            return request
+        limit = rng.choice((40, 70, 1_000))
+        length = rng.randint(20, 140) if limit > 140 else -1
+        return replace(request, prefix_tokens=request.prefix_tokens % 32, max_new_tokens=limit, output_tokens=length)
+
+    return replace(settings, workers=workers, tokens_per_delta=rng.choice((2, 3, 0))), tuple(map(lengthen, requests))
 
 
 def _fault(rng: random.Random, settings: Settings, requests: tuple[RequestSpec, ...]) -> Fault:

@@ -56,6 +56,7 @@ class _Job:
     request: GenerationRequest
     spec: RequestSpec
     tokens: tuple[int, ...]  # The input and the tokens sampled so far.
+    reserved: int  # The output tokens that its reservation covers.
     stage: _Stage = _Stage.RESERVED
     cached: int = 0  # Length of the prefix that needs no prefill.
     computed: int = 0  # Tokens that have KV cache, once prefill has begun.
@@ -65,6 +66,7 @@ class _Job:
     start_ms: float | None = None  # Set when the job gets a lane.
     decode_start_ms: float | None = None
     stopping: bool = False
+    awaits_growth: bool = False
 
     @property
     def input_length(self) -> int:
@@ -77,7 +79,7 @@ class _Job:
 
 
 class Engine:
-    """Carries out the worker machine's `StartRestore`, `StartRun` and `Stop` effects for one worker process."""
+    """Carries out the worker machine's `StartRestore`, `StartRun`, `Grow` and `Stop` effects for one worker process."""
 
     def __init__(self, env: Environment, spec: WorkerSpec, cache: KVCache, host: EngineHost) -> None:
         self._env = env
@@ -111,12 +113,12 @@ class Engine:
                 prefixes.setdefault(chunk.hash, (chunk.end, max(0.0, ready_at_ms - self._env.queue.now)))
         return prefixes
 
-    def admit(self, offer: Offer, cached_tokens: int) -> None:
+    def admit(self, offer: Offer, output_tokens: int, cached_tokens: int) -> None:
         """Count a reservation towards the queue time."""
         request = offer.request
         spec = self._env.requests[request.request_id]
         self._jobs[offer.assignment] = _Job(
-            offer.assignment, request, spec, tuple(request.tokens), cached=cached_tokens
+            offer.assignment, request, spec, tuple(request.tokens), output_tokens, cached=cached_tokens
         )
 
     def release(self, assignment: AssignmentId) -> None:
@@ -136,6 +138,14 @@ class Engine:
         job.stage, job.cached = _Stage.QUEUED, cached_tokens
         self._cache.mark_in_use(assignment)
         self._host.call_later(0.0, self._assign_lanes)
+
+    def grow(self, assignment: AssignmentId, output_tokens: int) -> None:
+        """Extend a job's reservation, and let it go on if it had run out. Raises `InsufficientPagesError`."""
+        job = self._jobs[assignment]
+        self._cache.grow(assignment, output_tokens)
+        job.reserved = output_tokens
+        if job.awaits_growth and job.stage is _Stage.DECODE:
+            self._schedule_decode(job)
 
     def stop(self, assignment: AssignmentId) -> None:
         """Stop a job after one more step."""
@@ -237,12 +247,17 @@ class Engine:
         self._host.call_later(0.0, self._assign_lanes)
 
     def _schedule_decode(self, job: _Job) -> None:
+        if job.stopping:
+            return
         remaining = workload.output_length(job.spec) - job.output_index
         if remaining <= 0:
             self._schedule_step(job, 0.0, self._end, events.Finished(job.assignment, workload.finish_reason(job.spec)))
             return
-        count = min(remaining, self._env.settings.tokens_per_delta or remaining)
-        self._schedule_step(job, count * self._ms_per_token("decode"), self._on_decoded, count)
+        room = job.input_length + job.reserved - len(job.tokens)
+        count = min(remaining, room, self._env.settings.tokens_per_delta or remaining)
+        job.awaits_growth = not count
+        if count:
+            self._schedule_step(job, count * self._ms_per_token("decode"), self._on_decoded, count)
 
     def _on_decoded(self, job: _Job, count: int) -> None:
         every, at = job.spec.crashes_every, job.spec.crashes_at
@@ -252,7 +267,7 @@ class Engine:
         sampled = workload.output_tokens(job.spec, job.output_index, job.output_index + count)
         job.tokens += sampled
         self._compute(job, len(job.tokens) - 1, sampled)  # The last sampled token has no KV cache yet.
-        self._host.feed(events.TokensSampled(job.assignment, sampled))
+        self._host.feed(events.TokensSampled(job.assignment, sampled, pages=self._cache.pages()))
         self._schedule_decode(job)
 
     def _crash(self, job: _Job) -> None:
@@ -306,7 +321,8 @@ class Engine:
         return self._cache.awaited_tokens(job.assignment, running)
 
     def _work_ms(self, job: _Job, cached: int) -> float:
-        return (job.input_length - cached) * self._spec.prefill_ms + job.request.max_new_tokens * self._spec.decode_ms
+        decode_ms = job.request.predicted_tokens() * self._spec.decode_ms
+        return (job.input_length - cached) * self._spec.prefill_ms + decode_ms
 
     def _ms_per_token(self, operation: str) -> float:
         """Return the current cost of one of `schedule.OPERATIONS`, including any injected slowdown."""

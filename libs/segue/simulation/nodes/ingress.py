@@ -1,7 +1,7 @@
 """The simulated ingress and its clients.
 
 Like the real ingress, it resubmits a request through another router when it loses the first one. The new submission has
-the same request id, the tokens delivered so far and the remaining deadline.
+the same request id, the tokens delivered so far and the time that is left for the next one.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from segue.controller.protocol import (
     TokensDelivery,
 )
 from segue.controller.router.events import RequestCancelled, Submitted
+from segue.controller.router.machine import PROGRESS_CHECK_MS
 from segue.simulation.checks.invariants import Invariant
 from segue.simulation.checks.tokens import check_delivery
 from segue.simulation.core import workload
@@ -48,12 +49,17 @@ class Call:
 
     spec: RequestSpec
     stream: _Stream | None = None
+    progress_ms: float = 0.0  # When it got its last token.
     delivered: list[int] = field(default_factory=list)
     fingerprint: str = ""
     cancelled: bool = False
     ttft_ms: float | None = None
     outcome: str = ""  # "completed", "cancelled", "no-router" or a status code name. Empty until the call ends.
     served: Served | None = None
+
+    @property
+    def deadline_at_ms(self) -> float:
+        return max(self.spec.at_ms, self.progress_ms) + self.spec.deadline_ms
 
 
 class Ingress:
@@ -69,7 +75,7 @@ class Ingress:
     def start(self) -> None:
         for call in self.calls.values():
             self._env.queue.at(call.spec.at_ms, self._submit, call)
-            self._env.queue.at(call.spec.at_ms + call.spec.deadline_ms + _DEADLINE_GRACE_MS, self._time_out, call)
+            self._env.queue.at(call.deadline_at_ms + _DEADLINE_GRACE_MS, self._time_out, call)
             if bound_ms := self._env.settings.start_within_ms:
                 self._env.queue.at(call.spec.at_ms + bound_ms, self._check_started, call)
 
@@ -134,12 +140,14 @@ class Ingress:
         link.send(stream.router.call_if_running, stream.incarnation, action, *arguments)
 
     def _remaining_ms(self, call: Call) -> int:
-        return int(call.spec.at_ms + call.spec.deadline_ms - self._env.queue.now)
+        return int(call.deadline_at_ms - self._env.queue.now)
 
     def _on_delivery(self, call: Call, stream: _Stream, delivery: Delivery | TokenRun) -> None:
         if stream is not call.stream:
             return  # The stream has broken, or belongs to a duplicate submission.
-        check_delivery(call.spec, delivery, len(call.delivered))
+        check_delivery(call.spec, delivery, len(call.delivered), self._env.settings.always_fits)
+        if isinstance(delivery, TokenRun | TokensDelivery):
+            call.progress_ms = self._env.queue.now
         match delivery:
             case TokenRun():
                 call.delivered.extend(delivery.tokens)
@@ -157,15 +165,19 @@ class Ingress:
 
     def _check_started(self, call: Call) -> None:
         tokens, settings = call.spec.prompt_tokens + call.spec.max_new_tokens, self._env.settings
-        fits = any(tokens <= min(worker.context, worker.pages * worker.page_tokens) for worker in settings.workers)
+        fits = any(tokens <= worker.longest_sequence for worker in settings.workers)
         if fits and call.ttft_ms is None and not call.cancelled:
             state = call.outcome or "waiting"
             raise Invariant.STARVATION.violated(f"{call.spec.name} is {state} after {settings.start_within_ms} ms")
 
     def _time_out(self, call: Call) -> None:
-        if call.stream is not None:
+        # A router sees that a stream has stalled at its second check after the last token.
+        late_ms = min(call.spec.deadline_ms, PROGRESS_CHECK_MS) if call.delivered and call.stream else 0.0
+        if (due_ms := call.deadline_at_ms + late_ms + _DEADLINE_GRACE_MS) > self._env.queue.now:
+            self._env.queue.at(due_ms, self._time_out, call)
+        elif call.stream is not None:
             raise Invariant.TERMINATION.violated(f"{call.spec.name} got no final delivery by its deadline")
-        if not call.outcome:
+        elif not call.outcome:
             self._finish(call, "no-router")
 
     def _finish(self, call: Call, outcome: str, served: Served | None = None) -> None:

@@ -43,20 +43,28 @@ class KVCache:
 
     # --- Reservations ---
 
-    def reserve(self, offer: Offer) -> int:
+    def reserve(self, offer: Offer, output_tokens: int) -> int:
         """Reserve pages for an offer and return the length of its cached prefix. Raises `ReservationError`."""
         request, required = offer.request, 0
         if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT):
             required = min(offer.candidate.cached_tokens, request.processed)
         elif offer.chain:
             required = offer.chain[0].chunk.start
-        allocation = AllocationRequest(_NAMESPACE, request.tokens, request.max_new_tokens, required, offer.chain)
+        allocation = AllocationRequest(_NAMESPACE, request.tokens, output_tokens, required, offer.chain)
         reserved = self._pool.reserve(offer.assignment, allocation, self._now_s())
         self._restorable[offer.assignment] = reserved.chunks_to_restore
         cached_pages = -(-reserved.cached_tokens // self._page_tokens)
         self._checker.allocated(self._table(offer.assignment)[cached_pages:])
         self._check_accounting()
         return reserved.cached_tokens
+
+    def grow(self, assignment: AssignmentId, output_tokens: int) -> None:
+        """Extend a running assignment's reservation. Raises `InsufficientPagesError`."""
+        before = len(self._table(assignment))
+        self._pool.grow(assignment, output_tokens, self._now_s())
+        self._checker.allocated(self._table(assignment)[before:])
+        self.mark_in_use(assignment)
+        self._check_accounting()
 
     def release(self, assignment: AssignmentId) -> Sequence[CheckpointRange]:
         """Release a reservation and return the ranges that are now ready to be checkpointed."""

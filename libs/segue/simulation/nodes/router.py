@@ -81,7 +81,7 @@ class RouterNode(SimulatedProcess):
             RoutingKnobs(prefix_copies=settings.prefix_copies, coalesce_min_prefill_ms=settings.coalesce_min_prefill_ms)
         )
         self.planner = Planner(self, self.fleet, self._deliver_plan)
-        self.checker = RouterChecker(self.machine, self.env.requests)
+        self.checker = RouterChecker(self.machine, self.env.requests, settings.always_fits)
         self._crash_checker = CrashChecker(knobs.prompt_quarantine_ms)
         self._heartbeat_checker = HeartbeatChecker()
         self._inbox = Inbox(self._handle)

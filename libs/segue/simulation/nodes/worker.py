@@ -25,9 +25,11 @@ from segue.controller.worker.effects import (
     EmitDelta,
     EmitResult,
     EmitRun,
+    Grow,
     Release,
     Reply,
     Reserve,
+    SetGrowthTimer,
     StartRestore,
     StartRun,
     Stop,
@@ -38,7 +40,7 @@ from segue.controller.worker.state import Phase
 from segue.paging.errors import InsufficientPagesError, PrefixGoneError
 from segue.paging.ranges import CheckpointRange
 from segue.simulation.checks.invariants import Invariant
-from segue.simulation.checks.worker import WorkerChecker
+from segue.simulation.checks.worker import WorkerChecker, is_pause
 from segue.simulation.core import workload
 from segue.simulation.core.network import Tunnel
 from segue.simulation.core.schedule import OBJECT_STORE, WorkerSpec
@@ -66,7 +68,13 @@ class WorkerNode(SimulatedProcess):
         super().__init__(env, spec.name)
         self.spec = spec
         knobs = WorkerKnobs(
-            spec.max_requests, spec.lanes, page_tokens=spec.page_tokens, queue_margin_ms=spec.queue_margin_ms
+            spec.max_requests,
+            spec.lanes,
+            page_tokens=spec.page_tokens,
+            queue_margin_ms=spec.queue_margin_ms,
+            growth_tokens=spec.growth_tokens,
+            turn_tokens=spec.turn_tokens,
+            max_lane_wait_ms=spec.max_lane_wait_ms,
         )
         self.machine = WorkerMachine(0, {workload.FINGERPRINT: spec.context}, knobs, env.coverage.fence)
         self.machine.reached = env.coverage.worker_transitions
@@ -174,6 +182,8 @@ class WorkerNode(SimulatedProcess):
             effects = self.machine.handle(event, self.env.queue.now)
         self.env.record("worker", self.name, event, effects)
         self._checker.check(event, effects, self.env.queue.now)
+        if isinstance(event, events.TokensSampled | events.GrowthRefused) and any(map(is_pause, effects)):
+            self.env.coverage.add("pause", type(event).__name__)
         for effect in effects:
             self._apply(effect)
         if self.interrupt_next_claim:
@@ -201,7 +211,14 @@ class WorkerNode(SimulatedProcess):
                 self._send_heartbeats([self._stream_by_tunnel[effect.tunnel]])
                 self.send(effect.tunnel, effect.result)
             case Reserve():
-                self._reserve(effect.offer)
+                self._reserve(effect.offer, effect.output_tokens)
+            case Grow():
+                try:
+                    self.engine.grow(effect.assignment, effect.output_tokens)
+                except InsufficientPagesError:
+                    self.feed(events.GrowthRefused(effect.assignment))
+            case SetGrowthTimer():
+                self.call_later(effect.after_ms, self.feed, events.GrowthDue())
             case StartRestore():
                 self.engine.restore(effect.offer)
             case StartRun():
@@ -212,20 +229,20 @@ class WorkerNode(SimulatedProcess):
                 self.engine.release(effect.assignment)
                 self.checkpoint(self.cache.release(effect.assignment))
 
-    def _reserve(self, offer: Offer) -> None:
+    def _reserve(self, offer: Offer, output_tokens: int) -> None:
         """Reserve pages now but report the outcome later, so that a cancel can arrive in between."""
         try:
-            cached_tokens = self.cache.reserve(offer)
+            cached_tokens = self.cache.reserve(offer, output_tokens)
         except PrefixGoneError:
             self.call_later(self.spec.reserve_ms, self._on_refused, offer.assignment, DeclineReason.PREFIX_GONE)
         except InsufficientPagesError:
             self.call_later(self.spec.reserve_ms, self._on_refused, offer.assignment, DeclineReason.INSUFFICIENT_PAGES)
         else:
-            self.call_later(self.spec.reserve_ms, self._on_reserved, offer, cached_tokens)
+            self.call_later(self.spec.reserve_ms, self._on_reserved, offer, output_tokens, cached_tokens)
 
-    def _on_reserved(self, offer: Offer, cached_tokens: int) -> None:
+    def _on_reserved(self, offer: Offer, output_tokens: int, cached_tokens: int) -> None:
         queue_ms = self.engine.queue_ms()
-        self.engine.admit(offer, cached_tokens)
+        self.engine.admit(offer, output_tokens, cached_tokens)
         self.feed(events.ReservationMade(offer.assignment, cached_tokens, queue_ms, self.cache.pages()))
 
     def _on_refused(self, assignment: AssignmentId, reason: DeclineReason) -> None:

@@ -51,7 +51,7 @@ class DirectCalls:
         channel = open_channel(address, self._transport, Role.WORKER)
         try:
             stub: Any = worker_pb2_grpc.WorkerStub(channel)  # type: ignore[no-untyped-call, unused-ignore]
-            call = stub.Generate(_generate_request(offer), timeout=offer.request.deadline_ms / 1_000)
+            call = stub.Generate(_generate_request(offer))  # The router machine ends it if a token is late.
             async for event in checked_stream(call, address):
                 kind = event.WhichOneof("event")
                 if kind == "run":

@@ -54,8 +54,8 @@ class Drainer:
     """Drains the worker at most once. `on_start` is awaited as soon as the worker has stopped accepting offers.
 
     Attributes:
-        linger_s: How long the worker stays after its last request or fetch. A stream that has left, by a handover or at
-            the end of a slice, may return or fetch its KV cache from here.
+        linger_s: How long the worker stays after its last request or fetch. A stream that has been handed over may
+            return or fetch its KV cache from here.
         capture_wait_s: The longest that a paused stream waits for its newest chunks to reach the RAM tier.
     """
 

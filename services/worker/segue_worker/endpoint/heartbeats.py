@@ -141,7 +141,8 @@ class HeartbeatSender:
         """Return whether a router that sees this load would hold back the largest request that fits this worker."""
         pages, info = load.pages, self._observer.info
         largest = min(pages.total * info.page_size, info.model.max_context)
-        return load.queue_full or bool(load.saved) or (pages.free + pages.evictable) * info.page_size < largest
+        available = (pages.free + pages.evictable) * info.page_size - load.headroom_tokens
+        return load.queue_full or bool(load.saved) or available < largest
 
     def _send(self, stream: _RouterStream) -> None:
         if stream.elected is None:

@@ -9,6 +9,7 @@ Memory safety rests on one rule: the machine releases a reservation only after `
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -31,9 +32,11 @@ from segue.controller.worker.effects import (
     EmitDelta,
     EmitResult,
     EmitRun,
+    Grow,
     Release,
     Reply,
     Reserve,
+    SetGrowthTimer,
     StartRestore,
     StartRun,
     Stop,
@@ -44,6 +47,8 @@ from segue.controller.worker.events import (
     DrainExpired,
     DrainRequested,
     Finished,
+    GrowthDue,
+    GrowthRefused,
     HandoverDue,
     HandOverReceived,
     LaneGranted,
@@ -237,7 +242,8 @@ class Interpreter:
             if run := self.machine.next_run(assignment, event.tokens, event.logprobs):
                 self._sinks[assignment].send(run)
             else:
-                self._inbox.feed(TokensSampled(assignment, event.tokens, event.logprobs, event.prompt_logprobs))
+                pages = self._page_counts()
+                self._inbox.feed(TokensSampled(assignment, event.tokens, event.logprobs, event.prompt_logprobs, pages))
             return
         admitted = self._admitted[assignment]
         if isinstance(event, PrefillProgress | PrefillFinished):
@@ -291,7 +297,14 @@ class Interpreter:
     def _apply(self, effect: WorkerEffect) -> None:
         match effect:
             case Reserve():
-                self._inbox.feed(self._reserve(effect.offer))
+                self._inbox.feed(self._reserve(effect.offer, effect.output_tokens))
+            case Grow():
+                try:
+                    self._engine.grow(effect.assignment, effect.output_tokens)
+                except AdmissionError:
+                    self._inbox.feed(GrowthRefused(effect.assignment))
+            case SetGrowthTimer():
+                asyncio.get_running_loop().call_later(effect.after_ms / 1e3, self._inbox.feed, GrowthDue())
             case Reply():
                 self._send_reply(effect.reply)
             case StartRestore():
@@ -313,7 +326,7 @@ class Interpreter:
             case Release():
                 self._release(effect.assignment)
 
-    def _reserve(self, offer: Offer) -> ReservationMade | ReservationRefused:
+    def _reserve(self, offer: Offer, output_tokens: int) -> ReservationMade | ReservationRefused:
         assignment, trace = offer.assignment, AssignmentTrace(offer)
         queue_ms = self._engine.queue_ms()  # Read first, so that it excludes this request.
         try:
@@ -321,6 +334,7 @@ class Interpreter:
                 reservation = self._engine.reserve(
                     assignment,
                     offer.request,
+                    output_tokens=output_tokens,
                     min_cached_tokens=_expected_cached_tokens(offer),
                     chain=offer.chain,
                     shared_tokens=offer.shared_tokens,

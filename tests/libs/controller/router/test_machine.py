@@ -52,7 +52,8 @@ def test_successful_request_emits_effects_in_order() -> None:
     kinds = [type(effect).__name__ for effect in driver.log]
     assert kinds == [
         "SetTimer", "PlanRequested", "LoadAssumed", "SetTimer", "SendOffer", "CancelTimer", "OfferAccepted", "Deliver",
-        "AttemptMeasured", "AttemptJudged", "CloseRoute", "LoadReleased", "RecordDecision", "CancelTimer", "Deliver",
+        "SetTimer", "AttemptMeasured", "AttemptJudged", "CloseRoute", "LoadReleased", "RecordDecision", "CancelTimer",
+        "Deliver",
     ]  # fmt: skip
     final = driver.terminal
     assert isinstance(final, CompletedDelivery)
@@ -496,7 +497,8 @@ def test_final_delivery_names_the_last_attempt() -> None:
     driver.delta(3, usage=Usage(4, 2, 2, 2, 1, (TierTokens(Tier.RAM, 2),)), timings=Timings(ttft_ms=5.0))
     driver.lose()
     driver.plan(candidate_on("b", epoch=4))
-    driver.feed(events.DeadlineReached("r", 1))
+    for _ in range(2):  # The first is the check of the stream's progress.
+        driver.feed(events.DeadlineReached("r", 1))
     final = driver.terminal
     assert isinstance(final, ErrorDelivery) and final.served.worker == "b" and final.served.epoch == 4
     assert final.served.workers == ("a",) and final.served.attempts == 2 and final.served.tier is Tier.RAM

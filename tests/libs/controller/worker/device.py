@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import replace
 from typing import Any
@@ -24,10 +25,23 @@ from tests.libs.controller.builders import make_offer, request
 
 
 class Device:
-    """Interprets the machine for an engine whose pages hold one token each and are never shared."""
+    """Interprets the machine for an engine whose pages hold one token each and are never shared.
 
-    def __init__(self, lanes: int = 8, tokens: int = 10**9, max_requests: int = 64) -> None:
-        self.machine = WorkerMachine(7, {"f": 10**6}, WorkerKnobs(max_requests, lanes, page_tokens=1))
+    Unless `growth_tokens` is given, the first reservation covers the whole answer.
+    """
+
+    def __init__(
+        self,
+        lanes: int = 8,
+        tokens: int = 10**9,
+        max_requests: int = 64,
+        growth_tokens: int = 10**6,
+        context: int = 10**6,
+    ) -> None:
+        knobs = WorkerKnobs(max_requests, lanes, page_tokens=1, growth_tokens=growth_tokens)
+        self.machine = WorkerMachine(7, {"f": context}, knobs)
+        self.generated: Counter[AssignmentId] = Counter()
+        self.growths = 0
         self.offers: dict[AssignmentId, Offer] = {}
         self.started: list[AssignmentId] = []
         self.paused: list[AssignmentId] = []
@@ -36,6 +50,7 @@ class Device:
         self._tokens = tokens
         self._reserved: dict[AssignmentId, int] = {}
         self._stopping: list[AssignmentId] = []
+        self._timer_ms = math.inf
         self.feed = Inbox(self._handle).feed
 
     def offer(
@@ -71,8 +86,26 @@ class Device:
     def decode(self, assignment: AssignmentId, tokens: int = 1) -> None:
         if self.machine.phase(assignment) is Phase.QUEUED:
             self.feed(events.PrefillDone(assignment, 1))
+        self.generated[assignment] += tokens
         if not self.machine.next_run(assignment, (0,) * tokens):
-            self.feed(events.TokensSampled(assignment, (0,) * tokens))
+            self.feed(events.TokensSampled(assignment, (0,) * tokens, pages=self._pages()))
+
+    def run(self, steps: int = 1) -> int:
+        """Take steps of 10 ms, with a token for each running answer. Return how many tokens waited for a growth."""
+        waits = 0
+        for _ in range(steps):
+            self.now += 10
+            self.step()
+            if self.now >= self._timer_ms:
+                self._timer_ms = math.inf
+                self.feed(events.GrowthDue())
+            for key in self.running():
+                request = self.offers[key].request
+                if len(request.tokens) + self.generated[key] == self._reserved[key]:
+                    waits += 1
+                elif self.machine.phase(key) is not Phase.FENCED:
+                    self.finish(key) if self.generated[key] + 1 == request.max_new_tokens else self.decode(key)
+        return waits
 
     def finish(self, assignment: AssignmentId) -> None:
         self.decode(assignment)
@@ -94,8 +127,17 @@ class Device:
     def _handle(self, event: events.WorkerEvent) -> None:
         for effect in self.machine.handle(event, self.now):
             match effect:
-                case effects.Reserve(offer):
-                    self.feed(self._reserve(offer))
+                case effects.Reserve(offer, output_tokens):
+                    self.feed(self._reserve(offer, output_tokens))
+                case effects.Grow(key, output_tokens):
+                    tokens = len(self.offers[key].request.tokens) + output_tokens
+                    if tokens - self._reserved[key] > self._pages().free:
+                        self.feed(events.GrowthRefused(key))
+                    else:
+                        self._reserved[key] = tokens
+                        self.growths += 1
+                case effects.SetGrowthTimer():
+                    self._timer_ms = self.now + effect.after_ms
                 case effects.StartRun():
                     self.started.append(effect.assignment)
                 case effects.Stop():
@@ -107,8 +149,8 @@ class Device:
                 case effects.Reply(reply=reply) if not reply.accepted:
                     self.declined[reply.assignment] = reply.reason
 
-    def _reserve(self, offer: Offer) -> events.WorkerEvent:
-        needed = len(offer.request.tokens) + offer.request.max_new_tokens
+    def _reserve(self, offer: Offer, output_tokens: int) -> events.WorkerEvent:
+        needed = len(offer.request.tokens) + output_tokens
         if needed > self._pages().free:
             return events.ReservationRefused(offer.assignment, DeclineReason.INSUFFICIENT_PAGES, "", 0.0, self._pages())
         self._reserved[offer.assignment] = needed

@@ -72,7 +72,7 @@ INVALID_OFFERS = [
     (DeclineReason.WRONG_EPOCH, {"epoch": 6}),
     (DeclineReason.MODEL_NOT_LOADED, {"fingerprint": "g"}),
     (DeclineReason.MODEL_NOT_LOADED, {"request": request("r", 5, 4, deadline_ms=1_000, tokenizer="other")}),
-    (DeclineReason.CONTEXT_EXCEEDED, {"request": request("r", 50, 51, deadline_ms=1_000)}),
+    (DeclineReason.CONTEXT_EXCEEDED, {"request": request("r", 100, 1, deadline_ms=1_000)}),
     (DeclineReason.DEADLINE_PASSED, {"request": request("r", 5, 4, deadline_ms=0)}),
 ]
 

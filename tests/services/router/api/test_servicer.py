@@ -77,7 +77,7 @@ async def test_a_terminal_error_is_delivered_and_ends_the_call_with_its_status()
             (generate_request(model="unknown"), grpc.StatusCode.NOT_FOUND),
             (generate_request(0), grpc.StatusCode.INVALID_ARGUMENT),
             (generate_request(tenant_salt="xy"), grpc.StatusCode.INVALID_ARGUMENT),
-            (generate_request(max_tokens=1 << 20), grpc.StatusCode.INVALID_ARGUMENT),
+            (generate_request(max_tokens=1 << 20, unresumable=True), grpc.StatusCode.INVALID_ARGUMENT),
         ):
             call = harness.stub.Generate(invalid, timeout=TIMEOUT_S)
             deliveries: list[router_pb2.Delivery] = []
@@ -189,7 +189,7 @@ async def test_explain_reports_scores_chain_and_pruned_candidates() -> None:
 async def test_explain_reports_infeasible_and_invalid_requests() -> None:
     async with running() as harness:
         assert "no worker serves" in (await explain(harness, [1, 2, 3])).infeasible
-        assert "8192" in (await explain(harness, [1, 2, 3], max_new_tokens=10_000)).infeasible
+        assert "8192" in (await explain(harness, [1] * 8_192)).infeasible
         harness.catalog.names["two"] = [model(), model("cd" * 32)]
         assert len((await explain(harness, [1, 2, 3], model="two")).chains) == 2
         for overrides, code in (

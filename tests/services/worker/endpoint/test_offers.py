@@ -11,6 +11,7 @@ import pytest
 
 from segue.contracts.v1 import worker_pb2
 from segue.controller.protocol import (
+    GROWTH_TOKENS,
     Cancel,
     DeclineReason,
     FinishReason,
@@ -70,8 +71,8 @@ async def test_a_resumed_attempt_continues_the_output() -> None:
     [
         (DeclineReason.WRONG_EPOCH, {"epoch": 7}),
         (DeclineReason.MODEL_NOT_LOADED, {"fingerprint": "cd" * 32}),
-        (DeclineReason.CONTEXT_EXCEEDED, {"max_new_tokens": 1 << 20}),
-        (DeclineReason.INSUFFICIENT_PAGES, {"max_new_tokens": 8_000}),
+        (DeclineReason.CONTEXT_EXCEEDED, {"max_new_tokens": 1 << 20, "unresumable": True}),
+        (DeclineReason.INSUFFICIENT_PAGES, {"max_new_tokens": 8_000, "unresumable": True}),
         (DeclineReason.DEADLINE_PASSED, {"deadline_ms": 0}),
         (DeclineReason.PREFIX_GONE, {"tier": Tier.GPU, "cached_tokens": 16}),
     ],
@@ -134,7 +135,7 @@ async def test_pages_are_released_after_the_current_step_when_a_request_is_aband
             case "malformed message":
                 exchange.route.try_send(b"\xff\xff\xff")
         await worker.wait_for_phase(exchange, Phase.FENCED)
-        assert worker.engine.stats().largest_group.reserved >= 400 // 16
+        assert worker.engine.stats().largest_group.reserved >= GROWTH_TOKENS // 16
         worker.engine.resume()
         await worker.wait_idle()
         assert worker.engine.steps < 10

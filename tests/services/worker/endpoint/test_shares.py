@@ -13,7 +13,7 @@ from tests.services.worker.harness import connect, running, until
 LONG = 1_000
 FULL = {
     "lanes": {"lanes": 4},
-    "pages": {"lanes": 8, "num_pages": 4 * 64},
+    "pages": {"lanes": 8, "num_pages": 32},
     "assignments": {"lanes": 8, "max_requests": 4},
 }
 

@@ -124,8 +124,8 @@ class EchoEngine(PagedEngine):
         prefill_tokens += sum(job.prefill_tokens for job in self._waiting) + sum(upcoming)
         wait_ms = prefill_tokens * self._prefill_ms_per_token
         if lanes:
-            running = [lane.job.request.max_new_tokens - lane.generated for lane in lanes]
-            waiting = [*(job.request.max_new_tokens for job in self._waiting), *upcoming_steps]
+            running = [lane.job.request.predicted_tokens(lane.generated) for lane in lanes]
+            waiting = [*(job.request.predicted_tokens() for job in self._waiting), *upcoming_steps]
             wait_ms += steps_until_free_lane(running, waiting, self._info.lanes) * self._decode_step_ms
         return wait_ms
 

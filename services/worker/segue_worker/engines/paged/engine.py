@@ -312,7 +312,7 @@ class PagedEngine(Engine):
     # --- Observation ---
 
     def queue_ms(self) -> float:
-        steps = [self._jobs[key].request.max_new_tokens for key in (*self._coalescer, *self._unsubmitted)]
+        steps = [self._jobs[key].request.predicted_tokens() for key in (*self._coalescer, *self._unsubmitted)]
         return self._estimate_queue_ms([*self._coalescer.prefill_tokens(), *self._unsubmitted.values()], steps)
 
     def stats(self) -> EngineStats:

@@ -88,11 +88,11 @@ def schedule(
 
 
 def steps_until_free_lane(running: Sequence[int], waiting: Sequence[int], lanes: int) -> int:
-    """Predict the decode steps until a new job gets a lane, if every job generates its maximum output.
+    """Predict the decode steps until a new job gets a lane, if every job generates its predicted output.
 
     Args:
-        running: Remaining output tokens of each running job.
-        waiting: Maximum output tokens of each queued job, oldest first.
+        running: Predicted further tokens of each running job.
+        waiting: Predicted output tokens of each queued job, oldest first.
         lanes: Number of lanes.
     """
     if len(running) + len(waiting) < lanes:

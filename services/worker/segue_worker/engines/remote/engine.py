@@ -268,10 +268,8 @@ class RemoteEngine:
         if self._prefilling:  # The server reports no progress, so the time spent so far stands in for it.
             since = max(self._last_prefill_end, min(job.submitted_at for job in self._prefilling))
             prefill_ms = max(0.0, prefill_ms - 1e3 * (time.monotonic() - since))
-        # An answer that has outrun its predicted limit is expected to go on for as long again.
-        limits = ((job.request.predicted_limit, len(job.output)) for job in (*self._prefilling, *self._decoding))
-        running = [limit - generated % limit for limit, generated in limits]
-        steps = steps_until_free_lane(running, [job.request.predicted_limit for job in waiting], self._info.lanes)
+        running = [job.request.predicted_tokens(len(job.output)) for job in (*self._prefilling, *self._decoding)]
+        steps = steps_until_free_lane(running, [job.request.predicted_tokens() for job in waiting], self._info.lanes)
         return prefill_ms + sum(job.prefill_ms for job in waiting) + steps * self._costs.decode_ms(self._info.lanes)
 
     def stats(self) -> EngineStats:

@@ -43,8 +43,8 @@ def predict_queue_ms(costs: StepCosts, jobs: Collection[Job], lanes: int, step_e
         step_elapsed_ms=step_elapsed_ms if running else 0.0,
     )
     steps = steps_until_free_lane(
-        [job.request.max_new_tokens - job.generated for job in running],
-        [job.request.max_new_tokens for job in waiting],
+        [job.request.predicted_tokens(job.generated) for job in running],
+        [job.request.predicted_tokens() for job in waiting],
         lanes,
     )
     return costs.backlog_ms(backlog) + steps * costs.decode_ms(lanes)

@@ -9,7 +9,7 @@ A purge has three steps (`CacheCleaner._purge`):
 2. Wait for the tenant's running requests and transfers, which can bring chunks back, and clear the tiers again.
 3. Delete the files, and record the purge on the SSD. Only then is it confirmed.
 
-A request from before the purge can still reach this worker afterwards, as a later slice or attempt. It starts the purge
+A request from before the purge can still reach this worker afterwards, as a later attempt. It starts the purge
 again. Such a request is recognized by its age, so no clocks are compared. Later requests are cached as usual.
 """
 
@@ -42,7 +42,7 @@ log = get_logger(__name__)
 
 _REFRESH_INTERVAL_S = 3_600.0
 _RELEASE_POLL_S = 0.1
-_NEXT_SLICE_S = 2.0
+_NEXT_ATTEMPT_S = 2.0
 """How long a purge stays pending after an assignment, so that the request's next one keeps it pending without a gap."""
 _HIDE_TIMEOUT_S = 10.0
 _CATCH_UP_STEP_S = 15.0
@@ -223,7 +223,7 @@ class CacheCleaner:
         if assignments - with_pages:  # These got their pages later, so the engine has cached them as later requests.
             self._purge_device(owner)
         if assignments:
-            await asyncio.sleep(_NEXT_SLICE_S)
+            await asyncio.sleep(_NEXT_ATTEMPT_S)
         if eraser is not None:
             await eraser.stop_transfers(owner)
             await eraser.hide({owner})

@@ -119,7 +119,7 @@ EVERYWHERE = {"ram", "ssd", "files"}
 @pytest.fixture
 async def start(start_worker, catalog, monkeypatch):
     monkeypatch.setattr(cleaner_module, "_RELEASE_POLL_S", 0.01)
-    monkeypatch.setattr(cleaner_module, "_NEXT_SLICE_S", 0.0)
+    monkeypatch.setattr(cleaner_module, "_NEXT_ATTEMPT_S", 0.0)
     monkeypatch.setattr(cleaner_module, "_CATCH_UP_STEP_S", TIMEOUT_S)
     monkeypatch.setattr(ssd_erasure, "_WRITE_WAIT_S", 0.0)
     async with AsyncExitStack() as stack:

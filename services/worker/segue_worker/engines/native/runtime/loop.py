@@ -173,8 +173,8 @@ class DeviceLoop:
         )
         wait_ms = costs.backlog_ms(backlog)
         if lanes:
-            running_steps = [lane.job.request.max_new_tokens - lane.generated for lane in lanes]
-            waiting_steps = [*(job.request.max_new_tokens for job in waiting), *upcoming_steps]
+            running_steps = [lane.job.request.predicted_tokens(lane.generated) for lane in lanes]
+            waiting_steps = [*(job.request.predicted_tokens() for job in waiting), *upcoming_steps]
             steps = steps_until_free_lane(running_steps, waiting_steps, self._limits.lanes)
             wait_ms += steps * costs.decode_ms(self._limits.lanes)
         return wait_ms
