@@ -81,7 +81,7 @@ async def load_history(
         raise bad_request(f"Invalid 'previous_response_id': {reason}", "previous_response_id", "invalid_value")
     earlier = parent.items if parent else []
     referenced, turn = await _resolve(records, [item.id for item in inputs if isinstance(item, ItemReference)])
-    items = await offload(lambda: _extend(earlier, inputs, referenced, response_id), inline=records.memory.is_small)
+    items = await offload(lambda: _extend(earlier, inputs, referenced, response_id), inline=records.is_small)
     return History(items, parent.turn if parent else turn)
 
 

@@ -15,11 +15,10 @@ import json
 import re
 import secrets
 from dataclasses import dataclass
-from functools import cached_property
 
 from pydantic_core import to_json
 
-from segue.continuation.tenancy import owner
+from segue.continuation import tenancy
 from segue.contracts.v1.background_pb2 import BackgroundJob
 from segue.contracts.v1.responses_pb2 import GetResponseResponse, PutResponseRequest
 from segue.token_ids import TokenIds
@@ -94,21 +93,28 @@ class Record:
 
 @dataclass(frozen=True)
 class TenantRecords:
-    """One request's access to the responses of the tenant with this salt, which may take `quota_bytes` in all."""
+    """Access to one tenant's responses, which may take `quota_bytes` in all.
+
+    Attributes:
+        owner: The tenant's owner id, under which they are stored.
+        memory: Charged for the records that are read or written, or None if the caller has reserved their memory.
+    """
 
     store: ResponseStoreClient
-    salt: str
+    owner: str
     quota_bytes: int
-    memory: Reservation
+    memory: Reservation | None
 
     @classmethod
-    def of(cls, api: ApiContext, tenant: Tenant, memory: Reservation) -> TenantRecords:
+    def of(cls, api: ApiContext, tenant: Tenant, memory: Reservation | None = None, owner: str = "") -> TenantRecords:
+        """Return the tenant's records. `owner` defaults to the one that follows from its present salt."""
         quota_bytes = api.tenants.limits(tenant).stored_response_bytes or api.settings.stored_response_bytes
-        return cls(api.response_store, tenant.salt, quota_bytes, memory)
+        return cls(api.response_store, owner or tenancy.owner(tenant.salt), quota_bytes, memory)
 
-    @cached_property
-    def owner(self) -> str:
-        return owner(self.salt)
+    @property
+    def is_small(self) -> bool:
+        """Whether the request is known to hold so little that a pass over it may run on the event loop."""
+        return self.memory is not None and self.memory.is_small
 
     def put_request(self, response_id: str, body: bytes, job: bytes = b"") -> PutResponseRequest:
         request = PutResponseRequest(owner=self.owner, id=response_id, body=body, job=job, quota_bytes=self.quota_bytes)
@@ -117,16 +123,17 @@ class TenantRecords:
 
     async def check_quota(self) -> None:
         """Raise `ApiError` (429) if the tenant has no room for another response."""
-        await self.store.check_quota(self.salt, self.quota_bytes)
+        await self.store.check_quota(self.owner, self.quota_bytes)
 
     async def save(self, record: Record) -> str | None:
         """Store a record. Return None on success, and otherwise the reason for the client."""
         try:
             tokens = record.response["usage"]["total_tokens"]
-            data = await offload(lambda: encode_record(record, tokens), inline=self.memory.is_small)
+            data = await offload(lambda: encode_record(record, tokens), inline=self.is_small)
             if data is None:
                 return TOO_LARGE
-            self.memory.add(2 * len(data))  # gRPC keeps a copy.
+            if self.memory:
+                self.memory.add(2 * len(data))  # gRPC keeps a copy.
             if not await self.store.put(self.put_request(record.response["id"], data)):
                 return "This server stores no responses: send the whole conversation with each request."
         except ApiError as error:
@@ -140,16 +147,18 @@ class TenantRecords:
             ApiError: 404 if the tenant has no such response, 413 or 429 for lack of memory, 503 during an outage.
         """
         stored = await self._get(response_id, param)
-        self.memory.add(2 * stored.ByteSize())
-        self.memory.add(await offload(lambda: parsed_bytes(stored.body), inline=self.memory.is_small))
-        return await offload(lambda: _decode(stored.body, stored.job), inline=self.memory.is_small)
+        if self.memory:
+            self.memory.add(2 * stored.ByteSize())
+            self.memory.add(await offload(lambda: parsed_bytes(stored.body), inline=self.is_small))
+        return await offload(lambda: _decode(stored.body, stored.job), inline=self.is_small)
 
     async def load_response(self, response_id: str) -> Json:
         """Read only the response object, even if the ingress's memory is full, or raise `ApiError` as `load` does."""
         head = (await self._get(response_id, None, head_only=True)).body
-        self.memory.add(2 * len(head), overdraw=True)
-        self.memory.add(await offload(lambda: measure_json(head).kept(), inline=self.memory.is_small), overdraw=True)
-        response: Json = await offload(lambda: json.loads(head), inline=self.memory.is_small)
+        if self.memory:
+            self.memory.add(2 * len(head), overdraw=True)
+            self.memory.add(await offload(lambda: measure_json(head).kept(), inline=self.is_small), overdraw=True)
+        response: Json = await offload(lambda: json.loads(head), inline=self.is_small)
         return response
 
     async def load_job(self, response_id: str) -> BackgroundJob:
@@ -158,12 +167,12 @@ class TenantRecords:
 
     async def delete(self, response_id: str) -> None:
         """Delete a record, or raise `ApiError` as `load` does."""
-        if not (_RESPONSE_ID.fullmatch(response_id) and await self.store.delete(self.salt, response_id)):
+        if not (_RESPONSE_ID.fullmatch(response_id) and await self.store.delete(self.owner, response_id)):
             raise not_found(response_id)
 
     async def _get(self, response_id: str, param: str | None, *, head_only: bool = False) -> GetResponseResponse:
         is_valid = _RESPONSE_ID.fullmatch(response_id)
-        stored = await self.store.get(self.salt, response_id, head_only=head_only) if is_valid else None
+        stored = await self.store.get(self.owner, response_id, head_only=head_only) if is_valid else None
         if stored is None:
             raise not_found(response_id, param)
         return stored

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 import grpc
 
-from segue.continuation.tenancy import owner
 from segue.contracts.v1 import responses_pb2
 from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
 from segue.counters import counter
@@ -36,16 +35,16 @@ class ResponseStoreCounters:
 
 
 class ResponseStoreClient:
-    """Stores responses by tenant salt and id. Reads and writes raise `ApiError` (503) during an outage."""
+    """Stores responses by owner id and response id. Reads and writes raise `ApiError` (503) during an outage."""
 
     def __init__(self, catalog: grpc.aio.Channel) -> None:
         self.counters = ResponseStoreCounters()
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
         self._reads = FairSemaphore(_CONCURRENT_READS)
 
-    async def check_quota(self, salt: str, quota_bytes: int) -> None:
+    async def check_quota(self, owner: str, quota_bytes: int) -> None:
         """Raise `ApiError` (429) if the tenant's responses already take `quota_bytes`. An outage is not an error."""
-        request = responses_pb2.GetResponseUsageRequest(owner=owner(salt))
+        request = responses_pb2.GetResponseUsageRequest(owner=owner)
         try:
             usage = await self._stub.GetResponseUsage(request, timeout=_QUOTA_TIMEOUT_S)
         except grpc.aio.AioRpcError:
@@ -68,10 +67,10 @@ class ResponseStoreClient:
         return result.stored
 
     async def get(
-        self, salt: str, response_id: str, *, head_only: bool = False
+        self, owner: str, response_id: str, *, head_only: bool = False
     ) -> responses_pb2.GetResponseResponse | None:
         """Return a response or its head, or None if the tenant has none with this id."""
-        request = responses_pb2.GetResponseRequest(owner=owner(salt), id=response_id, head_only=head_only)
+        request = responses_pb2.GetResponseRequest(owner=owner, id=response_id, head_only=head_only)
         try:
             async with asyncio.timeout(TIMEOUT_S), self._reads.turn(request.owner):
                 result: responses_pb2.GetResponseResponse = await self._stub.GetResponse(request)
@@ -83,9 +82,9 @@ class ResponseStoreClient:
             raise self.failure("get", error.details()) from None
         return result
 
-    async def delete(self, salt: str, response_id: str) -> bool:
+    async def delete(self, owner: str, response_id: str) -> bool:
         """Delete a response, and return whether it existed."""
-        request = responses_pb2.DeleteResponseRequest(owner=owner(salt), id=response_id)
+        request = responses_pb2.DeleteResponseRequest(owner=owner, id=response_id)
         try:
             result: responses_pb2.DeleteResponseResponse = await self._stub.DeleteResponse(request, timeout=TIMEOUT_S)
         except grpc.aio.AioRpcError as error:

@@ -108,7 +108,8 @@ async def cancel(api: ResponsesContext, records: TenantRecords, response_id: str
     if not _is_unfinished(response):
         return response
     del response  # Many cancellations may wait at once.
-    records.memory.release()
+    if records.memory:
+        records.memory.release()
     give_up_at = time.monotonic() + _CANCEL_WAIT_S
     await api.background_store.cancel(records.owner, response_id)
     with api.feeds.follow(records.owner, response_id) as feed:

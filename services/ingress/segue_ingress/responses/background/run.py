@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -18,6 +17,7 @@ from functools import partial
 from typing import TypeVar
 
 from segue.backoff import Backoff
+from segue.continuation import tenancy
 from segue.contracts.v1.background_pb2 import BackgroundJob, Ending, Output, OutputPosition, RunningResponse
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue.service.logs import get_logger
@@ -28,11 +28,10 @@ from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.generation import count_finished
 from segue_ingress.inference.serving_details import serving_details
 from segue_ingress.inference.tracing import inference_span, record_response
-from segue_ingress.limits import CURRENT_TENANT, Reservation, offload
+from segue_ingress.limits import CURRENT_TENANT, offload
 from segue_ingress.responses.background.transcript import Transcript, make_ending
 from segue_ingress.responses.items import to_messages
 from segue_ingress.responses.records import TOO_LARGE, Record, TenantRecords, encode_record
-from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenant
 from segue_ingress.tenants.quota import Allowance
 from segue_ingress.text.chat_prompt import close_turn
@@ -89,8 +88,7 @@ class Run:
         self._tenant = tenant
         self._running = running
         self._held_at = time.monotonic()
-        self._memory = Reservation(Budget(sys.maxsize))  # It only measures. The holder has reserved the memory.
-        self._records = TenantRecords.of(api, tenant, self._memory)
+        self._records = TenantRecords.of(api, tenant, owner=running.owner)  # The holder has reserved the memory.
         self._generator: _Generator | None = None
         self._stored_tokens = 0
         self._ending: Ending | None = None
@@ -128,7 +126,6 @@ class Run:
             if not (isinstance(error, ApiError) and error.status == 404):  # It was deleted, or has expired.
                 log.error("background response cannot be continued", response_id=running.id, exc_info=error)
         result = self._records.put_request(running.id, body, job)
-        result.owner = running.owner  # The tenant's salt may have changed since.
         await until_available(partial(self._api.background_store.finish, running.holder, result))
 
     async def _produce(self) -> tuple[bytes, bytes]:
@@ -140,7 +137,7 @@ class Run:
         record, tokenizer, output = loaded
         assert record.job is not None
         start = partial(Transcript, record.response, record.job, tokenizer.token_bytes)
-        transcript = await offload(start, inline=self._memory.is_small)
+        transcript = await offload(start)
         tokens = TokenIds.from_bytes(output.tokens)
         for position in range(0, len(tokens), REPLAY_TOKENS):
             transcript.feed(tokens[position : position + REPLAY_TOKENS])
@@ -155,12 +152,13 @@ class Run:
                 record_response(span, [transcript.finished], 1, stream=False)
                 count_finished(self._api.metrics, transcript.finished)
         finished = Record(transcript.response, record.input, self._cache_turn(record, transcript, tokenizer))
-        return await offload(partial(_encode, finished, transcript, output), inline=self._memory.is_small)
+        return await offload(partial(_encode, finished, transcript, output))
 
     async def _load(self) -> tuple[Record, ModelTokenizer, Output] | None:
         """Return the response and its stored output, or None if it needs no more work."""
         api, running = self._api, self._running
-        self._memory.release()
+        if running.owner != tenancy.owner(self._tenant.salt):
+            return None  # The tenant's salt has changed, so it can neither read nor cancel the response.
         record = await self._records.load(running.id)
         if not record.is_running:
             return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import httpx2
 import pytest
@@ -51,6 +51,17 @@ async def test_tokens_that_were_not_stored_are_never_seen_and_may_change(cluster
     assert stream.events + rest == await second.events(stream.id)
     assert text_of(rest[-1]["response"]) == "help me"
     assert second.harness.metric("background_claims_total") == 1
+
+
+async def test_a_takeover_ends_a_response_whose_tenant_has_a_new_salt(cluster: Cluster) -> None:
+    first = await cluster.add_ingress()
+    stream, _ = await first.start_stalled("hel")
+    second = await cluster.add_ingress()
+    with patch.object(second.harness.ingress.api.tenants, "_secret", b"s" * 32):
+        await drain(first, stream)
+        await eventually(lambda: second.harness.metric("background_claims_total") == 1, "the takeover")
+        await second.wait_idle()
+    assert (await second.poll(stream.id))["status"] == "failed" and not second.harness.router.calls
 
 
 @pytest.mark.slow
