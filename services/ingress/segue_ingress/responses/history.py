@@ -10,7 +10,7 @@ from segue_ingress.errors import ApiError, abbreviate, bad_request
 from segue_ingress.inference.events import Json
 from segue_ingress.limits import offload
 from segue_ingress.responses.items import InputItem, ItemReference, role_of, text_of
-from segue_ingress.responses.records import TenantRecords, new_item_id, response_id_of
+from segue_ingress.responses.records import TenantRecords, is_running, new_item_id, response_id_of
 from segue_ingress.text.messages import TurnTokens
 
 _MAX_REFERENCED_RESPONSES = 32
@@ -71,7 +71,7 @@ async def load_history(
         ApiError: 400 or 404 for a bad item reference or an unusable parent, and otherwise as `TenantRecords.load`.
     """
     parent = await records.load(previous_id, "previous_response_id") if previous_id else None
-    if parent and parent.is_running:
+    if parent and is_running(parent.response):
         message = (
             f"Invalid 'previous_response_id': {previous_id} is still running, or was lost; wait for its end, cancel "
             "it, or send the whole conversation as input."

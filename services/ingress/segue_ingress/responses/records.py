@@ -64,6 +64,11 @@ def response_id_of(item_id: str) -> str | None:
     return f"resp_{match[1]}" if match else None
 
 
+def is_running(response: Json) -> bool:
+    """Return whether a stored response object is that of a background response whose result is not stored yet."""
+    return bool(response["status"] == "queued")  # The stored object changes only when the response ends.
+
+
 @dataclass(frozen=True)
 class Record:
     """A stored response.
@@ -79,11 +84,6 @@ class Record:
     input: list[Json]
     turn: TurnTokens | None
     job: BackgroundJob | None = None
-
-    @property
-    def is_running(self) -> bool:
-        """Whether this is a background response whose result was not stored when the record was read."""
-        return self.job is not None and not self.job.HasField("output")
 
     @property
     def items(self) -> list[Json]:

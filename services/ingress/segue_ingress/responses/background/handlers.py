@@ -25,7 +25,7 @@ from segue_ingress.responses.background.holder import Holder
 from segue_ingress.responses.background.run import REPLAY_TOKENS, unix_ms, until_available
 from segue_ingress.responses.background.transcript import LOST, Transcript, make_job
 from segue_ingress.responses.output import DONE, OutputStyle, as_failed, as_queued
-from segue_ingress.responses.records import Record, TenantRecords, encode_record, not_found, parsed_bytes
+from segue_ingress.responses.records import Record, TenantRecords, encode_record, is_running, not_found, parsed_bytes
 
 _MAX_JOB_BYTES = 8 << 20  # The catalog allows twice as much, which leaves room for the output.
 _CANCEL_WAIT_S = 30.0
@@ -86,7 +86,7 @@ async def current_response(api: ResponsesContext, records: TenantRecords, respon
     Raises:
         ApiError: As `TenantRecords.load`.
     """
-    if not _is_unfinished(response := await records.load_response(response_id)):
+    if not is_running(response := await records.load_response(response_id)):
         return response
     reply = await api.background_store.read_one(OutputPosition(owner=records.owner, id=response_id, start=_ALL_TOKENS))
     if reply.deleted_ids:
@@ -94,7 +94,7 @@ async def current_response(api: ResponsesContext, records: TenantRecords, respon
     if reply.outputs:
         return response | {"status": "in_progress" if reply.outputs[0].start else "queued"}
     response = await records.load_response(response_id)
-    return as_failed(response, LOST) if _is_unfinished(response) else response
+    return as_failed(response, LOST) if is_running(response) else response
 
 
 async def cancel(api: ResponsesContext, records: TenantRecords, response_id: str) -> Json:
@@ -105,7 +105,7 @@ async def cancel(api: ResponsesContext, records: TenantRecords, response_id: str
     """
     if not (response := await records.load_response(response_id))["background"]:
         raise bad_request("Only a background response can be cancelled: close the connection to cancel any other.")
-    if not _is_unfinished(response):
+    if not is_running(response):
         return response
     del response  # Many cancellations may wait at once.
     if records.memory:
@@ -118,10 +118,6 @@ async def cancel(api: ResponsesContext, records: TenantRecords, response_id: str
         if feed.state in (FeedState.RUNNING, FeedState.CLOSED):
             raise unavailable("The cancellation is recorded, but the response has not ended yet: ask again.")
     return await current_response(api, records, response_id)
-
-
-def _is_unfinished(stored_response: Json) -> bool:
-    return bool(stored_response["status"] == "queued")  # The stored object changes only when the response ends.
 
 
 class Reader:

@@ -31,7 +31,7 @@ from segue_ingress.inference.tracing import inference_span, record_response
 from segue_ingress.limits import CURRENT_TENANT, offload
 from segue_ingress.responses.background.transcript import Transcript, make_ending
 from segue_ingress.responses.items import to_messages
-from segue_ingress.responses.records import TOO_LARGE, Record, TenantRecords, encode_record
+from segue_ingress.responses.records import TOO_LARGE, Record, TenantRecords, encode_record, is_running
 from segue_ingress.tenants import Tenant
 from segue_ingress.tenants.quota import Allowance
 from segue_ingress.text.chat_prompt import close_turn
@@ -160,7 +160,7 @@ class Run:
         if running.owner != tenancy.owner(self._tenant.salt):
             return None  # The tenant's salt has changed, so it can neither read nor cancel the response.
         record = await self._records.load(running.id)
-        if not record.is_running:
+        if not is_running(record.response):
             return None
         assert record.job is not None
         model = record.job.request.model
