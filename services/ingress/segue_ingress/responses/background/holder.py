@@ -103,17 +103,18 @@ class Holder:
             raise ApiError(413, message, code="body_too_large")
         slots, memory = self._slots, self._memory
         max_bytes = min(memory.share_of(memory.room_for(tenant.id)), self._api.memory.room_for(tenant.id) // 2)
-        if slots.held_by(tenant.id) >= slots.share_of(slots.room_for(tenant.id)):
-            setting = "max_requests"
-        elif memory.held_by(tenant.id) + memory_bytes > max_bytes:
-            setting = "request_memory_bytes"
-        else:
-            return
-        raise overloaded(
-            f"This tenant has {slots.held_by(tenant.id)} background responses running, which is its share of the "
-            f"ingress now: retry later, or raise the setting `{setting}`.",
-            1.0,
-        )
+        if (count := slots.held_by(tenant.id)) >= slots.share_of(slots.room_for(tenant.id)):
+            raise overloaded(
+                f"This tenant has {count} background responses running, which is its share of the ingress now: "
+                "retry later, or raise the setting `max_requests`.",
+                1.0,
+            )
+        if (held := memory.held_by(tenant.id)) + memory_bytes > max_bytes:
+            raise overloaded(
+                f"This tenant's background responses hold {held} of the {max_bytes} bytes of memory that they may use "
+                f"now, and this one needs {memory_bytes}: retry later, or raise the setting `request_memory_bytes`.",
+                1.0,
+            )
 
     async def keep_lease(self) -> None:
         """Renew the lease, and replace it when it ends, until `release` or cancellation."""

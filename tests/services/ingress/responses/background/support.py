@@ -128,7 +128,9 @@ class BackgroundApi(Api):
         ids = []
         while (response := await self.post(background=True, input=text)).status_code == 200:
             ids.append(response.json()["id"])
-        assert response.status_code == 429 and "background responses running" in response.text
+        held = self.harness.ingress.api.holder._memory.reserved
+        limit = f"hold {held} of the" if text == LONG_INPUT else "running"
+        assert response.status_code == 429 and f"background responses {limit}" in response.text
         await eventually(lambda: len(self.harness.router.calls) >= len(ids), "the submissions")
         return ids
 
