@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from unittest.mock import patch
 
@@ -143,13 +142,15 @@ async def test_a_request_causes_early_heartbeats_only_for_its_router_and_a_drain
         for router in (own, other):
             router.elect()
             await router.next_heartbeat()
-        cancelled = await own.offer(PROMPT)
-        cancelled.cancel()
-        await cancelled.finish()
-        worker.engine.resume()
-        await until(lambda: len(own.heartbeats) > 1)  # It reports the released pages.
-        assert (await own.generate(PROMPT)).heartbeat > 2
-        await asyncio.sleep(0.1)  # Longer than the delay of an early heartbeat.
+        with patch.object(worker.heartbeats, "send_soon", wraps=worker.heartbeats.send_soon) as send_soon:
+            cancelled = await own.offer(PROMPT)
+            cancelled.cancel()
+            await cancelled.finish()
+            worker.engine.resume()
+            await until(lambda: len(own.heartbeats) > 1)  # It reports the released pages.
+            assert (await own.generate(PROMPT)).heartbeat > 2
+            await worker.wait_idle()
+        assert len({call.args for call in send_soon.call_args_list}) == 1, "only one tunnel is due early"
         worker.interpreter.drain()
         await until(lambda: own.heartbeats[-1].draining and other.heartbeats[-1].draining)
         assert len(other.heartbeats) == 2

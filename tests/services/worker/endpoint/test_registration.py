@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -87,18 +87,15 @@ async def test_a_lost_bundle_is_published_again(catalog: Process, s3_config, mon
 
 
 async def test_one_worker_checks_each_bundle_and_another_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("segue_worker.endpoint.registration._BUNDLE_CHECK_INTERVAL_S", 0)
     bundle = pack({"tokenizer.json": b"{}"})
     registration = Registration(Mock(), "catalog", "b", bundle)
     monkeypatch.setattr(registration, "_publish_bundle", check := AsyncMock())
-    keeping = asyncio.create_task(registration.keep_bundle())
     for first_bundle, expected in ((bundle.digest, False), ("another", True)):
         endpoints = [{"worker": "a", "bundle": first_bundle}, {"worker": "b", "bundle": bundle.digest}]
         registration.note_endpoints(registration_pb2.EndpointMap(endpoints=endpoints))
-        for _ in range(5):
-            await asyncio.sleep(0)
+        with patch("asyncio.sleep", side_effect=[None, asyncio.CancelledError]), pytest.raises(asyncio.CancelledError):
+            await registration.keep_bundle()  # It runs for exactly one interval.
         assert check.called == expected
-    keeping.cancel()
 
 
 async def test_a_renewal_announces_the_version_of_the_cleanup_rules(catalog: Process) -> None:
