@@ -85,7 +85,7 @@ STALE_TTL_S = 90.0
 ENDPOINTS_PER_DEFERRED_EVENT = 4
 """For each this many endpoints, one event about a single writer may wait for a later reconciliation."""
 DEFERRAL_PER_ENDPOINT_S = 0.001
-"""The longest such wait, per endpoint."""
+"""An event about a single writer waits at most this long, times the number of endpoints, for a reconciliation."""
 
 _WRITER_EVENTS = (Connected, DialFailed, DialAbandoned, WriterEnded, HealthChanged, Identified, RouteUnbound)
 

@@ -43,7 +43,10 @@ def plan_steps(
     skip_fast_path: bool = False,
     save_room: bool = False,
 ) -> Iterator[HasMore | LookUp | Plan]:
-    """Yield the questions for the catalog, and last the plan. The fleet may change while a question is open.
+    """Plan which workers to offer a request to, and leave the catalog calls that this needs to the caller.
+
+    Each `HasMore` or `LookUp` that is yielded asks for one call, whose result the caller writes into it before it
+    continues. The fleet may change meanwhile. The last item is the `Plan`.
 
     Args:
         request: The request, including any tokens generated before a resume.
