@@ -16,6 +16,7 @@ from segue.models.bundle import MAX_ALIASES, ToolCallParser
 from segue.models.reference import BucketModel
 from segue.models.template_variables import check_defaults
 from segue.s3.settings import Encryption, check_s3_settings
+from segue.service import machine
 from segue.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings
 
 MODEL = Group("Model")
@@ -27,7 +28,15 @@ LOCAL_TIERS = Group("RAM and SSD tiers")
 OBJECT_STORE = Group("Object store")
 TRANSFER = Group("Restore and checkpoint")
 
+_MACHINE_SHARE = 16
+"""Without a memory limit, one worker per GPU of an eight-GPU machine together take half of its memory."""
 _ALIAS = re.compile(r"[!-)+-~]{1,255}\*?|\*")  # Printable ASCII, with an asterisk only at the end.
+
+
+def default_host_memory_bytes() -> int:
+    """Return what the RAM tier and transfers would take together now, if `ram_bytes` is not set."""
+    free = machine.memory_below_limit()
+    return machine.physical_memory() // _MACHINE_SHARE if free is None else free // 2
 
 
 class WorkerSettings(ServiceSettings):

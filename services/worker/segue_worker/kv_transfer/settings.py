@@ -14,7 +14,7 @@ from segue.s3.settings import S3Config, to_s3_config
 from segue.service import machine
 from segue.service.logs import get_logger
 from segue_worker.engines.base import EngineInfo, EngineStats
-from segue_worker.settings import WorkerSettings
+from segue_worker.settings import WorkerSettings, default_host_memory_bytes
 
 log = get_logger(__name__)
 
@@ -28,8 +28,6 @@ _BYTES_PER_THREAD_POOL = 1 << 30
 _BYTES_PER_UPLOAD = 16 << 20
 _MAX_UPLOADS_PER_THREAD = 5
 """An upload has one slow connection, so a chunk of n times `_BYTES_PER_UPLOAD` gets n times the uploads, up to this."""
-_MACHINE_SHARE = 16
-"""Without a memory limit, one worker per GPU of an eight-GPU machine together take half of its memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,12 +204,6 @@ def storage_settings(settings: WorkerSettings, layout: Layout, worker_id: str = 
         return replace(without_ram, ram_bytes=int(settings.ram_bytes))
     ram_bytes = max(default_host_memory_bytes() - without_ram.host_memory_bytes(layout), chunk_bytes + window_bytes)
     return replace(without_ram, ram_bytes=ram_bytes)
-
-
-def default_host_memory_bytes() -> int:
-    """Return what the RAM tier and transfers would take together now, if `ram_bytes` is not set."""
-    free = machine.memory_below_limit()
-    return machine.physical_memory() // _MACHINE_SHARE if free is None else free // 2
 
 
 def warn_of_small_ram_tier(ram_bytes: int, info: EngineInfo, stats: EngineStats) -> None:

@@ -21,10 +21,9 @@ from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.identity import identify
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.process import HostProcess
-from segue_worker.kv_transfer.settings import default_host_memory_bytes
 from segue_worker.models.source import ModelFolder
 from segue_worker.models.startup import fetch_metadata, fetch_weights, hash_weights
-from segue_worker.settings import WorkerSettings
+from segue_worker.settings import WorkerSettings, default_host_memory_bytes
 
 log = get_logger(__name__)
 
