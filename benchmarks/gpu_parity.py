@@ -54,7 +54,7 @@ async def conversations(folder: Path, _rounds: int) -> Figures:
         return {"kept": await workloads.kept_conversations(server, CONVERSATIONS, TURNS, TURN_TOKENS)}
 
     # DeepSeek V4's own cache would take hundreds of conversations to fill.
-    small_cache = "--kv-cache-memory-bytes 4G --max-model-len 40960 --max-num-batched-tokens 4096"
+    small_cache = "--kv-cache-memory-bytes 4G --max-model-len 40960 --max-num-batched-tokens 1024"
     cases = {families.DEEPSEEK_V4: small_cache, families.GEMMA4: ""}
     return {family.name: await on_both(folder, family, flags, measure) for family, flags in cases.items()}
 

@@ -33,6 +33,9 @@ class Family:
     parsers: tuple[str, ...]
     needed_flags: str = ""
 
+    def __str__(self) -> str:
+        return self.name.replace(" ", "-")
+
     @property
     def flags(self) -> str:
         """The engine arguments with which stock vLLM starts."""

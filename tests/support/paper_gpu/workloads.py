@@ -15,11 +15,17 @@ def text(length: int, source: random.Random, answer_tokens: int = 1) -> list[int
     return [*source.choices(range(10, 40_000), k=3), *[11] * (length - 4), STOP_TOKEN + answer_tokens]
 
 
+async def checked_answer(server: Server, prompt: Sequence[int]) -> list[int]:
+    """Return the answer to a prompt that ends with a `text`, and check that it has lost or repeated no token."""
+    answer = await server.generate(prompt)
+    assert answer == list(range(prompt[-1] - 1, STOP_TOKEN - 1, -1))
+    return answer
+
+
 async def prefilled_tokens(server: Server, prompt: Sequence[int]) -> int:
     """Run one request alone, and return how many tokens the GPU has prefilled for it."""
     before = server.gpu.totals["prefilled_tokens"]
-    answer = await server.generate(prompt)
-    assert answer == list(range(prompt[-1] - 1, STOP_TOKEN - 1, -1)), "the answer has lost or repeated a token"
+    await checked_answer(server, prompt)
     return server.gpu.totals["prefilled_tokens"] - before
 
 
@@ -79,7 +85,7 @@ async def saturate(server: Server, clients: int, first_token: int, last_token: i
 async def _serve_until(server: Server, prompts: Iterator[list[int]], clients: int, done: Callable[[], bool]) -> None:
     async def client() -> None:
         while not done():
-            await prefilled_tokens(server, next(prompts))
+            await checked_answer(server, next(prompts))
 
     tasks = [asyncio.create_task(client()) for _ in range(clients)]
     try:

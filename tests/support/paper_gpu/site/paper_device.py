@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import mmap
 import os
 from types import SimpleNamespace
@@ -10,6 +11,7 @@ from typing import Any
 
 GIB = 1 << 30
 COUNT = 8
+_MAP_NORESERVE = 0x4000  # Python names it only from 3.13 on.
 _MODELS = {"H100": ("NVIDIA H100 80GB HBM3", 79.18), "H200": ("NVIDIA H200", 139.8)}
 
 # Assumed, because only a GPU could measure them.
@@ -17,10 +19,7 @@ CONTEXT_BYTES = 1 * GIB  # The CUDA context and NCCL, which exist before vLLM fi
 RUNTIME_BYTES = 4 * GIB  # Activations, CUDA graphs and workspaces.
 
 allocated: dict[str, int] = {}
-"""The bytes that would be on the device apart from the context and the KV cache, by purpose."""
-
-kv_cache: mmap.mmap
-"""The memory of the KV cache, once vLLM has allocated it."""
+"""The bytes that would be on the device apart from the context, by purpose."""
 
 
 def properties(*_: Any, **__: Any) -> SimpleNamespace:
@@ -51,6 +50,46 @@ def memory_info(*_: Any, **__: Any) -> tuple[int, int]:
 
 def nothing(*_: Any, **__: Any) -> None:
     pass
+
+
+class CacheMemory:
+    """The KV cache, behind the methods of vLLM's `VmmDriver`. As on a GPU, an access outside its mapped parts crashes."""
+
+    ensure_context = set_access = release = free_reserved = create = nothing
+
+    def granularity(self, _device: int) -> int:
+        return 2 << 20
+
+    def reserve(self, size: int) -> int:
+        self._mapping = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE)
+        self._mapping.madvise(mmap.MADV_NOHUGEPAGE)
+        self._address = ctypes.addressof(ctypes.c_char.from_buffer(self._mapping))
+        self._protect(self._address, size, 0)
+        allocated["kv_cache"] = 0
+        return self._address
+
+    def map(self, address: int, size: int, _handle: None = None) -> None:
+        self._protect(address, size, mmap.PROT_READ | mmap.PROT_WRITE)
+        allocated["kv_cache"] += size
+
+    def unmap(self, address: int, size: int) -> None:
+        self._protect(address, size, 0)
+        allocated["kv_cache"] -= size
+
+    def uint8_tensor(self, address: int, size: int, _device: int = 0) -> Any:
+        import torch
+
+        return torch.frombuffer(self._mapping, dtype=torch.uint8, count=size, offset=address - self._address)
+
+    def erase(self) -> None:
+        self._mapping.madvise(mmap.MADV_DONTNEED)
+
+    def _protect(self, address: int, size: int, access: int) -> None:
+        if ctypes.CDLL(None).mprotect(ctypes.c_void_p(address), ctypes.c_size_t(size), access):
+            raise RuntimeError(f"cannot change the access to {size} bytes of the KV cache")
+
+
+cache_memory = CacheMemory()
 
 
 class Inert(contextlib.nullcontext[None]):

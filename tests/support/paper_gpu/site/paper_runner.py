@@ -10,7 +10,6 @@ driver to end it, in lines of JSON. `servers.Gpu` is the other end. Without a dr
 from __future__ import annotations
 
 import json
-import mmap
 import os
 import random
 import socket
@@ -102,7 +101,7 @@ class _RunningStep(AsyncModelRunnerOutput):
 
     def get_output(self) -> Any:
         if self._driver and self._driver.ask(self._report)["erase"]:
-            paper_device.kv_cache.madvise(mmap.MADV_DONTNEED)
+            paper_device.cache_memory.erase()
         return self._output
 
 
@@ -118,7 +117,10 @@ class PaperRunner:
         if path := os.environ.get("PAPER_GPU_DRIVER"):
             self._driver = _Driver(path)
             groups = [(group.block_bytes, group.block_size, group.window, group.is_state) for group in self._groups]
-            sizes = {"weight_bytes": paper_device.allocated["weights"], "cache_bytes": len(paper_device.kv_cache)}
+            sizes = {
+                "weight_bytes": paper_device.allocated["weights"],
+                "cache_bytes": paper_device.allocated["kv_cache"],
+            }
             self._has_tags = self._driver.ask({"pid": os.getpid(), "groups": groups, **sizes})["tags"]
 
     def execute_model(self, step: Any) -> Any:

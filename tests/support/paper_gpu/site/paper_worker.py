@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 from typing import Any
+from unittest.mock import patch
 
 import paper_device
 import torch
@@ -14,7 +15,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from vllm.distributed import parallel_state
 from vllm.utils.mem_utils import MemorySnapshot
 from vllm.v1.worker import gpu_worker
-from vllm.v1.worker.extensible_kv_cache import measure_kv_cache_bytes
+from vllm.v1.worker.extensible_kv_cache import ExtensibleKVCache, measure_kv_cache_blocks
 from vllm.v1.worker.gpu import attn_utils
 from vllm.v1.worker.gpu.kv_connector import get_kv_connector
 from vllm.v1.worker.utils import request_memory
@@ -32,7 +33,8 @@ class CudaIs(torch.overrides.TorchFunctionMode):
         kwargs = dict(kwargs or {})
         if function is torch.device:
             return function(*args, **kwargs)
-        if function is torch.Tensor.pin_memory:
+        # Zeroing new memory would change nothing, but make the sparse cache take up all of its size.
+        if function is torch.Tensor.pin_memory or function is torch.Tensor.zero_:
             return args[0]
         if function is torch.Tensor.cuda:
             return args[0].to(self._target)
@@ -72,28 +74,35 @@ class PaperWorker(gpu_worker.Worker):
         paper_device.allocated["weights"] = sum(weight.nbytes for weight in weights.values())
 
     def determine_available_memory(self) -> int:
-        """Apply vLLM's rule for its kind of cache to the assumed memory, in place of a profiling run."""
+        """Take the assumed memory in place of a profiling run."""
         paper_device.allocated["runtime"] = paper_device.RUNTIME_BYTES
-        initial, (free, _) = self.init_snapshot.free_memory, paper_device.memory_info()
-        size = self.requested_memory - (initial - free)
-        if self.cache_config.enable_extensible_kv_cache:
-            # This leaves the least margin that vLLM ever does. The cache is then an ordinary one of that size.
-            size = measure_kv_cache_bytes(
-                init_free_memory=initial, free_memory=free, committed_bytes=0, requested_memory=self.requested_memory
-            )
-            self.cache_config.enable_extensible_kv_cache = False
-        return int(self.cache_config.kv_cache_memory_bytes or size)
+        consumed = self.init_snapshot.free_memory - paper_device.memory_info()[0]
+        return int(self.cache_config.kv_cache_memory_bytes or self.requested_memory - consumed)
 
     def initialize_from_config(self, kv_cache_config: Any) -> None:
         self.model_runner.initialize_kv_cache = self._initialize_kv_cache
         self.model_runner._init_kv_zero_meta = nothing
-        with CudaIs("meta"):
+        with CudaIs("meta"), patch.object(gpu_worker, "_min_across_ranks", int):
             super().initialize_from_config(kv_cache_config)
 
     def compile_or_warm_up_model(self) -> Any:
-        runner = PaperRunner(self.model_runner.kv_cache_config, self._caches)
+        if not (cache := self.model_runner.extensible_kv_cache):
+            self._start_paper_runner()
+            return gpu_worker.CompilationTimes(0.0, 0.0)
+        # Without a peak of activations, vLLM leaves the least margin that it ever does.
+        memory = {"init_free_memory": self.init_snapshot.free_memory, "requested_memory": self.requested_memory}
+        blocks = measure_kv_cache_blocks(cache, self.vllm_config, self.device, **memory)
+        return gpu_worker.CompilationTimes(0.0, 0.0, num_kv_blocks=blocks)
+
+    def extend_kv_cache(self, num_blocks: int) -> None:
+        self.model_runner.adaptive_verification = None  # It would time some steps.
+        with CudaIs("meta"):
+            super().extend_kv_cache(num_blocks)
+        self._start_paper_runner()
+
+    def _start_paper_runner(self) -> None:
+        runner = PaperRunner(self.model_runner.kv_cache_config, self.model_runner.kv_caches_by_layer)
         self.execute_model, self.sample_tokens = runner.execute_model, runner.sample_tokens
-        return gpu_worker.CompilationTimes(0.0, 0.0)
 
     def _scoped_allocator_max_split(self, *_: Any, **__: Any) -> Any:
         return contextlib.nullcontext()
@@ -109,7 +118,7 @@ class PaperWorker(gpu_worker.Worker):
         )
         gpu_worker.init_worker_distributed_environment(self.vllm_config, 0, "env://", 0, "fake")
 
-    def _initialize_kv_cache(self, kv_cache_config: Any, **_: Any) -> None:
+    def _initialize_kv_cache(self, kv_cache_config: Any, extensible: bool = False, **_: Any) -> None:
         """Run the model runner's own grouping, choice of graphs, views and registration, but build no block tables."""
         runner, vllm_config = self.model_runner, self.vllm_config
         runner.kv_cache_config = config = copy.deepcopy(kv_cache_config)
@@ -124,6 +133,18 @@ class PaperWorker(gpu_worker.Worker):
             is_profiling=False,
             piecewise_capture_available=True,
         )
-        layers, flat = self.compilation_config.static_forward_context, [group for part in groups for group in part]
-        self._caches = attn_utils.init_kv_cache(layers, config, self.device, sizes, vllm_config, attn_groups=flat)
-        runner.kv_connector = get_kv_connector(vllm_config, config, self._caches, runner.output_copy_stream)
+        runner.attn_groups, runner.kernel_block_sizes, runner.extensible_kv_cache = groups, sizes, None
+        if extensible:
+            layout = self.cache_config.get_resolved_kv_cache_layout()
+            runner.extensible_kv_cache = ExtensibleKVCache(config, self.device, layout)
+        runner.kv_caches_by_layer = caches = attn_utils.init_kv_cache(
+            self.compilation_config.static_forward_context,
+            config,
+            self.device,
+            sizes,
+            vllm_config,
+            attn_groups=[group for part in groups for group in part],
+            allocate=runner.extensible_kv_cache.allocate if extensible else None,
+        )
+        if not extensible:
+            runner.kv_connector = get_kv_connector(vllm_config, config, caches, runner.output_copy_stream)

@@ -2,8 +2,9 @@
 
 vLLM builds rank 0 of a full-size model on PyTorch's meta device, and chooses the backends, the blocks and the layout
 itself. Its scheduler and KV cache manager run unchanged, and so does Segue's host, with its self-test and `CudaLink`.
-The KV cache is a sparse mapping in host memory. No kernel, stream, CUDA graph or second rank runs, no weight is loaded,
-and the memory for activations is assumed. **Nothing here is a measurement of a GPU.**
+vLLM also sizes and extends its KV cache itself, which is a sparse mapping in host memory. No kernel, stream, CUDA graph
+or second rank runs, no weight is loaded, and the memory for activations is assumed.
+**Nothing here is a measurement of a GPU.**
 
     paper_device   the GPU's properties and memory
     paper_worker   vLLM's GPU worker, on the meta device
@@ -18,16 +19,13 @@ from __future__ import annotations
 
 import ctypes
 import functools
-import mmap
 import sys
 from types import SimpleNamespace
 from typing import Any
 
 import paper_device
-from paper_device import Inert, nothing, properties
+from paper_device import Inert, cache_memory, nothing, properties
 from shim_hooks import after_import
-
-_MAP_NORESERVE = 0x4000  # Python names it only from 3.13 on.
 
 
 @after_import("vllm.platforms")
@@ -51,6 +49,7 @@ def _have_gpus(module: Any) -> None:
     torch.cuda.get_device_capability = lambda *_, **__: (properties().major, properties().minor)
     torch.cuda.get_device_name = lambda *_: properties().name
     torch.cuda.is_current_stream_capturing = lambda: False
+    torch.cuda.set_per_process_memory_fraction = nothing
     torch.cuda.graph_pool_handle = lambda: (0, 0)
 
 
@@ -85,12 +84,17 @@ def _run_only_rank_zero(module: Any) -> None:
     module.Executor.get_class = staticmethod(lambda _: module.UniProcExecutor)
 
 
+@after_import("vllm.utils.vmm_driver")
+def _map_an_extensible_cache(module: Any) -> None:
+    module.get_vmm_driver = lambda: cache_memory
+    module.vmm_unavailable_reason = nothing
+
+
 @after_import("vllm.v1.worker.utils")
-def _allocate_a_sparse_cache(module: Any) -> None:
+def _map_a_fixed_cache(module: Any) -> None:
     def allocate(size: int, _device: Any) -> Any:
-        paper_device.kv_cache = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE)
-        paper_device.kv_cache.madvise(mmap.MADV_NOHUGEPAGE)
-        return module.torch.frombuffer(paper_device.kv_cache, dtype=module.torch.int8)
+        cache_memory.map(address := cache_memory.reserve(size), size)
+        return cache_memory.uint8_tensor(address, size).view(module.torch.int8)
 
     module._allocate_kv_cache_buffer = allocate
 
