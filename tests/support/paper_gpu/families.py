@@ -14,6 +14,8 @@ from safetensors.numpy import save_file
 from segue_worker.models.tiny import write_tiny_without_weights
 from tests.support.paper_gpu import shapes
 
+CONVERTED_TOKENIZER = "converted-tokenizer.json"
+
 
 @dataclass(frozen=True, eq=False)
 class Family:
@@ -24,6 +26,7 @@ class Family:
         engine_flags: The recipe's flags for vLLM's engine.
         parsers: The recipe's tool call parser and reasoning parser, as far as it has them.
         needed_flags: What must be added for stock vLLM to start on these GPUs.
+        has_tokenizer: Whether the model has a tokenizer.json. Otherwise the user must give the worker a converted one.
     """
 
     name: str
@@ -32,6 +35,7 @@ class Family:
     engine_flags: str
     parsers: tuple[str, ...]
     needed_flags: str = ""
+    has_tokenizer: bool = True
 
     def __str__(self) -> str:
         return self.name.replace(" ", "-")
@@ -57,6 +61,8 @@ class Family:
         save_file({"unused": np.zeros(1, np.float32)}, folder / "model.safetensors")
         if full_vocabulary:
             _add_words(folder / "tokenizer.json", self.shape.get("text_config", self.shape)["vocab_size"])
+        if not self.has_tokenizer:
+            (folder / "tokenizer.json").rename(folder / CONVERTED_TOKENIZER)
         return folder
 
 
@@ -99,6 +105,7 @@ KIMI_K3 = Family(
     f"{_TRUST} -tp 8 --max-num-seqs 5 --max-model-len 32768 --moe-backend marlin --attention-backend FLASHMLA",
     ("kimi_k3", "kimi_k3"),
     "--kv-cache-memory-bytes 20G",  # Its weights exceed eight H200s, which only a paper GPU can overlook.
+    has_tokenizer=False,
 )
 NEMOTRON_3 = Family(
     "Nemotron 3 Super",
@@ -123,7 +130,7 @@ FAMILIES = (
     GPT_OSS,
     DEEPSEEK_V4,
     Family("GLM-5.2", shapes.GLM_5_2, "H200", f"-tp 8 {_FP8} --max-model-len 131072 {_mtp(5)}", ("glm47", "glm45")),
-    Family("Kimi K2.5", shapes.KIMI_K2_5, "H200", f"{_TRUST} -tp 8", ("kimi_k2", "kimi_k2")),
+    Family("Kimi K2.5", shapes.KIMI_K2_5, "H200", f"{_TRUST} -tp 8", ("kimi_k2", "kimi_k2"), has_tokenizer=False),
     KIMI_K3,
     Family(
         "MiniMax M3",

@@ -38,7 +38,6 @@ from segue.controller.protocol import (
     Tier,
     TokenRun,
 )
-from segue.controller.worker import effects
 from segue.token_ids import TokenIds
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.factory import load_vllm_engine
@@ -48,6 +47,7 @@ from segue_worker.kv_transfer.null import NullStorage
 from segue_worker.settings import WorkerSettings
 from segue_worker.worker import Worker
 from tests.services.worker.harness import SALT, FakeRegistration, until
+from tests.support.paper_gpu.families import CONVERTED_TOKENIZER
 from tests.support.paper_gpu.store import MEMORY_BYTES, MemoryStore
 
 PYTHON = str(Path(__file__).with_name("python"))
@@ -281,7 +281,7 @@ class Segue:
             "model",
             TokenIds(tokens),
             len(request.prompt),
-            limit if hasattr(effects, "Grow") else min(limit, 1_024),
+            limit,
             sampling=Sampling(grammar=request.grammar),
             stop_token_ids=(STOP_TOKEN,),
             tenant_salt=SALT,
@@ -301,10 +301,6 @@ class Segue:
             case Result(status=ResultStatus.PAUSED):
                 self.pauses += 1
                 self._enqueue(request)
-            case Result(status=ResultStatus.COMPLETED) if (
-                request.output[-1] != STOP_TOKEN and len(request.output) < request.max_tokens
-            ):
-                self._enqueue(request)
             case Result(status=ResultStatus.COMPLETED):
                 request.answer.set_result(request.output)
                 self._has_news.set()
@@ -320,9 +316,8 @@ async def segue(
 
     With `stores` it captures KV cache, and with `tags` the GPU checks the blocks of every cache hit.
     """
-    settings = adopt_serve_command(
-        WorkerSettings(engine="vllm", model=str(folder), vllm_python=PYTHON, vllm_args=flags)
-    )
+    given = {"model": str(folder), "tokenizer": _converted_tokenizer(folder), "vllm_args": flags}
+    settings = adopt_serve_command(WorkerSettings(engine="vllm", vllm_python=PYTHON, **given))
     async with AsyncExitStack() as stack:
         await stack.enter_async_context((gpu := Gpu(tags=tags)).attached(gpu_model))
         engine = await load_vllm_engine(settings)
@@ -377,6 +372,7 @@ async def stock(folder: Path, gpu_model: str, flags: str) -> AsyncIterator[Stock
     """Start stock vLLM with the engine arguments `flags`, or raise `StockStartError`."""
     async with (gpu := Gpu(tags=False)).attached(gpu_model):
         command = [PYTHON, str(_SITE / "paper_stock.py"), str(folder), *shlex.split(flags)]
+        command += ["--skip-tokenizer-init"] if _converted_tokenizer(folder) else []  # Its own would be code.
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         process = await asyncio.create_subprocess_exec(*command, limit=_MAX_LINE_BYTES, **pipes)
         try:
@@ -388,6 +384,10 @@ async def stock(folder: Path, gpu_model: str, flags: str) -> AsyncIterator[Stock
         finally:
             process.stdin.close()
             await asyncio.wait_for(process.communicate(), TIMEOUT_S)
+
+
+def _converted_tokenizer(folder: Path) -> Path | None:
+    return next(folder.glob(CONVERTED_TOKENIZER), None)
 
 
 @asynccontextmanager

@@ -11,6 +11,7 @@ from typing import Any
 Shape = dict[str, Any]
 
 _FP8 = {"quant_method": "fp8", "activation_scheme": "dynamic", "weight_block_size": [128, 128]}
+_OWN_CODE = {"auto_map": {"AutoConfig": "absent.Config"}}  # The repository has code, which Segue does not download.
 _MLA = {"kv_lora_rank": 512, "q_lora_rank": 1536, "qk_nope_head_dim": 128, "qk_rope_head_dim": 64, "v_head_dim": 128}
 
 
@@ -44,8 +45,8 @@ def _full_attention_every(period: int, layers: int, others: str) -> list[str]:
     return [others if number % period else "full_attention" for number in range(1, layers + 1)]
 
 
-def _dense_then_experts(dense: int, layers: int) -> list[int]:
-    return [0] * dense + [1] * (layers - dense)
+def _all_but_first(count: int, layers: int) -> list[int]:
+    return [0] * count + [1] * (layers - count)
 
 
 def _four_bit_experts(packing: str, number: str) -> Shape:
@@ -126,7 +127,7 @@ GLM_5_2 = _model(
     {"num_nextn_predict_layers": 1, "quantization_config": _FP8},
 )
 
-KIMI_K2_5 = _with_vision(
+KIMI_K2_5 = _OWN_CODE | _with_vision(
     "KimiK25ForConditionalGeneration",
     "kimi_k25",
     _decoder("kimi_k2", 61, 7168, (64, 64), 163_840, 262_144, intermediate_size=18_432, **_MLA)
@@ -135,7 +136,7 @@ KIMI_K2_5 = _with_vision(
 )
 
 _KIMI_K3_MLA_LAYERS = [*range(4, 93, 4), 93]  # Counted from 1.
-KIMI_K3 = _with_vision(
+KIMI_K3 = _OWN_CODE | _with_vision(
     "KimiK3ForConditionalGeneration",
     "kimi_k3",
     _decoder("kimi_linear", 93, 7168, (96, 96), 163_840, 1 << 20, intermediate_size=33_792, **_MLA)
@@ -154,18 +155,30 @@ KIMI_K3 = _with_vision(
     },
 )
 
-MINIMAX_M3 = _with_vision(
+MINIMAX_M3 = _OWN_CODE | _with_vision(
     "MiniMaxM3SparseForConditionalGeneration",
     "minimax_m3_vl",
     _decoder("minimax_m3_text", 60, 6144, (64, 4), 200_064, 1 << 20, head_dim=128, intermediate_size=3072)
-    | {"num_local_experts": 128, "num_experts_per_tok": 4, "moe_layer_freq": _dense_then_experts(3, 60)},
+    | {"num_local_experts": 128, "num_experts_per_tok": 4, "moe_layer_freq": _all_but_first(3, 60)}
+    | {
+        "sparse_attention_config": {
+            **dict.fromkeys(("sparse_attention_freq", "sparse_disable_index_value"), _all_but_first(3, 60)),
+            **{
+                "sparse_index_dim": 128,
+                "sparse_num_index_heads": 4,
+                "sparse_topk_blocks": 16,
+                "sparse_block_size": 128,
+            },
+            "use_sparse_attention": True,
+        }
+    },
 )
 
 MINIMAX_M2_7 = _model(
     "MiniMaxM2ForCausalLM",
     _decoder("minimax_m2", 62, 3072, (48, 8), 200_064, 204_800, head_dim=128, intermediate_size=1536, rotary_dim=64),
     {"num_local_experts": 256, "num_experts_per_tok": 8, "scoring_func": "sigmoid", "quantization_config": _FP8},
-    {"auto_map": {"AutoConfig": "absent.Config"}},  # Its repository has code, which Segue does not download.
+    _OWN_CODE,
 )
 
 MIMO_V2_FLASH = _model(
@@ -176,7 +189,7 @@ MIMO_V2_FLASH = _model(
     {"hybrid_layer_pattern": [int(number > 1 and number % 6 > 0) for number in range(1, 49)]},
     {"sliding_window": 128, "sliding_window_size": 128, "add_swa_attention_sink_bias": True},
     {"n_routed_experts": 256, "num_experts_per_tok": 8, "moe_intermediate_size": 2048, "intermediate_size": 16_384},
-    {"moe_layer_freq": _dense_then_experts(1, 48), "quantization_config": _FP8},
+    {"moe_layer_freq": _all_but_first(1, 48), "layernorm_epsilon": 1e-5, "quantization_config": _FP8},
 )
 
 HY3 = _model(
@@ -194,5 +207,6 @@ NEMOTRON_3_SUPER = _model(
     {"hybrid_override_pattern": _NEMOTRON_LAYERS, "mtp_hybrid_override_pattern": "*E", "num_nextn_predict_layers": 1},
     {"mamba_num_heads": 128, "mamba_head_dim": 64, "ssm_state_size": 128, "mamba_ssm_cache_dtype": "float32"},
     {"n_routed_experts": 512, "num_experts_per_tok": 22, "moe_intermediate_size": 2688, "moe_latent_size": 1024},
-    {"moe_shared_expert_intermediate_size": 5376, "auto_map": {"AutoConfig": "absent.Config"}},
+    {"moe_shared_expert_intermediate_size": 5376},
+    _OWN_CODE,
 )
