@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 import numpy as np
 import numpy.typing as npt
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer
+from llguidance.numpy import fill_next_token_bitmask
 
 from segue.controller.protocol import GenerationRequest
 from segue.service.logs import get_logger
@@ -92,6 +93,7 @@ class Grammar:
         self._tokenizer = tokenizer
         self.executor = executor
         self._stop_ids = [token for token in request.stop_token_ids if token < vocab]
+        self._words = math.ceil(tokenizer.vocab_size / 32)
         self._empty = bytes(math.ceil(vocab / 32) * 4)
         # The request decides which tokens end the output, not the tokenizer. Tokens without a logit are forbidden too.
         unusable = (*tokenizer.eos_tokens, *range(vocab, tokenizer.vocab_size)[:32])
@@ -164,9 +166,9 @@ class Grammar:
     def _mask_after(self, matcher: LLMatcher, tokens: Sequence[int]) -> Mask:
         for token in tokens:  # One call per token lets other threads take the GIL during a long replay.
             matcher.consume_token(token)
-        bits = matcher.compute_bitmask()
-        mask = bytearray(bits.ljust(len(self._empty), b"\0"))  # Padded logits have no token.
-        if np.count_nonzero(np.frombuffer(bits, np.uint8)) == 1:
+        mask = bytearray(max(4 * self._words, len(self._empty)))  # Padded logits have no token, and stay zero.
+        fill_next_token_bitmask(matcher, np.ndarray((1, self._words), np.int32, mask))
+        if np.count_nonzero(np.frombuffer(mask, np.uint8)) == 1:
             self._correct_forced_token(matcher, mask)
         del mask[len(self._empty) :]
         for token in self._forbidden:
