@@ -9,7 +9,7 @@ from collections import Counter, deque
 
 import pytest
 
-from segue.controller.protocol import DeclineReason, ResultStatus, Sampling
+from segue.controller.protocol import GROWTH_TOKENS, DeclineReason, ResultStatus, Sampling
 from segue.controller.worker.state import Phase
 from segue_worker.engines.vllm.factory import load_vllm_engine
 from segue_worker.settings import WorkerSettings
@@ -45,7 +45,9 @@ class Traffic:
             turn.on_tokens = self._note_free_blocks
             if self._rng.random() < 0.2:
                 await self._cancel(turn)
-            if await turn.status() is not ResultStatus.CANCELLED:
+            if await turn.status() is ResultStatus.PAUSED:
+                assert self._longest_answer > GROWTH_TOKENS, "only an answer that grows takes room from others"
+            elif await turn.status() is not ResultStatus.CANCELLED:
                 self._check(await turn)
             self.counts["requests"] += 1
 

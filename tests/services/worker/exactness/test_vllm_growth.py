@@ -1,0 +1,77 @@
+"""Answers that together outgrow vLLM's cache are paused and resumed, and keep their tokens."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+
+import pytest
+
+from segue.controller.knobs import WorkerKnobs
+from segue.controller.protocol import DeclineReason, ResultStatus
+from segue_worker.engines.vllm.factory import load_vllm_engine
+from segue_worker.settings import WorkerSettings
+from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, ModelWorker, serve
+from tests.services.worker.harness import SALT, assert_no_pages_in_use, until
+from tests.support.engines import VLLM_036, vllm_settings
+from tests.support.random_models import (
+    FULL_ATTENTION_MODEL,
+    GATED_DELTA_MODEL,
+    SLIDING_WINDOW_MODEL,
+    write_random_model,
+)
+
+pytestmark = [pytest.mark.vllm, pytest.mark.slow]
+
+ANSWERS = 3
+
+
+async def answer(worker: ModelWorker, prompt: Sequence[int], length: int, counts: Counter[str]) -> list[int]:
+    """Play the router's part: offer a request until it is accepted, and resume it after each pause."""
+    tokens = list(prompt)
+    while (left := len(prompt) + length - len(tokens)) > 0:
+        turn = worker.submit(tokens, left, output_start=len(prompt), tenant_salt=SALT)
+        if not turn.reply.accepted:
+            assert turn.reply.reason is DeclineReason.INSUFFICIENT_PAGES
+            await asyncio.sleep(0.05)
+            continue
+        status = await turn.status()
+        assert status in (ResultStatus.COMPLETED, ResultStatus.PAUSED), turn.result
+        counts[status.name] += 1
+        tokens = turn.tokens
+    return tokens[len(prompt) :]
+
+
+@pytest.mark.parametrize(
+    ("config", "vllm", "pages", "length"),
+    [
+        pytest.param(FULL_ATTENTION_MODEL, vllm_settings("--num-gpu-blocks-override 21"), 6, 90, id="full-attention"),
+        pytest.param(SLIDING_WINDOW_MODEL, vllm_settings("--num-gpu-blocks-override 61"), 6, 90, id="sliding-window"),
+        # Each answer enters its second block, which takes a page and for a moment a second state.
+        pytest.param(
+            GATED_DELTA_MODEL, vllm_settings("--num-gpu-blocks-override 11", build=VLLM_036), 1, 16, id="hybrid"
+        ),
+    ],
+)
+async def test_a_full_cache_causes_only_pauses(config, vllm, pages, length, tmp_path, monkeypatch) -> None:
+    # The shim is slow, so the answers are short and must grow in smaller steps.
+    monkeypatch.setattr("segue_worker.worker.WorkerKnobs", partial(WorkerKnobs, growth_tokens=8))
+    model = str(write_random_model(tmp_path, **config))
+    settings = WorkerSettings(**DEFAULT_SETTINGS | vllm, model=model, max_context=512, lanes=4)
+    engine = await load_vllm_engine(settings)
+    prompt_tokens = pages * engine.describe().page_size - 12
+    prompts = [random.Random(seed).choices(range(6, 500), k=prompt_tokens) for seed in range(ANSWERS)]
+    async with serve(ModelWorker, settings, engine, stores=False) as worker:
+        alone, together = Counter[str](), Counter[str]()
+        expected = [await answer(worker, prompt, length, alone) for prompt in prompts]
+        assert (alone["PAUSED"], engine.stats().prefilled_tokens) == (0, ANSWERS * prompt_tokens)
+
+        assert await asyncio.gather(*(answer(worker, prompt, length, together) for prompt in prompts)) == expected
+        assert together["PAUSED"] > 0
+        await until(lambda: worker.interpreter.idle)
+        await until(lambda: engine.last_update.free_blocks == engine.process.ready.total_blocks)
+        assert_no_pages_in_use(engine)
+        assert engine.stats().preemptions == 0
