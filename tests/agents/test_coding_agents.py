@@ -41,7 +41,7 @@ FUNCTION = '''\
 
 '''
 CODE = "".join(FUNCTION.replace("NUMBER", str(number)) for number in range(40)) + "    # <think> is only text here.\n"
-"""About 3,000 tokens, which span several output slices. Claude Code would strip spaces at the end of a line."""
+"""About 3,000 tokens, for which a reservation must grow. Claude Code would strip spaces at the end of a line."""
 
 DEFAULT_IDLE_TIMEOUT_S = 300
 

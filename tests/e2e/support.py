@@ -34,7 +34,7 @@ def deploy_tiny(sink: Sink | None = None, **options: Any) -> AbstractAsyncContex
         "tiny",
         threads=1,
         # The tiny model prefills faster than any tier can load. Very small batches slow it down until restoring wins.
-        worker_settings=RELAXED_WORKER_SETTINGS | {"max_num_batched_tokens": "16"},
+        worker_settings=RELAXED_WORKER_SETTINGS | {"max_num_batched_tokens": "16"} | options.pop("worker_settings", {}),
         router_settings=RELAXED_ROUTER_SETTINGS | options.pop("router_settings", {}),
         sink=sink or print_log,
         **options,

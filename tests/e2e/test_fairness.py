@@ -18,14 +18,12 @@ from segue.secrets.api_keys import generate_key
 from segue_cli.demo.admin_client import describe
 from segue_cli.embedded.cluster import EngineName
 from segue_cli.embedded.polling import poll
-from segue_ingress.settings import IngressSettings
 from tests.e2e.support import print_log, random_prompt
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.random_models import write_random_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
-SLICE_TOKENS = IngressSettings.model_fields["output_slice_tokens"].default
 LANES = 4
 KEYS = {"heavy": generate_key(), "light": generate_key()}
 
@@ -70,7 +68,7 @@ async def paused_attempts(deployment: Deployment) -> float:
 async def cluster(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[Deployment]:
-    """One worker whose KV cache holds a slice in every lane, unless the prompts are long."""
+    """One worker whose KV cache holds an answer in every lane, unless the prompts are long."""
     sizes = {"kv_cache_bytes": "8MiB", "max_context": "2048"}
     async with deploy_for_tenants(tmp_path_factory.mktemp("fairness"), request.param, **sizes) as deployment:
         yield deployment
@@ -78,14 +76,14 @@ async def cluster(
 
 @pytest.mark.parametrize(
     ("requests", "choices", "prompt_tokens"),
-    [(1, LANES, 20), (LANES, 1, 20), (LANES, 1, 600)],
+    [(1, LANES, 20), (LANES, 1, 20), (LANES, 1, 1_400)],
     ids=["n", "requests", "memory"],
 )
 async def test_a_short_request_pauses_a_long_answer_which_stays_the_same(
     cluster: Deployment, requests: int, choices: int, prompt_tokens: int
 ) -> None:
     async def long_answers() -> list[list[int]]:
-        fields = {"n": choices, "max_tokens": SLICE_TOKENS + 8, "temperature": 1.0, "seed": 5}
+        fields = {"n": choices, "max_tokens": min(1_000, 2_048 - prompt_tokens), "temperature": 1.0, "seed": 5}
         prompts = [random_prompt(prompt_tokens, seed) for seed in range(requests)]
         responses = await asyncio.gather(*(complete(cluster, "heavy", prompt, **fields) for prompt in prompts))
         return [
@@ -98,7 +96,7 @@ async def test_a_short_request_pauses_a_long_answer_which_stays_the_same(
         status = (await worker_status(cluster)).observation
         room = (status.load.pages.free + status.load.pages.evictable) * status.page_tokens
         if status.load.decoding == status.load.active and (
-            room < SLICE_TOKENS + prompt_tokens if memory_is_full else status.load.decoding == LANES
+            room < prompt_tokens if memory_is_full else status.load.decoding == LANES
         ):
             break
     assert (status.load.active < LANES) == memory_is_full

@@ -74,8 +74,7 @@ class Rollout:
 
 @pytest.fixture(scope="module")
 async def echo_deployment() -> AsyncIterator[Deployment]:
-    routing, slicing = RELAXED_ROUTER_SETTINGS, {"output_slice_tokens": "16"}
-    async with deploy(engine="echo", workers=1, router_settings=routing, ingress_settings=slicing, sink=print_log) as d:
+    async with deploy(engine="echo", workers=1, router_settings=RELAXED_ROUTER_SETTINGS, sink=print_log) as d:
         yield d
 
 
@@ -160,12 +159,14 @@ async def test_a_stream_follows_a_new_template_but_not_a_new_tokenizer(rollout: 
 
     async def add(name: str, source: Path) -> Child:
         template = rollout.template(name)
-        child, _ = await rollout.add_worker(name, "mixed", source, chat_template=template, echo_decode_ms="20")
+        child, _ = await rollout.add_worker(
+            name, "mixed", source, chat_template=template, echo_decode_ms="20", shutdown_grace_s="3"
+        )
         await rollout.wait_for_prompt("mixed", name)
         return child
 
     async def start_stream() -> asyncio.Task[Any]:
-        """Start an answer that runs in slices for over ten minutes."""
+        """Start an answer that runs for over ten minutes."""
 
         async def count(*_: object) -> None:
             nonlocal deltas
@@ -174,7 +175,6 @@ async def test_a_stream_follows_a_new_template_but_not_a_new_tokenizer(rollout: 
         return asyncio.create_task(api.complete([50, 51, 52], 32_000, on_delta=count))
 
     async def assert_progress() -> None:
-        """Wait for several slices."""
         before = deltas
         async for _ in poll("the stream continues"):
             assert not stream.done(), stream.result()

@@ -31,7 +31,7 @@ LONG = {"max_tokens": 400, "ignore_eos": True}
 
 @dataclass(frozen=True)
 class Poisoned:
-    """A cluster of six echo workers and two routers, whose ingress cuts outputs into slices of 32 tokens.
+    """A cluster of six echo workers and two routers.
 
     Its first quarantine is too long to wait out, so that no test depends on when one ends.
     """
@@ -78,7 +78,6 @@ async def running(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Poi
             routers=2,
             worker_settings={"kv_cache_bytes": "64MiB", "echo_decode_ms": "10"},
             router_settings=RELAXED_ROUTER_SETTINGS | {"prompt_quarantine_s": "3600"},
-            ingress_settings={"output_slice_tokens": "32"},
             sink=print_log,
         ) as deployment:
             yield Poisoned(deployment, log)

@@ -23,7 +23,6 @@ from tests.support.vllm_server import VllmServer, vllm_servers
 pytestmark = pytest.mark.vllm
 
 REPORT_HITS = "--enable-prompt-tokens-details"
-SLICE_TOKENS = 24
 KILL_AFTER_DELTAS = 5
 
 
@@ -34,7 +33,6 @@ def deploy_remote(model: str, servers: Sequence[VllmServer]) -> AbstractAsyncCon
         engine_urls=[server.url for server in servers],
         worker_settings={"engine_timeout_s": "900", "startup_wait_s": "900"},
         router_settings=RELAXED_ROUTER_SETTINGS,
-        ingress_settings={"output_slice_tokens": str(SLICE_TOKENS)},
         sink=print_log,
     )
 
@@ -50,7 +48,7 @@ def kill_busy_server(deployment: Deployment, servers: Sequence[VllmServer]) -> S
     async def kill_once(stream: RecordedStream) -> None:
         if stream.deltas == KILL_AFTER_DELTAS:
             workers = list(deployment.cluster.workers.values())
-            async for _ in poll("a slice is running"):
+            async for _ in poll("the answer is running"):
                 if held := await deployment.held_resources():
                     break
             servers[[worker.name for worker in workers].index(held[0].partition(":")[0])].child.kill()
@@ -58,10 +56,10 @@ def kill_busy_server(deployment: Deployment, servers: Sequence[VllmServer]) -> S
     return kill_once
 
 
-async def assert_json_outlasts_a_slice(deployment: Deployment) -> None:
+async def assert_json_is_one_attempt(deployment: Deployment) -> None:
     stream = await record_stream(deployment, random_prompt(20, seed=1), numbers(10))
     stream.assert_complete()
-    assert len(stream.tokens) > SLICE_TOKENS and stream.served["attempts"] == 1
+    assert stream.served["attempts"] == 1
     assert (len(json.loads(stream.text)), stream.finish_reasons) == (10, ["stop"])
 
 
@@ -87,7 +85,7 @@ async def test_one_server(tmp_path: Path) -> None:
         vllm_servers(VLLM_032_V1, folder, 1, REPORT_HITS, sink=print_log) as servers,
         deploy_remote(str(folder), servers) as deployment,
     ):
-        await assert_json_outlasts_a_slice(deployment)
+        await assert_json_is_one_attempt(deployment)
         await assert_tenants_share_no_cache(deployment)
         await assert_json_fails_clearly(deployment, kill_busy_server(deployment, servers))
 
@@ -135,8 +133,8 @@ class TestTwoServers:
         async with deploy_remote(str(folder), servers) as deployment:
             yield deployment
 
-    async def test_a_json_answer_outlasts_a_slice(self, cluster: Deployment) -> None:
-        await assert_json_outlasts_a_slice(cluster)
+    async def test_a_json_answer_is_one_attempt(self, cluster: Deployment) -> None:
+        await assert_json_is_one_attempt(cluster)
 
     async def test_tenants_share_no_cache(self, cluster: Deployment) -> None:
         await assert_tenants_share_no_cache(cluster)

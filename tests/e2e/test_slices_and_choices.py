@@ -48,6 +48,9 @@ class Output:
     def slice(self, max_tokens: int) -> nullcontext[None]:
         return nullcontext()
 
+    def allowed_tokens(self) -> int:
+        return 1 << 30
+
     async def start(self, prompt_logprobs: PromptLogprobs) -> None:
         if self.on_first_token:
             await self.on_first_token()
@@ -81,6 +84,14 @@ class Budget:
 
 
 @dataclass
+class Slices:
+    """A `Thinking` that ends each slice after `tokens_left` tokens, and never closes a thought."""
+
+    tokens_left: int
+    closing: Sequence[int] = ()
+
+
+@dataclass
 class Client:
     model: str
     tunnels: RouterTunnels
@@ -102,16 +113,18 @@ class Client:
     async def run(
         self,
         request: GenerationRequest,
-        slice_tokens: int = 1_024,
+        slice_tokens: int = 0,
         shared: SharedPrompt | None = None,
         on_first_token: Callable[[], Awaitable[None]] | None = None,
         thinking: Callable[[Output], Budget | None] = lambda _: None,
     ) -> Output:
-        client = RouterClient(self.tunnels, router_wait_s=TIMEOUT_S, slice_tokens=slice_tokens)
+        client = RouterClient(self.tunnels, router_wait_s=TIMEOUT_S)
         options = copy(request)
         options.ClearField("tokens")
-        output = Output(Progress(options, TokenIds(request.tokens), slice_tokens), on_first_token)
-        await client.generate(output.result, output, shared or SharedPrompt(), thinking(output))
+        output = Output(Progress(options, TokenIds(request.tokens)), on_first_token)
+        await client.generate(
+            output.result, output, shared or SharedPrompt(), Slices(slice_tokens) if slice_tokens else thinking(output)
+        )
         return output
 
 

@@ -45,7 +45,7 @@ async def test_streams_leave_a_hung_engine_and_end_once_their_weights_are_replac
 
     monkeypatch.setattr("segue_cli.embedded.cluster.service_spec", spec)
     monkeypatch.setenv("SEGUE_WORKER_ENGINE_TIMEOUT_S", "8")
-    async with deploy_tiny(routers=2, restart=False, ingress_settings={"output_slice_tokens": "64"}) as deployment:
+    async with deploy_tiny(routers=2, restart=False) as deployment:
         async with run_workload(deployment, reference, seed=300) as workload:
             hung = await deployment.admin.busiest_worker()
             hung.child.kill(hang.SIGNAL)
@@ -64,7 +64,7 @@ async def test_streams_leave_a_hung_engine_and_end_once_their_weights_are_replac
             nonlocal stopped
             if not stopped:
                 stopped = True
-                survivor.child.kill(signal.SIGTERM)
+                survivor.child.kill()
 
         env = {**hung.child.spec.env, "SEGUE_WORKER_ENGINE": "echo"}
         async with asyncio.timeout(TIMEOUT_S):

@@ -608,7 +608,7 @@ class Submission:
         fingerprint: The model variant that generated those tokens and must continue. Empty allows any variant.
         last_attempt: The attempt number after which numbering continues.
         has_alternative: Whether the ingress can try another router if this one reaches no worker.
-        admitted: Whether it is a later choice or submission of a client request, and so must not be shed.
+        admitted: Whether it is a later choice or slice of a client request, and so must not be shed.
     """
 
     request: GenerationRequest

@@ -124,7 +124,7 @@ async def test_a_name_is_as_unresumable_as_any_of_its_current_workers(catalog: R
     bundle = {"bundle": OLD.digest, "tokenizer": OLD.tokenizer}
     remote = registration("remote", make_model(), unresumable=["grammar"], **bundle)
     await catalog.etcd.revoke_lease((await catalog.stub.Register(remote)).lease_id)
-    assert await features() == ["grammar"], "requests that wait for the worker's restart must not be sliced"
+    assert await features() == ["grammar"], "requests that wait for the worker's restart must be unresumable"
     await catalog.stub.Register(registration("native", make_model(), **bundle))
     assert await features("native") == []
     await catalog.stub.Register(remote)

@@ -20,7 +20,7 @@ round, and a request that cannot use the slot (a *miss*) passes it on. Every hea
 rationed: beyond `MAX_MISSES`, a round wakes only the first request, and each acceptance wakes the next.
 
 A new request is planned at once, so that an impossible one fails fast, but it then queues behind the requests that
-already wait, and so does a later submission of an answer. A new request whose predicted wait is too long is shed (see
+already wait, and so does a later slice of an answer. A new request whose predicted wait is too long is shed (see
 `backlog`). A request that a worker pauses is resumed like one whose worker failed, except that nothing counts against
 it, and that it ends with LENGTH if it has outgrown every worker. An `unresumable` request is retried only until its
 first token, and fails if it is interrupted later.

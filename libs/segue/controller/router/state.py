@@ -129,7 +129,7 @@ class RequestState:
 
     @property
     def interrupted(self) -> bool:
-        """Whether the stream was paused or lost its worker or router. A later submission is no interruption."""
+        """Whether the stream was paused or lost its worker or router. The end of a slice is no interruption."""
         return self.request.interrupted or bool(self.output.tokens)
 
     @property

@@ -1,4 +1,4 @@
-"""The router continues a long answer across pauses and submissions, for as long as its tokens flow."""
+"""The router continues a long answer across pauses and slices, for as long as its tokens flow."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.libs.controller.router.driver import Driver, candidate_on
 LATER = Submission(replace(request("r"), output_start=3), 2, "f", last_attempt=9)
 
 
-def test_a_later_submission_queues_behind_waiting_requests_but_is_never_refused() -> None:
+def test_a_later_slice_queues_behind_waiting_requests_but_is_never_refused() -> None:
     driver = Driver(RouterKnobs(max_queue_size=1))
     driver.submit(request("queued"))
     driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
@@ -45,7 +45,7 @@ def test_a_later_submission_queues_behind_waiting_requests_but_is_never_refused(
     assert not driver.all(effects.Deliver)
 
 
-def test_a_queue_for_another_model_does_not_delay_a_later_submission() -> None:
+def test_a_queue_for_another_model_does_not_delay_a_later_slice() -> None:
     driver = Driver()
     driver.submit(replace(request("queued"), model="other"))
     driver.plan(obstacle=ObstacleKind.NO_WORKER)
@@ -69,7 +69,7 @@ def test_a_paused_answer_continues_however_often_it_is_paused() -> None:
         assert driver.machine.phase("r") is Phase.PLANNING and not driver.last(effects.PlanRequested).avoid
 
 
-def test_a_later_submission_that_fits_no_worker_ends_with_length() -> None:
+def test_a_later_slice_that_fits_no_worker_ends_with_length() -> None:
     driver = Driver()
     driver.feed(events.Submitted(LATER, 1))
     driver.plan(obstacle=ObstacleKind.TOO_LONG)

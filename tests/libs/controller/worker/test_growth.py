@@ -126,8 +126,8 @@ def test_a_tenants_own_request_gets_a_lane_if_it_is_more_urgent_or_has_waited_lo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mean_output", "min_usage"), [(250, 0.9), (2_000, 0.8)])
-def test_a_full_queue_keeps_the_cache_full_and_causes_few_pauses(mean_output: int, min_usage: float) -> None:
+@pytest.mark.parametrize(("mean_output", "max_paused"), [(250, 0.05), (2_000, 0.4)])
+def test_a_full_queue_keeps_the_cache_full_and_causes_few_pauses(mean_output: int, max_paused: float) -> None:
     capacity, rng = 45_000, random.Random(0)
     device = growing(tokens=capacity, lanes=256, max_requests=256)
     queue: deque[tuple[str, int, int, float]] = deque()  # The name, output so far, output length and arrival.
@@ -153,6 +153,5 @@ def test_a_full_queue_keeps_the_cache_full_and_causes_few_pauses(mean_output: in
         waits += device.run(4)
         usage.append(sum(1_000 + done + device.generated[key] for key, (_, done, _, _) in inside.items()) / capacity)
     steady = usage[len(usage) // 4 :]
-    print(sum(steady) / len(steady), len(device.paused), len(device.started), waits)
-    assert sum(steady) / len(steady) > min_usage and not waits and not device.declined
-    assert len(device.paused) < len(device.started) / 2
+    assert sum(steady) / len(steady) > 0.93 and not waits and not device.declined
+    assert len(device.paused) < max_paused * len(device.started)

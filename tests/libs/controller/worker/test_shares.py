@@ -101,7 +101,7 @@ def test_an_unresumable_answer_is_paused_only_before_its_first_token() -> None:
     assert device.lanes() == {"a": 2, "b": 2}
 
 
-def test_a_later_submission_does_not_overtake_a_waiting_request() -> None:
+def test_a_later_slice_does_not_overtake_a_waiting_request() -> None:
     device = Device(lanes=1)
     running, waiting = device.fill("a", 2)
     device.offer("a", output_start=5)

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from segue.controller.protocol import DeclineReason, ResultStatus, Sampling
-from segue_ingress.settings import IngressSettings
 from segue_worker.engines.vllm.factory import load_vllm_engine
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, ModelWorker, Turn, run_worker, serve
@@ -17,7 +16,6 @@ from tests.services.worker.harness import SALT, until
 from tests.support.engines import vllm_settings
 from tests.support.random_models import write_random_model
 
-SLICE_TOKENS = IngressSettings.model_fields["output_slice_tokens"].default
 LANES = 4
 MAX_STEPS = 50
 COMPARED_TOKENS = 120
@@ -27,7 +25,7 @@ COMPARED_TOKENS = 120
 async def worker(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[ModelWorker]:
-    """A worker whose KV cache holds a slice in every lane, unless the prompts are long."""
+    """A worker whose KV cache holds an answer in every lane, unless the prompts are long."""
     folder: Path = write_random_model(tmp_path_factory.mktemp("model"))
     if request.param == "native":
         running = run_worker(folder, cache_tokens=5_400, lanes=LANES)
@@ -44,21 +42,22 @@ def tokens(length: int, seed: int) -> list[int]:
 
 
 def fill(worker: ModelWorker, prompt_tokens: int) -> list[Turn]:
-    """Offer long answers of one tenant until the worker declines one."""
+    """Offer long answers of one tenant until they fill the lanes or the worker declines one."""
     turns = []
-    while True:
+    while len(turns) < LANES:
         sampling = Sampling(temperature=1.0, seed=len(turns))
         prompt = tokens(prompt_tokens, seed=len(turns))
-        turn = worker.submit(prompt, SLICE_TOKENS, tenant="heavy", tenant_salt=SALT, sampling=sampling)
+        turn = worker.submit(prompt, 2_000 - prompt_tokens, tenant="heavy", tenant_salt=SALT, sampling=sampling)
         if not turn.reply.accepted:
             assert turn.reply.reason is DeclineReason.INSUFFICIENT_PAGES
-            return turns
+            break
         turns.append(turn)
+    return turns
 
 
 @pytest.mark.parametrize("full", ["lanes", "memory"])
 async def test_another_tenant_starts_soon_and_the_paused_answer_is_unchanged(worker: ModelWorker, full: str) -> None:
-    heavy = fill(worker, 20 if full == "lanes" else 600)
+    heavy = fill(worker, 20 if full == "lanes" else 1_400)
     assert (len(heavy) >= LANES) == (full == "lanes")
     running = heavy[:LANES]
     await until(lambda: all(len(turn.output) >= 8 for turn in running))

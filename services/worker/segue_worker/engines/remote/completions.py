@@ -141,7 +141,7 @@ def _validate(request: GenerationRequest, vocab: int) -> None:
     validate_sampling(sampling, vocab)
     validate_prompt_logprobs(request)
     if request.resumed and (sampling.presence_penalty or sampling.frequency_penalty):
-        # The ingress sliced the answer before it learned that the model has such a worker.
+        # The ingress submitted the answer before it learned that the model has such a worker.
         raise ServerError("the remote engine cannot resume an answer with penalties")
 
 
