@@ -16,10 +16,9 @@ PROMPT_TOKENS = 20
 
 
 async def test_a_small_cache_causes_pauses_but_no_failure() -> None:
-    async with deploy_tiny(workers=1, worker_settings={"kv_cache_bytes": "512KiB"}) as deployment:
+    async with deploy_tiny(workers=1, worker_settings={"kv_cache_bytes": "1MiB"}) as deployment:
         (worker,) = deployment.cluster.workers.values()
-        status = (await describe(worker.target)).observation
-        capacity = status.load.pages.total * status.page_tokens
+        capacity = (await describe(worker.target)).observation.max_context  # The KV cache limits it.
 
         async def answer(seed: int, max_tokens: int) -> RecordedStream:
             fields = {"max_tokens": max_tokens, "ignore_eos": True, "temperature": 1.0, "seed": seed}

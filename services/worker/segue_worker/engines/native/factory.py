@@ -11,6 +11,7 @@ import torch
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.controller.catalog_facts import Model
 from segue.models.errors import ModelError
+from segue.paging.sizing import PageSizes
 from segue.service import machine
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
@@ -105,8 +106,14 @@ def _count_pages(settings: WorkerSettings, model: LoadedModel) -> dict[str, int]
 
 def _max_context(settings: WorkerSettings, model: LoadedModel, kv: KVCache) -> int:
     """Limit the context to what the KV cache can hold, so that routers reject longer requests at once."""
-    full_attention_pages = [kv.pages[group.name] for group in kv.layout.groups if group.window is None]
-    capacity_tokens = min(full_attention_pages or kv.pages.values()) * kv.page_size
+    sizes = PageSizes(kv.page_size, CHUNK_TOKENS, settings.max_num_batched_tokens)
+    # A sliding window recycles its pages only if there are enough of them.
+    limiting_pages = [
+        kv.pages[group.name]
+        for group in kv.layout.groups
+        if group.window is None or kv.pages[group.name] < sizes.peak_window_pages(group.window)
+    ]
+    capacity_tokens = min(limiting_pages or kv.pages.values()) * kv.page_size
     model_limit = model.descriptor.max_context
     return min(settings.max_context or model_limit, model_limit, capacity_tokens)
 
