@@ -138,7 +138,7 @@ RUNS = {
     "gpu_parity": SmallRun(
         "--rounds 1",
         ("throughput", "Qwen3-32B", "segue", "tokens_per_s"),
-        {"CONVERSATIONS": 1, "TURNS": 1, "STORED_PROMPT_TOKENS": 300, "CLIENTS": 2, "MEASURED_TOKENS": (0, 20)}
+        {"CONVERSATIONS": 1, "TURNS": 1, "STORED_PROMPT_TOKENS": 300, "CLIENTS": 2, "MEASURED_TOKENS": (2, 20)}
         | {"LONG_ANSWER_TOKENS": 2, "STREAMS": 2, "STEP_S": 0},
     ),
     "headline": SmallRun(

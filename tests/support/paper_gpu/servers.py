@@ -1,7 +1,9 @@
 """Serve a model on a paper GPU, with a real Segue worker or with stock vLLM's engine core, and drive both alike.
 
 The GPU has no speed. Each of its steps lasts until the worker has handled everything that came before, and the host has
-the worker's answers. So the worker reacts within one step, as it does beside a real GPU, on a machine of any speed.
+the worker's answers. The worker's state machine runs on a clock that advances by each step's calculated time. So on a
+machine of any speed, the worker reacts within one step, as it does beside a real GPU.
+
 site/sitecustomize.py says what is real on the GPU's side, and what is not.
 """
 
@@ -19,6 +21,8 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import Protocol
 from unittest.mock import patch
@@ -39,6 +43,7 @@ from segue.controller.protocol import (
     TokenRun,
 )
 from segue.token_ids import TokenIds
+from segue_worker.endpoint import interpreter
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.factory import load_vllm_engine
 from segue_worker.engines.vllm.host import protocol
@@ -58,6 +63,7 @@ TIMEOUT_S = 600.0
 _SITE = Path(__file__).with_name("site")
 _MAX_LINE_BYTES = 1 << 24
 _RETRY_S = 0.05
+_IDLE_S = 1.0
 # One H100's memory bandwidth and 16-bit arithmetic, at the shares of their peaks that good kernels reach.
 _BYTES_PER_S, _FLOP_PER_S = 2.6e12, 500e12
 
@@ -98,11 +104,34 @@ class Step:
     wrong_blocks: int = 0
 
 
+class Clock:
+    """Calculated time. It has what the worker's interpreter uses of the modules `time` and `asyncio`."""
+
+    def __init__(self) -> None:
+        self._now_s = 0.0
+        self._timers: list[tuple[float, Callable[[], None]]] = []
+
+    def monotonic(self) -> float:
+        return self._now_s
+
+    def get_running_loop(self) -> Clock:
+        return self
+
+    def call_later(self, delay_s: float, function: Callable[..., None], *args: object) -> None:
+        insort(self._timers, (self._now_s + delay_s, partial(function, *args)), key=itemgetter(0))
+
+    def advance(self, seconds: float) -> None:
+        self._now_s += seconds
+        while self._timers and self._timers[0][0] <= self._now_s:
+            self._timers.pop(0)[1]()
+
+
 class Gpu:
     """The driver of a paper GPU's model runner. All sizes are those of one rank.
 
     Attributes:
         pid: The process of the engine core.
+        clock: Advances with each step.
         totals: The sums of the counts in `Step`.
         on_step: The functions that are awaited, in order, while a step runs.
         erase: Set this to have the next step overwrite the whole KV cache with zeros.
@@ -113,14 +142,21 @@ class Gpu:
     cache_bytes: int
 
     def __init__(self, *, tags: bool) -> None:
+        self.clock = Clock()
         self.totals: Counter[str] = Counter()
         self.on_step: list[Callable[[Step], Awaitable[None]]] = []
         self.erase = False
         self._tags = tags
+        self._in_step = asyncio.Lock()
         self._groups: list[tuple[int, int, int | None, bool]] = []
 
-    def calculated_s(self, step: Step) -> float:
-        """Return a step's time on one H100 by the roofline model, for a dense model with 16-bit weights."""
+    async def run_freely(self) -> None:
+        """Wait for the functions in `on_step`, and call them no more."""
+        async with self._in_step:
+            self.on_step.clear()
+
+    def _calculated_s(self, step: Step) -> float:
+        """Return a step's time on one H100 by the roofline model, which suits dense models with 16-bit weights."""
         cache_bytes = 0.0
         for block_bytes, block_tokens, window, is_state in self._groups:
             if is_state:  # It is read and written.
@@ -156,8 +192,10 @@ class Gpu:
                 counts = json.loads(line)
                 step = Step(**counts)
                 self.totals.update({name: count for name, count in counts.items() if name != "contexts"})
-                for function in tuple(self.on_step):
-                    await function(step)
+                self.clock.advance(self._calculated_s(step))
+                async with self._in_step:
+                    for function in self.on_step:
+                        await function(step)
                 writer.write(json.dumps({"erase": self.erase}).encode() + b"\n")
                 self.erase = False
         except ConnectionError:
@@ -183,6 +221,7 @@ class _Request:
     max_tokens: int
     grammar: str
     chain: tuple[ChunkEntry, ...]
+    arrived_s: float
     on_closed: Callable[[_Request], None]
     answer: asyncio.Future[list[int]] = field(default_factory=asyncio.Future)
     output: list[int] = field(default_factory=list)
@@ -225,7 +264,15 @@ class Segue:
     ) -> list[int]:
         """With `restore`, the offer lists the stored chunks."""
         chain = self.store.chain(prompt) if restore else ()
-        request = _Request(f"{next(self._numbers):09}", list(prompt), max_tokens, grammar, chain, self._on_closed)
+        request = _Request(
+            f"{next(self._numbers):09}",
+            list(prompt),
+            max_tokens,
+            grammar,
+            chain,
+            self.gpu.clock.monotonic(),
+            self._on_closed,
+        )
         self._enqueue(request)
         return await request.answer
 
@@ -257,6 +304,14 @@ class Segue:
             self._has_news.clear()
             self._offer_waiting()
 
+    async def pass_idle_time(self) -> None:
+        """Advance the clock while the GPU runs no step, because every answer may be waiting for a timer."""
+        while True:
+            before_s = self.gpu.clock.monotonic()
+            await asyncio.sleep(_IDLE_S)
+            if self.gpu.clock.monotonic() == before_s:
+                self.gpu.clock.advance(_RETRY_S)
+
     async def _round_trip(self) -> None:
         # Unlike a ping, an empty capture is answered during a step.
         await self.engine._host.copy(protocol.Capture(-next(self._numbers), {}, {}))
@@ -286,6 +341,7 @@ class Segue:
             stop_token_ids=(STOP_TOKEN,),
             tenant_salt=SALT,
             deadline_ms=3_600_000,
+            age_ms=round((self.gpu.clock.monotonic() - request.arrived_s) * 1e3),
         )
         epoch, tier = self.worker.machine.epoch, Tier.OBJECT if request.chain else Tier.NONE
         candidate = Candidate("w", epoch, model.fingerprint, tier, queue_ms=float("inf"))
@@ -320,6 +376,7 @@ async def segue(
     settings = adopt_serve_command(WorkerSettings(engine="vllm", vllm_python=PYTHON, **given))
     async with AsyncExitStack() as stack:
         await stack.enter_async_context((gpu := Gpu(tags=tags)).attached(gpu_model))
+        stack.enter_context(patch.multiple(interpreter, time=gpu.clock, asyncio=gpu.clock))
         engine = await load_vllm_engine(settings)
         stack.push_async_callback(engine.aclose)
         settings = settings.model_copy(update={"max_requests": max(settings.max_requests, 2 * engine.describe().lanes)})
@@ -330,12 +387,9 @@ async def segue(
         await worker.register("127.0.0.1:1")
         gpu.totals.clear()
         server = Segue(gpu, worker, engine)
-        await stack.enter_async_context(_running(worker.run(), server.route()))
-        try:
-            yield server
-        finally:
-            gpu.on_step.clear()
-            await server._round_trip()
+        await stack.enter_async_context(_running(worker.run(), server.route(), server.pass_idle_time()))
+        stack.push_async_callback(gpu.run_freely)
+        yield server
 
 
 class StockStartError(RuntimeError):

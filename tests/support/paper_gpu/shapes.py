@@ -163,12 +163,10 @@ MINIMAX_M3 = _OWN_CODE | _with_vision(
     | {
         "sparse_attention_config": {
             **dict.fromkeys(("sparse_attention_freq", "sparse_disable_index_value"), _all_but_first(3, 60)),
-            **{
-                "sparse_index_dim": 128,
-                "sparse_num_index_heads": 4,
-                "sparse_topk_blocks": 16,
-                "sparse_block_size": 128,
-            },
+            "sparse_index_dim": 128,
+            "sparse_num_index_heads": 4,
+            "sparse_topk_blocks": 16,
+            "sparse_block_size": 128,
             "use_sparse_attention": True,
         }
     },

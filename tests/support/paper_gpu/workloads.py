@@ -62,12 +62,14 @@ async def saturate(server: Server, clients: int, first_token: int, last_token: i
         The calculated rate, the mean batch, and the tokens prefilled for each generated one, over the steps that
         generate the server's output from `first_token` to `last_token`.
     """
-    source, total = random.Random(2), Counter[str]()
+    source, total, times_s = random.Random(2), Counter[str](), []
 
     async def measure(step: Step) -> None:
         if first_token < server.gpu.totals["generated_tokens"] <= last_token:
             total.update(steps=1, generated=step.generated_tokens, prefilled=step.prefilled_tokens)
-            total["seconds"] += server.gpu.calculated_s(step)
+            times_s.append(server.gpu.clock.monotonic())
+        elif not total:
+            times_s[:] = [server.gpu.clock.monotonic()]
 
     def prompts() -> Iterator[list[int]]:
         while True:
@@ -76,7 +78,7 @@ async def saturate(server: Server, clients: int, first_token: int, last_token: i
     server.gpu.on_step.append(measure)
     await _serve_until(server, prompts(), clients, lambda: server.gpu.totals["generated_tokens"] >= last_token)
     return {
-        "tokens_per_s": round(total["generated"] / total["seconds"]),
+        "tokens_per_s": round(total["generated"] / (times_s[-1] - times_s[0])),
         "batch": round(total["generated"] / total["steps"], 1),
         "prefilled_per_token": round(total["prefilled"] / total["generated"], 2),
     }

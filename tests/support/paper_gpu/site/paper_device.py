@@ -53,7 +53,7 @@ def nothing(*_: Any, **__: Any) -> None:
 
 
 class CacheMemory:
-    """The KV cache, behind the methods of vLLM's `VmmDriver`. As on a GPU, an access outside its mapped parts crashes."""
+    """The KV cache, behind the methods of vLLM's `VmmDriver`. As on a GPU, only its mapped parts can be used."""
 
     ensure_context = set_access = release = free_reserved = create = nothing
 
