@@ -63,7 +63,7 @@ TIMEOUT_S = 600.0
 _SITE = Path(__file__).with_name("site")
 _MAX_LINE_BYTES = 1 << 24
 _RETRY_S = 0.05
-_IDLE_S = 1.0
+_IDLE_S, _MAX_IDLE_S = 1.0, 120.0
 # One H100's memory bandwidth and 16-bit arithmetic, at the shares of their peaks that good kernels reach.
 _BYTES_PER_S, _FLOP_PER_S = 2.6e12, 500e12
 
@@ -305,12 +305,19 @@ class Segue:
             self._offer_waiting()
 
     async def pass_idle_time(self) -> None:
-        """Advance the clock while the GPU runs no step, because every answer may be waiting for a timer."""
-        while True:
+        """Advance the clock while requests wait without a step, as they may for a timer. Raise if that never ends."""
+        idle_s = 0.0
+        while idle_s < _MAX_IDLE_S:
             before_s = self.gpu.clock.monotonic()
             await asyncio.sleep(_IDLE_S)
-            if self.gpu.clock.monotonic() == before_s:
+            if self.gpu.clock.monotonic() == before_s and (self._waiting or not self.worker.interpreter.idle):
+                idle_s += _IDLE_S
                 self.gpu.clock.advance(_RETRY_S)
+            else:
+                idle_s = 0.0
+        phases = [self.worker.machine.phase(assignment) for assignment in self.worker.machine.assignments()]
+        replies = [(len(request.prompt), request.last_message) for request in self._waiting[:1]]
+        raise RuntimeError(f"the worker is stuck, with the assignments {phases} and the declined {replies}")
 
     async def _round_trip(self) -> None:
         # Unlike a ping, an empty capture is answered during a step.
