@@ -300,7 +300,8 @@ class Segue:
     async def route(self) -> None:
         while True:
             with suppress(TimeoutError):  # An idle GPU has no step in which to offer a declined request again.
-                await asyncio.wait_for(self._has_news.wait(), _RETRY_S)
+                async with asyncio.timeout(_RETRY_S):  # On Python 3.11, `wait_for` can swallow a cancellation.
+                    await self._has_news.wait()
             self._has_news.clear()
             self._offer_waiting()
 
