@@ -230,7 +230,7 @@ def test_a_load_that_fails_in_the_ranks_caches_nothing(host: Host) -> None:
 
 def test_an_argument_of_the_http_server_is_refused(tmp_path: Path) -> None:
     with running_host(VLLM_PYTHON, os.environ) as host:
-        assert "--vllm-args: unrecognized arguments: --port 80" in host.start(tmp_path, "--port 80").message
+        assert "--vllm-args: vLLM's engine has no --port" in host.start(tmp_path, "--port 80").message
 
 
 def test_a_release_waits_for_the_load(host: Host) -> None:
