@@ -19,7 +19,7 @@ def test_pressure_during_a_capture_leaves_the_captured_pages_alone(other_pages: 
     cache, captured_pages = KVCache(spec, EventQueue()), CHUNK_TOKENS // spec.page_tokens
     tokens = tuple(range(CHUNK_TOKENS + other_pages * spec.page_tokens))
     request = GenerationRequest("a", MODEL_NAME, TokenIds(tokens), len(tokens), 1)
-    cache.reserve(Offer(assignment, 1, request, FINGERPRINT, Candidate("w0", 1, FINGERPRINT, Tier.NONE)))
+    cache.reserve(Offer(assignment, 1, request, FINGERPRINT, Candidate("w0", 1, FINGERPRINT, Tier.NONE)), 1)
     (chunk,) = cache.compute(assignment, tokens, cache.begin_prefill(assignment))
     cache.quiesce(assignment)
     cache.release(assignment)
