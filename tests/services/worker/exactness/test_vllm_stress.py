@@ -58,6 +58,11 @@ class Traffic:
         while (turn := self._worker.submit(self._tokens(prompt_tokens, prompt_tokens), new_tokens)).reply.accepted:
             turn.on_tokens = self._note_free_blocks
             turns.append(turn)
+        # Their windows shrink after prefill, which leaves room for a shorter request.
+        await until(lambda: all(turn.output for turn in turns))
+        for length in range(prompt_tokens - 32, 0, -32):
+            if (turn := self._worker.submit(self._tokens(length, length), new_tokens)).reply.accepted:
+                turns.append(turn)
         await asyncio.gather(*turns)
 
     async def _admit(self) -> Turn:

@@ -104,10 +104,16 @@ def test_a_job_with_a_schema_resumes_and_drafts_from_its_earlier_output(host: Ho
 @slow
 def test_drafts_stop_at_the_end_of_a_reservation_and_go_on_when_it_grows(host: Host) -> None:
     sampling, earlier = Sampling(grammar="start: (<[10]> <[11]> <[12]> <[13]> <[14]>)+"), (*range(10, 15),) * 2
-    job = submit(host, sampling, 20, earlier, output_tokens=2, **STOP)
+    job = submit(host, replace(sampling, min_tokens=99), 20, earlier, output_tokens=2, **STOP)
+
+    def generated() -> int:
+        return sum(len(output.tokens) for output in host.events(Output, job=job.id))
+
     for reserved, grown in ((2, 5), (5, 11), (11, 20)):
-        assert submit(host, Sampling(), 12).tokens  # The job has had these steps to generate its tokens.
-        assert sum(len(output.tokens) for output in host.events(Output, job=job.id)) == reserved
+        while generated() < reserved:
+            host.wait(Output, len(host.events(Output, job=job.id)) + 1, job=job.id)
+        assert submit(host, Sampling(), 3).tokens  # The job sits out these steps.
+        assert generated() == reserved
         host.send(protocol.Grow(job.id, grown))
     assert job.tokens == earlier * 2 and accepted(job)
 
