@@ -1,7 +1,7 @@
 """Download a model from an S3 bucket, in parallel ranges, without ever writing to the bucket.
 
 Objects can be replaced, so every start lists them. Their names and ETags name the local folder,
-`cache_dir/s3/SOURCE/VERSION`, and each read demands the listed ETag. A folder therefore never mixes two versions.
+`cache_dir/s3/SOURCE/VERSION`, and each read demands the listed ETag. A folder therefore matches one listing.
 """
 
 from __future__ import annotations

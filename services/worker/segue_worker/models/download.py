@@ -27,7 +27,8 @@ def check_room(repository: Repository, shards: Mapping[str, int], max_bytes: int
         raise ModelFilesError(
             f"the weights of model '{repository.name}' take {total / _GIB:.1f} GiB, "
             f"but there is room for {room / _GIB:.1f} GiB in {folder}",
-            "Give the worker a larger disk; in the chart, raise disk.modelGiB and any limit on ephemeral-storage",
+            "Delete earlier models from cache_dir and the hub's cache, or give the worker a larger disk; "
+            "in the chart, raise disk.modelGiB and any limit on ephemeral-storage",
         )
 
 

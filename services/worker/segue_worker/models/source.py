@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -19,7 +18,7 @@ from segue.models.reference import BucketModel, HubModel
 from segue.models.repository import CONFIG, METADATA_FILES, Progress, Repository, is_shard
 from segue.s3.settings import S3Config
 from segue.service.logs import get_logger
-from segue_worker.models.content import IDENTITY_FILE, read_header, weights_identity
+from segue_worker.models.content import read_header, weights_identity
 from segue_worker.models.download import check_room, download
 from segue_worker.models.tiny import write_tiny
 
@@ -34,19 +33,22 @@ class ModelFolder:
     """A model whose small files are local, and whose weights may not be yet.
 
     Attributes:
-        path: The folder for the engine, before and after `fetch_weights`.
         shards: The bytes of each file of the weights, by name. It is empty if the engine needs none.
         repository: Where the files come from.
     """
 
-    path: Path
     shards: Mapping[str, int]
     repository: Repository
 
     @property
+    def path(self) -> Path:
+        """The folder for the engine, before and after `fetch_weights`."""
+        return self.repository.folder
+
+    @property
     def needs_download(self) -> bool:
         """Whether a shard is not local yet."""
-        return not all((self.repository.folder / name).exists() for name in self.shards)
+        return not all((self.path / name).exists() for name in self.shards)
 
     def fetch_weights(self, progress: Progress) -> Path:
         """Download and hash the shards that are missing, check that all are complete, and return `path`.
@@ -56,25 +58,11 @@ class ModelFolder:
         """
         hashed = download(self.repository, self.shards, progress)
         for name in self.shards.keys() - hashed.keys():
-            read_header(self.repository.folder / name)
-        self.link_files()
+            read_header(self.path / name)
         if hashed:
             weights_identity(self.path, hashed)  # The engine finds the result in the folder.
         self.repository.finish()
         return self.path
-
-    def link_files(self) -> None:
-        """If `path` is not the repository's own folder, link everything into it except other safetensors files."""
-        if self.path == self.repository.folder:
-            return
-        try:
-            self.path.mkdir(parents=True, exist_ok=True)
-            for file in self.repository.folder.absolute().iterdir():
-                if file.name in self.shards or not (is_shard(file.name) or file.name == IDENTITY_FILE):
-                    with suppress(FileExistsError):
-                        (self.path / file.name).symlink_to(file)
-        except OSError as error:
-            raise ModelFilesError(f"{self.path} cannot be written ({error.strerror})", "Change cache_dir") from error
 
 
 def open_model(
@@ -141,9 +129,9 @@ def open_model(
     if not required <= repository.sizes.keys():
         raise NoTokenizerError(model)
     check_room(repository, shards, max_bytes)
-    folder = ModelFolder(_engine_folder(repository, shards, cache_dir), shards, repository)
-    folder.link_files()
-    return folder
+    if shards and (others := sorted(set(filter(is_shard, repository.sizes)) - shards.keys())):
+        log.warning("downloads leave out these files, but a folder's hash covers them", files=",".join(others))
+    return ModelFolder(shards, repository)
 
 
 def resolve(model: str, cache_dir: Path, progress: Progress) -> Path:
@@ -194,16 +182,3 @@ def _fetch_metadata(repository: Repository, check_model_type: Callable[[str], ob
     for name in METADATA_FILES:
         if name in repository.sizes:
             repository.fetch(name)
-
-
-def _engine_folder(repository: Repository, shards: Mapping[str, int], cache_dir: Path) -> Path:
-    """Return a folder without other safetensors files, so that the engine loads exactly what the fingerprint covers.
-
-    vLLM would prefer a consolidated.safetensors to the shards, and without an index it loads every such file.
-    """
-    if shards and (others := sorted(set(filter(is_shard, repository.sizes)) - shards.keys())):
-        log.warning("ignoring safetensors files that are not among the model's shards", files=",".join(others))
-    if shards and {file.name for file in repository.folder.glob("*.safetensors")} - shards.keys():
-        name = hashlib.sha256(repr((repository.folder.resolve(), sorted(shards))).encode()).hexdigest()[:32]
-        return cache_dir / "links" / name
-    return repository.folder

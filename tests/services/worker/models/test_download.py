@@ -41,12 +41,11 @@ def repository_that(folder: Path, before_fetch: Callable[[str], object]) -> Repo
 
 
 @pytest.mark.parametrize("files", [FILES, {"config.json": b"{}", "tokenizer.json": b"{}", WEIGHTS: shard("a")}])
-def test_other_safetensors_files_reach_neither_the_engine_nor_the_hash(tmp_path: Path, files: dict[str, bytes]) -> None:
-    plain = load(tmp_path / "plain", files)
-    folder = load(tmp_path / "extra", files | {"consolidated.safetensors": shard("other"), "vocab.json": b"{}"})
-    assert plain == tmp_path / "plain"
-    assert {file.name for file in folder.iterdir()} == {*files, "vocab.json"}
-    assert weights_identity(folder) == weights_identity(plain) != weights_identity(tmp_path / "extra")
+def test_a_folder_is_loaded_and_hashed_with_all_its_safetensors_files(tmp_path: Path, files: dict[str, bytes]) -> None:
+    """An engine may read a file that the index does not name, such as an adapter or consolidated.safetensors."""
+    folder = load(tmp_path / "extra", files | {"consolidated.safetensors": shard("other")})
+    assert folder == tmp_path / "extra"
+    assert weights_identity(folder) != weights_identity(load(tmp_path / "plain", files))
 
 
 def test_an_index_that_was_left_beside_a_single_file_is_ignored(tmp_path: Path) -> None:
