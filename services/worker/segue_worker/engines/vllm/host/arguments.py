@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 from segue_worker.engines.vllm.host.protocol import HostStartError
@@ -53,7 +51,6 @@ _REFUSED: Mapping[str, tuple[str, ...]] = {
     ),
 }
 REFUSED_NAMES = tuple(name for names in _REFUSED.values() for name in names)
-_CODE_ELSEWHERE = re.compile(r'"[\w.-]+/[\w.-]+--\w+\.')  # An entry of `auto_map` such as OWNER/NAME--module.Class.
 _LOCAL_EXECUTORS = ("uni", "mp")
 # These keep only a request's tokens and a causal KV cache. `suffix` would draft from other tenants' answers.
 _SPECULATION_METHODS = ("ngram", "ngram_gpu", "mtp", "eagle", "eagle3", "draft_model")
@@ -82,18 +79,6 @@ def check_arguments(given: Mapping[str, Any], required: Mapping[str, Any], writt
             raise refusal(name, f"Segue needs {name} to be {value!r}, not {given[name]!r}")
     if given.get("distributed_executor_backend", "mp") not in _LOCAL_EXECUTORS:
         raise refusal("distributed_executor_backend", "the ranks must be local processes ('uni' or 'mp')")
-
-
-def check_own_code(model: str, given: Mapping[str, Any], *, allowed: bool) -> None:
-    """Raise `HostStartError` unless vLLM may run the code that the model in the folder `model` or its draft needs."""
-    draft = (given.get("speculative_config") or {}).get("model") or given.get("spec_model") or model
-    configs = [Path(folder, "config.json") for folder in (model, draft)]
-    if not allowed or not all(file.is_file() and not _CODE_ELSEWHERE.search(file.read_text()) for file in configs):
-        raise HostStartError(
-            "vLLM needs the model's own Python code, and Segue runs no code that it downloads: "
-            "put the model and any draft model in local folders together with all their code, "
-            "and add --trust-remote-code to --vllm-args"
-        )
 
 
 def check_speculation(method: str | None, verification: str) -> None:

@@ -26,12 +26,12 @@ from typing import Any
 
 from segue_worker.engines.base import NAN_ERROR
 from segue_worker.engines.vllm.host import protocol
-from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments, check_own_code
+from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
 from segue_worker.engines.vllm.host.connector import Ranks, transfer_config, zero_blocks
 from segue_worker.engines.vllm.host.internals.cache import check_windows, model_facts
 from segue_worker.engines.vllm.host.internals.config import (
     create_config,
-    import_rank_modules,
+    disconnect_hub,
     parse_arguments,
     prepare_process,
 )
@@ -78,8 +78,19 @@ def configure(start: protocol.Start, directory: Path) -> Any:
     except Exception as error:
         if "trust_remote_code" not in str(error):
             raise
-        check_own_code(start.model, given, allowed=may_run_code)
-        config = create_config(given | required | {"trust_remote_code": True})
+        if not may_run_code:
+            raise protocol.HostStartError(
+                "vLLM needs the model's own Python code, and Segue runs no code that it downloads: put the model and "
+                "any draft model in local folders with all their code, and add --trust-remote-code to --vllm-args"
+            ) from None
+        disconnect_hub(directory / "empty-hub-cache")
+        try:
+            config = create_config(given | required | {"trust_remote_code": True})
+        except Exception as failure:
+            problem = "vLLM needs the model's own Python code, so it may read only local folders"
+            raise protocol.HostStartError(f"{problem}, and has failed: {failure}") from None
+    if (target := config.model_config.model) != start.model:  # The fingerprint would not cover its weights.
+        raise protocol.HostStartError(f"this is a draft model: serve {target}, and name it in --speculative-config")
     check_windows(config)
     check_model(model_facts(config))
     return config
@@ -92,7 +103,6 @@ def check_start(worker: protocol.Channel, start: protocol.Start, directory: Path
     alias.symlink_to(Path(start.model).absolute())
     config = configure(replace(start, model=str(alias)), directory)
     worker.send(protocol.Checked(config.device_config.device_type))
-    import_rank_modules(config)
 
 
 class Server:

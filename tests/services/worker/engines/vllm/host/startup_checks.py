@@ -1,11 +1,13 @@
 """Checks of the host's start-up that load no model. They use unittest, as vLLM's interpreter lacks pytest."""
 
 import json
+import os
 import tempfile
 import unittest
 from pathlib import Path
 from unittest import mock
 
+from huggingface_hub import constants as hub
 from vllm.v1.core.sched.scheduler import Scheduler
 
 from segue_worker.engines.vllm.host import server  # Importing it checks every name that the host imports.
@@ -30,15 +32,32 @@ OWN_CONFIG = {"auto_map": {"AutoConfig": "own.OwnConfig"}}
 OWN_CODE = "from transformers import LlamaConfig\nclass OwnConfig(LlamaConfig):\n    model_type = 'own'\n"
 
 
+def write_model(folder: Path, config: dict) -> None:
+    folder.mkdir(parents=True)
+    (folder / "config.json").write_text(json.dumps(config))
+    (folder / "own.py").write_text(OWN_CODE)
+
+
 def check(config: dict, *arguments: str, may_run_code: bool = False):
-    """Return the config of a model that has code but no weights, after the host's checks."""
-    with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "config.json").write_text(json.dumps(config))
-        Path(folder, "own.py").write_text(OWN_CODE)
-        with mock.patch("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(Path(folder, "modules"))):
-            return server.configure(
-                Start(folder, ("--enforce-eager", *arguments), may_run_code=may_run_code), Path(folder)
-            )
+    """Return the config of a model that has code but no weights, after the host's checks.
+
+    The hub's cache has a model with the same code as owner/name, and as name.
+    """
+    with tempfile.TemporaryDirectory() as name:
+        folder, commit = Path(name), "a" * 40
+        write_model(folder / "model", config)
+        for repository in (folder / "models--owner--name", folder / "models--name"):
+            write_model(repository / "snapshots" / commit, LLAMA | OWN_CONFIG | {"model_type": "own"})
+            (repository / "refs").mkdir()
+            (repository / "refs" / "main").write_text(commit)
+        with (
+            mock.patch("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(folder / "modules")),
+            mock.patch.multiple(hub, HF_HUB_CACHE=name, HF_HUB_OFFLINE=True),
+            mock.patch.dict(os.environ),
+            mock.patch("vllm.transformers_utils.repo_utils.time"),  # vLLM waits 2 s before it repeats a failure.
+        ):
+            start = Start(str(folder / "model"), ("--enforce-eager", *arguments), may_run_code=may_run_code)
+            return server.configure(start, folder)
 
 
 class StartupTest(unittest.TestCase):
@@ -46,12 +65,14 @@ class StartupTest(unittest.TestCase):
         trust, own = "--trust-remote-code", LLAMA | OWN_CONFIG | {"model_type": "own"}
         assert not check(LLAMA | OWN_CONFIG, trust, may_run_code=True).model_config.trust_remote_code
         elsewhere = own | {"auto_map": {"AutoConfig": "owner/name--own.OwnConfig"}}
-        draft = '--speculative-config={"model": "owner/draft", "num_speculative_tokens": 1}'
+        draft = '--speculative-config={"model": "owner/name", "num_speculative_tokens": 1}'
         for config, *arguments, may_run_code in (
             (own, trust, False),
             (own, True),
             (elsewhere, trust, True),
+            (own | {"auto_map": {"AutoConfig": "name--own.OwnConfig"}}, trust, True),
             (own, trust, draft, True),
+            (LLAMA, trust, "--hf-config-path=owner/name", True),
         ):
             with self.assertRaisesRegex(HostStartError, "needs the model's own Python code"):
                 check(config, *arguments, may_run_code=may_run_code)
@@ -64,6 +85,20 @@ class StartupTest(unittest.TestCase):
             ("--api_key=secret", r"has no --api_key \("),
         ):
             self.assertRaisesRegex(HostStartError, message, check, LLAMA, flag)
+
+    def test_a_secret_in_a_config_file_is_not_repeated(self) -> None:
+        with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
+            print("api-key: secret", file=file, flush=True)
+            with self.assertRaisesRegex(HostStartError, "has no --api-key") as raised:
+                check(LLAMA, "--config", file.name)
+        assert "secret" not in str(raised.exception)
+
+    def test_a_config_cannot_make_vllm_load_other_weights(self) -> None:
+        with tempfile.TemporaryDirectory() as folder:
+            write_model(target := Path(folder, "target"), LLAMA)
+            replaced = str(target), str(target), None
+            with mock.patch("vllm.engine.arg_utils.maybe_override_with_speculators", return_value=replaced):
+                self.assertRaisesRegex(HostStartError, f"this is a draft model: serve {target}", check, LLAMA)
 
     def test_chunked_attention_is_refused_without_the_weights(self) -> None:
         llama4 = {"model_type": "llama4_text", "architectures": ["Llama4ForCausalLM"]}

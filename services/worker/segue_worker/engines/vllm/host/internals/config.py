@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import importlib
 import os
 import re
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any, NoReturn
 
+from huggingface_hub import constants as hub
 from pydantic import ValidationError
 from vllm import envs
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
@@ -37,8 +38,8 @@ def parse_arguments(arguments: Sequence[str]) -> tuple[dict[str, Any], dict[str,
 
     def refuse(message: str) -> NoReturn:
         if message.startswith("unrecognized arguments"):  # A value may be a secret, as that of --api-key is.
-            unknown = {word.partition("=")[0] for word in message.split()}
-            message = f"vLLM's engine has no {', '.join(flags[flag] for flag in flags if flag in unknown) or message}"
+            unknown = (word.partition("=")[0] for word in message.split() if word.startswith("--"))
+            message = f"vLLM's engine has no {', '.join(flags.get(flag, flag) for flag in unknown) or 'such argument'}"
             message += " (the ingress has its own settings in place of those of vLLM's HTTP server)"
         raise HostStartError(f"--vllm-args: {message}")
 
@@ -70,10 +71,14 @@ def create_config(arguments: Mapping[str, Any]) -> Any:
     return config
 
 
-def import_rank_modules(config: Any) -> None:
-    """Import the slow modules that a single rank needs in this process, while the worker downloads the weights."""
-    if config.parallel_config.world_size == 1:
-        importlib.import_module(config.parallel_config.worker_cls.rpartition(".")[0])
+def disconnect_hub(empty_cache: Path) -> None:
+    """Keep this process and the ranks from the Hugging Face Hub and from its local cache.
+
+    Many flags and config fields can name a repository, whose code vLLM would run once it trusts remote code.
+    """
+    require(hub, "HF_HUB_OFFLINE", "HF_HUB_CACHE")
+    hub.HF_HUB_OFFLINE, hub.HF_HUB_CACHE = True, str(empty_cache)
+    os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_CACHE=str(empty_cache), VLLM_USE_MODELSCOPE="false")
 
 
 def check_assigned_names() -> None:
