@@ -33,6 +33,7 @@ ToolCallParser = Literal[
     "mistral_7b",
     "mistral_args",
     "qwen3_coder",
+    "mimo",
     "harmony",
     "gemma4",
     "glm45",

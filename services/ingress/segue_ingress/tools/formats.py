@@ -199,6 +199,11 @@ QWEN3_CODER = replace(
     arguments=TaggedArguments("<parameter=%s>\n", "\n</parameter>\n"),
     tail="</function>",
 )
+MIMO = replace(
+    QWEN3_CODER,
+    arguments=TaggedArguments("<parameter=%s>", "</parameter>\n"),
+    separator="\n</tool_call><tool_call>\n",
+)
 HARMONY = CallFormat(  # https://cookbook.openai.com/articles/openai-harmony
     start_marker="<|channel|>",
     head="<|channel|>commentary to=%s <|constrain|>json<|message|>",
@@ -267,6 +272,7 @@ CALL_FORMATS = {
     "mistral_7b": MISTRAL_7B,
     "mistral_args": MISTRAL_ARGS,
     "qwen3_coder": QWEN3_CODER,
+    "mimo": MIMO,
     "harmony": HARMONY,
     "gemma4": GEMMA4,
     "glm45": GLM45,

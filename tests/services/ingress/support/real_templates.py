@@ -119,5 +119,6 @@ FAMILIES = {
     "deepseek_v4": Family(tool_templates.DSML.replace("BLOCK", "tool_calls"), "deepseek_v4", _DEEPSEEK_END),
     "deepseek_v41": Family("deepseekv4_1_flash", "deepseek_v41", _DEEPSEEK_END),
     "kimi_k2": Family(tool_templates.KIMI, "kimi_k2", _IM_END),
+    "mimo": Family(tool_templates.MIMO, "mimo", _IM_END),
     "minimax_m2": Family(tool_templates.MINIMAX, "minimax_m2", "[e~["),
 }

@@ -69,6 +69,17 @@ MINIMAX = r"""
     {%- if loop.last or loop.nextitem.role != 'tool' %}{{ '[e~[\n' }}{% endif %}
 {%- endif %}{% endfor %}
 {%- if add_generation_prompt %}{{ ']~b]ai\n<think>\n' }}{% endif %}"""
+MIMO = r"""
+{%- for tool in tools or [] %}{{ '<tool>' + tool.function | tojson }}</tool>{% endfor %}
+{%- for m in messages %}{{ '<|im_start|>' + m.role + '\n' }}
+    {%- if m.role == 'assistant' %}{{ '<think>' + (m.reasoning_content or '') + '</think>' }}{% endif %}{{ m.content }}
+    {%- for call in m.tool_calls or [] %}{{ '<tool_call>\n<function=' + call.function.name + '>\n' }}
+        {%- for name, value in call.function.arguments.items() %}<parameter={{ name }}>
+        {{- (value if value is string else value | tojson) + '</parameter>\n' }}
+        {%- endfor %}{{ '</function>\n</tool_call>' }}
+    {%- endfor %}{{ '<|im_end|>' }}
+{%- endfor %}
+{%- if add_generation_prompt %}{{ '<|im_start|>assistant\n' }}{% endif %}"""
 DSML = r"""<｜begin▁of▁sentence｜>
 {{- messages[0].content if messages[0].role == 'system' }}
 {%- for tool in tools or [] %}{{ '\n' + tool.function | tojson }}{% endfor %}

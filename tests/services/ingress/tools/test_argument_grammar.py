@@ -260,7 +260,7 @@ FILES = [
 
 
 @pytest.mark.parametrize(("forced", "string"), [(True, STRING | {"minLength": 1}), (False, STRING)])
-@pytest.mark.parametrize("family", [*RAW_FAMILIES, "minimax_m2", "glm45"])
+@pytest.mark.parametrize("family", [*RAW_FAMILIES, "mimo", "minimax_m2", "glm45"])
 def test_a_string_holds_xml_and_examples_of_calls(family: str, forced: bool, string: Json) -> None:
     model = model_for(FAMILIES[family].call_format)
     plan = replace(model.plan({"f": record(v=string, w=DIGIT)}, strict=True), forced=forced)
@@ -272,7 +272,7 @@ def test_a_string_holds_xml_and_examples_of_calls(family: str, forced: bool, str
         assert not model.accepts(plan, written_by(family, ("f", {"v": f"«{file}»", "w": 10})))
 
 
-@pytest.mark.parametrize("family", ["qwen3_coder", "minimax_m2"])
+@pytest.mark.parametrize("family", ["qwen3_coder", "mimo", "minimax_m2"])
 @pytest.mark.parametrize("string", [STRING, STRING | {"minLength": 1, "maxLength": 100_000}], ids=["free", "bounded"])
 def test_the_parser_ends_a_string_where_the_grammar_does(family: str, string: Json, soak: bool) -> None:
     """`fits` compares the two."""

@@ -30,7 +30,7 @@ LS, RM = ("shell", {"command": "ls"}), ("shell", {"command": "rm"})
 NEXT = "<|end|><|start|>assistant"
 FINAL = "<|channel|>final<|message|>"
 BLOCK_FORMATS = [name for name, spelling in CALL_FORMATS.items() if not spelling.channels]
-RAW_FORMATS = ["qwen3_coder", "minimax_m2", "glm45", "glm47", "deepseek_v4", "deepseek_v41", "gemma4"]
+RAW_FORMATS = ["qwen3_coder", "mimo", "minimax_m2", "glm45", "glm47", "deepseek_v4", "deepseek_v41", "gemma4"]
 
 each_format = pytest.mark.parametrize("name", BLOCK_FORMATS)
 each_raw_format = pytest.mark.parametrize("name", RAW_FORMATS)
@@ -114,7 +114,7 @@ def test_a_fence_that_the_prompt_has_opened_quotes_too(name: str) -> None:
     assert parse_tokens(plan_of(name, open_quotation="```\n"), text) == ("", text, [])
 
 
-@pytest.mark.parametrize("name", ["qwen3_coder", "minimax_m2"])
+@pytest.mark.parametrize("name", ["qwen3_coder", "mimo", "minimax_m2"])
 def test_a_bare_opener_is_text_behind_a_spelt_marker(name: str) -> None:
     spelling = CALL_FORMATS[name]
     bare = spell(name, RM).removeprefix(spelling.opening)
@@ -156,7 +156,7 @@ def test_a_call_behind_a_quoted_end_never_runs_even_if_reasoning_is_never_closed
     assert not parse_tokens(plan, text, cut_short=cut_short).runnable_calls
 
 
-@pytest.mark.parametrize("name", ["qwen3_coder", "minimax_m2", "hermes", "gemma4"])
+@pytest.mark.parametrize("name", ["qwen3_coder", "mimo", "minimax_m2", "hermes", "gemma4"])
 @pytest.mark.parametrize("call", [("shell", {"timeout": 5}), ("shell", {}), None])
 def test_a_quoted_call_without_its_end_marker_does_not_run_into_later_text(name: str, call: Any) -> None:
     spelling = CALL_FORMATS[name]
@@ -389,7 +389,7 @@ def count_steps(plan: OutputPlan, text: str) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["qwen3_coder", "minimax_m2", "gemma4"])
+@pytest.mark.parametrize("name", ["qwen3_coder", "mimo", "minimax_m2", "gemma4"])
 def test_a_megabyte_of_near_markers_streams_whole(name: str) -> None:
     plan, value = plan_of(name), near_markers(name, 1 << 20)
     pieces = tokenize(plan, spell(name, ("write", {"text": f"«{value}»", "mode": "w"})))
@@ -400,7 +400,7 @@ def test_a_megabyte_of_near_markers_streams_whole(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["qwen3_coder", "minimax_m2"])
+@pytest.mark.parametrize("name", ["qwen3_coder", "mimo", "minimax_m2"])
 @pytest.mark.parametrize("frame", ["value", "open tags", "fragments in fences", "calls and prose", "quoted ends"])
 def test_the_work_grows_linearly(monkeypatch: pytest.MonkeyPatch, name: str, frame: str) -> None:
     monkeypatch.setattr("segue_ingress.tools.scanner._LOOKAHEAD_BUDGET", 2_048)  # So that short texts exhaust it.

@@ -35,6 +35,7 @@ Call = tuple[str, Json]
 RENDERERS = {"kimi_k2": KimiK2Renderer, "minimax_m2": MiniMaxM2Renderer, "deepseek_v4": DeepSeekV4Renderer}
 WRITERS = {name: family for name, family in FAMILIES.items() if family.is_real or name in RENDERERS} | {
     "qwen3_coder with Python literals": Family("qwen3_coder_v2", "qwen3_coder", "<|im_end|>"),
+    "mimo": FAMILIES["mimo"],
     "gemma4 with None": Family("gemma4", "gemma4", "<turn|>", "<|tool_response>"),
 }
 ONE_CALL = ("llama3", "gpt_oss")
