@@ -70,6 +70,9 @@ def host_environment(settings: WorkerSettings, inherited: Mapping[str, str]) -> 
     environment = {name: value for name, value in inherited.items() if not name.startswith(("SEGUE_", "AWS_"))}
     # vLLM starts helpers with `python -m`, which would otherwise import from the current folder.
     environment["PYTHONSAFEPATH"] = "1"
+    if "expandable_segments:True" in (allocator := environment.get("PYTORCH_CUDA_ALLOC_CONF", "")):
+        log.warning("ignoring expandable_segments in PYTORCH_CUDA_ALLOC_CONF; vLLM refuses it with a KV connector")
+        environment["PYTORCH_CUDA_ALLOC_CONF"] = allocator.replace("segments:True", "segments:False")
     if paths := environment.get("PYTHONPATH"):
         kept = (path for path in paths.split(os.pathsep) if Path(path).name != "site-packages")
         environment["PYTHONPATH"] = os.pathsep.join(kept)

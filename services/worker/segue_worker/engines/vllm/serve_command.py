@@ -6,6 +6,7 @@ engine's flags are left for the host, which parses them with vLLM's own parser.
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import takewhile
@@ -24,12 +25,10 @@ log = get_logger(__name__)
 # Segue's call format for each of vLLM's parsers. With None, the parser reads several, and the chat template decides.
 _CALL_FORMATS: Mapping[str, str | None] = {
     **{name: name for name in get_args(ToolCallParser)},
-    **dict.fromkeys(("glm45", "mistral")),
+    **dict.fromkeys(("glm45", "mistral", "qwen3_xml")),
     "llama4_json": "llama3_json",
-    "mimo": "qwen3_coder",
     "openai": "harmony",
     "qwen3_json": "hermes",
-    "qwen3_xml": "qwen3_coder",
 }
 # The ingress finds the markup of these reasoning parsers by the call format or the chat template.
 _REASONING_PARSERS = (
@@ -55,9 +54,10 @@ def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
     A worker setting that was given explicitly wins over a flag.
 
     Raises:
-        StartError: If a flag has an invalid value, or the command names another model.
+        StartError: If a flag has an invalid value, or the command names another model or sets a variable.
     """
-    words = shlex.split(settings.vllm_args.replace("\\\n", ""))
+    # A backslash that continues a line leaves the line break in a word, or a space if YAML has folded the lines.
+    words = [word.strip() for word in shlex.split(settings.vllm_args) if not word.isspace()]
     command = list(takewhile(lambda word: not word.startswith("-"), words))
     given = {name: getattr(settings, name) for name in settings.model_fields_set}
     adopted, written, kept = _model_of(command, settings), {}, []
@@ -75,17 +75,20 @@ def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
     except ValidationError as error:
         found = error.errors()[0]
         problem = found["msg"].removeprefix("Value error, ")
-        source = shlex.join(written.get(str(found["loc"][0]), command))
+        source = shlex.join(written.get("".join(map(str, found["loc"][:1])), command))
         raise StartError(f"--vllm-args has {source}: {problem}", remedy="correct or remove it") from None
 
 
 def _model_of(command: Sequence[str], settings: WorkerSettings) -> dict[str, Any]:
     """Return the setting for the model in a leading `vllm serve MODEL`."""
+    if variables := [word.partition("=")[0] for word in command if re.match(r"\w+=", word)]:
+        # A value may be a secret.
+        raise StartError(f"--vllm-args sets {', '.join(variables)}", remedy="use the worker's environment for that")
     named = [word for word in command if word not in ("vllm", "serve")]
     if len(named) == 1 and "model" not in settings.model_fields_set:
         return {"model": named[0]}
-    # The setting may add a revision, or name a copy in a folder or a bucket.
-    if any(Path(name).name.lower() not in settings.model.lower() for name in named):
+    # The settings may add a revision, or name a copy in a folder or a bucket.
+    if any(Path(name).name.lower() not in f"{settings.model} {settings.model_name}".lower() for name in named):
         raise StartError(
             f"--vllm-args begins with {shlex.join(command)}, but the worker's model is {settings.model}",
             remedy="give only the flags, or set the model to the same one",
@@ -110,7 +113,7 @@ def _translate(flag: Sequence[str], settings: WorkerSettings) -> dict[str, Any] 
     match name, *values:
         case "--tool-call-parser", parser:
             if parser not in _CALL_FORMATS and not settings.tool_call_parser:
-                _warn(flag, "Segue lacks this format, so it asks the model for calls with its generic tool prompt")
+                _warn(flag, "Segue lacks this format and uses its generic tool prompt; remove the flag to detect one")
             call_format = _CALL_FORMATS.get(parser, "generic")
             return {"tool_call_parser": call_format} if call_format else {}
         case "--reasoning-parser", parser:

@@ -91,3 +91,9 @@ def test_threads_follow_the_cpu_limit(monkeypatch, threads, cores, inherited, ex
     monkeypatch.setattr("os.cpu_count", lambda: 64)
     monkeypatch.setattr("segue.service.machine.usable_cores", lambda: cores)
     assert host_environment(WorkerSettings(threads=threads), inherited).get("OMP_NUM_THREADS") == expected
+
+
+def test_the_allocator_option_that_vllm_refuses_with_a_connector_is_turned_off() -> None:
+    inherited = {"PYTORCH_CUDA_ALLOC_CONF": "max_split_size_mb:512,expandable_segments:True"}
+    options = host_environment(WorkerSettings(), inherited)["PYTORCH_CUDA_ALLOC_CONF"]
+    assert options == "max_split_size_mb:512,expandable_segments:False"

@@ -22,7 +22,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_a_whole_command_becomes_settings_and_engine_arguments(caplog: pytest.LogCaptureFixture) -> None:
     settings = paste(
         f"""vllm serve Qwen/Qwen3.5-27B \\
-          -tp 2 --enable-auto-tool-choice --tool_call_parser=qwen3_xml --max-model-len -1 \\
+          -tp 2 --enable-auto-tool-choice --tool_call_parser=qwen3_coder --max-model-len -1 \\
           --reasoning-parser qwen3 --served-model-name chat gpt-5 --chat-template {shlex.quote(__file__)} \\
           --default-chat-template-kwargs '{{"enable_thinking": false}}' --hf-overrides '{{"a": 1}}'""",
         lanes=4,
@@ -37,7 +37,15 @@ def test_a_whole_command_becomes_settings_and_engine_arguments(caplog: pytest.Lo
 
 @pytest.mark.parametrize(
     ("parser", "call_format"),
-    [("hermes", "hermes"), ("openai", "harmony"), ("mistral", None), ("glm45", None), ("hy_v3", "generic")],
+    [
+        ("hermes", "hermes"),
+        ("openai", "harmony"),
+        ("mistral", None),
+        ("qwen3_xml", None),
+        ("mimo", "mimo"),
+        ("glm45", None),
+        ("hy_v3", "generic"),
+    ],
 )
 def test_a_tool_call_parser_selects_a_call_format(
     parser: str, call_format: str | None, caplog: pytest.LogCaptureFixture
@@ -82,3 +90,24 @@ def test_explicit_settings_win_and_further_names_become_aliases(caplog: pytest.L
 def test_an_error_quotes_the_flag_as_it_was_written(command: str) -> None:
     with pytest.raises(StartError, match=command):
         paste(command, model="Qwen/Qwen3-8B")
+
+
+@pytest.mark.parametrize("continuation", [" \\\n  ", "\\\n  ", " \\\r\n", " \\ ", " \\ \n"])
+def test_a_continued_line_does_not_hide_a_flag_behind_an_ignored_one(continuation: str) -> None:
+    assert paste(continuation.join(["--port 8000", "-tp 2", "--seed 1"])).vllm_args == "-tp 2 --seed 1"
+
+
+def test_a_variable_before_the_command_is_refused_without_its_value() -> None:
+    with pytest.raises(StartError, match="sets HF_TOKEN") as raised:
+        paste("HF_TOKEN=secret vllm serve Qwen/Qwen3-8B")
+    assert "secret" not in str(raised.value)
+
+
+def test_a_copy_of_the_commands_model_is_recognized_by_its_served_name() -> None:
+    """`segue up` gives a worker the folder into which it has downloaded a model from a bucket."""
+    assert paste("vllm serve Qwen/Qwen3-8B", model="/s3/f536/d203", served_model_name="qwen3-8b").vllm_args == ""
+
+
+def test_a_model_that_conflicts_with_another_setting_is_explained() -> None:
+    with pytest.raises(StartError, match=r"vllm serve s3://segue/qwen: .*use another bucket"):
+        paste("vllm serve s3://segue/qwen", s3_bucket="segue")
