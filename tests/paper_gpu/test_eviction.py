@@ -13,7 +13,7 @@ from tests.support.paper_gpu.workloads import checked_answer, text
 
 pytestmark = pytest.mark.timeout(900)
 
-CACHE_SIZES = {families.DEEPSEEK_V4: "1500M", families.GEMMA4: "3G", families.QWEN3_5_27B: "2G", families.KIMI_K3: "1G"}
+CACHE_SIZES = {families.DEEPSEEK_V4: "1000M", families.GEMMA4: "3G", families.QWEN3_5_27B: "2G", families.KIMI_K3: "1G"}
 
 
 @pytest.mark.parametrize("family", CACHE_SIZES, ids=str)
