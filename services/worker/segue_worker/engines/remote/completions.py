@@ -85,6 +85,8 @@ def request_body(request: GenerationRequest, vocab: int, *, seeded: bool) -> Jso
     if width := max(sampling.logprobs, sampling.prompt_logprobs if request.scores_prompt else 0):
         # A stream has the prompt's logprobs only as an echo, which is as wide as the output's.
         body |= {"logprobs": width - 1, "echo": request.scores_prompt, "return_tokens_as_token_ids": True}
+        # Beside token ids, vLLM 0.36 echoes nothing. The logprobs then name the tokens.
+        body["return_token_ids"] = not request.scores_prompt
     return body
 
 
@@ -115,8 +117,13 @@ def read_event(event: Mapping[str, Any], request: GenerationRequest, vocab: int,
         (choice,) = event["choices"]
         if (reason := _FINISH_REASONS.get(choice.get("finish_reason"))) is None:
             raise ServerError(f"the vLLM server ended the request with finish reason {choice['finish_reason']!r}")
-        tokens, sampling = tuple(choice["token_ids"]), request.sampling
-        echoed = len(request.tokens) if first and tokens and request.scores_prompt else 0
+        sampling, echoed = request.sampling, 0
+        if request.scores_prompt:
+            names = choice["logprobs"]["tokens"] if choice["logprobs"] else ()
+            echoed = len(request.tokens) if first and names else 0
+            tokens = tuple(int(name.removeprefix("token_id:")) for name in names[echoed:])
+        else:
+            tokens = tuple(choice["token_ids"])
         rows = range(echoed, echoed + len(tokens)) if sampling.logprobs else ()
         logprobs = tuple(_logprobs(choice["logprobs"], row, sampling.logprobs) for row in rows)
         prompt = [_logprobs(choice["logprobs"], row, sampling.prompt_logprobs) for row in range(1, echoed)]

@@ -66,15 +66,16 @@ def test_a_mask_beyond_the_servers_limit_becomes_a_grammar() -> None:
 
 def test_an_echo_supplies_the_prompts_logprobs_at_their_own_width() -> None:
     sampling = Sampling(logprobs=3, prompt_logprobs=2)
-    assert body_of(sampling).items() >= {"logprobs": 2, "echo": True}.items()
+    assert body_of(sampling).items() >= {"logprobs": 2, "echo": True, "return_token_ids": False}.items()
     best = {"token_id:20": -0.5, "token_id:21": -1.0}
     table = {
+        "tokens": [f"token_id:{token}" for token in (5, 6, 7, 8)],
         "token_logprobs": [None, -3.0, None, -4.0],
         "top_logprobs": [None, {"token_id:6": -3.0} | best, {"token_id:7": None} | best, {"token_id:8": -4.0} | best],
     }
-    event = {"choices": [{"token_ids": [8], "logprobs": table}]}
+    event = {"choices": [{"token_ids": None, "logprobs": table}]}
     step = read_event(event, replace(REQUEST, sampling=sampling), 100, first=True)
-    assert step.logprobs == (TokenLogprobs(-4.0, (20, 21), (-0.5, -1.0)),)
+    assert step.tokens == (8,) and step.logprobs == (TokenLogprobs(-4.0, (20, 21), (-0.5, -1.0)),)
     assert step.prompt_logprobs == PromptLogprobs((-3.0, MIN_LOGPROB), (20, 20), (-0.5, -0.5))
 
 
@@ -85,8 +86,9 @@ def test_a_token_id_outside_the_vocabulary_is_the_servers_error(place: str, toke
         ids = {"output": 8, "logprobs": 8, "prompt logprobs": 8} | {place: token}
         top = [{f"token_id:{ids[name]}": -1.0} for name in ("prompt logprobs", "prompt logprobs", "logprobs")]
         table = {"token_logprobs": [None, -1.0, -1.0, -1.0], "top_logprobs": [None, *top]}
+        table["tokens"] = [f"token_id:{token}" for token in (5, 6, 7, ids["output"])]
         request = replace(REQUEST, sampling=Sampling(logprobs=2, prompt_logprobs=2))
-        read_event({"choices": [{"token_ids": [ids["output"]], "logprobs": table}]}, request, 100, first=True)
+        read_event({"choices": [{"logprobs": table}]}, request, 100, first=True)
 
     read(99)
     with pytest.raises(ServerError, match="outside the vocabulary of 100"):

@@ -57,7 +57,7 @@ def state(draft_tokens: int = 0, **fields):
     shapes, dtypes = ((3 + draft_tokens, 20), (2, 16, 16)), (torch.bfloat16, torch.float32)
     if OLD:
         return specs.MambaSpec(32, shapes, dtypes, page_size_padded=8192, mamba_cache_mode="align", **fields)
-    spec = specs.MambaSpec(32, shapes, dtypes, state_alignment=256, page_size_padded=8192, **fields)
+    spec = specs.MambaSpec(32, shapes, dtypes, page_size_padded=8192, **fields)
     return managers.MambaManager.layer_config(spec, enable_prefix_caching=True)
 
 
@@ -103,7 +103,6 @@ class Cache:
         if isinstance(spec, specs.MambaSpec):
             module.get_state_shape.return_value, module.get_state_dtype.return_value = spec.shapes, spec.dtypes
             module.named_parameters.return_value = [("conv1d.weight", torch.empty(20, 1, 4))]
-            module.state_alignment = 256
             MambaBase.bind_kv_cache(module, tensor)
         elif self.kernel_block and spec.tokens_per_state > 1:
             group = AttentionGroup(Mock(), [], spec, 0, self.kernel_block)
