@@ -60,10 +60,9 @@ class Traffic:
             turns.append(turn)
         # Their windows shrink after prefill, which leaves room for a shorter request.
         await until(lambda: all(turn.output for turn in turns))
-        for length in range(prompt_tokens - 32, 0, -32):
-            if (turn := self._worker.submit(self._tokens(length, length), new_tokens)).reply.accepted:
-                turns.append(turn)
-        await asyncio.gather(*turns)
+        lengths = range(prompt_tokens - 32, 0, -32)
+        shorter = [self._worker.submit(self._tokens(length, length), new_tokens) for length in lengths]
+        await asyncio.gather(*turns, *(turn for turn in shorter if turn.reply.accepted))
 
     async def _admit(self) -> Turn:
         kind, chain, sampling = self._rng.random(), (), Sampling(logprobs=1)
