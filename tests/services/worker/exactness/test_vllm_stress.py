@@ -13,7 +13,7 @@ from segue.controller.protocol import GROWTH_TOKENS, DeclineReason, ResultStatus
 from segue.controller.worker.state import Phase
 from segue_worker.engines.vllm.factory import load_vllm_engine
 from segue_worker.settings import WorkerSettings
-from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, ModelWorker, Turn, serve
+from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, TIMEOUT_S, ModelWorker, Turn, serve
 from tests.services.worker.harness import SALT, assert_no_pages_in_use, until
 from tests.services.worker.kv_transfer.support.faults import sampled, stalled
 from tests.support.engines import VLLM_036, vllm_settings
@@ -59,7 +59,9 @@ class Traffic:
             turn.on_tokens = self._note_free_blocks
             turns.append(turn)
         # Their windows shrink after prefill, which leaves room for a shorter request.
-        await until(lambda: all(turn.output for turn in turns))
+        async with asyncio.timeout(TIMEOUT_S):  # The shim's prefills can outlast `until`.
+            while not all(turn.output for turn in turns):  # noqa: ASYNC110
+                await asyncio.sleep(0.002)
         lengths = range(prompt_tokens - 32, 0, -32)
         shorter = [self._worker.submit(self._tokens(length, length), new_tokens) for length in lengths]
         await asyncio.gather(*turns, *(turn for turn in shorter if turn.reply.accepted))
