@@ -210,6 +210,7 @@ class WorkerMachine:
         self._has_growth_timer = False
         self._freeing: dict[AssignmentId, int] = {}  # Those just paused for their KV cache, with its tokens.
         self._freed_at_ms = 0.0
+        self._lanes_may_change = False  # Growth and declines change no lane, and must not cost a search for a turn.
         self._arrivals = 0
         # The highest attempt seen per (request id, tunnel), oldest first. The tunnel is part of the key because a
         # router that takes over a request numbers its attempts from 1 again.
@@ -244,7 +245,7 @@ class WorkerMachine:
         queue_full = len(phases) >= self.knobs.max_requests
         dominant = self._shares.dominant_tenant(Resource.ASSIGNMENTS if queue_full else Resource.KV_TOKENS)
         decoding, saved = phases.count(Phase.DECODING), self._saved_room(pages, now_ms)
-        background, headroom = self._shares.background_tenants(), self._shares.headroom_tokens()
+        background, headroom = self._shares.background_tenants(), self._shares.headroom_tokens
         return Load(queue_ms, len(phases), decoding, waiting, pages, dominant, queue_full, saved, background, headroom)
 
     # --- Events ---
@@ -308,7 +309,8 @@ class WorkerMachine:
                 self._shares, self._claims, self._tickets = TenantShares(self.knobs), [], Tickets()
             case _:
                 self._on_local_event(event)
-        self._fill_lanes()
+        if self._lanes_may_change:
+            self._fill_lanes()
         self._retry_claims()
         if any(isinstance(effect, Release) for effect in self._effects):
             self._retry_growth()
@@ -394,7 +396,7 @@ class WorkerMachine:
         if victims:
             state.phase = Phase.CLAIMING
             self._claim(state, victims)
-        elif self._shares.headroom_tokens() and self._shares.needed_tokens(state) > self._available_tokens(event.pages):
+        elif self._shares.headroom_tokens and self._shares.needed_tokens(state) > self._available_tokens(event.pages):
             reason, detail = DeclineReason.INSUFFICIENT_PAGES, "the running answers need the KV cache that is left"
             self._on_refused(state, ReservationRefused(offer.assignment, reason, detail, event.queue_ms, event.pages))
         else:
@@ -460,7 +462,7 @@ class WorkerMachine:
         """Return the tokens in free and evictable pages, less the headroom. No reported pages means no limit."""
         if not pages.total:
             return math.inf
-        return (pages.free + pages.evictable) * self.knobs.page_tokens - self._shares.headroom_tokens()
+        return (pages.free + pages.evictable) * self.knobs.page_tokens - self._shares.headroom_tokens
 
     def _save_room(self, state: AssignmentState, pages: Pages) -> None:
         """Give a declined offer its tenant's ticket, unless the worker is idle and so has no room left to gain."""
@@ -555,7 +557,7 @@ class WorkerMachine:
         elif state.generated_tokens >= self.knobs.turn_tokens and (next_up := self._shares.successor(state, self._now)):
             self._start(next_up, [state])
         else:
-            self._yield_saved_room(pages)
+            self._yield_saved_room(state, pages)
             if state.phase is Phase.DECODING:
                 self._grow(state)
 
@@ -585,14 +587,12 @@ class WorkerMachine:
             self._has_growth_timer = True
             self._effects.append(SetGrowthTimer(_GROWTH_RETRY_MS))
 
-    def _yield_saved_room(self, pages: Pages) -> None:
-        """Pause answers that have had their turn until each overdue request that holds them back would fit."""
-        while not self.draining and self._tickets:
-            has_place = (
-                sum(state.phase not in _CLOSED for state in self._assignments.values()) < self.knobs.max_requests
-            )
+    def _yield_saved_room(self, state: AssignmentState, pages: Pages) -> None:
+        """Before `state` grows, pause answers until each overdue request that holds it back would fit."""
+        while not self.draining and self._tickets and state.phase is Phase.DECODING:
+            has_place = len(self._shares) + len(self._claims) < self.knobs.max_requests
             available = self._available_tokens(pages) + self._freeing_tokens() if has_place else 0
-            if (victim := self._shares.yielding_to(self._tickets.unmet(available, self._now))) is None:
+            if (victim := self._shares.saved_room_victim(state, self._tickets.unmet(available, self._now))) is None:
                 return
             self._pause_for_room(victim)
 
@@ -675,6 +675,7 @@ class WorkerMachine:
         """Submit waiting assignments to the engine in fair order, pausing others where the shares demand it."""
         while turn := self._shares.next_turn():
             self._start(*turn)
+        self._lanes_may_change = False
 
     def _start(self, state: AssignmentState, victims: list[AssignmentState]) -> None:
         for victim in victims:
@@ -712,6 +713,7 @@ class WorkerMachine:
         if len(event.tokens) > left:
             raise ControllerBugError(state.phase.value, "TokensSampled", f"{len(event.tokens)} tokens, {left} are left")
         assignment, index = state.offer.assignment, state.first_index + state.generated_tokens
+        self._lanes_may_change |= state.generated_tokens < MIN_RUN_TOKENS
         state.generated_tokens += len(event.tokens)
         if state.first_token_at_ms is None:
             state.first_token_at_ms = self._now
@@ -746,6 +748,7 @@ class WorkerMachine:
         if phase in _CLOSED or phase is Phase.GONE:
             self._shares.discard(state)
             self._starved.pop(state, None)
+        self._lanes_may_change |= phase is not state.phase
         state.phase = phase
 
     def _remove(self, state: AssignmentState, release: bool, trigger: Trigger) -> None:

@@ -15,7 +15,7 @@ among `max_requests` to any other. KV cache and places are claimed from other te
 
 A reservation that cannot grow takes room from the tenant with the highest usage, which may be its own, and there from
 the youngest answer. An answer that has had its *turn* of `turn_tokens` also yields to requests that could otherwise
-wait for its end: see `successor` and `yielding_to`.
+wait for its end: see `successor` and `saved_room_victim`.
 
 An `unresumable` answer is never paused once it has a token, so a claim may have to wait for it to end.
 
@@ -60,18 +60,22 @@ class _Tenant:
     other_tokens: int = 0  # Reserved tokens outside the full chunks of the inputs.
     submitted: dict[AssignmentState, int] = field(default_factory=dict)  # Those with a lane, and their prefill tokens.
     submitted_chunks: Counter[int] = field(default_factory=Counter)
+    unsubmitted: set[AssignmentState] = field(default_factory=set)
 
     def add(self, state: AssignmentState) -> None:
         self.assignments.append(state)
+        self.unsubmitted.add(state)
         self.chunks.update(state.chunk_keys)
         self.other_tokens += _other_tokens(state)
 
     def submit(self, state: AssignmentState) -> None:
+        self.unsubmitted.remove(state)
         self.submitted[state] = self._prefill_tokens(state)
         self.submitted_chunks.update(state.chunk_keys)
 
     def remove(self, state: AssignmentState) -> None:
         self.assignments.remove(state)
+        self.unsubmitted.discard(state)
         _subtract(self.chunks, state.chunk_keys)
         self.other_tokens -= _other_tokens(state)
         if self.submitted.pop(state, None) is not None:
@@ -92,6 +96,7 @@ class _Tenant:
             self.other_tokens,
             self.submitted.copy(),
             self.submitted_chunks.copy(),
+            self.unsubmitted.copy(),
         )
 
     def holders(self, resource: Resource) -> Collection[AssignmentState]:
@@ -109,12 +114,16 @@ class _Tenant:
     def usage(self, resource: Resource) -> float:
         return self.held(resource) / self.weight
 
+    def waiting(self) -> list[AssignmentState]:
+        return [state for state in self.unsubmitted if state.phase is Phase.WAITING]
+
     def next_to_run(self, step_tokens: int) -> AssignmentState | None:
         """Return the first waiting assignment, unless the engine already has enough of this tenant's prompts.
 
         Engines prefill in order of submission, so many long prompts would delay every other tenant's first token.
         """
-        waiting = [state for state in self.assignments if state.phase is Phase.WAITING]
+        if not (waiting := self.waiting()):
+            return None
         prompts = [tokens for state, tokens in self.submitted.items() if state.phase is not Phase.DECODING]
         # The longest prompt may be almost done, so it does not count.
         if sum(prompts) - max(prompts, default=0) >= PREFILL_STEPS_AHEAD * step_tokens:
@@ -128,12 +137,20 @@ class _Tenant:
 
 
 class TenantShares:
-    """The accepted assignments of one worker by tenant. This class never changes their phases."""
+    """The accepted assignments of one worker by tenant. This class never changes their phases.
+
+    Attributes:
+        headroom_tokens: The KV cache to keep from offers, so that the accepted answers can grow until some of them end.
+    """
 
     def __init__(self, knobs: WorkerKnobs) -> None:
+        self.headroom_tokens = 0
         self._knobs = knobs
         self._tenants: dict[str, _Tenant] = {}
         self._turns = count()
+
+    def __len__(self) -> int:
+        return sum(len(tenant.assignments) for tenant in self._tenants.values())
 
     def __contains__(self, tenant: str) -> bool:
         return tenant in self._tenants
@@ -145,6 +162,7 @@ class TenantShares:
             self._tenants[name] = _Tenant(_weight(state), next(self._turns))
         self._tenants[name].weight = _weight(state)
         self._tenants[name].add(state)
+        self.headroom_tokens += self._headroom(state)
 
     def discard(self, state: AssignmentState) -> int:
         """Stop counting an assignment, if it is counted, and return the tokens of KV cache that this frees."""
@@ -153,6 +171,7 @@ class TenantShares:
         if tenant is None or state not in tenant.assignments:
             return 0
         freed = tenant.free(state, Resource.KV_TOKENS)
+        self.headroom_tokens -= self._headroom(state)
         if not tenant.assignments:
             del self._tenants[name]
         return freed
@@ -160,19 +179,14 @@ class TenantShares:
     def resize(self, state: AssignmentState, reserved_tokens: int) -> None:
         """Change the reserved output of a counted assignment."""
         self._tenants[state.offer.request.tenant].other_tokens += reserved_tokens - state.reserved_tokens
+        self.headroom_tokens -= self._headroom(state)
         state.reserved_tokens = reserved_tokens
+        self.headroom_tokens += self._headroom(state)
 
-    def headroom_tokens(self) -> int:
-        """Return the KV cache to keep from offers, so that the accepted answers can grow until some of them end.
-
-        Each answer gets its next growth. A long one tends to go on for long, and gets more.
-        """
-        least, total = self._knobs.growth_tokens // 2, 0
-        for tenant in self._tenants.values():
-            for state in tenant.assignments:
-                expected = (state.first_index + state.generated_tokens) // _OUTPUT_PER_HEADROOM_TOKEN
-                total += min(max(least, expected), state.max_tokens - state.reserved_tokens)
-        return total
+    def _headroom(self, state: AssignmentState) -> int:
+        """Each answer gets room for its next growth. A long one tends to go on for long, and gets more."""
+        expected = (state.first_index + state.reserved_tokens) // _OUTPUT_PER_HEADROOM_TOKEN
+        return min(max(self._knobs.growth_tokens // 2, expected), state.max_tokens - state.reserved_tokens)
 
     def dominant_tenant(self, resource: Resource) -> str:
         """Return the tag of the tenant with the highest usage of a resource, or an empty string if there is none."""
@@ -226,32 +240,38 @@ class TenantShares:
         knobs, own = self._knobs, self._tenants[state.offer.request.tenant]
         if sum(len(tenant.submitted) for tenant in self._tenants.values()) < knobs.lanes:
             return None
-        without_lane = (tenant for tenant in self._tenants.values() if not tenant.submitted)
+        without_lane = [tenant for tenant in self._tenants.values() if not tenant.submitted]
         for tenant in sorted(without_lane, key=lambda tenant: tenant.turn):
             if first := tenant.next_to_run(knobs.step_tokens):
                 tenant.turn = next(self._turns)
                 tenant.submit(first)
                 return first
 
-        def claim(other: AssignmentState) -> tuple[int, float]:
-            return other.offer.request.priority, now_ms - (other.accepted_at_ms or 0.0)
+        def claim(other: AssignmentState) -> tuple[int, float, int]:
+            return other.offer.request.priority, now_ms - (other.accepted_at_ms or 0.0), -other.arrival
 
-        first = max((other for other in own.assignments if other.phase is Phase.WAITING), key=claim, default=None)
-        if first is None or claim(first) < (state.offer.request.priority, knobs.max_lane_wait_ms):
+        first = max(own.waiting(), key=claim, default=None)
+        if first is None or claim(first)[:2] < (state.offer.request.priority, knobs.max_lane_wait_ms):
             return None
         own.submit(first)
         return first
 
-    def yielding_to(self, rooms: Collection[SavedRoom]) -> AssignmentState | None:
-        """Return the answer to pause for saved room, among those that it holds back and that have had their turn."""
-        states = (state for tenant in self._tenants.values() for state in tenant.assignments)
-        due = (state for state in states if state.generated_tokens >= self._knobs.turn_tokens and state.pausable)
-        held_back = (state for state in due if any(room.holds_back(state.offer.request, 1) for room in rooms))
-        return max(held_back, key=_pause_order, default=None)
+    def saved_room_victim(self, state: AssignmentState, rooms: Collection[SavedRoom]) -> AssignmentState | None:
+        """Return the answer to pause if `state` may not grow into `rooms`, among all answers that may not."""
+
+        def must_yield(one: AssignmentState) -> bool:
+            has_had_turn = one.generated_tokens >= self._knobs.turn_tokens and one.pausable
+            return has_had_turn and any(room.holds_back(one.offer.request, 1) for room in rooms)
+
+        if not must_yield(state):
+            return None
+        states = (one for tenant in self._tenants.values() for one in tenant.assignments)
+        return max(filter(must_yield, states), key=_pause_order)
 
     def growth_victim(self, state: AssignmentState) -> AssignmentState:
         """Return the assignment to pause because a reservation cannot grow. It may be the one with that reservation."""
-        if background := self._tenants[state.offer.request.tenant].background(Resource.KV_TOKENS):
+        background = self._tenants[state.offer.request.tenant].background(Resource.KV_TOKENS)
+        if background and not _is_background(state):
             return max(background, key=_pause_order)
         donors = [tenant for tenant in self._tenants.values() if any(one.pausable for one in tenant.assignments)]
         donor = max(donors, key=lambda tenant: tenant.usage(Resource.KV_TOKENS))

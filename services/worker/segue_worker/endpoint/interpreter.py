@@ -136,6 +136,7 @@ class Interpreter:
         self._sinks: dict[AssignmentId, ResponseSink] = {}
         self._duplicate_sink: ResponseSink | None = None  # Set while an offer with a known id is being declined.
         self._held_results: list[tuple[ResponseSink, Result]] | None = None
+        self._step_pages: Pages | None = None  # Read once for all growth in a step, because that can visit every job.
         self._inbox = Inbox(self._handle)
 
     @property
@@ -224,7 +225,7 @@ class Interpreter:
         the router must know by then that the prefix is cached here.
         """
         self._watchdog.observe(events)
-        self._held_results = []
+        self._held_results, self._step_pages = [], None
         try:
             for event in events:
                 self._on_engine_event(event)
@@ -242,7 +243,7 @@ class Interpreter:
             if run := self.machine.next_run(assignment, event.tokens, event.logprobs):
                 self._sinks[assignment].send(run)
             else:
-                pages = self._page_counts()
+                pages = self._step_pages = self._step_pages or self._page_counts()
                 self._inbox.feed(TokensSampled(assignment, event.tokens, event.logprobs, event.prompt_logprobs, pages))
             return
         admitted = self._admitted[assignment]
@@ -369,7 +370,7 @@ class Interpreter:
             sink.close()
 
     def _release(self, assignment: AssignmentId) -> None:
-        admitted = self._admitted.pop(assignment)
+        admitted, self._step_pages = self._admitted.pop(assignment), None
         for token_range in self._engine.release(assignment):
             self._checkpoint(admitted.offer, token_range)
         self._heartbeats.announce_room(admitted.tunnel_id)

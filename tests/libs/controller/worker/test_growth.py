@@ -9,7 +9,7 @@ import pytest
 
 from segue.controller.protocol import GROWTH_TOKENS, TURN_TOKENS, AssignmentId, DeclineReason
 from segue.controller.worker.saved_room import TICKET_MS
-from segue.controller.worker.state import Phase
+from segue.controller.worker.state import AssignmentState, Phase
 from tests.libs.controller.worker.device import Device
 
 ENDLESS = 100_000
@@ -63,6 +63,33 @@ def test_background_work_is_paused_before_another_tenant() -> None:
     for _ in range(200):
         device.decode(answer)
     assert device.paused == [background] and device.running() == [other, answer]
+
+
+def test_background_work_grows_within_its_tenants_share() -> None:
+    device = growing(tokens=2_000)
+    heavy = [device.offer("b", 750, budget=60, tokens=(number,) * 750) for number in range(2)]
+    background = device.offer("a", budget=ENDLESS, priority=-1)
+    for _ in range(400):
+        device.decode(background)
+        device.step()
+    assert device.paused == heavy[1:] and device.running() == [heavy[0], background]
+
+
+def test_growth_does_not_visit_the_other_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    device = growing(lanes=100, max_requests=200, tokens=200_000)
+    answers = device.fill("a", 101, budget=ENDLESS)
+    for _ in range(TURN_TOKENS // 32):
+        device.decode(answers[0], 32)
+    assert device.offer("a", 199_000, overdue_ms=2_000, priority=-1) in device.declined and device.load().saved
+    visited, growths = set(), device.growths
+
+    def read(state: AssignmentState, name: str) -> object:
+        visited.add(object.__getattribute__(state, "offer").assignment)
+        return object.__getattribute__(state, name)
+
+    monkeypatch.setattr(AssignmentState, "__getattribute__", read)
+    device.decode(answers[0], 32)
+    assert device.growths == growths + 1 and visited == {answers[0], answers[-1]}
 
 
 def test_an_answer_that_ends_in_time_spares_a_pause() -> None:
