@@ -213,6 +213,9 @@ class RemoteEngine:
         chain: Sequence[ChunkEntry] = (),
         shared_tokens: int = 0,
     ) -> Reservation:
+        # The server refuses a limit beyond its context. The worker pauses the answer there, for a larger server.
+        room = max(1, self._info.model.max_context - len(request.tokens))
+        request = replace(request, max_new_tokens=min(request.max_new_tokens, room))
         job = self._jobs[assignment] = _Job(assignment, request)
         with suppress(IdentityError):
             job.owner = tenancy.owner(request.tenant_salt or _NO_TENANT_SALT)

@@ -57,6 +57,12 @@ async def test_a_long_prompt_streams_and_ends_with_the_servers_hits(driver: Driv
     assert (run.tokens, run.ranges, driver.engine.stats().largest_group.reserved) == ((7, 8, 9, 10), [], 0)
 
 
+async def test_the_server_is_asked_for_no_more_than_its_context(driver: Driver, server: ScriptedServer) -> None:
+    context = driver.info.model.max_context
+    driver.submit(driver.reserve(prompt(10), 2 * context))
+    assert (await server.calls.get()).body["max_tokens"] == context - 10
+
+
 @pytest.mark.slow
 async def test_every_lane_gets_a_connection_and_cancelling_closes_it(driver: Driver, server: ScriptedServer) -> None:
     runs = [driver.submit(driver.reserve(prompt(10), 1_000)) for _ in range(driver.info.lanes)]
