@@ -24,6 +24,7 @@ from opentelemetry.trace import Span
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue.contracts.v1.router_pb2 import AttachMessage, Delivery, ErrorDelivery, TokensDelivery
+from segue.controller.protocol import FORGIVING_TOKENS
 from segue.counters import counter
 from segue.service import telemetry
 from segue.service.logs import get_logger
@@ -43,7 +44,7 @@ from segue_ingress.upstream.router_tunnels import NoRouterError, RouterTunnels
 
 # The router enforces the deadline too. The slack lets its more specific error arrive first.
 _DEADLINE_SLACK_S = 0.5
-_MAX_ROUTER_LOSSES = 5  # Per request, so that one which crashes routers cannot keep doing so.
+_MAX_ROUTER_LOSSES = 5  # Stops a request that crashes routers. Output forgives them, so that rollouts do not add up.
 _MAX_CLOSINGS = 8  # Each costs a submission, so a model that keeps reopening its reasoning is stopped.
 _FULL_RETRY_RANGE_S = (0.05, 0.45)
 _REFUSED_RETRY_RANGE_S = (0.5, 1.5)
@@ -135,6 +136,7 @@ class _Call:
     shared: SharedPrompt
     thinking: Thinking | None
     closings: int = 0
+    router_losses: int = 0
     timeout: asyncio.Timeout = field(init=False)
     renewed_at: float = 0.0
     previous_span: tuple[Span, ...] = ()
@@ -262,7 +264,7 @@ class RouterClient:
         refused: set[Tunnel] = set()
         lost_router, second_round, refused_for_s = False, False, 0.0
         while not progress.slice_finished:
-            if (losses := progress.routers_used - 1) > _MAX_ROUTER_LOSSES:
+            if (losses := call.router_losses) > _MAX_ROUTER_LOSSES:
                 raise errors.unavailable(f"The request lost its router {losses} times; it may be tried again.")
             try:
                 tunnel = await self.tunnels.pick(self.router_wait_s, tunnel, refused, prefer=shared.tunnel)
@@ -272,6 +274,7 @@ class RouterClient:
             if lost_router:
                 self.counters.resubmissions += 1
             has_alternative = not second_round and self.tunnels.has_other({tunnel})
+            delivered_before = len(progress.delivered)
             try:
                 await self._submit(tunnel, call, has_alternative=has_alternative)
             except (_RouterLostError, TunnelClosedError) as error:
@@ -282,6 +285,8 @@ class RouterClient:
                     reason=str(error),
                 )
                 progress.router_lost()
+                is_forgiven = len(progress.delivered) - delivered_before >= FORGIVING_TOKENS
+                call.router_losses = 1 if is_forgiven else call.router_losses + 1
                 lost_router = True
             except _RouterRefusedError as error:
                 log.debug("router refused a request", router=tunnel.peer, reason=str(error))
