@@ -90,6 +90,7 @@ class StatusCode(IntEnum):
     ALREADY_EXISTS = 6
     RESOURCE_EXHAUSTED = 8
     FAILED_PRECONDITION = 9
+    OUT_OF_RANGE = 11
     INTERNAL = 13
     UNAVAILABLE = 14
 

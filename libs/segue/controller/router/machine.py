@@ -472,7 +472,7 @@ class RouterMachine:
             self._accept(state)
         attempt.first_delta_ms = self._now - attempt.offered_ms
         attempt.usage, attempt.timings = delta.usage, delta.timings
-        state.output.tokens += delta.tokens
+        state.output.tokens.extend(delta.tokens)
         state.output.bound_attempt = attempt.assignment.attempt
         state.failed_attempts, state.avoid = 0, ()  # Progress resets the retry limit.
         self._backlog.discard(state.request)

@@ -8,6 +8,7 @@ exactly the tokens that were forwarded.
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Sequence, Sized
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -39,7 +40,7 @@ class Output:
     origin: int  # The interpreter's id of the submission.
     start: int  # The number of tokens that earlier submissions delivered.
     max_new_tokens: int
-    tokens: list[int] = field(default_factory=list)  # Delivered by this router.
+    tokens: array[int] = field(default_factory=lambda: array("I"))  # Delivered by this router, at 4 bytes each.
     bound_attempt: int = UNBOUND  # Set only by the machine.
 
     @property
@@ -56,7 +57,7 @@ class Output:
         """Append a run from the route of `attempt`. If this returns True, the caller must forward the run at once."""
         if self.fence.stops(RouterFence.STALE_ATTEMPT, attempt != self.bound_attempt, run) or self.rejects(run, run):
             return False
-        self.tokens += run.tokens[:]  # A protobuf field is sliced faster than it is iterated.
+        self.tokens.extend(run.tokens[:])  # A protobuf field is sliced faster than it is iterated.
         return True
 
     def rejects(self, new: Tokens, event: object) -> bool:

@@ -28,7 +28,7 @@ class ObstacleKind(Enum):
 
 _FATAL_STATUS = {
     ObstacleKind.UNKNOWN_MODEL: StatusCode.NOT_FOUND,
-    ObstacleKind.TOO_LONG: StatusCode.INVALID_ARGUMENT,
+    ObstacleKind.TOO_LONG: StatusCode.OUT_OF_RANGE,
     ObstacleKind.REFUSED: StatusCode.UNAVAILABLE,
 }
 

@@ -16,7 +16,12 @@ from segue.simulation.core import workload
 from segue.simulation.core.schedule import RequestSpec
 
 # A stream that has begun must never fail with these codes, even after it moves to another router.
-_ADMISSION_ERRORS = (StatusCode.RESOURCE_EXHAUSTED, StatusCode.INVALID_ARGUMENT, StatusCode.NOT_FOUND)
+_ADMISSION_ERRORS = (
+    StatusCode.RESOURCE_EXHAUSTED,
+    StatusCode.INVALID_ARGUMENT,
+    StatusCode.OUT_OF_RANGE,
+    StatusCode.NOT_FOUND,
+)
 
 
 def check_delivery(spec: RequestSpec, delivery: Delivery | TokenRun, delivered: int, longest: int) -> None:

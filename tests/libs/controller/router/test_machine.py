@@ -269,7 +269,7 @@ def test_runs_are_relayed_only_between_the_delta_and_the_end_of_their_attempt() 
     assert (driver.offer.request.tokens, driver.offer.request.max_new_tokens) == ((1, 2, 3, 5, 6, 7), 6)
     driver.delta(8)
     assert not output.relay(1, TokenRun(4, (4,))) and output.relay(2, TokenRun(4, (9,)))
-    assert output.tokens == [5, 6, 7, 8, 9]
+    assert (output.tokens.tolist(), output.tokens.itemsize) == ([5, 6, 7, 8, 9], 4)
     assert driver.machine.fence.counts == {("TokenRun", RouterFence.STALE_ATTEMPT): 3}
 
 
@@ -319,7 +319,7 @@ def test_attempt_limit_resets_after_progress() -> None:
     ("kind", "code"),
     [
         (ObstacleKind.UNKNOWN_MODEL, StatusCode.NOT_FOUND),
-        (ObstacleKind.TOO_LONG, StatusCode.INVALID_ARGUMENT),
+        (ObstacleKind.TOO_LONG, StatusCode.OUT_OF_RANGE),
         (ObstacleKind.NO_WORKER, None),
         (ObstacleKind.NO_CAPACITY, None),
         (ObstacleKind.REFUSED, StatusCode.UNAVAILABLE),

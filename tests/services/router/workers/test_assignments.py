@@ -428,7 +428,7 @@ async def test_invalid_request_fails_immediately_with_the_reason() -> None:
     async with running(Job.run) as harness:
         for invalid, code, word in (
             (request(model="unknown"), StatusCode.NOT_FOUND, "unknown"),
-            (request(8_192, 1), StatusCode.INVALID_ARGUMENT, "8192"),
+            (request(8_192, 1), StatusCode.OUT_OF_RANGE, "8192"),
             (request(tenant_salt="zz"), StatusCode.INVALID_ARGUMENT, "tenant_salt"),
             (request(8, 0), StatusCode.INVALID_ARGUMENT, "max_new_tokens"),
         ):
