@@ -99,6 +99,7 @@ class ChunkForest:
         windows_below = self._sum_below(parts)
         is_needed = self._is_shared_end(windows_below + parts >= _WINDOWS_PER_TURN)
         is_needed |= ends_prompt & (self._sum_below(ends_prompt.astype(np.float64)) < _RECENT_TURNS)
+        is_needed |= has_window & (windows_below == 0)  # A branch's last window may reach back into older branches.
         # For each chunk, the fewest chunks with a window that follow it up to a needed boundary.
         passed = np.where(is_needed, 0, len(self) + spans.max())
         for level, parents in self._upwards():

@@ -40,7 +40,7 @@ async def test_one_call_serves_several_tenants_and_repeated_prompts() -> None:
     assert just_used(cluster) == {other[0].hash, main[-1].hash, main[1].hash}
 
 
-async def test_later_slice_marks_the_end_of_its_prompt_without_using_it() -> None:
+async def test_resumed_request_marks_the_end_of_its_prompt_without_using_it() -> None:
     cluster, chain = MemoryCatalog(), chain_of("main")
     await cluster.checkpoint(chain[:2])
     cluster.now_ms += 1

@@ -120,7 +120,7 @@ def test_conversation_keeps_the_states_of_its_last_two_turns() -> None:
     assert chats.superseded() == states[:2]
 
 
-def test_states_after_the_last_two_prompts_are_kept_however_many_slices_the_answers_had() -> None:
+def test_states_after_the_last_two_prompts_are_kept_however_long_the_answers_were() -> None:
     chats = Conversations()
     first, second, third = (chats.extend(chats.nodes[-1] if turn else None, "PSSSSSS") for turn in range(3))
     assert chats.superseded() == first + second[1:] + third[1:-4]
@@ -159,6 +159,14 @@ def test_a_window_of_several_chunks_is_kept_or_superseded_whole() -> None:
     superseded = chats.superseded(window)
     assert superseded == [chats.nodes[at] for at in (4, 5, 7, 8, 13, 14, 16, 17)]
     assert not set(superseded) & set(shared)
+
+
+def test_a_short_conversation_keeps_the_part_of_its_window_that_a_longer_one_shares() -> None:
+    chats, window = Conversations(), chunks_pb2.StoredObject(group="w768-raw-p256-b100", size=100)
+    first, *_, fork = chats.extend(None, "SSS")
+    chats.extend(fork, "S")
+    chats.extend(fork, "S" * 12)
+    assert chats.superseded(window) == [first]
 
 
 def test_native_sliding_windows_are_never_superseded() -> None:
