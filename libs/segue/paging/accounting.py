@@ -22,8 +22,6 @@ from segue.paging.sequence import UNMAPPED, CachedSequence, Capture, Namespace, 
 from segue.paging.sizing import GroupSpec, PageSizes, window_start
 from segue.paging.tables import PageCopy
 
-# Overflow is harmless: the checkpointer also notices an eviction when it tries to capture the pages.
-
 
 class PageAccounting:
     """All sequences, reservations and pages of one device. The caller holds the page pool's lock.

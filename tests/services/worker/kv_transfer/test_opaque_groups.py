@@ -186,7 +186,7 @@ async def test_fewer_states_than_chunks_are_uploaded_at_once(start):
     assert await worker.drain() == 0 and await stored_states(worker) == [400, 800, 1_200]
 
 
-async def test_a_drain_uploads_the_state_after_the_prompt_however_many_slices_the_answer_had(start):
+async def test_a_drain_uploads_the_state_after_the_prompt_however_long_the_answer_was(start):
     worker = await start("origin", checkpoint=CheckpointSettings(upload_only_in_drain=True), ram_bytes=RAM_BYTES)
     worker.note_prompt(TOKENS[:450])
     for chunk in computed(worker, 400, 800, 1_200, 1_600):
@@ -197,12 +197,17 @@ async def test_a_drain_uploads_the_state_after_the_prompt_however_many_slices_th
     assert await worker.drain() == 0 and await stored_states(worker) == [400, 1_600]
 
 
-async def test_a_later_slice_tells_the_catalog_where_its_prompt_left_a_state(start, catalog):
+@pytest.mark.parametrize("stored", ["before", "after"])
+async def test_the_catalog_learns_where_a_prompt_ends_whenever_its_chunks_are_stored(start, catalog, stored):
     worker = await start("origin")
     ranges = computed(worker, 400, 800, 1_200, 1_600)
+    if stored == "after":
+        worker.note_prompt(TOKENS[:800])
+        await worker.storage.usage.flush()
     worker.enqueue(ranges)
     await worker.wait_idle()
-    worker.note_prompt(TOKENS, output_start=800)
+    if stored == "before":
+        worker.note_prompt(TOKENS, output_start=800)
     await worker.storage.usage.flush()
     records = await catalog.servicer.records.read([catalog.keys.chunk(chunk.owner, chunk.hash) for chunk in ranges])
     assert [record.chunk.end for record in records if record.chunk.ends_prompt] == [400]

@@ -80,7 +80,7 @@ _BATCH_SIZE = 16
 _EXPIRY_INTERVAL_S = 0.5
 _PUT_TIMEOUT_BYTES = 16 << 20
 _MAX_RETRYABLE = 4_096
-_MAX_BACKFILLED = 32_768
+_MAX_REMEMBERED_HASHES = 32_768
 _MAX_UNPUBLISHED = 10_000  # Any others are left to the catalog's search for orphans.
 _ABANDON_INTERVAL_S = 1.0
 _ABANDON_BATCH_SIZE = 500
@@ -130,7 +130,8 @@ class ChunkCheckpointer:
         self._pacer = UploadPacer(settings.upload_bytes_per_s)
         self._copying: list[Checkpoint] = []  # Captures and uploads in progress.
         self._retryable: OrderedDict[str, CheckpointRange] = OrderedDict()  # By checkpoint key.
-        self._backfilled: LRUCache[str, None] = LRUCache(_MAX_BACKFILLED)  # Chunk hashes.
+        self._backfilled: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)  # Chunk hashes.
+        self._prompt_ends: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_HASHES)  # Where prompts leave windows.
         # Half of the queue is for requests during the drain.
         self._recent = RecentChunks(settings.max_pending // 2, max(layout.sparse_groups.values(), default=1))
         self._unpublished: OrderedDict[ObjectKey, str] = OrderedDict()  # Each uploaded object's checkpoint key.
@@ -187,8 +188,8 @@ class ChunkCheckpointer:
             self._recent.move_to_end(key)
             if is_reuse:
                 self._queue.note_reuse(key)
-        if prompt_chunks and self._waits_for_drain:
-            self._recent.mark_prompt_end(hashes[prompt_chunks])
+        if prompt_chunks:
+            self._prompt_ends[hashes[prompt_chunks]] = None
         dropped = self._queue.mark_reused(hashes[1:]) if is_reuse and not self._queue.all_durable else []
         indices = {digest: index for index, digest in enumerate(hashes[1:])} if dropped else {}
         for key in dropped:
@@ -237,7 +238,7 @@ class ChunkCheckpointer:
             checkpoint.waiting_since = time.monotonic()
         for key in sorted(filter(self._queue.was_reused, self._retryable), key=lambda key: self._retryable[key].start):
             self._retry(key, "drain")
-        for token_range in self._recent.take_prefixes():
+        for token_range in self._recent.take_prefixes(self._prompt_ends):
             if self._queue.was_reused(token_range.parent):  # The last turn goes with the rest of its conversation.
                 for is_window in (False, True):
                     self._queue.note_reuse(checkpoint_key(token_range.hash, is_window))
@@ -521,6 +522,8 @@ class ChunkCheckpointer:
         for record in records:
             for receipt in record.receipts:
                 self._unpublished.pop(parse_key(receipt.key), None)
+            if record.hash in self._prompt_ends:  # The report at the prompt's admission may have found no chunk yet.
+                self._usage.record(record.owner, [record.hash], prompt_chunks=1)
         for checkpoint in batch:
             self._settle(checkpoint, Outcome.PUBLISHED)
 

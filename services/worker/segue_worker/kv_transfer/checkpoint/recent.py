@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Container
 from dataclasses import replace
-
-from cachetools import LRUCache
 
 from segue_worker.engines.base import CheckpointRange
 
@@ -20,7 +19,6 @@ class RecentChunks(OrderedDict[str, CheckpointRange]):
         super().__init__()
         self._max_chunks = max_chunks
         self._window_chunks = window_chunks
-        self._prompt_ends: LRUCache[str, None] = LRUCache(max(1, max_chunks))
 
     def add(self, token_range: CheckpointRange) -> None:
         known = self.pop(token_range.hash, token_range)
@@ -28,13 +26,13 @@ class RecentChunks(OrderedDict[str, CheckpointRange]):
         if len(self) > self._max_chunks:
             self.popitem(last=False)
 
-    def mark_prompt_end(self, chunk_hash: str) -> None:
-        """Note the chunk at which a prompt leaves its window. The chunk may be added later."""
-        self._prompt_ends[chunk_hash] = None
+    def take_prefixes(self, prompt_ends: Container[str] = ()) -> list[CheckpointRange]:
+        """Remove and return whole prefixes, the most recent first, without superseded tails and windows.
 
-    def take_prefixes(self) -> list[CheckpointRange]:
-        """Remove and return whole prefixes, the most recent first, without superseded tails and windows."""
+        `prompt_ends` has the hashes of the chunks at which prompts have left their windows.
+        """
         taken: dict[str, CheckpointRange] = {}
+        needed: set[str] = set()
         while self:
             prefix = [self.popitem()[1]]
             if prefix[0].tail and prefix[0].parent in taken:
@@ -44,8 +42,10 @@ class RecentChunks(OrderedDict[str, CheckpointRange]):
             taken |= {chunk.hash: chunk for chunk in reversed(prefix)}
             # The next turn continues from the last window, or from the prompt's if the answer comes back rewritten.
             # A long answer has left more windows between these two.
-            windows, span = [chunk for chunk in prefix if chunk.with_window], self._window_chunks
-            prompt_end = next((at for at, chunk in enumerate(windows) if at and chunk.hash in self._prompt_ends), span)
-            for chunk in windows[span:prompt_end] + windows[prompt_end + span :]:
-                taken[chunk.hash] = replace(chunk, with_window=False)
-        return list(taken.values())
+            windows, span = [chunk.hash for chunk in prefix if chunk.with_window], self._window_chunks
+            prompt_end = next((at for at, digest in enumerate(windows) if at and digest in prompt_ends), span)
+            parts = windows[:1] + windows[prompt_end : prompt_end + 1]
+            for _ in range(span):  # A window may reach back into a prefix that was taken earlier.
+                needed.update(parts)
+                parts = [taken[digest].parent for digest in parts if digest in taken]
+        return [chunk if chunk.hash in needed else replace(chunk, with_window=False) for chunk in taken.values()]

@@ -9,7 +9,7 @@ A purge has three steps (`CacheCleaner._purge`):
 2. Wait for the tenant's running requests and transfers, which can bring chunks back, and clear the tiers again.
 3. Delete the files, and record the purge on the SSD. Only then is it confirmed.
 
-A request from before the purge can still reach this worker afterwards, as a later slice or attempt. It starts the purge
+A request from before the purge can still reach this worker afterwards, as a later attempt. It starts the purge
 again. Such a request is recognized by its age, so no clocks are compared. Later requests are cached as usual.
 """
 

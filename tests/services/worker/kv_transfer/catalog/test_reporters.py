@@ -9,7 +9,7 @@ from segue_worker.kv_transfer.catalog.client import CatalogUnavailableError
 from tests.services.worker.kv_transfer.support.harness import RAM_BYTES
 
 
-@pytest.mark.parametrize("output_start", [0, 300], ids=["new request", "later slice"])
+@pytest.mark.parametrize("output_start", [0, 300], ids=["new request", "resumed request"])
 async def test_a_prompt_counts_as_a_use_although_nothing_is_restored(start_worker, catalog, output_start):
     worker = await start_worker(ram_bytes=RAM_BYTES)
     tail = (await worker.save())[-1].chunk

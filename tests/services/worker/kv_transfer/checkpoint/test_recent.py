@@ -19,7 +19,16 @@ def test_the_latest_prefix_goes_first_with_its_last_two_states_and_the_oldest_is
 def test_windows_of_several_chunks_are_taken_whole():
     recent = RecentChunks(max_chunks=8, window_chunks=2)
     chunks = Model().ranges(random_tokens(8 * 256))
-    recent.mark_prompt_end(chunks[2].hash)
     for chunk in chunks:
         recent.add(replace(chunk, with_window=True))
-    assert [chunk.end // 256 for chunk in recent.take_prefixes() if chunk.with_window] == [2, 3, 7, 8]
+    taken = recent.take_prefixes(prompt_ends={chunks[2].hash})
+    assert [chunk.end // 256 for chunk in taken if chunk.with_window] == [2, 3, 7, 8]
+
+
+def test_a_short_conversation_keeps_the_part_of_its_window_that_a_longer_one_shares():
+    model, recent, system = Model(), RecentChunks(max_chunks=16, window_chunks=3), random_tokens(3 * 256)
+    short, long = (model.ranges([*system, *random_tokens(count * 256, count)]) for count in (1, 8))
+    for chunk in (*short, *long):
+        recent.add(replace(chunk, with_window=True))
+    windows = {chunk.hash for chunk in recent.take_prefixes() if chunk.with_window}
+    assert windows == {chunk.hash for chunk in (*short[-3:], *long[-6:])}

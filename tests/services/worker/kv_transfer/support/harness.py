@@ -82,7 +82,7 @@ class StorageWorker:
             self.checkpointer.enqueue(token_range)
 
     def note_prompt(self, tokens: Sequence[int] = PROMPT, *, output_start: int = 0) -> None:
-        """Admit a request, which with `output_start` is a later slice."""
+        """Admit a request, which with `output_start` is a resumed one."""
         hashes = [token_range.hash for token_range in self.model.ranges(tokens) if not token_range.tail]
         request = GenerationRequest(
             "r", "m", TokenIds(tokens), output_start or len(tokens), 1, tenant_salt=self.model.salt
