@@ -182,14 +182,15 @@ def group_chunking(name: str) -> Chunking:
 
 
 @lru_cache(256)
-def _window_chunks(name: str) -> int:
+def window_chunks(name: str) -> int:
+    """Return how many chunks the window of the opaque group with this name spans, or 0 for any other group."""
     group = parse_group_name(name, ()) if _OPAQUE_NAME.fullmatch(name) else None
     return -(-(group.window or 0) // group.chunking.chunk_tokens) if group else 0
 
 
 def sparse_groups(names: Collection[str]) -> dict[str, int]:
     """Return the sparse ones among a model's group names, each with the number of chunks that its window spans."""
-    spans = {name: span for name in names if (span := _window_chunks(name))}
+    spans = {name: span for name in names if (span := window_chunks(name))}
     return spans if len(spans) < len(names) else {}
 
 

@@ -2,7 +2,8 @@
 
 Each tenant has a *candidate*, the object that it would miss least. GreedyDual-Size-Frequency (Cherkasova, 1998) chooses
 it: an object's priority is `clock + uses * reload cost / size`, computed at its last use. The lowest priority is
-evicted and becomes the tenant's new clock, which ages unused objects.
+evicted and becomes the tenant's new clock, which ages unused objects. The window of a sparse layer group counts as no
+larger than a chunk's full attention. Otherwise it would go long before the chunks that are useless without it.
 
 The victim is the candidate of the tenant that is furthest above its share. Shares are equal, but a tenant's share
 halves with every half-life for which its candidate has been unused:
@@ -25,6 +26,7 @@ from itertools import count
 from typing import Generic, TypeVar
 
 from segue.continuation.keys import ObjectKey
+from segue.continuation.layout import window_chunks
 
 T = TypeVar("T", bound=Hashable)
 
@@ -69,6 +71,7 @@ class _Tenant:
     evictable: _PriorityQueue[ObjectKey] = field(default_factory=_PriorityQueue)
     size: int = 0
     clock: float = 0.0
+    chunk_size: int = 0  # That of its latest object other than a sparse window.
 
 
 class EvictionOrder:
@@ -90,6 +93,8 @@ class EvictionOrder:
         tenant = self._tenants.get(key.owner) or self._tenants.setdefault(key.owner, _Tenant())
         tenant.objects[key] = _Usage(size, used_at)
         tenant.size += size
+        if not window_chunks(key.group):
+            tenant.chunk_size = size
         self.unprotect(key, used_at)
 
     def protect(self, key: ObjectKey, *, is_use: bool = True) -> None:
@@ -105,7 +110,8 @@ class EvictionOrder:
         tenant = self._tenants[key.owner]
         usage = tenant.objects[key]
         usage.used_at = now
-        tenant.evictable.set(key, tenant.clock + usage.uses * self._reload_ms(usage.size) / max(1, usage.size))
+        size = min(usage.size, tenant.chunk_size or usage.size) if window_chunks(key.group) else usage.size
+        tenant.evictable.set(key, tenant.clock + usage.uses * self._reload_ms(size) / max(1, size))
         self._rank_tenant(key.owner)
 
     def remove(self, key: ObjectKey) -> None:

@@ -128,3 +128,19 @@ def test_the_victim_is_unprotected_and_belongs_to_the_largest_tenant(steps: list
             is_protected[target] = action == "protect"
             if action == "use":
                 order.unprotect(target, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("full", "window", "first_victim"),
+    [("full-raw-p256-b100", "w128-raw-p256-b1500", "old"), (GROUP.name, "w128-kv1-d256-float32", "window")],
+    ids=["sparse", "native"],
+)
+def test_a_large_sparse_window_lasts_as_long_as_the_chunks_that_need_it(full, window, first_victim) -> None:
+    order = EvictionOrder(lambda size: 30 + size / SIZE, HALF_LIFE_S)
+    keys = {
+        name: ObjectKey(FINGERPRINT, f"{QUIET:032x}", f"{number:064x}", group, "00" * 32)
+        for number, (name, group) in enumerate({"old": full, "window": window}.items())
+    }
+    order.add(keys["old"], SIZE, 0.0)
+    order.add(keys["window"], 15 * SIZE, 1.0)
+    assert evict(order) == keys[first_victim]
