@@ -27,6 +27,8 @@ from segue_worker.engines.base import CheckpointRange, EngineInfo, ResidencyUpda
 from segue_worker.engines.vllm.host.protocol import PageKeys
 from segue_worker.engines.vllm.job import Job
 
+_BACKFILL_ID = 0  # No job has this id. A failed range's own may mark it as restored, and so as impossible to capture.
+
 
 @dataclass(slots=True, eq=False, repr=False)
 class _Page:
@@ -274,7 +276,7 @@ class PrefixTree:
         page = self._by_hash.get(failed.hash)
         while page:
             if page.hash not in skip:
-                ranges.append(self._announce(page, failed.sequence_id, failed.assignment, failed.owner))
+                ranges.append(self._announce(page, _BACKFILL_ID, failed.assignment, failed.owner))
             page = self._by_hash.get(page.previous_chunk)
         return ranges[::-1]
 

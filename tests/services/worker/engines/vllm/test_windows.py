@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
 
 import pytest
 
@@ -11,6 +12,7 @@ from segue.continuation.layout import STATE_WINDOW
 from segue.controller.protocol import FinishReason
 from segue_worker.engines.base import AdmissionError, CheckpointRange
 from segue_worker.engines.vllm.host import protocol
+from segue_worker.kv_transfer.checkpoint.checkpointer import _NO_SEQUENCE
 from tests.services.worker.engines.driver import Driver, prompt
 from tests.services.worker.engines.vllm.scripted_host import ScriptedHost, make_ready, sampled, scripted
 from tests.services.worker.harness import stored_chain
@@ -90,6 +92,13 @@ async def test_a_state_whose_checkpoint_was_dropped_is_announced_by_the_next_req
     (_, last) = await hybrid.turn(prompt(900))
     hybrid.engine.settle_checkpoint(last, durable=False)
     assert states(await hybrid.turn(prompt(900), cached=800)) == [800]
+
+
+async def test_a_gap_that_a_restored_chunk_reveals_can_be_backfilled_from_the_device(hybrid: Hybrid) -> None:
+    *_, last = await hybrid.turn(prompt(1_300))
+    ranges = hybrid.engine.backfill(replace(last, sequence_id=_NO_SEQUENCE), ())
+    assert (len(ranges), states(ranges)) == (3, [1_200])
+    assert _NO_SEQUENCE not in {token_range.sequence_id for token_range in ranges}  # Those are never captured.
 
 
 async def test_only_boundaries_with_a_state_are_advertised_and_reused(hybrid: Hybrid) -> None:
