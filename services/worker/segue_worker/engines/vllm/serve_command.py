@@ -60,7 +60,9 @@ def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
     words = [word.strip() for word in shlex.split(settings.vllm_args) if not word.isspace()]
     command = list(takewhile(lambda word: not word.startswith("-"), words))
     given = {name: getattr(settings, name) for name in settings.model_fields_set}
-    adopted, written, kept = _model_of(command, settings), {}, []
+    adopted = _model_of(command, settings)
+    written: dict[str, Sequence[str]] = {}
+    kept: list[str] = []
     for flag in _split_flags(words[len(command) :]):
         if (changes := _translate(flag, settings)) is None:
             kept += flag
@@ -70,8 +72,9 @@ def adopt_serve_command(settings: WorkerSettings) -> WorkerSettings:
                 adopted[name], written[name] = value, flag
             elif str(given[name]) != value and name != "served_model_name":
                 _warn(flag, f"the worker's setting {name} is {given[name]}")
+    adopted["vllm_args"] = shlex.join(kept)
     try:
-        return WorkerSettings(**given | adopted | {"vllm_args": shlex.join(kept)})
+        return WorkerSettings(**given | adopted)
     except ValidationError as error:
         found = error.errors()[0]
         problem = found["msg"].removeprefix("Value error, ")

@@ -53,7 +53,8 @@ class PassiveConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         self.cache_manager = kv_cache_manager
 
     def request_finished_all_groups(self, request: Any, block_ids: Sequence[Sequence[int]]) -> tuple[bool, None]:
-        request.block_tables = block_ids
+        # `block_ids` lacks the blocks after the last computed token, which a drafter may have written.
+        request.block_tables = self.cache_manager.get_block_ids(request.request_id)
         self.on_finished(int(request.request_id), block_ids)
         return False, None
 
