@@ -12,7 +12,7 @@ import pytest
 from segue.continuation.tenancy import salt
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import SECRET, eventually, parse_events, running, streamed_text
-from tests.services.ingress.support.models import BOS, END, EOS, byte_level
+from tests.services.ingress.support.models import BOS, CONTEXT, END, EOS, byte_level
 
 TOKENIZER = byte_level()
 
@@ -50,7 +50,7 @@ async def test_chat_response_and_router_request(folder: Path) -> None:
         assert (request.sampling.seed, request.sampling.temperature) == (3, 0.5)
         assert (request.sampling.top_p, request.sampling.presence_penalty) == (1.0, 0.25)
         assert 0 < request.deadline_ms <= 600_000
-        assert request.max_new_tokens == 1_024
+        assert request.max_new_tokens == CONTEXT - len(request.tokens)
         prompt, cached = len(request.tokens), len(request.tokens) // 4 * 2
         assert body["usage"] == {
             "prompt_tokens": prompt,

@@ -146,6 +146,7 @@ def check_model(model: ModelFacts) -> None:
         )
     if model.draft:
         check_model(model.draft)
+        # An MTP head is among the model's own weights, which may not be downloaded yet.
         if model.draft.folder != model.folder and not any(model.draft.folder.glob("*.safetensors")):
             raise unstorable(f"a draft model without safetensors files ({model.draft.folder})", "convert its weights")
     # vLLM's own RoPE fixes its frequencies at start-up. That of transformers follows the longest sequence in a batch.

@@ -46,7 +46,7 @@ def fingerprint(folder: Path, *groups: CacheGroupFacts, **changes) -> str:
         ({"unstorable": ["diffusion decoding"]}, "a model with diffusion decoding"),
         ({"load_format": "dummy"}, "--load-format dummy"),
         ({"draft": replace(MODEL, load_format="dummy")}, "--load-format dummy"),
-        ({"draft": MODEL}, "draft model without safetensors"),
+        ({"draft": replace(MODEL, folder=Path("/models/draft"))}, "draft model without safetensors"),
         ({"config": {"quantization_config_file": "ao.json"}}, "quantization_config_file"),
         ({"in_transformers": True, "ropes": LONG_ROPE, "max_model_len": 4097}, "longrope.*at most 4096"),
         ({"in_transformers": True, "ropes": [{"rope_type": "dynamic"}], "max_model_len": 8193}, "sequence length"),
