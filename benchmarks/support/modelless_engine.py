@@ -65,6 +65,9 @@ class ModellessEngine(PagedEngine):
             ]
         )
 
+    def _wake(self) -> None:
+        """Do nothing, because no job waits for its reservation to grow."""
+
     def _abort(self, assignment: AssignmentId) -> None:
         pass
 
