@@ -288,7 +288,7 @@ async def test_checkpoints_appear_in_the_trace_of_their_request(start_worker, mo
         (256, 32, "published"),
         (0, 256, "already durable"),
         (256, 32, "already durable"),
-        (0, 256, "not resident"),
+        (0, 256, "evicted"),
     ]
     assert [span.attributes["segue.bytes"] > 0 for span in traced] == [True, True, False, False, False]
     assert all(span.parent_id == parent_id and span.end_ns >= span.start_ns for span in traced)
