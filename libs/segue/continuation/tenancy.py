@@ -12,6 +12,7 @@ from blake3 import blake3
 
 from segue.continuation.errors import IdentityError
 from segue.continuation.hashing import derive, to_raw
+from segue.images import DIGEST_BYTES
 
 DEFAULT_TENANT = "default"  # The only tenant of a cluster without API keys.
 SECRET_BYTES = 32
@@ -34,3 +35,8 @@ def salt(tenant: str, secret: bytes) -> str:
 def owner(salt_hex: str) -> str:
     """Return the id, 32 hex digits, under which a tenant's objects are stored, listed and purged."""
     return derive("owner", to_raw(salt_hex, "salt"))[:OWNER_BYTES].hex()
+
+
+def image_digest(salt_hex: str, data: bytes) -> str:
+    """Return the digest, 34 hex digits, of an image's file. Only holders of the tenant's salt can compute it."""
+    return blake3(data, key=derive("image", to_raw(salt_hex, "salt"))).hexdigest(DIGEST_BYTES)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from datetime import date
 from pathlib import Path
 from typing import Literal
@@ -17,11 +17,14 @@ from typing import Literal
 from google.protobuf.message import DecodeError
 
 from segue.contracts.v1 import registration_pb2
+from segue.images import ImageRule
 from segue.models.errors import ModelFilesError, NoTokenizerError
 
 TOKENIZER = "tokenizer.json"
 CHAT_TEMPLATE = "chat_template.jinja"
 TOOL_TEMPLATE = "additional_chat_templates/tool_use.jinja"
+IMAGES = "segue_images.json"
+"""The model's `ImageRule` as a JSON object, or as a string the reason for having none. No folder supplies it."""
 OVERRIDES = "segue.json"
 """The worker's settings that concern text, as a JSON object. It is never read from a model's folder."""
 
@@ -59,8 +62,10 @@ _MAX_FILE_BYTES = {
     "generation_config.json": _MAX_CONFIG_BYTES,
     CHAT_TEMPLATE: MAX_TEMPLATE_BYTES,
     TOOL_TEMPLATE: MAX_TEMPLATE_BYTES,
+    IMAGES: _MAX_CONFIG_BYTES,
     OVERRIDES: _MAX_CONFIG_BYTES,
 }
+_GENERATED = (IMAGES, OVERRIDES)
 _PIECE_BYTES = 1 << 20
 
 
@@ -71,7 +76,7 @@ class Bundle:
     Attributes:
         data: A serialized `segue.v1.Bundle`.
         digest: The digest of `data`.
-        tokenizer: The digest of tokenizer.json. Token ids are valid only where this is equal.
+        tokenizer: The files' `tokenizer_digest`. Token ids are valid only where this is equal.
         aliases: The aliases in `data`. The catalog lists them, so that an ingress resolves them without loading it.
     """
 
@@ -84,6 +89,12 @@ class Bundle:
 def digest_of(data: bytes | bytearray) -> str:
     """Return the SHA-256 hash in hex, as `sha256sum` prints it."""
     return hashlib.sha256(data).hexdigest()
+
+
+def tokenizer_digest(files: Mapping[str, bytes]) -> str:
+    """Return the digest of the files that give token ids their meaning: tokenizer.json, and any rule for images."""
+    rule = files.get(IMAGES, b"")
+    return digest_of(files.get(TOKENIZER, b"") + (rule if rule.startswith(b"{") else b""))
 
 
 def pieces_of(data: bytes) -> Iterator[bytes]:
@@ -99,17 +110,19 @@ def read_bundle(
     tokenizer: Path | None = None,
     aliases: Iterable[str] = (),
     default_chat_template_kwargs: Mapping[str, object] | None = None,
+    images: ImageRule | str = "",
 ) -> Bundle:
     """Pack the files of a Hugging Face model folder, and the worker's settings of the same names.
 
-    `chat_template` replaces all of the model's own templates, and `tokenizer` its tokenizer.json.
+    `chat_template` replaces all of the model's own templates, and `tokenizer` its tokenizer.json. `images` is the
+    engine's rule for images, or the reason why it has none.
 
     Raises:
         ModelFilesError: If there is no tokenizer.json, or a file is unreadable or too large.
     """
     if not folder.is_dir():
         raise ModelFilesError(f"{folder} does not exist", "Give the folder of a Hugging Face model")
-    paths = {name: folder / name for name in _MAX_FILE_BYTES if name != OVERRIDES and (folder / name).is_file()}
+    paths = {name: folder / name for name in _MAX_FILE_BYTES if name not in _GENERATED and (folder / name).is_file()}
     if tokenizer is not None:
         paths[TOKENIZER] = tokenizer
     if TOKENIZER not in paths:
@@ -127,6 +140,8 @@ def read_bundle(
     }
     if overrides := {name: value for name, value in settings.items() if value}:
         files[OVERRIDES] = json.dumps(overrides, default=date.isoformat).encode()
+    if images:
+        files[IMAGES] = json.dumps(images, default=asdict, sort_keys=True).encode()
     bundle = replace(pack(files), aliases=aliases)
     _check_size(f"the tokenizer and configuration in {folder}", len(bundle.data), MAX_BUNDLE_BYTES)
     return bundle
@@ -138,7 +153,7 @@ def pack(files: Mapping[str, bytes]) -> Bundle:
     for name in sorted(files):
         message.files.add(name=name, content=files[name])
     data = message.SerializeToString(deterministic=True)
-    return Bundle(data, digest_of(data), digest_of(files.get(TOKENIZER, b"")))
+    return Bundle(data, digest_of(data), tokenizer_digest(files))
 
 
 def unpack(data: bytes | bytearray) -> dict[str, bytes]:

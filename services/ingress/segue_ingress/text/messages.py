@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from segue.images import Image
 from segue.token_ids import TokenIds
 from segue_ingress.tools.constraints import JsonSchema
 
@@ -44,6 +45,8 @@ class Message:
     """The call that a `tool` message answers."""
     reasoning: str | None = None
     name: str | None = None
+    parts: tuple[str | Image, ...] = ()
+    """The content parts of a message with images, which the template receives in place of `content`, their text."""
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,6 @@ Only `tokenizer.json` is required. `tokenizer_config.json`, `chat_template.jinja
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -16,7 +15,15 @@ from typing import Any, get_args
 
 from tokenizers import Tokenizer
 
-from segue.models.bundle import CHAT_TEMPLATE, MAX_TEMPLATE_BYTES, OVERRIDES, TOKENIZER, TOOL_TEMPLATE, ToolCallParser
+from segue.models.bundle import (
+    CHAT_TEMPLATE,
+    MAX_TEMPLATE_BYTES,
+    OVERRIDES,
+    TOKENIZER,
+    TOOL_TEMPLATE,
+    ToolCallParser,
+    tokenizer_digest,
+)
 from segue.models.template_variables import SPECIAL_TOKENS
 
 GEMMA_TEMPLATE = Path(__file__).parent / "templates" / "gemma3.jinja"
@@ -97,7 +104,7 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
         chat_template=templates.get("default"),
         tool_template=templates.get("tool_use"),
         sampling_defaults=_sampling_defaults(generation_config),
-        tokenizer_digest=hashlib.sha256(files[TOKENIZER]).digest(),
+        tokenizer_digest=bytes.fromhex(tokenizer_digest(files)),
         template_date=date.fromisoformat(day) if (day := overrides.get("chat_template_date")) else None,
         template_kwargs=dict(overrides.get("default_chat_template_kwargs", {})),
         tool_call_parser=overrides.get("tool_call_parser"),
