@@ -40,6 +40,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import segue
 import segue_worker
 from segue.controller.protocol import FinishReason, PromptLogprobs, Sampling, TokenLogprobs
+from segue.images import ImageRule
 from segue.token_ids import TOKEN_BYTES, TokenIds
 from segue_worker.engines.vllm.host.needs import BlockNeeds
 
@@ -145,6 +146,7 @@ class Ready:
     Attributes:
         block_size: Tokens per page.
         total_blocks: Usable blocks in the one pool that all layer groups share.
+        images: The rule for images, which was checked against the model's processor, or why the model is text-only.
     """
 
     model: ModelDescription
@@ -155,6 +157,7 @@ class Ready:
     vocab_size: int
     max_num_seqs: int
     max_num_batched_tokens: int
+    images: ImageRule | str = "it has no vision encoder"
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,6 +226,9 @@ class Submit:
         shared_tokens: The prefix that other workers have computed too. Prefill leaves windows at its end.
         keys: The keys of the input's first pages. The host computes only those that follow.
         output_tokens: The new tokens that are reserved, or None for all. After them, the job waits for a `Grow`.
+        pinned_tokens: The prefix that the worker has pinned or restored. If vLLM cannot reuse it after all, and would
+            need an image that `images` lacks, the job ends with an error that can be retried.
+        images: By digest, the file of every image whose run ends after `pinned_tokens`.
     """
 
     job: int
@@ -236,6 +242,8 @@ class Submit:
     shared_tokens: int = 0
     keys: Sequence[bytes] = field(default=(), repr=False)
     output_tokens: int | None = None
+    pinned_tokens: int = 0
+    images: Mapping[str, bytes] = field(default_factory=dict, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
