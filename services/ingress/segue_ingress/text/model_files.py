@@ -15,8 +15,10 @@ from typing import Any, get_args
 
 from tokenizers import Tokenizer
 
+from segue.images import MAX_SIDE, ImageRule
 from segue.models.bundle import (
     CHAT_TEMPLATE,
+    IMAGES,
     MAX_TEMPLATE_BYTES,
     OVERRIDES,
     TOKENIZER,
@@ -28,6 +30,7 @@ from segue.models.template_variables import SPECIAL_TOKENS
 
 GEMMA_TEMPLATE = Path(__file__).parent / "templates" / "gemma3.jinja"
 _MAX_EOS_IDS = 256
+_MAX_IMAGE_TEXT = 600  # The characters of a marker, or of the reason for having no rule.
 _SAMPLING_RANGES: dict[str, tuple[type[float], float, float]] = {
     "temperature": (float, 0, 100),
     "top_p": (float, 0, 1),
@@ -64,6 +67,8 @@ class ModelFiles:
     """The operator's defaults for the variables of templates."""
     tool_call_parser: str | None = None
     """The operator's choice among the keys of `CALL_FORMATS` and `generic`, or None to detect the format."""
+    images: ImageRule | str = "its engine takes only text"
+    """The rule for images, or the reason why the model is text-only."""
 
 
 def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
@@ -108,7 +113,23 @@ def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
         template_date=date.fromisoformat(day) if (day := overrides.get("chat_template_date")) else None,
         template_kwargs=dict(overrides.get("default_chat_template_kwargs", {})),
         tool_call_parser=overrides.get("tool_call_parser"),
+        images=_parse_images(files[IMAGES]) if IMAGES in files else ModelFiles.images,
     )
+
+
+def _parse_images(content: bytes) -> ImageRule | str:
+    """Return the workers' rule or reason. An unusable rule leaves the model text-only."""
+    try:
+        if isinstance(given := json.loads(content), str):
+            return given[:_MAX_IMAGE_TEXT].encode(errors="replace").decode() or ModelFiles.images
+        rule = ImageRule(**given)
+        # The ingress's own process applies the rule. With such settings, it takes constant time and cannot overflow.
+        is_bounded = all(type(value) is int and 0 < value < 1 << 31 for value in rule.settings.values())
+        if is_bounded and 1 < len(rule.marker.encode()) <= _MAX_IMAGE_TEXT and rule.tokens(MAX_SIDE, MAX_SIDE):
+            return rule
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        pass
+    return "this ingress does not understand the workers' rule for images: upgrade it"
 
 
 def _parse_json(files: Mapping[str, bytes], name: str) -> dict[str, Any]:

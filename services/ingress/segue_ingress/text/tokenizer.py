@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from tokenizers import AddedToken
 
+from segue.images import ImageRule
 from segue.token_ids import TokenIds
 from segue_ingress.errors import ApiError, bad_request
 from segue_ingress.limits import PromptMeter
@@ -94,6 +95,8 @@ class ModelTokenizer:
         stop_ids: The ids that end a completion.
         chat_stop_ids: The ids that end a chat turn.
         split_pattern: Matches the special tokens before which a text can be split without changing its token ids.
+        image_rule: How the model shows images, or None if it is text-only.
+        text_only_reason: Why there is no `image_rule`, as a clause. It is empty if there is one.
         runner: Receives a step, its arguments and whether it is small.
     """
 
@@ -109,6 +112,8 @@ class ModelTokenizer:
     stop_ids: tuple[int, ...]
     chat_stop_ids: tuple[int, ...]
     split_pattern: re.Pattern[str] | None
+    image_rule: ImageRule | None
+    text_only_reason: str
     runner: Callable[[Callable[..., Any], tuple[object, ...], bool], Awaitable[Any]]
 
     async def run(self, step: Callable[..., T], *arguments: object, small: bool) -> T:
@@ -200,6 +205,7 @@ class LocalTokenizer(ModelTokenizer):
         call_format = self.template.call_format if self.template else "hermes"
         turn_end_ids |= {i for i, token in added.items() if token.content in CALL_FORMATS[call_format].turn_ends}
         vocabulary = self.backend.get_vocab()
+        images = files.images
         super().__init__(
             digest=files.tokenizer_digest,
             vocab_size=len(vocabulary),
@@ -213,6 +219,8 @@ class LocalTokenizer(ModelTokenizer):
             stop_ids=tuple(sorted(files.eos_ids)),
             chat_stop_ids=tuple(sorted(files.eos_ids | turn_end_ids)),
             split_pattern=_split_pattern([added[i] for i in sorted(added)]),
+            image_rule=None if isinstance(images, str) else images,
+            text_only_reason=images if isinstance(images, str) else "",
             runner=self._run_here,
         )
         call = ToolCall("123456789", "probe", '{"x": "probe-call"}')
