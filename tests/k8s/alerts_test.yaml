@@ -54,8 +54,8 @@ tests:
       - {series: 'segue_ingress_model_requests_in_flight{model_name="idle"}', values: 0x30}
       - {series: 'segue_ingress_model_requests_in_flight{model_name="abandoned"}', values: 1 0x30}
       - {series: 'segue_ingress_model_requests_in_flight{model_name="started"}', values: 5x30}
-      - {series: 'segue_worker_queue_seconds{model_name="started", instance="new"}', values: _x22 0x10}
-      - {series: 'segue_worker_registered{instance="new"}', values: _x22 1x10}
+      - {series: 'segue_worker_queue_seconds{model_name="started", instance="new"}', values: _x4 0x30}
+      - {series: 'segue_worker_registered{instance="new"}', values: _x4 1x30}
       - {series: 'segue_worker_queue_seconds{model_name="held", instance="drained"}', values: 0x30}
       - {series: 'segue_worker_registered{instance="drained"}', values: 0x30}
       - {series: 'segue_router_uncovered', values: 1x24 0x10}
@@ -64,17 +64,17 @@ tests:
       - {series: 'segue_ingress_model_requests_in_flight{namespace="good", model_name="second-name"}', values: 5x30}
       - {series: 'segue_router_uncovered{namespace="good"}', values: 0x30}
     alert_rule_test:
-      - {alertname: SegueModelHasNoWorkers, eval_time: 24m}
+      - {alertname: SegueModelHasNoWorkers, eval_time: 5m}
       - alertname: SegueModelHasNoWorkers
-        eval_time: 27m
+        eval_time: 8m
         exp_alerts:
           - exp_labels: {severity: critical, model_name: held}
             exp_annotations:
-              summary: A model has had requests but no worker for 25 minutes.
+              summary: A model has requests but no worker.
               runbook: docs/runbook.md#seguemodelhasnoworkers
           - exp_labels: {severity: critical, namespace: fail, model_name: shed}
             exp_annotations:
-              summary: A model has had requests but no worker for 25 minutes.
+              summary: A model has requests but no worker.
               runbook: docs/runbook.md#seguemodelhasnoworkers
   - interval: 1m
     input_series:

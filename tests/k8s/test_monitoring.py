@@ -7,7 +7,8 @@ import re
 import pytest
 import yaml
 
-from tests.k8s.rendering import preset
+from k8s.render import render
+from tests.k8s.rendering import Rendering, preset
 from tests.support.paths import REPO_ROOT
 from tests.support.prometheus import ALERTS, DASHBOARD, alert_rules, needs_prometheus, promtool
 
@@ -39,3 +40,12 @@ def test_production_ships_the_alerts_and_the_dashboard() -> None:
     assert rule["spec"] == yaml.safe_load(ALERTS.read_text()), "run `make manifests`"
     dashboard = rendering.find("ConfigMap", "segue-grafana-dashboard")
     assert dashboard and dashboard["data"] == {"segue.json": DASHBOARD.read_text()}
+
+
+def test_the_alert_for_a_model_without_workers_allows_for_a_cold_start_only_with_scaling_to_zero() -> None:
+    rendering = Rendering(render("production", {"models": {"qwen": {"scaling": {"min": 0}}}}))
+    (rule,) = rendering.of_kind("PrometheusRule")
+    waits = {
+        alert["alert"]: alert["for"] for group in rule["spec"]["groups"] for alert in group["rules"] if "for" in alert
+    }
+    assert (waits["SegueModelHasNoWorkers"], alert_rules()["SegueModelHasNoWorkers"]["for"]) == ("25m", "6m")

@@ -35,10 +35,10 @@ groups:
           )
             unless on (namespace, model_name) (segue_worker_queue_seconds and ignoring (model_name) segue_worker_registered == 1)
             and on (namespace) (max_over_time(segue_router_uncovered[5m]) > 0 or increase(segue_router_uncovered_refused_total[5m]) > 0)
-        for: 25m
+        for: 6m  # The chart allows for a cold start here if a model scales to zero.
         labels: {severity: critical}
         annotations:
-          summary: A model has had requests but no worker for 25 minutes.
+          summary: A model has requests but no worker.
           runbook: docs/runbook.md#seguemodelhasnoworkers
       - alert: SegueOverloaded
         expr: >-

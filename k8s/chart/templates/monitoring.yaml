@@ -17,7 +17,11 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata: {{- include "segue.monitoring.metadata" . | nindent 2 }}
-spec: {{- regexReplaceAll "\n+" (.Files.Get "files/alerts.yaml") "\n" | trim | nindent 2 }}
+{{- $alerts := .Files.Get "files/alerts.yaml" }}
+{{- range include "segue.models" . | mustFromJson }}
+{{- if and .autoscaled (not .scaling.min) }}{{ $alerts = replace "for: 6m  #" "for: 25m  #" $alerts }}{{ end }}
+{{- end }}
+spec: {{- regexReplaceAll "\n+" $alerts "\n" | trim | nindent 2 }}
 ---
 # Grafana's sidecar loads the ConfigMaps that have this label.
 apiVersion: v1
