@@ -34,7 +34,10 @@ _ALIAS = re.compile(r"[!-)+-~]{1,255}\*?|\*")  # Printable ASCII, with an asteri
 
 
 def default_host_memory_bytes() -> int:
-    """Return what the RAM tier and transfers would take together now, if `ram_bytes` is not set."""
+    """Return the default bytes of the RAM tier and transfer buffers together, which apply if `ram_bytes` is not set.
+
+    That is half of what the container's memory limit leaves now or, without a limit, a part of the machine's memory.
+    """
     free = machine.memory_below_limit()
     return machine.physical_memory() // _MACHINE_SHARE if free is None else free // 2
 

@@ -184,7 +184,10 @@ class TenantShares:
         self.headroom_tokens += self._headroom(state)
 
     def _headroom(self, state: AssignmentState) -> int:
-        """Each answer gets room for its next growth. A long one tends to go on for long, and gets more."""
+        """Return the tokens of KV cache that admission keeps free so that this answer can grow.
+
+        That is half a step of growth, or a part of the answer's length, because a long answer tends to go on for long.
+        """
         expected = (state.first_index + state.reserved_tokens) // _OUTPUT_PER_HEADROOM_TOKEN
         return min(max(self._knobs.growth_tokens // 2, expected), state.max_tokens - state.reserved_tokens)
 
