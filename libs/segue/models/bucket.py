@@ -2,14 +2,17 @@
 
 Objects can be replaced, so every start lists them. Their names and ETags name the local folder,
 `cache_dir/s3/SOURCE/VERSION`, and each read demands the listed ETag. A folder therefore matches one listing.
+A process holds a shared lock on its version until it exits, so that no other deletes the files that it is loading.
 """
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
+import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -31,7 +34,7 @@ _MAX_LISTED_OBJECTS = 100_000
 
 
 class BucketRepository(Repository):
-    """The objects under a prefix. Creating it lists them, and deletes the downloads of their earlier versions.
+    """The objects under a prefix. Creating it lists them.
 
     Args:
         model: The bucket and the prefix.
@@ -44,17 +47,19 @@ class BucketRepository(Repository):
     """
 
     def __init__(self, model: BucketModel, store: S3Config, cache_dir: Path, wait_s: float) -> None:
-        self.name, self._wait_s = str(model), wait_s
+        self.name, self._wait_s = str(model), wait_s  # Errors of the listing need the name.
         self._client = S3Client(
             replace(store, bucket=model.bucket), connections=_CONNECTIONS, timeout_s=_IDLE_TIMEOUT_S
         )
         self._readers = DaemonExecutor(_CONNECTIONS, "read-model")
         self._objects = self._list(model.prefix)
-        self.sizes = {name: item.size for name, item in self._objects.items()}
-        versions = cache_dir / "s3" / _digest(self.name)
-        self.folder = versions / _digest([(name, item.size, item.etag) for name, item in self._objects.items()])
-        for old in set(versions.glob("*")) - {self.folder}:
-            shutil.rmtree(old, ignore_errors=True)
+        version = _digest([(name, item.size, item.etag) for name, item in self._objects.items()])
+        sizes = {name: item.size for name, item in self._objects.items()}
+        super().__init__(self.name, cache_dir / "s3" / _digest(self.name) / version, sizes)
+        with suppress(OSError):  # The first download explains a folder that cannot be written.
+            self.folder.parent.mkdir(parents=True, exist_ok=True)
+            self._lease = os.open(self.folder.with_suffix(".lease"), os.O_RDONLY | os.O_CREAT, 0o666)
+            fcntl.flock(self._lease, fcntl.LOCK_SH)  # This waits only while another process deletes the version.
 
     def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
         def download(file: Path) -> None:
@@ -64,6 +69,18 @@ class BucketRepository(Repository):
                 pass
 
         build_once(self.folder / name, download)
+
+    def make_room(self, needed_bytes: int) -> None:
+        """Delete this prefix's earlier versions, and then the oldest models of other prefixes until the weights fit."""
+        versions = self.folder.parent
+        by_age = sorted(
+            versions.parent.glob("*/*.lease"), key=lambda file: (file.parent != versions, file.stat().st_mtime)
+        )
+        for file in by_age:
+            if file.parent == versions or shutil.disk_usage(versions).free < needed_bytes:
+                with suppress(OSError), file.open() as lease:
+                    fcntl.flock(lease, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    shutil.rmtree(file.with_suffix(""))
 
     def finish(self) -> None:
         self._readers.shutdown()

@@ -29,7 +29,7 @@ from tqdm import tqdm
 
 from segue.models.errors import ModelFilesError, ModelMissingError, SourceOutageError, SourceUnreachableError
 from segue.models.reference import HubModel
-from segue.models.repository import CONFIG, STALL_TIMEOUT_S, WEIGHTS, WEIGHTS_INDEX, Repository, retry
+from segue.models.repository import CONFIG, STALL_TIMEOUT_S, WEIGHTS, WEIGHTS_INDEX, LocalRepository, Repository, retry
 
 T = TypeVar("T")
 
@@ -52,13 +52,13 @@ def open_hub(model: HubModel, cache_dir: Path, wait_s: float, required: set[str]
     """
     link = cache_dir / str(model).replace("/", "--")
     # The link is published last, so it never leads to only some of the small files.
-    linked = Repository.local(str(model), link.resolve())
+    linked = LocalRepository(str(model), link.resolve())
     if required <= linked.sizes.keys() and (not needs_weights or _has_weights(linked)):
         return linked
     with _explained_errors(model):
         # Another program, such as `hf download`, may have left a copy. If it has the weights, it has the small files.
         if isinstance(config := try_to_load_from_cache(model.repository, CONFIG, revision=model.revision), str):
-            cached = Repository.local(str(model), Path(config).parent)
+            cached = LocalRepository(str(model), Path(config).parent)
             if required <= cached.sizes.keys() and _has_weights(cached):
                 _publish(link, cached.folder)
                 return cached

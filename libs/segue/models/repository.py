@@ -9,6 +9,7 @@ import json
 import random
 import re
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -63,8 +64,8 @@ def is_shard(name: str) -> bool:
 
 
 @dataclass
-class Repository:
-    """A model's files. This class is for a local folder, which has them all, and its subclasses download them.
+class Repository(ABC):
+    """The files of one version of a model, and the local folder into which they are fetched.
 
     Attributes:
         name: The model as the operator named it, for messages.
@@ -76,18 +77,13 @@ class Repository:
     folder: Path
     sizes: Mapping[str, int]
 
-    @staticmethod
-    def local(name: str, folder: Path) -> Repository:
-        """List a folder, which need not exist."""
-        files = (file for file in folder.glob("*") if file.is_file())
-        return Repository(name, folder, {file.name: file.stat().st_size for file in files})
-
+    @abstractmethod
     def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
-        """Put a file into `folder`, unless it is there. Any thread may call this, and any may call `on_bytes`.
+        """Download one file into `folder`, unless it is there already. Several threads may fetch at once.
 
         Args:
-            name: One of `sizes`.
-            on_bytes: Receives the number of bytes that have arrived since its last call.
+            name: The file's path, which must be a key of `sizes`.
+            on_bytes: Receives, on any thread, the number of bytes that have arrived since its last call.
 
         Raises:
             ModelError: If the file cannot be downloaded or stored.
@@ -101,7 +97,10 @@ class Repository:
             return min(self.sizes[name], sum(file.stat().st_blocks * 512 for file in self._other_copies(name)))
         return 0
 
-    def finish(self) -> None:
+    def make_room(self, needed_bytes: int) -> None:  # noqa: B027 - optional
+        """Delete earlier downloads that no process uses, before `needed_bytes` of weights are fetched."""
+
+    def finish(self) -> None:  # noqa: B027 - optional
         """Note that `folder` now has every file that the engine needs."""
 
     def shards(self) -> dict[str, int]:
@@ -146,6 +145,16 @@ class Repository:
             raise ModelFilesError(
                 f"{WEIGHTS_INDEX} of model '{self.name}' is invalid ({error!r})", "Replace it with the original"
             ) from error
+
+
+class LocalRepository(Repository):
+    """A folder that has all of its files already. One that does not exist has none."""
+
+    def __init__(self, name: str, folder: Path) -> None:
+        super().__init__(name, folder, {file.name: file.stat().st_size for file in folder.glob("*") if file.is_file()})
+
+    def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
+        """Do nothing, because the file is there."""
 
 
 def retry(call: Callable[[], T], wait_s: float) -> T:

@@ -17,10 +17,15 @@ _GIB = 1 << 30
 
 
 def check_room(repository: Repository, shards: Mapping[str, int], max_bytes: int | None) -> None:
-    """Raise `ModelFilesError` if the missing shards exceed the disk's free space, or all shards exceed `max_bytes`."""
+    """Make room for the missing shards, by their bytes in `shards`.
+
+    Raises:
+        ModelFilesError: If they still exceed the disk's free space, or all shards exceed `max_bytes`.
+    """
     folder, total = repository.folder, sum(shards.values())
     if not (missing := sum(size - repository.stored_bytes(name) for name, size in shards.items())):
         return
+    repository.make_room(missing)
     room = shutil.disk_usage(folder).free + total - missing
     room = room if max_bytes is None else max(0, min(room, max_bytes))
     if total > room:

@@ -15,7 +15,7 @@ from segue.models.atomic import build_once
 from segue.models.bundle import TOKENIZER
 from segue.models.errors import ModelFilesError, ModelMissingError, NoTokenizerError
 from segue.models.reference import BucketModel, HubModel
-from segue.models.repository import CONFIG, METADATA_FILES, Progress, Repository, is_shard
+from segue.models.repository import CONFIG, METADATA_FILES, LocalRepository, Progress, Repository, is_shard
 from segue.s3.settings import S3Config
 from segue.service.logs import get_logger
 from segue_worker.models.content import read_header, weights_identity
@@ -101,9 +101,9 @@ def open_model(
     looks_local = model.startswith((".", "/", "~"))
     repository: Repository
     if model == "tiny":
-        repository = Repository.local(model, build_once(cache_dir / _TINY_FOLDER, _build_tiny, progress))
+        repository = LocalRepository(model, build_once(cache_dir / _TINY_FOLDER, _build_tiny, progress))
     elif path.is_dir():
-        repository = Repository.local(model, path.resolve())
+        repository = LocalRepository(model, path.resolve())
     elif path.is_file() or path.suffix == ".gguf":
         raise ModelFilesError(
             f"model {model!r}: GGUF and other single files are not supported",

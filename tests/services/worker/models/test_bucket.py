@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import uuid
 from collections.abc import Mapping
@@ -14,6 +15,7 @@ import pytest
 
 from segue.backoff import Backoff
 from segue.models.errors import ModelFilesError, ModelMissingError, SourceOutageError
+from segue.models.repository import WEIGHTS_INDEX
 from segue.s3.client import Download, ListedObject, S3Client
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.models import prepare, served_name
@@ -49,6 +51,13 @@ class Source:
 
     async def fetch(self, proxy: FaultProxy | None = None, **settings: Any) -> Path:
         return await fetch_weights(await self.open(proxy, **settings))
+
+    async def fetch_and_exit(self) -> Path:
+        """Fetch the model, and then give up its lease as the end of the process would."""
+        model = await self.open()
+        await fetch_weights(model)
+        os.close(model.repository._lease)
+        return model.path
 
     def local_shards(self) -> list[Path]:
         return list(self.cache_dir.rglob("*.safetensors"))
@@ -125,10 +134,10 @@ async def test_a_silent_store_is_given_up_and_leaves_no_shard(source: Source) ->
 
 
 async def test_a_changed_object_is_noticed(source: Source) -> None:
-    old = await source.fetch()
+    old = await source.fetch_and_exit()
     weights = weights_identity(old)
     source.put({"README.md": b"no part of the model"})
-    assert await source.fetch() == old
+    assert await source.fetch_and_exit() == old
 
     source.put({"1.safetensors": shard("tensorX", 200_000)})
     model = await source.open()
@@ -138,6 +147,28 @@ async def test_a_changed_object_is_noticed(source: Source) -> None:
         await fetch_weights(model)
     await until(lambda: len(source.local_shards()) == 2)
     assert weights_identity(await source.fetch()) != weights
+
+
+async def test_a_version_is_kept_while_it_is_in_use(source: Source) -> None:
+    old = await source.fetch()
+    source.put({"1.safetensors": shard("tensorX", 200_000)})
+    assert await source.fetch() != old and contents(old) == FILES
+
+
+async def test_an_unusable_upload_does_not_cost_the_working_copy(source: Source) -> None:
+    old = await source.fetch_and_exit()
+    source.put({WEIGHTS_INDEX: b'{"weight_map": {"a": "later.safetensors"}}'})
+    with pytest.raises(ModelFilesError, match="lacks the shard"):
+        await source.open()
+    assert contents(old) == FILES
+
+
+async def test_other_models_are_deleted_only_to_make_room(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
+    oldest, other = [await Source(source.server, source.cache_dir).fetch_and_exit() for _ in range(2)]
+    os.utime(oldest.with_suffix(".lease"), (0, 0))
+    assert oldest.exists()
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=0 if oldest.exists() else 1 << 30))
+    assert contents(await source.fetch()) == contents(other) == FILES and not oldest.exists()
 
 
 async def test_a_shard_that_is_truncated_in_the_bucket_is_named_at_every_start(source: Source) -> None:

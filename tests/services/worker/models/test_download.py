@@ -31,13 +31,15 @@ def load(folder: Path, files: Mapping[str, bytes | None]) -> Path:
     return resolve(str(folder), folder.parent / "cache", lambda *_: None)
 
 
-def repository_that(folder: Path, before_fetch: Callable[[str], object]) -> Repository:
+def repository_that(
+    folder: Path, before_fetch: Callable[[str], object] = lambda _: None, sizes: dict[str, int] = SHARDS
+) -> Repository:
     class Scripted(Repository):
         def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
             before_fetch(name)
             (folder / name).write_bytes(FILES[name])
 
-    return Scripted("model", folder, SHARDS)
+    return Scripted("model", folder, sizes)
 
 
 @pytest.mark.parametrize("files", [FILES, {"config.json": b"{}", "tokenizer.json": b"{}", WEIGHTS: shard("a")}])
@@ -77,7 +79,7 @@ def test_incomplete_weights_are_named_before_an_engine_starts(
 def test_an_index_cannot_name_code_or_another_folder(tmp_path: Path, name: str) -> None:
     (tmp_path / WEIGHTS_INDEX).write_text(json.dumps({"weight_map": {"a": name}}))
     with pytest.raises(ModelFilesError, match="lacks the shard"):
-        Repository("model", tmp_path, {WEIGHTS_INDEX: 1, name: 1}).shards()
+        repository_that(tmp_path, sizes={WEIGHTS_INDEX: 1, name: 1}).shards()
 
 
 def test_shards_are_fetched_at_the_same_time(tmp_path: Path) -> None:
@@ -109,7 +111,7 @@ def test_only_missing_shards_need_free_space_but_all_count_against_a_limit(
 ) -> None:
     monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=3 << 30))
     shards = {"0.safetensors": 2 << 30, "1.safetensors": 2 << 30}
-    repository = Repository("model", tmp_path, shards)
+    repository = repository_that(tmp_path, sizes=shards)
     with pytest.raises(ModelFilesError, match=r"take 4\.0 GiB, but there is room for 3\.0 GiB.*disk\.modelGiB"):
         check_room(repository, shards, None)
     (tmp_path / "0.safetensors").touch()
