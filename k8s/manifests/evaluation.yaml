@@ -376,6 +376,7 @@ data:
           "Action": ["s3:PutObject"],
           "Resource": [
             "arn:aws:s3:::BUCKET/responses/*",
+            "arn:aws:s3:::BUCKET/images/*",
             "arn:aws:s3:::BUCKET/journals/*",
             "arn:aws:s3:::BUCKET/decisions/*",
             "arn:aws:s3:::BUCKET/models/*",
@@ -441,6 +442,12 @@ data:
           "Effect": "Allow",
           "Action": ["s3:GetObject", "s3:PutObject", "s3:AbortMultipartUpload"],
           "Resource": ["arn:aws:s3:::BUCKET/v1/*", "arn:aws:s3:::BUCKET/probe/*"]
+        },
+        {
+          "Sid": "ReadImages",
+          "Effect": "Allow",
+          "Action": ["s3:GetObject"],
+          "Resource": ["arn:aws:s3:::BUCKET/images/*"]
         },
         {
           "Sid": "ReadModels",
@@ -665,6 +672,7 @@ spec:
             - {name: SEGUE_CATALOG_TLS_CA_FILE, value: "/etc/segue/tls/ca.crt"}
             - {name: SEGUE_CATALOG_TLS_CERT_FILE, value: "/etc/segue/tls/tls.crt"}
             - {name: SEGUE_CATALOG_TLS_KEY_FILE, value: "/etc/segue/tls/tls.key"}
+            - {name: SEGUE_CATALOG_UNSTORED_IMAGE_BYTES, value: "256MiB"}
           resources:
             limits:
               cpu: 1
@@ -1220,7 +1228,7 @@ spec:
         app.kubernetes.io/part-of: segue
         app.kubernetes.io/name: segue-minio
       annotations:
-        segue/setup-checksum: d26143f1fceb76cfe93f1f713f64813a1ad20cda74ef650b0825a35502cc3b85
+        segue/setup-checksum: b093cf2e3463d197fbc9eb4adbe723550438c144317321bcb5874ef11f695c89
     spec:
       automountServiceAccountToken: false
       # Service links would inject SEGUE_* variables that look like settings.

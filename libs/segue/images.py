@@ -29,6 +29,8 @@ MAX_IMAGES = 100
 """The most images in one prompt."""
 DIGEST_BYTES = 17
 IMAGES_PREFIX = "images/"
+KEEP_IMAGES_INTERVAL_S = 3_600
+"""How long an ingress may rely on an answer of the catalog's KeepImages."""
 
 # Six ids of 28 bits hold the digest, and 16 bits each for the width and the height. The top four bits mark the ids.
 _ID_BITS, _SPELLING_IDS = 28, 6

@@ -9,7 +9,7 @@ import http.client
 import ssl
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from itertools import islice
@@ -61,9 +61,10 @@ _DENIED_CODES = (
 
 @dataclass(frozen=True, slots=True)
 class ObjectStat:
-    """An object's size in bytes."""
+    """An object's size in bytes, and the Unix time of its last write by the store's clock."""
 
     size: int
+    modified_ms: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +175,7 @@ class S3Client:
     def stat(self, key: str) -> ObjectStat | None:
         """Return an object's size, or None if it does not exist."""
         head = self._request(lambda: self._minio.stat_object(self._bucket, key), *_NOT_FOUND_CODES)
-        return None if head is None else ObjectStat(head.size or 0)
+        return None if head is None else ObjectStat(head.size or 0, _unix_ms(head.last_modified))
 
     def download(self, key: str, offset: int = 0, length: int = 0, *, etag: str = "") -> Download | None:
         """Start reading an object, or return None if it does not exist, or has another ETag than a given one.

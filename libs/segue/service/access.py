@@ -89,6 +89,7 @@ ALLOWED_ROLES: Mapping[str, set[Role]] = {
     "/segue.v1.Catalog/GetResponseUsage": {Role.INGRESS},
     "/segue.v1.Catalog/GetResponse": {Role.INGRESS},
     "/segue.v1.Catalog/DeleteResponse": {Role.INGRESS},
+    "/segue.v1.Catalog/KeepImages": {Role.INGRESS},
     # Catalog: background responses. An ingress can write only to those that it holds, and claim only those whose
     # lease has expired or been released.
     "/segue.v1.Catalog/RenewBackgroundLease": {Role.INGRESS},

@@ -37,6 +37,7 @@ from segue_catalog.gc.collector import Collector
 from segue_catalog.gc.ownership import BucketOwnership
 from segue_catalog.gc.run import GcPolicy
 from segue_catalog.gc.upkeep import Upkeep
+from segue_catalog.images import ImageStore
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.responses.background import BackgroundResponses
 from segue_catalog.responses.journals import JournalStore
@@ -74,7 +75,8 @@ def create_servicer(
     response_ms = round(settings.response_days * MS_PER_DAY)
     policy = GcPolicy(settings.decision_days, response_ms)
     holders = Holders(etcd, keys)
-    responses = ResponseStore(store, ResponseBytes(etcd, keys), holders, response_ms, now_ms=now_ms)
+    response_bytes = ResponseBytes(etcd, keys, keys.response_counts)
+    responses = ResponseStore(store, response_bytes, holders, response_ms, now_ms=now_ms)
     max_chunks = min(settings.cache_budget_chunks, settings.etcd_quota_bytes // ETCD_BYTES_PER_CHUNK)
     records = ChunkRecords(etcd, keys, store.config.bucket, Budget(Usage(settings.cache_budget_bytes, max_chunks)))
     publisher = Publisher(records, store, models, metrics, now_ms=now_ms)
@@ -99,6 +101,13 @@ def create_servicer(
         collector=collector,
         upkeep=Upkeep(settings, etcd, retrying_records, publisher, collector, ownership, metrics, now_ms=now_ms),
         responses=responses,
+        images=ImageStore(
+            store,
+            response_bytes if response_ms else None,
+            ResponseBytes(etcd, keys, keys.image_counts),
+            settings.unstored_image_bytes,
+            now_ms=now_ms,
+        ),
         background=BackgroundResponses(
             holders, JournalStore(store), responses, settings.background_lease_s, now_ms=now_ms
         ),

@@ -8,6 +8,7 @@ from segue.contracts.v1 import chunks_pb2 as segue_dot_v1_dot_chunks__pb2
 from segue.contracts.v1 import cleanup_pb2 as segue_dot_v1_dot_cleanup__pb2
 from segue.contracts.v1 import crashes_pb2 as segue_dot_v1_dot_crashes__pb2
 from segue.contracts.v1 import decisions_pb2 as segue_dot_v1_dot_decisions__pb2
+from segue.contracts.v1 import images_pb2 as segue_dot_v1_dot_images__pb2
 from segue.contracts.v1 import maintenance_pb2 as segue_dot_v1_dot_maintenance__pb2
 from segue.contracts.v1 import registration_pb2 as segue_dot_v1_dot_registration__pb2
 from segue.contracts.v1 import responses_pb2 as segue_dot_v1_dot_responses__pb2
@@ -196,6 +197,11 @@ class CatalogStub:
                 '/segue.v1.Catalog/GetResponseUsage',
                 request_serializer=segue_dot_v1_dot_responses__pb2.GetResponseUsageRequest.SerializeToString,
                 response_deserializer=segue_dot_v1_dot_responses__pb2.GetResponseUsageResponse.FromString,
+                _registered_method=True)
+        self.KeepImages = channel.unary_unary(
+                '/segue.v1.Catalog/KeepImages',
+                request_serializer=segue_dot_v1_dot_images__pb2.KeepImagesRequest.SerializeToString,
+                response_deserializer=segue_dot_v1_dot_images__pb2.KeepImagesResponse.FromString,
                 _registered_method=True)
         self.RenewBackgroundLease = channel.unary_unary(
                 '/segue.v1.Catalog/RenewBackgroundLease',
@@ -484,6 +490,17 @@ class CatalogServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def KeepImages(self, request, context):
+        """Images (images.proto)
+
+        KeepImages makes sure that a tenant's images are in the bucket, where workers read them, and returns those whose
+        data it needs. It works without etcd. It fails with RESOURCE_EXHAUSTED (reason QUOTA_EXCEEDED) as PutResponse does,
+        and with UNAVAILABLE and a RetryInfo if the bucket is unavailable, or uploads are ahead of it or of eviction.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RenewBackgroundLease(self, request, context):
         """Background responses (background.proto). A call fails with FAILED_PRECONDITION if its holder's lease has ended.
 
@@ -688,6 +705,11 @@ def add_CatalogServicer_to_server(servicer, server):
                     servicer.GetResponseUsage,
                     request_deserializer=segue_dot_v1_dot_responses__pb2.GetResponseUsageRequest.FromString,
                     response_serializer=segue_dot_v1_dot_responses__pb2.GetResponseUsageResponse.SerializeToString,
+            ),
+            'KeepImages': grpc.unary_unary_rpc_method_handler(
+                    servicer.KeepImages,
+                    request_deserializer=segue_dot_v1_dot_images__pb2.KeepImagesRequest.FromString,
+                    response_serializer=segue_dot_v1_dot_images__pb2.KeepImagesResponse.SerializeToString,
             ),
             'RenewBackgroundLease': grpc.unary_unary_rpc_method_handler(
                     servicer.RenewBackgroundLease,
@@ -1541,6 +1563,33 @@ class Catalog:
             '/segue.v1.Catalog/GetResponseUsage',
             segue_dot_v1_dot_responses__pb2.GetResponseUsageRequest.SerializeToString,
             segue_dot_v1_dot_responses__pb2.GetResponseUsageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def KeepImages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/segue.v1.Catalog/KeepImages',
+            segue_dot_v1_dot_images__pb2.KeepImagesRequest.SerializeToString,
+            segue_dot_v1_dot_images__pb2.KeepImagesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -20,6 +20,7 @@ class CollectReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COLLECT_REASON_OBJECT_MISSING: _ClassVar[CollectReason]
     COLLECT_REASON_UNFINISHED_UPLOAD: _ClassVar[CollectReason]
     COLLECT_REASON_OLD_RESPONSE: _ClassVar[CollectReason]
+    COLLECT_REASON_OLD_IMAGE: _ClassVar[CollectReason]
 
 class PendingReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -39,6 +40,7 @@ COLLECT_REASON_OLD_DECISIONS: CollectReason
 COLLECT_REASON_OBJECT_MISSING: CollectReason
 COLLECT_REASON_UNFINISHED_UPLOAD: CollectReason
 COLLECT_REASON_OLD_RESPONSE: CollectReason
+COLLECT_REASON_OLD_IMAGE: CollectReason
 PENDING_REASON_UNSPECIFIED: PendingReason
 PENDING_REASON_UNCONFIRMED: PendingReason
 PENDING_REASON_IN_USE: PendingReason

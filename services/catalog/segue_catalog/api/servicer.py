@@ -14,6 +14,7 @@ from segue.contracts.v1 import (
     cleanup_pb2,
     crashes_pb2,
     decisions_pb2,
+    images_pb2,
     maintenance_pb2,
     registration_pb2,
     responses_pb2,
@@ -38,6 +39,7 @@ from segue_catalog.facts.schema import Keys
 from segue_catalog.facts.workers import WorkerRegistrar
 from segue_catalog.gc.collector import Collector
 from segue_catalog.gc.upkeep import Upkeep
+from segue_catalog.images import ImageStore
 from segue_catalog.metrics import CatalogMetrics
 from segue_catalog.responses.background import BackgroundResponses
 from segue_catalog.responses.store import ResponseStore
@@ -68,6 +70,7 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     crashes: CrashLog
     decisions: DecisionLog
     responses: ResponseStore
+    images: ImageStore
     background: BackgroundResponses
 
     # Workers and models
@@ -274,6 +277,12 @@ class CatalogServicer(catalog_pb2_grpc.CatalogServicer):
     ) -> responses_pb2.GetResponseUsageResponse:
         with rpc_scope(self.metrics, "GetResponseUsage"):
             return await self.responses.usage(request)
+
+    # Images
+
+    async def KeepImages(self, request: images_pb2.KeepImagesRequest, context: Any) -> images_pb2.KeepImagesResponse:
+        with rpc_scope(self.metrics, "KeepImages"):
+            return await self.images.keep(request)
 
     # Background responses
 

@@ -76,11 +76,14 @@ class _Account:
 
 
 class ResponseBytes:
-    """Reads and changes the counts. No method raises `EtcdError`."""
+    """Reads and changes the counts. No method raises `EtcdError`.
 
-    def __init__(self, etcd: EtcdClient, keys: Keys) -> None:
+    `prefix` is `keys.response_counts`, or `keys.image_counts` for the images that belong to no stored response.
+    """
+
+    def __init__(self, etcd: EtcdClient, keys: Keys, prefix: bytes) -> None:
         self._etcd = etcd
-        self._keys = keys
+        self._keys, self._prefix = keys, prefix
         self._accounts: LRUCache[str, _Account] = LRUCache(_MAX_ACCOUNTS)
         self._paused_until = 0.0
 
@@ -113,7 +116,7 @@ class ResponseBytes:
 
     async def _sync(self, owner: str, account: _Account) -> None:
         """Record this process's changes and read the others'. What cannot be recorded is left for the next call."""
-        key, calls, change = self._keys.response_count(owner), account.calls, account.own - account.recorded
+        key, calls, change = self._prefix + owner.encode(), account.calls, account.own - account.recorded
         try:
             stored = await self._etcd.get(key)
             for _attempt in range(_MAX_ATTEMPTS):

@@ -19,6 +19,7 @@
     confirmations/volumes/<volume>             protobuf StoredConfirmation                7 days
     confirmations/workers/<id>                 the same, for a worker without a volume    7 days
     response-bytes/<owner>                     JSON {used, written}                       while it has responses
+    image-bytes/<owner>                        the same, for unstored images              while it has any
     deleted-responses/<owner>/<id>             empty                                      lease
     background/leases/<holder>                 empty                                      lease
     background/journals/<holder>               the key of its journal in the bucket       until all is claimed
@@ -144,6 +145,10 @@ class Keys:
     @property
     def response_counts(self) -> bytes:
         return self._join("response-bytes", "")
+
+    @property
+    def image_counts(self) -> bytes:
+        return self._join("image-bytes", "")
 
     def deleted_response(self, owner: str, response_id: str) -> bytes:
         return self._join("deleted-responses", owner, response_id)

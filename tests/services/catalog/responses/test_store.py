@@ -261,7 +261,7 @@ async def test_a_quota_holds_while_etcd_is_down(catalog: RunningCatalog, monkeyp
 async def test_counts_in_memory_are_bounded_and_a_dropped_one_is_read_again() -> None:
     process = MemoryCatalog().process()
     with patch("segue_catalog.facts.response_bytes._MAX_ACCOUNTS", 2):
-        counts = ResponseBytes(process.etcd, process.keys)
+        counts = ResponseBytes(process.etcd, process.keys, process.keys.response_counts)
     for owner in "abc":
         await counts.add(owner, 10)
     assert set(counts._accounts) == {"b", "c"}
