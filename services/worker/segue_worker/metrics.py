@@ -37,6 +37,7 @@ class WorkerCounts:
     num_requests_coalesced: int = gauge("Waiting requests whose prefix another request is computing")
     results: dict[str, int] = counter_by("status", (), "Requests ended")
     prefilled_tokens: int = counter("Prompt tokens that were computed, because no cache supplied them")
+    fetched_images: int = counter("Images that were read from the bucket, because no cached prefix covered them")
     kv_cache_usage_perc: float = gauge("Fraction of the fullest layer group's pages that new requests cannot use")
     evicted_pages: dict[str, int] = counter_by("reason", (), "KV cache pages evicted")
     num_preemptions: int = counter("Requests that the engine preempted; this should stay 0")
@@ -82,6 +83,7 @@ def _read_counts(worker: Worker, warmup: EngineStats) -> WorkerCounts:
         num_requests_coalesced=stats.coalesced_jobs,
         results=worker.interpreter.results,
         prefilled_tokens=stats.prefilled_tokens - warmup.prefilled_tokens,
+        fetched_images=stats.fetched_images,
         kv_cache_usage_perc=max(1 - (pages.free + pages.evictable) / pages.total for pages in stats.pages.values()),
         evicted_pages={reason.value: stats.evicted_pages.get(reason.value, 0) for reason in EvictionReason},
         num_preemptions=stats.preemptions,

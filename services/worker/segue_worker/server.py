@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import grpc
 
 from segue.contracts.v1 import worker_pb2_grpc
+from segue.images import ImageRule
 from segue.models.bundle import Bundle, read_bundle
 from segue.models.errors import ModelError
 from segue.service.access import Role
@@ -65,7 +66,8 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     if settings.runs_vllm and "max_requests" not in settings.model_fields_set:
         # vLLM chooses its batch size by the GPU, and the default limit would leave most of a batch empty.
         settings = settings.model_copy(update={"max_requests": max(settings.max_requests, 2 * engine.describe().lanes)})
-    bundle = await asyncio.to_thread(_read_bundle, settings, engine.describe().folder)
+    info = engine.describe()
+    bundle = await asyncio.to_thread(_read_bundle, settings, info.folder, info.images)
     worker_id = settings.worker_id or socket.gethostname()
     with startup_phase("open storage"):
         storage = await _open_storage(settings, service, engine, catalog, worker_id)
@@ -105,7 +107,6 @@ async def build(settings: WorkerSettings, service: Service) -> None:
     with startup_phase("register"):
         await worker.register(advertised_address(settings.advertise or service.target))
     service.spawn(worker.run(), "heartbeats and registration")
-    info = engine.describe()
     log.info(
         "worker registered",
         worker=registration.worker_id,
@@ -114,6 +115,7 @@ async def build(settings: WorkerSettings, service: Service) -> None:
         fingerprint=info.model.fingerprint[:16],
         tokenizer=bundle.tokenizer[:16],
         bundle=bundle.digest[:16],
+        images=f"none ({info.images})" if isinstance(info.images, str) else info.images.family,
     )
 
 
@@ -156,12 +158,12 @@ async def _create_engine(settings: WorkerSettings, service: Service) -> Engine:
     return await load_native_engine(settings)
 
 
-def _read_bundle(settings: WorkerSettings, folder: Path | None) -> Bundle:
+def _read_bundle(settings: WorkerSettings, folder: Path | None, images: ImageRule | str = "") -> Bundle:
     """Pack the files that the ingress needs. An echo engine without a model folder borrows the tiny model's."""
     if folder is None:
         with tempfile.TemporaryDirectory() as scratch:
             write_tiny_without_weights(Path(scratch))
-            return _read_bundle(settings, Path(scratch))
+            return _read_bundle(settings, Path(scratch), images)
     try:
         return read_bundle(
             folder,
@@ -171,6 +173,7 @@ def _read_bundle(settings: WorkerSettings, folder: Path | None) -> Bundle:
             settings.tokenizer,
             settings.aliases,
             json.loads(settings.default_chat_template_kwargs or "{}"),
+            images,
         )
     except ModelError as error:
         raise StartError(error.problem, remedy=error.remedy) from error

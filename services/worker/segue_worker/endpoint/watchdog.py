@@ -4,8 +4,8 @@ A stuck device raises no error, and heartbeats come from the event loop, so rout
 watchdog therefore times everything that the worker waits for:
 
 - a step, while a job is submitted. Each step counts, and each layer if the engine reports them, so a long prompt or
-  queue does not matter. A job that only waits for another one's restore needs no step, and a job that is cancelled or
-  rejected proves nothing about the device;
+  queue does not matter. A job that only waits for its images or another one's restore needs no step, and a job that is
+  cancelled or rejected proves nothing about the device;
 - each of the engine's `pending_calls`, such as a copy of KV cache. Waiting for storage is not among them.
 
 A stream that falls silent while others flow costs only its own attempt. A remote server may have preempted it, however.
@@ -112,7 +112,7 @@ class EngineWatchdog:
                 self._waiting_since_s.pop(assignment, None)  # The engine gets a whole timeout to end the job.
                 self.on_stall(assignment, f"the engine served other streams, but not this one for {limit_s:.3g} s")
 
-        jobs = () if moved or len(self._jobs) <= stats.coalesced_jobs else self._jobs
+        jobs = () if moved or len(self._jobs) <= stats.coalesced_jobs + stats.fetching_jobs else self._jobs
         awaited: list[AssignmentId | PendingCall] = [*jobs, *self._engine.pending_calls()]
         since_s = self._waiting_since_s = {item: self._waiting_since_s.get(item, now_s) for item in awaited}
         oldest = min(since_s, key=since_s.__getitem__, default=None)

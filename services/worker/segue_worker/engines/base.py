@@ -62,6 +62,7 @@ from segue.controller.protocol import (
     TierCost,
     TokenLogprobs,
 )
+from segue.images import ImageRule
 from segue.paging.advertised import ResidencyUpdate as ResidencyUpdate
 from segue.paging.ranges import CheckpointRange as CheckpointRange
 from segue.token_ids import TokenIds
@@ -87,6 +88,7 @@ class EngineInfo:
         max_num_batched_tokens: Maximum tokens in one step.
         folder: The model's files, or None if the engine reads none.
         unresumable: The features for which the engine cannot honour a `resumed` request.
+        images: How the model shows an image, or why it is text-only. A prompt with an image's run is then invalid.
     """
 
     model: Model
@@ -97,6 +99,7 @@ class EngineInfo:
     max_num_batched_tokens: int
     folder: Path | None = None
     unresumable: tuple[SamplingFeature, ...] = ()
+    images: ImageRule | str = "only workers with --engine vllm take images"
 
 
 def catalog_groups(layout: Layout) -> tuple[LayerGroup, ...]:
@@ -122,6 +125,8 @@ class EngineStats:
         layers_started: Model layers begun since startup, which shows that a slow step is moving. 0 if unknown.
         draft_tokens: Tokens that speculative decoding has proposed since startup.
         accepted_tokens: Those of them that the model has confirmed.
+        fetching_jobs: Jobs now waiting for their images.
+        fetched_images: Images read from the bucket since startup.
         delayed_jobs: Jobs that may now wait for any length of time while others generate, without having stalled.
     """
 
@@ -133,6 +138,8 @@ class EngineStats:
     layers_started: int = 0
     draft_tokens: int = 0
     accepted_tokens: int = 0
+    fetching_jobs: int = 0
+    fetched_images: int = 0
     delayed_jobs: Container[AssignmentId] = ()
 
     @property

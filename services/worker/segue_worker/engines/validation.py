@@ -11,10 +11,10 @@ from segue.token_ids import TokenIds
 from segue_worker.engines.base import InvalidJobError
 
 
-def validate_tokens(tokens: TokenIds, vocab: int, error: type[Exception] = InvalidJobError) -> None:
-    """Raise `error` if a token id is outside the vocabulary."""
+def validate_tokens(tokens: TokenIds, vocab: int) -> None:
+    """Raise `InvalidJobError` if a token id is outside the vocabulary."""
     if (highest := int(np.frombuffer(tokens.data, np.uint32).max(initial=0))) >= vocab:
-        raise error(f"token id {highest} is outside the vocabulary of {vocab}")
+        raise InvalidJobError(f"token id {highest} is outside the vocabulary of {vocab}")
 
 
 def validate_sampling(sampling: Sampling, vocab: int) -> None:

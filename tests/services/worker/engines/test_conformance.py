@@ -24,6 +24,7 @@ from segue.controller.protocol import (
     Tier,
     TierCost,
 )
+from segue.images import Image
 from segue_cli.embedded.models import DEMO_MODEL, default_cache
 from segue_worker.engines.base import (
     AdmissionError,
@@ -345,6 +346,13 @@ async def test_an_invalid_request_fails_alone(driver: Driver) -> None:
     assert "grammar" in invalid.events[-1].error and invalid.events[-1].invalid
     assert "no such" not in invalid.events[-1].error, "errors are logged, so they must not quote the request"
     assert len((await driver.finish(valid)).tokens) == 4
+
+
+async def test_a_text_only_model_says_why_and_refuses_an_image(driver: Driver) -> None:
+    assert isinstance(driver.info.images, str) and driver.info.images
+    refused = await driver.generate((*prompt(20), *Image("ab" * 17, 64, 64).run(300), *prompt(20)))
+    assert refused.events[-1].invalid and not refused.ranges
+    assert len((await driver.generate(prompt(20))).tokens) == 4
 
 
 @pytest.mark.parametrize("started", [False, True])

@@ -12,6 +12,7 @@ from pathlib import Path
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation.objects import ObjectView
 from segue.controller.protocol import NO_PROMPT_LOGPROBS, AssignmentId, DecodeCost, FinishReason, PrefillCost
+from segue.images import find_runs
 from segue.paging.tables import GroupPages
 from segue.supervision import spawn
 from segue_worker.engines.base import (
@@ -106,6 +107,8 @@ class EchoEngine(PagedEngine):
     def _enqueue(self, job: Job) -> None:
         if job.request.sampling.grammar:
             raise InvalidJobError("the echo engine cannot follow a grammar; use a real model for structured output")
+        if isinstance(self._info.images, str) and find_runs(job.request.tokens):
+            raise InvalidJobError(f"the model is text-only: {self._info.images}")
         if self._closing:
             raise RuntimeError("the worker is shutting down; retry on another worker")
         self._waiting.append(job)

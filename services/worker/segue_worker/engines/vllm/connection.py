@@ -74,6 +74,11 @@ class HostConnection:
         if not self.closed:
             self._outbox.put_nowait(protocol.encode(command))
 
+    async def wait_until_idle(self) -> None:
+        """Return when no command waits to be written. The caller must be cancelled when the connection closes."""
+        while not self._outbox.empty():
+            await self._outbox.join()
+
     async def copy(self, command: protocol.Load | protocol.Capture) -> tuple[str, ...]:
         """Have the host copy from or to the shared memory, and return the layer groups that it copied.
 
@@ -145,6 +150,7 @@ class HostConnection:
                 await self._process.write(await self._outbox.get())
             except ConnectionError:
                 return  # The reader reports the host's end.
+            self._outbox.task_done()
 
     async def _ping(self) -> None:
         while True:

@@ -15,6 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 from segue.chunks.cost import CostMeter
 from segue.continuation.chain import chunk_hashes, root
@@ -33,10 +34,12 @@ from segue.controller.protocol import (
     Tier,
     TierCost,
 )
+from segue.images import find_runs
 from segue.paging.admission import chain_matches
+from segue.s3.errors import StoreError
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
-from segue.supervision import report_crash, run_to_completion
+from segue.supervision import report_crash, run_to_completion, spawn
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import (
     AdmissionError,
@@ -47,6 +50,7 @@ from segue_worker.engines.base import (
     EngineInfo,
     EngineStats,
     EventSink,
+    InvalidJobError,
     JobEnded,
     JobStarted,
     PendingCall,
@@ -62,6 +66,7 @@ from segue_worker.engines.vllm.connection import EngineFailedError, HostConnecti
 from segue_worker.engines.vllm.copies import Copier
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.retention import answer_interval
+from segue_worker.engines.vllm.images import ImageFetcher
 from segue_worker.engines.vllm.job import Job, JobStage
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.prefixes import PrefixTree
@@ -71,6 +76,7 @@ from segue_worker.engines.vllm.timing import predict_queue_ms, record_step
 log = get_logger(__name__)
 
 _WARMUP_LANES = 8
+_HELD_BACK = (JobStage.FOLLOWING, JobStage.FETCHING)
 _IN_VLLM = (JobStage.QUEUED, JobStage.PREFILLING, JobStage.DECODING)
 
 
@@ -80,6 +86,7 @@ class VllmEngine(Engine):
     Args:
         info: The engine's fixed properties.
         process: The host.
+        images: Reads images from the bucket, or None for a text-only model.
 
     Attributes:
         last_update: The host's latest message, which has the scheduler's own counts.
@@ -87,10 +94,11 @@ class VllmEngine(Engine):
 
     _sink: EventSink
 
-    def __init__(self, info: EngineInfo, process: HostProcess) -> None:
+    def __init__(self, info: EngineInfo, process: HostProcess, images: ImageFetcher | None = None) -> None:
         self.process = process
         self.last_update = protocol.Update((), {}, {}, process.ready.total_blocks, 0, 0)
         self._info = info
+        self._images = images
         self._event_loop = asyncio.get_running_loop()
         self._host = HostConnection(process, self._on_update, self._on_failure)
         self._copier = Copier(process, self._host)
@@ -161,6 +169,8 @@ class VllmEngine(Engine):
     async def aclose(self) -> None:
         await self._host.aclose()
         self._end_all_jobs()
+        if self._images:
+            await self._images.store.close()
 
     def _on_failure(self, error: EngineFailedError) -> None:
         report_crash("the engine failed", error)
@@ -170,7 +180,7 @@ class VllmEngine(Engine):
         """End the submitted jobs of a host that is gone, as cancelled unless there is an `error`."""
         events: list[EngineEvent] = []
         for job in list(self._jobs.values()):
-            if job.stage in (JobStage.FOLLOWING, *_IN_VLLM):
+            if job.stage in (*_HELD_BACK, *_IN_VLLM):
                 job.result = JobEnded(job.assignment, error=error, cancelled=not error)
             if job.stage not in (JobStage.RESERVED, JobStage.RESTORING):
                 events += self._on_released(job)
@@ -217,9 +227,7 @@ class VllmEngine(Engine):
         self._ledger.reserve(job.id, len(request.tokens) + job.output_tokens, job.keys_between(0, cached))
         self._assignments[assignment] = self._jobs[job.id] = job
         if cached:
-            pages = {part.group: job.keys_between(part.start, part.end) for part in layout.needed(cached)}
-            job.known_to_host = True
-            self._host.send(protocol.Pin(job.id, pages))
+            self._pin_prefix(job)
         if chunks := _chunks_to_restore(job, chain):
             job.stage, job.start = JobStage.RESTORING, job.page_start(chunks[-1].chunk.end)
         return Reservation(cached, chunks, hashes)
@@ -243,7 +251,7 @@ class VllmEngine(Engine):
 
     def cancel(self, assignment: AssignmentId) -> None:
         job = self._assignments.get(assignment)
-        if job and job.stage is JobStage.FOLLOWING:
+        if job and job.stage in _HELD_BACK:
             self._free_blocks(job, JobEnded(assignment, cancelled=True))
         elif job and job.stage in _IN_VLLM:
             self._host.send(protocol.Cancel(job.id))
@@ -264,6 +272,11 @@ class VllmEngine(Engine):
             job.purged = True
         return [job.assignment for job in jobs]
 
+    def _pin_prefix(self, job: Job) -> None:
+        pages = {part.group: job.keys_between(part.start, part.end) for part in self._info.layout.needed(job.computed)}
+        job.known_to_host = True
+        self._host.send(protocol.Pin(job.id, pages))
+
     def _awaits_restore(self, job: Job) -> bool:
         """Return whether another job is restoring more of this one's prefix. vLLM itself shares running prefills."""
         restoring = (other for other in self._jobs.values() if other.stage is JobStage.RESTORING and other is not job)
@@ -277,10 +290,45 @@ class VllmEngine(Engine):
     def _enqueue(self, job: Job) -> None:
         if self._host.closed:
             self._free_blocks(job, JobEnded(job.assignment, error="vLLM has stopped; retry on another worker"))
-            return
+        elif self._images and (digests := self._pin_for_images(job)):
+            job.advance(JobStage.FETCHING)
+            job.image_task = spawn(self._submit_with_images(job, self._images, digests), name="a job's images")
+        else:
+            self._send_submit(job)
+
+    def _send_submit(self, job: Job) -> None:
         job.advance(JobStage.QUEUED)
         job.known_to_host = True
         self._host.send(job.submit_command())
+
+    def _pin_for_images(self, job: Job) -> list[str]:
+        """Pin the prefix that other jobs have cached meanwhile, and return the digests of the images beyond it."""
+        runs = [run for run in find_runs(job.request.tokens) if run.end > job.computed]
+        if runs and not any(job.loaded.values()):  # The ledger covers one more window, unless a restore has used it.
+            cached = self._prefixes.cached_tokens(job.keys_between(0, job.reusable_tokens))
+            if cached >= runs[0].end:
+                job.start, job.computed = max(job.start, cached), cached
+                self._pin_prefix(job)
+        return list(dict.fromkeys(run.image.digest for run in runs if run.end > job.computed))
+
+    async def _submit_with_images(self, job: Job, images: ImageFetcher, digests: Collection[str]) -> None:
+        try:
+            async with images.fetch(job.request.tenant_salt, digests, partial(self._send_image, job)):
+                self._send_submit(job)
+                await self._event_loop.create_future()  # `Job.advance` cancels this when the host needs no more files.
+        except InvalidJobError as error:
+            result = JobEnded.from_error(job.assignment, error)
+        except (StoreError, TimeoutError) as error:
+            log.warning("cannot read a prompt's images", error=str(error) or "the object store is too slow")
+            result = JobEnded(job.assignment, error="the bucket with the prompt's images is unavailable; retry")
+        if job.active:  # A read's error takes the place of a cancellation that coincides with it.
+            self._free_blocks(job, result)
+
+    async def _send_image(self, job: Job, digest: str, data: bytes) -> None:
+        await self._host.wait_until_idle()  # Other commands must not queue behind all the files of a prompt.
+        if job.stage is JobStage.FETCHING:  # After the job's `Release`, the host would keep the file for ever.
+            job.known_to_host = True
+            self._host.send(protocol.ImageFile(job.id, digest, data))
 
     def _free_blocks(self, job: Job, result: JobEnded | None) -> None:
         """Have the host free a job's blocks. `result` waits for that, so that the client's next request finds room."""
@@ -451,6 +499,8 @@ class VllmEngine(Engine):
             pages={group.name: pool for group in self._info.layout.groups},
             evicted_pages={"capacity": self._prefixes.evicted_pages},
             coalesced_jobs=self._count(JobStage.FOLLOWING),
+            fetching_jobs=self._count(JobStage.FETCHING),
+            fetched_images=self._images.fetched if self._images else 0,
             delayed_jobs={job.assignment for job in self._jobs.values() if job.generated >= job.output_tokens},
             preemptions=self.last_update.preemptions,
             prefilled_tokens=self.last_update.prefilled_rows,

@@ -11,6 +11,8 @@ from pathlib import Path
 
 from segue.controller.catalog_facts import Model
 from segue.models.errors import ModelError
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.settings import to_s3_config
 from segue.service import machine
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
@@ -19,6 +21,7 @@ from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.identity import identify
+from segue_worker.engines.vllm.images import ImageFetcher
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.process import HostProcess
 from segue_worker.models.source import ModelFolder
@@ -51,7 +54,8 @@ async def load_vllm_engine(settings: WorkerSettings) -> VllmEngine:
     blocks, context = process.ready.total_blocks, info.model.max_context
     sizes = {"block_size": info.page_size, "chunk_tokens": info.model.chunk_tokens}
     log.info("model loaded", model=settings.model_name, context=context, blocks=blocks, **sizes)
-    return VllmEngine(info, process)
+    images = None if isinstance(info.images, str) else ImageFetcher(AsyncS3Client(to_s3_config(settings)))
+    return VllmEngine(info, process, images)
 
 
 def vllm_arguments(settings: WorkerSettings) -> tuple[str, ...]:
@@ -176,6 +180,5 @@ def _describe(settings: WorkerSettings, folder: Path, ready: protocol.Ready, wei
         min(ready.max_model_len, BlockLedger(ready).max_sequence_tokens()),
         ready.vocab_size,
     )
-    return EngineInfo(
-        model, settings.model_name, layout, ready.block_size, ready.max_num_seqs, ready.max_num_batched_tokens, folder
-    )
+    sizes = ready.block_size, ready.max_num_seqs, ready.max_num_batched_tokens
+    return EngineInfo(model, settings.model_name, layout, *sizes, folder, images=ready.images)

@@ -23,6 +23,7 @@ class JobStage(Enum):
     RESERVED = auto()
     RESTORING = auto()
     FOLLOWING = auto()  # Submitted, but held back while another job restores its prefix.
+    FETCHING = auto()  # Submitted, but held back until the host has its images.
     QUEUED = auto()
     PREFILLING = auto()
     DECODING = auto()
@@ -54,6 +55,7 @@ class Job:
         known_to_host: Whether the host was sent anything for which it might hold blocks.
         tokens_ahead: Tokens of earlier prompts in its prefill steps.
         follow_timer: Ends the FOLLOWING stage.
+        image_task: Fetches its images, and then holds their room in the budget until its prefill is over.
         purged: Whether its tenant was purged after its admission, so that its pages must not be indexed.
         result: Its last event, while that waits for the end of the RELEASING stage.
     """
@@ -81,6 +83,7 @@ class Job:
     known_to_host: bool = False
     tokens_ahead: int = 0
     follow_timer: asyncio.TimerHandle | None = None
+    image_task: asyncio.Task[None] | None = None
     purged: bool = False
     result: JobEnded | None = None
 
@@ -109,6 +112,8 @@ class Job:
         self.stage = stage
         if self.follow_timer:
             self.follow_timer.cancel()
+        if self.image_task and stage.value > JobStage.PREFILLING.value:
+            self.image_task.cancel()
 
     def append(self, tokens: tuple[int, ...]) -> None:
         self.tokens.extend(tokens)
@@ -168,4 +173,5 @@ class Job:
             self.shared_tokens,
             tuple(self.keys),
             self.output_tokens,
+            self.computed,
         )

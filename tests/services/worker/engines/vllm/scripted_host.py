@@ -14,6 +14,7 @@ from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.needs import BlockNeeds, GroupNeeds
+from segue_worker.engines.vllm.images import ImageFetcher
 from tests.services.worker.engines.driver import Driver
 from tests.services.worker.harness import until
 
@@ -64,6 +65,8 @@ class ScriptedHost:
         self.ready = ready
         self.commands: list[protocol.Command] = []
         self.answers_pings = True
+        self.reading = asyncio.Event()  # While it is clear, writes block.
+        self.reading.set()
         self._updates: asyncio.Queue[protocol.Update | None] = asyncio.Queue()
 
     async def take(self, command_type):
@@ -85,6 +88,7 @@ class ScriptedHost:
         self._updates.put_nowait(None)
 
     async def write(self, data: bytes) -> None:
+        await self.reading.wait()
         self.commands.append(protocol.decode(data[protocol.HEADER.size :]))
         if self.commands[-1] == protocol.Ping() and self.answers_pings:
             self._updates.put_nowait(protocol.Update((protocol.Pong(),), {}, {}, 0, 0, 0))
@@ -102,11 +106,13 @@ class ScriptedHost:
 
 
 @asynccontextmanager
-async def scripted(ready: protocol.Ready | None = None, ping_interval_s: float = 3_600):
+async def scripted(
+    ready: protocol.Ready | None = None, ping_interval_s: float = 3_600, images: ImageFetcher | None = None
+):
     """Run an engine on a scripted host. By default, no ping or pong comes between a test's own messages."""
     with patch("segue_worker.engines.vllm.connection._PING_INTERVAL_S", ping_interval_s):
         host = ScriptedHost(ready or make_ready())
-        driver = await Driver.with_host_memory(VllmEngine(make_info(host.ready), host))
+        driver = await Driver.with_host_memory(VllmEngine(make_info(host.ready), host, images))
         try:
             yield driver, host
         finally:

@@ -204,7 +204,7 @@ class DeviceLoop:
             )
         if not 0 <= request.output_start <= length:
             raise JobRejectedError(f"output_start={request.output_start} is outside the {length} tokens")
-        validate_tokens(request.tokens, vocab, JobRejectedError)
+        validate_tokens(request.tokens, vocab)
         needed = math.ceil(job.pages.max_end / self._kv.page_size)
         for group in self._kv.layout.groups:
             mapped = len(job.pages.tables.get(group.name, ()))

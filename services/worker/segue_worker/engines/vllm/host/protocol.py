@@ -18,6 +18,7 @@ memory, where they lie as in a stored object.
     Load       Copied                                    after earlier copies have begun, also during a step
     Capture    Copied                                    likewise
     Release    Released                                  when the holder's job and loads have ended
+    ImageFile  none                                      with the job's Submit, unless its Release comes first
     Submit     Started, Prefilled..., Sampled..., Ended  before the next step
     Grow       none                                      before the next step
     Cancel     the job's Ended                           before the next step
@@ -247,6 +248,15 @@ class Submit:
 
 
 @dataclass(frozen=True, slots=True)
+class ImageFile:
+    """Add a file to the `images` of a later `Submit`. All files in one message could hold up others for seconds."""
+
+    job: int
+    digest: str
+    data: bytes = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
 class Grow:
     """Raise a job's `output_tokens`. An unknown or ended job is ignored."""
 
@@ -275,7 +285,7 @@ class Ping:
     clear_cache: bool = False
 
 
-Command = Pin | Load | Capture | Submit | Grow | Cancel | Release | Ping
+Command = Pin | Load | Capture | ImageFile | Submit | Grow | Cancel | Release | Ping
 
 
 # --- Events ---

@@ -127,6 +127,7 @@ class Server:
         self._jobs: dict[int, _Job] = {}
         self._ending: list[_Job] = []  # Jobs that vLLM has finished, but that a step in flight may include.
         self._releasing: list[int] = []
+        self._files: dict[int, dict[str, bytes]] = {}  # The images of jobs that have yet to be submitted.
         self._steps: deque[_Step] = deque()
         self._last_step_end = 0.0
         self._events: list[protocol.Event] = []
@@ -147,8 +148,10 @@ class Server:
     def _read_commands(self) -> None:
         while True:
             match command := self._worker.receive():
+                case protocol.ImageFile():
+                    self._files.setdefault(command.job, {})[command.digest] = command.data
                 case protocol.Submit():
-                    self._submit(command)
+                    self._submit(replace(command, images={**command.images, **self._files.pop(command.job, {})}))
                 case protocol.Grow() | protocol.Cancel() | protocol.Ping():
                     self._inbox.put(command)
                 case protocol.MapMemory():
@@ -185,6 +188,7 @@ class Server:
             case protocol.Pin():
                 self._pages.pin(command)
             case protocol.Release():
+                self._files.pop(command.holder, None)
                 self._releasing.append(command.holder)
             case protocol.Load() | protocol.Capture():
                 self._pages.queue_copy(command)

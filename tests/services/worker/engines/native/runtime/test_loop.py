@@ -320,7 +320,7 @@ def test_a_forward_pass_error_fails_only_its_batch(
 def test_invalid_jobs_are_rejected(tiny: ModelPair, harness: Harness, change: dict[str, object], reason: str) -> None:
     job = harness.job("a", tiny.prompt(20, seed=15), 12)
     job.pages.max_end = 19 + change.get("max_new_tokens", 12)
-    with pytest.raises(InvalidJobError if "sampling" in change else JobRejectedError, match=reason):
+    with pytest.raises(InvalidJobError if reason in ("top_p", "vocabulary") else JobRejectedError, match=reason):
         harness.loop.submit(
             replace(job, **change)
             if "cached_tokens" in change

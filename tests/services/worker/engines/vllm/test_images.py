@@ -1,0 +1,317 @@
+"""The engine fetches the images beyond a job's pinned prefix, from a bucket in memory, for a scripted host."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import pytest
+
+from segue.continuation.tenancy import image_digest, owner
+from segue.controller.protocol import FinishReason
+from segue.images import MAX_IMAGE_BYTES, Image, image_key, lost_images
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.client import ObjectStat
+from segue.s3.errors import StoreDeniedError, StoreUnavailableError
+from segue.s3.settings import S3Config
+from segue.supervision import handle_crashes
+from segue_worker.endpoint.watchdog import EngineWatchdog
+from segue_worker.engines.base import JobEnded
+from segue_worker.engines.vllm import images
+from segue_worker.engines.vllm.host import protocol
+from tests.services.worker.engines.driver import Driver, Run, prompt
+from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost, make_ready, sampled, scripted
+from tests.services.worker.harness import SALT, assert_no_pages_in_use, stored_chain, until
+
+FILE_BYTES = 100
+
+
+class Bucket(AsyncS3Client):
+    """The real client's retries around objects in memory. Requests wait while `open` is clear."""
+
+    def __init__(self) -> None:
+        super().__init__(S3Config(endpoint="127.0.0.1:1", bucket="bucket", access_key="key", secret_key="secret"))
+        self.objects: dict[str, bytes] = {}
+        self.open = asyncio.Event()
+        self.open.set()
+        self.calls: Counter[str] = Counter()
+        self.waiting = 0
+        self.error = lambda: None
+        self._client = SimpleNamespace(
+            stat=lambda key: ObjectStat(len(self.objects[key])) if key in self.objects else None,
+            download=lambda key, *_: io.BytesIO(self.objects[key]) if key in self.objects else None,
+            close=self._client.close,
+        )
+
+    def upload(self, *numbers: int, length: int = PAGE) -> tuple[int, ...]:
+        """Store an image for each number, and return their runs."""
+        tokens: list[int] = []
+        for number in numbers:
+            self.objects[key_of(number)] = file_of(number)
+            tokens += Image(digest_of(number), 64, 64).run(length)
+        return tuple(tokens)
+
+    async def _attempt(self, operation, request, timeout_s):
+        self.waiting += 1
+        try:
+            await self.open.wait()
+        finally:
+            self.waiting -= 1
+        self.calls[operation] += 1
+        if error := self.error():
+            raise error
+        return request()
+
+
+def file_of(number: int) -> bytes:
+    return number.to_bytes(FILE_BYTES)
+
+
+def digest_of(number: int) -> str:
+    return image_digest(SALT, file_of(number))
+
+
+def key_of(number: int) -> str:
+    return image_key(owner(SALT), digest_of(number))
+
+
+def files_of(*numbers: int) -> dict[str, bytes]:
+    return {digest_of(number): file_of(number) for number in numbers}
+
+
+@asynccontextmanager
+async def with_bucket(ready: protocol.Ready | None = None) -> AsyncIterator[tuple[Driver, ScriptedHost, Bucket]]:
+    bucket, crashes = Bucket(), []
+    with handle_crashes(lambda _, error: crashes.append(error)):
+        async with scripted(ready, images=images.ImageFetcher(bucket)) as (driver, host):
+            yield driver, host, bucket
+        await until(lambda: not any(task.get_name() == "a job's images" for task in asyncio.all_tasks()))
+    assert not crashes
+
+
+async def submitted(host: ScriptedHost) -> tuple[protocol.Submit, dict[str, bytes]]:
+    """Wait for the next job, and return it with the files that came before it."""
+    await until(lambda: protocol.Submit in map(type, host.commands))
+    earlier = host.commands[: [*map(type, host.commands)].index(protocol.Submit)]
+    submit = await host.take(protocol.Submit)
+    files = [file for file in earlier if isinstance(file, protocol.ImageFile) and file.job == submit.job]
+    return submit, {file.digest: file.data for file in files}
+
+
+async def prefill(host: ScriptedHost, submit: protocol.Submit, step_ms: float = 10) -> None:
+    length = len(submit.tokens)
+    await host.report(
+        protocol.Started(submit.job, 0),
+        protocol.Prefilled(submit.job, length, length),
+        protocol.Stepped(step_ms, length, 0),
+        sampled(submit.job, 7),
+        cached=protocol.page_keys(submit.root, submit.tokens, PAGE),
+    )
+
+
+async def released(driver: Driver, host: ScriptedHost, run: Run) -> JobEnded:
+    """Confirm the release of a job that the host knows, and return its last event."""
+    await host.report(protocol.Released((await host.take(protocol.Release)).holder))
+    return (await driver.finish(run)).events[-1]
+
+
+async def restore(driver: Driver, host: ScriptedHost, run: Run, end: int) -> None:
+    """Load a reservation's chunks, whatever their bytes, up to `end`."""
+
+    async def load(holder, pages, objects) -> None:
+        await host.report(cached=next(iter(pages.values())))
+
+    with patch.object(driver.engine._copier, "load", load):
+        for chunk in driver.engine.plan_load(run.assignment, run.reservation.chunks_to_restore):
+            await driver.engine.load(run.assignment, chunk, [None] * len(chunk.ranges))
+    assert driver.engine.finish_load(run.assignment, end) == end
+
+
+async def test_each_image_beyond_the_cached_prefix_is_fetched_once() -> None:
+    async with with_bucket() as (driver, host, bucket):
+        first = (*prompt(5), *bucket.upload(1, 2, 1, 3))
+        driver.submit(driver.reserve(first))
+        submit, files = await submitted(host)
+        assert (submit.pinned_tokens, files, bucket.calls["read"]) == (0, files_of(1, 2, 3), 3)
+        await prefill(host, submit)
+        del bucket.objects[key_of(1)], bucket.objects[key_of(2)]
+
+        driver.submit(driver.reserve(first, choice_index=1))  # The last page is partial, and the last image ends there.
+        submit, files = await submitted(host)
+        assert (submit.pinned_tokens, files) == (4 * PAGE, files_of(3))
+        driver.submit(driver.reserve((*first, *bucket.upload(4))))
+        assert (await submitted(host))[1] == files_of(3, 4)
+        assert driver.engine.stats().fetched_images == 6
+
+
+@pytest.mark.parametrize(("length", "needed"), [(128, (3,)), (129, (2, 3))])
+async def test_a_restore_spares_the_images_that_end_within_it(length: int, needed: tuple[int, ...]) -> None:
+    async with with_bucket() as (driver, host, bucket):
+        tokens = bucket.upload(1, 2, 3, length=length)
+        run = driver.reserve(tokens, chain=stored_chain(driver.info.model, tokens[:256]))
+        await restore(driver, host, run, 256)
+        driver.submit(run)
+        submit, files = await submitted(host)
+        assert (submit.pinned_tokens, files, bucket.calls["stat"]) == (256, files_of(*needed), len(needed))
+
+
+@pytest.mark.parametrize("windows", [(None,), (None, 64)], ids=["full", "window"])
+async def test_a_follower_pins_what_its_leader_has_restored_and_needs_no_bytes(windows) -> None:
+    async with with_bucket(make_ready(windows)) as (driver, host, bucket):
+        driver.submit(driver.reserve(prompt(256, seed=1)))
+        await prefill(host, (await submitted(host))[0], step_ms=1e9)
+        tokens = (*bucket.upload(1, length=200), *prompt(100))
+        bucket.objects.clear()
+        leader = driver.reserve(tokens, chain=stored_chain(driver.info.model, tokens[:256]))
+        driver.submit(driver.reserve(tokens, min_cached_tokens=256))
+        assert driver.engine.stats().coalesced_jobs == 1
+        await restore(driver, host, leader, 256)
+        submit, pin = await host.take(protocol.Submit), await host.take(protocol.Pin)
+        assert (submit.pinned_tokens, pin.holder, bucket.calls) == (256, submit.job, {})
+        assert [len(keys) for keys in pin.pages.values()] == [8, 2][: len(windows)]
+
+
+async def test_all_lost_images_are_reported_at_once_as_the_requests_fault() -> None:
+    async with with_bucket() as (driver, host, bucket):
+        tokens = bucket.upload(1, 2, 3, 4, 5)
+        del bucket.objects[key_of(1)]
+        bucket.objects |= {key_of(2): file_of(9), key_of(4): b"", key_of(5): bytes(MAX_IMAGE_BYTES + 1)}
+        ended = await released(driver, host, driver.submit(driver.reserve(tokens)))
+        assert ended.invalid and lost_images(ended.error) == list(files_of(1, 2, 4, 5))
+        assert host.commands == [protocol.ImageFile(1, digest_of(3), file_of(3))] and bucket.calls["read"] == 2
+        assert_no_pages_in_use(driver.engine)
+
+
+async def test_another_tenant_cannot_name_an_image() -> None:
+    async with with_bucket() as (driver, _, bucket):
+        tokens, salt = bucket.upload(1), "cd" * 32
+        bucket.objects[image_key(owner(salt), digest_of(1))] = file_of(1)
+        assert lost_images((await driver.generate(tokens, tenant_salt=salt)).events[-1].error) == [digest_of(1)]
+
+
+async def test_a_hundred_images_are_read_in_parallel_from_a_store_that_fails_one_call_in_twenty() -> None:
+    async with with_bucket() as (driver, host, bucket):
+        bucket.error = lambda: bucket.calls.total() % 20 == 0 and StoreUnavailableError("store", "reset")
+        bucket.open.clear()
+        driver.submit(driver.reserve(bucket.upload(*range(100), length=8)))
+        await until(lambda: bucket.waiting)
+        assert bucket.waiting == images.CONCURRENT_READS
+        bucket.open.set()
+        assert (await submitted(host))[1] == files_of(*range(100))
+        assert bucket.calls.total() == 210
+
+
+@pytest.mark.parametrize("fault", ["error", "hang"])
+async def test_an_unavailable_bucket_fails_the_job_as_retryable(fault: str) -> None:
+    async with with_bucket() as (driver, host, bucket):
+        tokens = bucket.upload(1, 2)
+        if fault == "error":
+            bucket.error = lambda: StoreDeniedError("store", "AccessDenied")
+        else:
+            bucket.open.clear()
+        with patch.object(images, "_TIMEOUT_S", 0.001 if fault == "hang" else 3_600):
+            ended = (await driver.generate(tokens)).events[-1]
+        assert "unavailable" in ended.error and not (ended.invalid or bucket.waiting or host.commands)
+        assert_no_pages_in_use(driver.engine)
+
+
+async def test_a_fetching_job_grows_counts_as_queued_and_is_no_hang() -> None:
+    async with with_bucket() as (driver, host, bucket):
+        engine, watchdog = driver.engine, EngineWatchdog(driver.engine, timeout_s=1)
+        driver.submit(driver.reserve(prompt(256, seed=1)))
+        submit, _ = await submitted(host)
+        await prefill(host, submit, step_ms=512)
+        await host.report(protocol.Ended(submit.job, FinishReason.LENGTH), protocol.Released(submit.job))
+        bucket.open.clear()
+        run = driver.submit(driver.reserve(bucket.upload(1), 100, output_tokens=1))
+        watchdog.job_submitted(run.assignment)
+        engine.grow(run.assignment, 50)
+        assert engine.queue_ms() == 2 * PAGE
+        assert watchdog.check(0) is watchdog.check(1e6) is None
+        bucket.open.set()
+        assert (await submitted(host))[0].output_tokens == 50 and protocol.Grow not in map(type, host.commands)
+        assert watchdog.check(2e6) is None and "finish a step" in watchdog.check(3e6)
+
+
+@pytest.mark.parametrize("ending", ["cancel", "cancel and error", "close"])
+async def test_a_fetching_job_ends_without_waiting_for_the_bucket(ending: str) -> None:
+    async with with_bucket() as (driver, host, bucket):
+        bucket.open.clear()
+        run = driver.submit(driver.reserve(bucket.upload(1, 2)))
+        await until(lambda: bucket.waiting)
+        if ending == "cancel and error":
+            bucket.error = lambda: StoreDeniedError("store", "AccessDenied")
+            bucket.open.set()
+        if ending == "close":
+            await driver.engine.aclose()
+        else:
+            driver.engine.cancel(run.assignment)
+        assert (await driver.finish(run)).events == [JobEnded(run.assignment, cancelled=True)]
+        await until(lambda: not bucket.waiting)
+        assert not host.commands and bool(bucket.calls) == (ending == "cancel and error")
+        assert_no_pages_in_use(driver.engine)
+
+
+async def test_a_job_that_is_purged_while_it_fetches_finishes_and_leaves_nothing() -> None:
+    async with with_bucket() as (driver, host, bucket):
+        bucket.open.clear()
+        tokens = bucket.upload(1, length=300)
+        run = driver.submit(driver.reserve(tokens))
+        assert driver.engine.purge(owner(SALT)) == [run.assignment]
+        bucket.open.set()
+        submit, _ = await submitted(host)
+        await prefill(host, submit)
+        await host.report(protocol.Ended(submit.job, FinishReason.LENGTH))
+        assert (await released(driver, host, run)).finish_reason is FinishReason.LENGTH
+        assert not run.ranges and driver.reserve(tokens).reservation.cached_tokens == 0
+
+
+async def test_other_commands_overtake_a_prompts_files_and_none_follows_its_release() -> None:
+    async with with_bucket() as (driver, host, bucket):
+        host.reading.clear()
+        run = driver.submit(driver.reserve(bucket.upload(*range(50), length=8)))
+        held = images.CONCURRENT_READS + 2  # One file is being written, and one is queued.
+        await until(lambda: driver.engine.stats().fetched_images == held)
+        driver.submit(driver.reserve(prompt(20)))
+        driver.engine.cancel(run.assignment)
+        host.reading.set()
+        await until(lambda: protocol.Release in map(type, host.commands))
+        await host.report(protocol.Released(1))
+        assert (await driver.finish(run)).events[-1].cancelled and bucket.calls["read"] == held
+        assert [*map(type, host.commands)] == [protocol.ImageFile] * 2 + [protocol.Submit, protocol.Release]
+
+
+async def test_jobs_share_a_budget_until_their_prefill_is_over_and_a_larger_one_runs_alone() -> None:
+    with patch.object(images, "BUDGET_BYTES", 3 * FILE_BYTES):
+        async with with_bucket() as (driver, host, bucket):
+            prompts = [bucket.upload(1, 2), bucket.upload(3, 4), bucket.upload(5, 6, 7, 8, 9), bucket.upload(10)]
+            runs = [driver.submit(driver.reserve(tokens)) for tokens in prompts]
+            fetched = 0
+            for index, (run, tokens) in enumerate(zip(runs, prompts, strict=True)):
+                submit, files = await submitted(host)
+                fetched += len(files)
+                assert tuple(submit.tokens) == tokens
+                assert (bucket.calls["read"], driver.engine.stats().fetching_jobs) == (fetched, 3 - index)
+                if index % 2:
+                    await host.report(protocol.Ended(submit.job, cancelled=True))
+                    await released(driver, host, run)
+                else:
+                    await prefill(host, submit)
+            assert fetched == 10
+
+
+async def test_a_chunk_with_runs_is_captured_with_its_ids() -> None:
+    async with with_bucket() as (driver, host, bucket):
+        tokens = bucket.upload(1, length=256)
+        run = driver.submit(driver.reserve(tokens))
+        submit, _ = await submitted(host)
+        await prefill(host, submit)
+        await host.report(protocol.Ended(submit.job, FinishReason.LENGTH))
+        await released(driver, host, run)
+        ((chunk,), (entry,)) = run.ranges, stored_chain(driver.info.model, tokens)
+        assert (chunk.hash, tuple(chunk.tokens)) == (entry.chunk.hash, tokens)
