@@ -75,9 +75,9 @@ worker:
 ingress:
   replicas: 2
   resources:
-    requests: {cpu: 500m, memory: 1280Mi}
+    requests: {cpu: 500m, memory: 1600Mi}
     # Loading a large tokenizer briefly takes several times the memory that it keeps.
-    limits: {cpu: 2, memory: 2304Mi}
+    limits: {cpu: 2, memory: 2624Mi}
   settings:
     # Keep accepting connections until load balancers have removed the pod, then let streams finish.
     shutdown_delay_s: 10

@@ -773,8 +773,10 @@ spec:
             - {name: SEGUE_INGRESS_CATALOG, value: "segue-catalog:7000"}
             - {name: SEGUE_INGRESS_KEYS_FILE, value: "/etc/segue/keys/keys.toml"}
             - {name: SEGUE_INGRESS_LISTEN, value: "0.0.0.0:8000"}
+            - {name: SEGUE_INGRESS_MAX_BODY_BYTES, value: "32MiB"}
             - {name: SEGUE_INGRESS_METRICS_LISTEN, value: "0.0.0.0:9100"}
             - {name: SEGUE_INGRESS_REQUEST_DEADLINE_S, value: "2700"}
+            - {name: SEGUE_INGRESS_REQUEST_MEMORY_BYTES, value: "192MiB"}
             - {name: SEGUE_INGRESS_ROUTERS, value: "segue-routers:7000"}
             - {name: SEGUE_INGRESS_ROUTER_WAIT_S, value: "60"}
             - {name: SEGUE_INGRESS_SHUTDOWN_DELAY_S, value: "10"}

@@ -20,7 +20,7 @@ ingress:
   resources:
     requests: {cpu: 100m, memory: 512Mi}
     limits: {cpu: 1, memory: 512Mi}
-  settings: {token_cache_bytes: 16MiB, stored_response_bytes: 512MiB}
+  settings: {token_cache_bytes: 16MiB, max_body_bytes: 32MiB, request_memory_bytes: 192MiB, stored_response_bytes: 512MiB}
 
 router:
   replicas: 1

@@ -67,10 +67,10 @@ class IngressSettings(ServiceSettings):
         1_024, ge=1, description="Maximum concurrent requests, not counting unfinished uploads; further ones get 429"
     )
     max_body_bytes: Annotated[ByteSize, LIMITS] = Field(
-        ByteSize(32 << 20), ge=1_024, description="Maximum size of a request body, including the images in tool results"
+        ByteSize(80 << 20), ge=1_024, description="Maximum size of a request body, including its images in base64"
     )
     request_memory_bytes: Annotated[ByteSize, LIMITS] = Field(
-        ByteSize(192 << 20),
+        ByteSize(512 << 20),
         ge=1 << 20,
         description="Memory for the bodies and prompts of all requests in flight; further requests get 429",
     )

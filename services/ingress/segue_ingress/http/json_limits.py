@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
+import re
 from dataclasses import dataclass
 
 from segue_ingress.errors import ApiError, bad_request
@@ -17,6 +17,9 @@ _MAX_DIGITS = 100
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"0" * 9)
 _BYTES_PER_NODE = 256
 _TEXT_COPIES = 3  # parsed, joined from content parts, rendered by the chat template
+_LONG_STRING_BYTES = 8 << 10
+_OBJECT_START = re.compile(rb"(?:\xef\xbb\xbf)?\s*+\{")
+_WIDE_ESCAPE = re.compile(rb"\\u(?!00)")  # Some encoders write the "+" of base64 as an escape.
 
 
 @dataclass(frozen=True)
@@ -52,10 +55,10 @@ def measure_json(raw: bytes) -> JsonSize:
     Raises:
         ApiError: 413 for too many values, 400 for an overlong number or a body that is not an object.
     """
-    if not raw.removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"{"):
+    if not _OBJECT_START.match(raw):
         raise bad_request("The body is not a JSON object in UTF-8.", code="invalid_json")
     # Without these two escapes, every quote opens or closes a string.
-    unescaped = raw.replace(b"\\\\", b"__").replace(b'\\"', b"__")
+    unescaped = _empty_long_strings(raw).replace(b"\\\\", b"__").replace(b'\\"', b"__")
     strings = unescaped.count(b'"') // 2
     _check_count(strings, MAX_NODES, "keys and strings")
     pieces = unescaped.split(b'"')
@@ -70,14 +73,31 @@ def measure_json(raw: bytes) -> JsonSize:
     return JsonSize(
         text=text,
         width=width,
-        parsed_text=text if width == 1 else sum(len(string) * _width(string) for string in pieces[1::2]),
+        parsed_text=text + (3 * sum(len(string) for string in pieces[1::2] if _width(string) > 1) if width > 1 else 0),
         structure=nodes * _BYTES_PER_NODE + values * BYTES_PER_TOKEN,
     )
 
 
+def _empty_long_strings(raw: bytes) -> bytes:
+    """Remove the content of long strings without quotes or wide characters, such as images in base64.
+
+    They add only their length to the measurement. Searching for a quote is ten times faster than the other passes.
+    """
+    rest, rest_start, end = [], 0, 0
+    while (end := raw.find(b'"', end + _LONG_STRING_BYTES)) >= 0:
+        start = raw.rfind(b'"', 0, end) + 1
+        is_between_quotes = start and b"\\" not in (raw[start - 2 : start - 1], raw[end - 1 : end])
+        # Unless it can follow a string, this text is in one, or the parser stops at its first byte.
+        is_string = is_between_quotes and raw[start] not in b",:]} \t\r\n"
+        if is_string and end - start >= _LONG_STRING_BYTES and _width(raw[start:end]) == 1:
+            rest.append(raw[rest_start:start])
+            rest_start = end
+    return b"".join([*rest, raw[rest_start:]])
+
+
 def _width(text: bytes) -> int:
     """One emoji makes Python store a whole string with four bytes per character."""
-    return 1 if text.isascii() and b"\\u" not in text else 4
+    return 1 if text.isascii() and not (text.find(b"\\") >= 0 and _WIDE_ESCAPE.search(text)) else 4
 
 
 def _check_count(count: int, limit: int, kind: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 from contextlib import suppress
 
 from starlette.requests import Request
@@ -27,7 +28,7 @@ async def read_body(request: Request, max_bytes: int, memory: Reservation) -> by
     content_length = request.headers.get("content-length", "")
     if content_length.isdigit() and int(content_length) > max_bytes:
         raise _too_large(max_bytes)
-    body = bytearray()
+    body = io.BytesIO()  # Unlike a bytearray, it becomes `bytes` without a copy.
     more_body = True
     try:
         async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
@@ -35,14 +36,13 @@ async def read_body(request: Request, max_bytes: int, memory: Reservation) -> by
                 message = await request.receive()
                 if message["type"] == "http.disconnect":
                     raise ClientDisconnectedError
-                size, more_body = len(message["body"]), message.get("more_body", False)
-                body += message.pop("body")
-                if len(body) > max_bytes:
+                size, more_body = body.write(message.pop("body")), message.get("more_body", False)
+                if body.tell() > max_bytes:
                     raise _too_large(max_bytes)
                 memory.add(size, uploading=more_body)
     except TimeoutError:
         raise ApiError(408, f"The body did not arrive within {_UPLOAD_TIMEOUT_S:g} s.", code="timeout") from None
-    return bytes(body)
+    return body.getvalue()
 
 
 async def discard_body(request: Request) -> None:

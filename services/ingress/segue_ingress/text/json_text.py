@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import re
 from itertools import islice
 from typing import Any
@@ -24,11 +25,16 @@ def parse_json(text: str | bytes) -> Any:
     try:
         return from_json(text, cache_strings=False)
     except ValueError:
-        repaired = bytearray(text.encode() if isinstance(text, str) else text)
+        raw = text.encode() if isinstance(text, str) else text
+    return from_json(_replace_lone_surrogates(raw), cache_strings=False)
+
+
+def _replace_lone_surrogates(raw: bytes) -> bytes:
     # Without escaped backslashes, every backslash begins an escape. `re.sub` would keep an object for each match.
-    masked, size = repaired.replace(b"\\\\", b"__"), _WINDOW_BYTES
+    masked, repaired, size = raw.replace(b"\\\\", b"__"), io.BytesIO(raw), _WINDOW_BYTES
     ends = range(size, len(masked) + size, size)
     found = (m for end in ends for m in _LONE_SURROGATE.finditer(masked, end - size, end + 12) if m.start() < end)
     for match in islice(found, _MAX_REPLACEMENTS):
-        repaired[match.start() : match.end()] = rb"\ufffd"
-    return from_json(repaired, cache_strings=False)
+        repaired.seek(match.start())
+        repaired.write(rb"\ufffd")
+    return repaired.getvalue()

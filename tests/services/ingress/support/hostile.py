@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +18,13 @@ TEXT, CHAT, TOKENIZE = "/v1/completions", "/v1/chat/completions", "/tokenize"
 TOO_LARGE, TOO_LONG = "body_too_large", "context_length_exceeded"
 USER = '"messages":[{"role":"user","content":'
 MESSAGE = '{"role":"user","content":"a"}'
+ENCODERS: dict[str, Callable[[object], bytes]] = {
+    "python": lambda value: json.dumps(value).encode(),
+    "javascript": lambda value: json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(),
+    "php": lambda value: json.dumps(value).encode().replace(b"/", rb"\/"),
+    "dotnet": lambda value: json.dumps(value).encode().replace(b"+", rb"\u002B"),
+}
+"""The ways in which common libraries write JSON. Two of them escape a character of base64."""
 
 
 @dataclass(frozen=True)
