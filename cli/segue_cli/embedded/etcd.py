@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import shutil
 import subprocess
 import urllib.request
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ from segue_cli.embedded.ports import free_ports
 
 _MIN_VERSION = (3, 4, 0)
 _PROBE_TIMEOUT_S = 1.0
+_NEVER_READY = "never-ready"
 
 
 def parse_version(output: str) -> tuple[int, int, int]:
@@ -86,6 +88,10 @@ class EtcdServer:
     def in_dir(cls, data_dir: Path) -> EtcdServer:
         """Configure a server on free ports. `data_dir` is created with mode 0700, as etcd requires."""
         data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # An etcd that was stopped during its first start has a log without members, and would never elect a leader.
+        if (marker := data_dir / _NEVER_READY).exists() or not (data_dir / "member").exists():
+            marker.touch()
+            shutil.rmtree(data_dir / "member", ignore_errors=True)
         client_port, peer_port = free_ports(2)
         return cls(find_etcd(), data_dir, client_port, peer_port)
 
@@ -104,7 +110,9 @@ class EtcdServer:
 
     async def ready(self) -> bool:
         """Return whether the server has elected itself leader and can accept writes."""
-        return await asyncio.to_thread(self._status_has_leader)
+        if has_leader := await asyncio.to_thread(self._status_has_leader):
+            (self.data_dir / _NEVER_READY).unlink(missing_ok=True)
+        return has_leader
 
     def _status_has_leader(self) -> bool:
         url = f"http://{self.endpoint}/v3/maintenance/status"

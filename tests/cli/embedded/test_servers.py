@@ -90,6 +90,17 @@ async def test_etcd_keeps_its_data_over_sigkill_and_on_other_ports(tmp_path: Pat
         assert await etcd_get(moved, b"k") == [b"v"]
 
 
+@pytest.mark.slow
+async def test_etcd_starts_after_its_first_start_was_cut_short(tmp_path: Path) -> None:
+    log_folder = EtcdServer.in_dir(tmp_path / "etcd").data_dir / "member/wal"
+    log_folder.mkdir(parents=True)
+    (log_folder / f"{0:016x}-{0:016x}.wal").touch()
+    server = EtcdServer.in_dir(tmp_path / "etcd")
+    async with Supervisor() as supervisor:
+        await supervisor.start(server.spec(restart=False))
+        await etcd_put(server, b"k", b"v")
+
+
 def test_s3_rejects_a_wrong_secret(s3_server: MinioServer) -> None:
     s3_client(s3_server).put_object(s3_server.bucket, "test/servers/a", io.BytesIO(b"abc"), 3)
     assert s3_client(s3_server).get_object(s3_server.bucket, "test/servers/a").data == b"abc"
