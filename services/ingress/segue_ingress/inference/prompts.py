@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from segue.images import find_runs
 from segue.token_ids import TokenIds
 from segue_ingress.errors import bad_request
 from segue_ingress.inference.context import ApiContext
@@ -104,4 +105,9 @@ def _truncate(ids: TokenIds, request: InferenceRequest, max_context: int) -> Tok
         keep = max_context - (budget if budget < max_context else 1)  # No cut would make room for a larger budget.
     if keep is None or len(ids) <= keep:
         return ids
-    return ids[len(ids) - keep :] if request.truncation_side == "left" else ids[:keep]
+    from_left = request.truncation_side == "left"
+    cut = len(ids) - keep if from_left else keep
+    for run in find_runs(ids):
+        if run.start < cut < run.end:  # An image is dropped whole.
+            cut = run.end if from_left else run.start
+    return ids[cut:] if from_left else ids[:cut]

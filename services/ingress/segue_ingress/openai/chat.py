@@ -17,9 +17,8 @@ from segue_ingress.inference.events import (
     ToolCallArguments,
     ToolCallStart,
 )
-from segue_ingress.inference.generation import prepare
-from segue_ingress.inference.prompts import Prompt
-from segue_ingress.limits import Reservation, offload
+from segue_ingress.inference.generation import Generation, prepare
+from segue_ingress.limits import offload
 from segue_ingress.openai.chat_fields import ChatBody
 from segue_ingress.openai.envelope import (
     BYTES_PER_ECHOED_CHARACTER,
@@ -29,7 +28,6 @@ from segue_ingress.openai.envelope import (
     usage_fields,
 )
 from segue_ingress.openai.logprobs import chat_logprobs, prompt_logprobs
-from segue_ingress.text.control_tokens import MARK
 
 
 async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonResponse | None:
@@ -38,7 +36,7 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
     body = await exchange.admit(ChatBody)
     request = await exchange.offload(body.to_request)
     generation = await prepare(api, exchange, tenant, request)
-    chat_format, prompt_fields = _ChatFormat(body), _prompt_fields(body, generation.prompts[0], exchange.memory)
+    chat_format, prompt_fields = _ChatFormat(body), _prompt_fields(body, generation)
     if body.echo:
         exchange.memory.add(body.n * len(chat_format.echo) * BYTES_PER_ECHOED_CHARACTER)
     if body.stream:
@@ -55,12 +53,13 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
     return JsonResponse({**header, "choices": choices, **usage_fields(finished, body.n), **prompt_fields})
 
 
-def _prompt_fields(body: ChatBody, prompt: Prompt, memory: Reservation) -> Json:
+def _prompt_fields(body: ChatBody, generation: Generation) -> Json:
+    prompt = generation.prompts[0]
     fields: Json = {}
     if body.return_token_ids:
-        fields["prompt_token_ids"] = prompt.unpack(memory)
+        fields["prompt_token_ids"] = prompt.unpack(generation.exchange.memory)
     if body.return_prompt_text and prompt.chat:
-        fields["prompt_text"] = prompt.chat.text.replace(MARK, "")
+        fields["prompt_text"] = prompt.chat.plain_text(generation.model.tokenizer)
     return fields
 
 

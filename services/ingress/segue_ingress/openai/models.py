@@ -15,17 +15,24 @@ async def list_models(api: ApiContext, exchange: Exchange) -> JsonResponse:
     models = api.directory.list_models()
     first_id, last_id = (models[0].name, models[-1].name) if models else (None, None)
     page = {"has_more": False, "first_id": first_id, "last_id": last_id}
-    return JsonResponse({"object": "list", "data": [_model_object(model) for model in models], **page})
+    data = list(map(_model_object, models, await api.directory.text_only_reasons(models)))
+    return JsonResponse({"object": "list", "data": data, **page})
 
 
 async def get_model(api: ApiContext, exchange: Exchange) -> JsonResponse:
     """Describe the served model that has this name or alias."""
     api.authenticate(exchange)
     model = await api.directory.find_listed(exchange.request.path_params["name"])
-    return JsonResponse(_model_object(model))
+    return JsonResponse(_model_object(model, *await api.directory.text_only_reasons([model])))
 
 
-def _model_object(model: ListedModel) -> dict[str, object]:
+def _model_object(model: ListedModel, text_only_reason: str | None) -> dict[str, object]:
+    inputs = ["text"] if text_only_reason else ["text", "image"]
+    modalities = {
+        "capabilities": {"image_input": {"supported": "image" in inputs}},
+        # OpenAI's API has no such field, so clients read OpenRouter's.
+        "architecture": {"input_modalities": inputs, "output_modalities": ["text"]},
+    }
     return {
         "id": model.name,
         "object": "model",
@@ -39,9 +46,11 @@ def _model_object(model: ListedModel) -> dict[str, object]:
         "lifecycle": "active",
         "max_input_tokens": model.max_context,
         "max_tokens": model.max_context,
+        **({} if text_only_reason is None else modalities),
         "segue": {
             "max_context": model.max_context,
             "fingerprints": list(model.fingerprints),
             "aliases": list(model.aliases),
+            "text_only_reason": text_only_reason or None,
         },
     }

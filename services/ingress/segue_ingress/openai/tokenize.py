@@ -7,6 +7,8 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
+from segue.images import MAX_IMAGES, find_runs
+from segue.token_ids import TokenIds
 from segue_ingress.http.endpoint import Exchange, JsonResponse
 from segue_ingress.http.fields import Body, Items, invalid
 from segue_ingress.inference.context import ApiContext
@@ -85,12 +87,18 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
 
 
 async def detokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
-    """Return the text of token ids, including special tokens."""
+    """Return the text of token ids, including special tokens, and the template's marker for an image's ids."""
     api.authenticate(exchange)
     body = await exchange.admit(DetokenizeBody)
     model = await api.find_model(body.model)
-    check_token_ids(body.tokens, model, "tokens")
-    return JsonResponse({"prompt": await decode_prompt(model, body.tokens, exchange.memory)})
+    tokens = list(body.tokens)
+    if (rule := model.tokenizer.image_rule) and max(tokens, default=0) >= model.vocab_size:
+        marker = await model.tokenizer.encode(rule.marker)
+        runs = await exchange.offload(lambda: find_runs(TokenIds(tokens))[:MAX_IMAGES])
+        for run in reversed(runs):
+            tokens[run.start : run.end] = marker
+    check_token_ids(tokens, model, "tokens")
+    return JsonResponse({"prompt": await decode_prompt(model, tokens, exchange.memory)})
 
 
 async def decode_prompt(model: ServedModel, ids: Sequence[int], memory: Reservation) -> str:

@@ -16,6 +16,7 @@ from segue.token_ids import TokenIds
 from segue_ingress.limits import PromptMeter
 from segue_ingress.text.answers import match_reply, reply_digest
 from segue_ingress.text.control_tokens import MARK
+from segue_ingress.text.images import REFERENCE, REFERENCE_START, images_of
 from segue_ingress.text.messages import Conversation, Message, TurnTokens
 from segue_ingress.text.stretches import Stretches, encode_stretches, link
 from segue_ingress.text.token_cache import CacheScope, ScopeTable, TokenCache
@@ -50,7 +51,7 @@ class ChatPrompt:
 
     conversation: Conversation
     text: str
-    """The rendered text. It may contain `control_tokens.MARK`, so it must not be sent to a client as it is."""
+    """The rendered text. It may contain marks and references to images, so clients get `plain_text` instead."""
     ids: TokenIds
     spliced_tokens: int
     """The number of ids up to the end of the last answer for which the model's own ids were found."""
@@ -58,6 +59,11 @@ class ChatPrompt:
     """Covers the tokenizer and the text."""
     last_stretch: tuple[bytes, int]
     """The digest of the text before the stretch that an answer continues, and the position of its first id."""
+
+    def plain_text(self, tokenizer: ModelTokenizer) -> str:
+        """Return the text as valid Unicode, with the template's marker for each image."""
+        text, rule = self.text.replace(MARK, ""), tokenizer.image_rule
+        return REFERENCE.sub(lambda _: rule.marker, text) if rule else text
 
     def open_turn(self, tokenizer: ModelTokenizer) -> OpenTurn | None:
         """Return what is needed to cache the answer's ids, or None if no later prompt can start with them."""
@@ -84,8 +90,9 @@ async def build_chat_prompt(
     small = _is_small(conversation)
     stretches, replies = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=small)
     text, prefixes = stretches.text, stretches.prefixes
-    if meter is not None and (_has_json(conversation) or MARK in text or (small and len(text) > _TEMPLATE_CHARACTERS)):
-        # The body's reservation does not cover indented JSON, marks or a wordy template.
+    is_wide = MARK in text or bool(stretches.images)
+    if meter is not None and (_has_json(conversation) or is_wide or (small and len(text) > _TEMPLATE_CHARACTERS)):
+        # The body's reservation does not cover indented JSON, surrogates or a wordy template.
         meter.memory.add(sys.getsizeof(text) + len(prefixes) * _BYTES_PER_STRETCH)
     answers: dict[int, Piece] = {}
     cached_turn, start = _find_cached_turn(cache.table(scope), stretches, replies)
@@ -161,7 +168,7 @@ def _render(tokenizer: LocalTokenizer, conversation: Conversation) -> tuple[Stre
     messages = conversation.messages
     recent = islice((i for i in reversed(range(len(messages))) if messages[i].role == "assistant"), _RECENT_REPLIES)
     replies = {reply_digest(messages[index], messages[:index], tokenizer.call_format): index for index in recent}
-    return Stretches.split(text, tokenizer.split_pattern, tokenizer.digest), replies
+    return Stretches.split(text, tokenizer.split_pattern, tokenizer.digest, images_of(conversation)), replies
 
 
 def _find_cached_turn(
@@ -193,6 +200,7 @@ async def _place_turn(
     if index is None:
         return None
     rest = stretches.text[turn.text_length : turn.text_length + _MAX_ANSWER_CHARACTERS]
+    rest = rest.partition(REFERENCE_START)[0]  # The model's ids never stand for an image.
     next_role = messages[index + 1].role if index + 1 < len(messages) else None
     prompt_tokens = len(turn.ids) - turn.answer_tokens
     small = turn.answer_tokens <= _SMALL_ANSWER_TOKENS and len(rest) <= _TEMPLATE_CHARACTERS

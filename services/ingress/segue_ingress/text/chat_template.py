@@ -7,11 +7,12 @@ the abilities that turn out to be missing.
 from __future__ import annotations
 
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 
 from segue.models.template_variables import SHOW_SCHEMA
 from segue_ingress.text import template_fallbacks as fallbacks
 from segue_ingress.text.control_tokens import ControlTokens
+from segue_ingress.text.images import images_of, render_parts, with_references, with_slots
 from segue_ingress.text.jinja import JinjaTemplate, TemplateRenderError
 from segue_ingress.text.messages import Conversation
 from segue_ingress.text.model_files import ModelFiles
@@ -52,6 +53,10 @@ class ChatTemplate:
         load = partial(JinjaTemplate, special_tokens=files.special_tokens, today=files.template_date)
         self._default = load(files.chat_template)
         self._tool_use = self._default if files.tool_template is None else load(files.tool_template)
+        for template in {self._default, self._tool_use}:
+            template.needs_parts = Probe(template, with_tools=False).needs_parts()
+        marker = "" if isinstance(files.images, str) else files.images.marker
+        self._marker = marker if control_tokens.pattern.search(marker) else ""  # A client could spell any other.
         with_tools, is_generic = Probe(self._tool_use, with_tools=True), files.tool_call_parser == "generic"
         self._lists_tools = not is_generic and with_tools.lists_tools()
         detected = None if is_generic else with_tools.detect_format()
@@ -60,23 +65,29 @@ class ChatTemplate:
         own_calls = self._lists_tools or detected == self.call_format
         spelling = CALL_FORMATS[detected] if detected else None
         self._default_abilities = self._tool_abilities = Probe(self._default, with_tools=False).abilities(
-            spelling, own_calls=own_calls
+            spelling, own_calls=own_calls, marker=self._marker
         )
         if self._lists_tools:
-            self._tool_abilities = with_tools.abilities(spelling, own_calls=own_calls)
+            self._tool_abilities = with_tools.abilities(spelling, own_calls=own_calls, marker=self._marker)
         self.splits_calls = not self._tool_abilities.parallel_calls
         self.source = (self._tool_use if self._lists_tools else self._default).source
 
     def render(self, conversation: Conversation) -> str:
         """Return the prompt's text. Control tokens that the client spelt are marked (see `control_tokens`).
 
+        Each image is written as its `images.reference`.
+
         Raises:
             TemplateRenderError: If the template rejects the conversation.
             ApiError: 400 if the conversation is too large or its template variables are not allowed.
         """
-        return self._control_tokens.prune(self._render_escaped(conversation))
+        if images := images_of(conversation):
+            text = with_references(self._render_escaped(with_slots(conversation, images), has_images=True), images)
+        else:
+            text = self._render_escaped(conversation, has_images=False)
+        return self._control_tokens.prune(text)
 
-    def _render_escaped(self, conversation: Conversation) -> str:
+    def _render_escaped(self, conversation: Conversation, *, has_images: bool) -> str:
         spelling = CALL_FORMATS[self.call_format]
         can = self._tool_abilities if conversation.tools else self._default_abilities
         convert = TemplateInput(
@@ -96,20 +107,26 @@ class ChatTemplate:
             messages[-1]["content"] += f"{_CONTINUE_TAG} "
         if tools and not self._lists_tools:
             messages, tools = fallbacks.describe_tools(messages, tools, spelling), []
+        messages = fallbacks.fit_messages(messages, can, spelling, has_images=has_images)
         render = partial(
-            (self._tool_use if tools else self._default).render,
-            fallbacks.fit_messages(messages, can, spelling),
+            self._render_fitted,
+            tools=tools,
             add_generation_prompt=conversation.add_generation_prompt and not conversation.continue_final_message,
             variables=fallbacks.fit_variables(variables, can),
         )
+        as_parts = has_images and can.image_roles
+        text = render_parts(render, messages, can.image_roles, self._marker) if as_parts else render(messages)
+        return _cut_at_tag(text) if conversation.continue_final_message else text
+
+    def _render_fitted(self, messages: list[TemplateData], *, tools: list[TemplateData], **options: Any) -> str:
+        render = partial((self._tool_use if tools else self._default).render, messages, **options)
         try:
-            text = render(tools=tools or None)
+            return render(tools=tools or None)
         except TemplateRenderError:
             fitted = [self._fit_tool(tool) for tool in tools]
             if fitted == tools:
                 raise
-            text = render(tools=fitted)
-        return _cut_at_tag(text) if conversation.continue_final_message else text
+            return render(tools=fitted)
 
     def _fit_tool(self, tool: TemplateData) -> TemplateData:
         """Templates that walk through schemas each fail on other valid ones, so only an attempt can tell."""

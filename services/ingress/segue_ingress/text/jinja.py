@@ -51,6 +51,9 @@ class JinjaTemplate:
         special_tokens: Template variables such as `bos_token`, and their text.
         today: The date that `strftime_now` formats, or None for the current time.
 
+    Attributes:
+        needs_parts: Whether to pass the text of each message as a list of one part.
+
     Raises:
         InvalidTemplateError: If the source does not compile.
     """
@@ -58,6 +61,7 @@ class JinjaTemplate:
     def __init__(self, source: str, special_tokens: Mapping[str, str], today: date | None = None) -> None:
         self._today = today
         self.source = source
+        self.needs_parts = False
         self._special_tokens = dict(special_tokens)
         try:
             self._template = _ENVIRONMENT.from_string(source)
@@ -79,6 +83,8 @@ class JinjaTemplate:
             ApiError: 400 if one of the client's `variables` would replace one that the server sets.
         """
         variables = variables or {}
+        if self.needs_parts:
+            messages = [text_as_part(message) for message in messages]
         own = {
             "messages": messages,
             "tools": tools,
@@ -97,6 +103,12 @@ class JinjaTemplate:
 
     def _strftime_now(self, pattern: str) -> str:
         return (self._today or datetime.now()).strftime(pattern)  # transformers also uses local time.
+
+
+def text_as_part(message: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of a message whose text has become a list of one part."""
+    content = message["content"]
+    return {**message, "content": [{"type": "text", "text": content}] if isinstance(content, str) else content}
 
 
 def _join_bounded(pieces: Iterable[str]) -> str:

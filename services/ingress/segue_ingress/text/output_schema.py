@@ -38,6 +38,7 @@ def _find_place(messages: Sequence[Message]) -> int | None:
     for index, message in enumerate(messages):
         behind += len(message.content) + len(message.reasoning or "")
         behind += sum(len(call.name) + len(call.arguments) for call in message.tool_calls)
+        behind += _MAX_CHARACTERS_BEHIND if message.parts else 0  # An image takes about as many tokens.
         if message.role == "user" or (message.role != "assistant" and behind > _MAX_CHARACTERS_BEHIND):
             place, behind = index, 0
     return place

@@ -1,7 +1,8 @@
 """Cut a rendered prompt into stretches, and join their cached ids.
 
 A *stretch* runs from one match of `split_pattern` to the next. The tokenizer treats each on its own, so its ids are the
-same wherever it stands. The token cache holds three kinds of `Piece`:
+same wherever it stands. An image's reference is a stretch too, whose ids are the image's run. The token cache holds
+three kinds of `Piece`:
 
 - A stretch, under the digest of its text.
 - A piece of a long stretch, under the digest of the text around it. Such a stretch may grow from step to step, for
@@ -14,13 +15,16 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import accumulate, islice, pairwise
 
+from segue.images import Image, ImageRule
 from segue.token_ids import TOKEN_BYTES, TokenIds
+from segue_ingress.errors import bad_request
 from segue_ingress.limits import PromptMeter
+from segue_ingress.text.images import REFERENCE, reference
 from segue_ingress.text.token_cache import CacheScope, ScopeTable, TokenCache
 from segue_ingress.text.tokenizer import ModelTokenizer, Piece, Span
 
@@ -36,20 +40,27 @@ class Stretches:
         bounds: The position at which each stretch starts, and then the text's length.
         digests: The digest of each stretch.
         prefixes: For each of `bounds`, a digest of the tokenizer and of all text before it.
+        images: The images, by the digests of their stretches.
     """
 
     text: str
     bounds: list[int]
     digests: list[bytes]
     prefixes: list[bytes]
+    images: dict[bytes, Image]
 
     @classmethod
-    def split(cls, text: str, pattern: re.Pattern[str] | None, tokenizer_digest: bytes) -> Stretches:
-        """Cut `text` before each match of a tokenizer's `split_pattern`."""
+    def split(
+        cls, text: str, pattern: re.Pattern[str] | None, tokenizer_digest: bytes, images: Sequence[Image] = ()
+    ) -> Stretches:
+        """Cut `text` before each match of a tokenizer's `split_pattern`, and around the references to `images`."""
         matches = islice(pattern.finditer(text), _MAX_STRETCHES) if pattern else ()
         bounds = [0, *filter(None, map(re.Match.start, matches)), len(text)]
+        if images:
+            bounds = sorted({*bounds, *(edge for match in REFERENCE.finditer(text) for edge in match.span())})
         digests = [text_digest(text[start:end]) for start, end in pairwise(bounds)]
-        return cls(text, bounds, digests, list(accumulate(digests, link, initial=link(b"", tokenizer_digest))))
+        prefixes = list(accumulate(digests, link, initial=link(b"", tokenizer_digest)))
+        return cls(text, bounds, digests, prefixes, {text_digest(reference(image)): image for image in images})
 
     def prefix_digest(self, length: int) -> bytes:
         """Return the last of the `prefixes` of an earlier prompt that consisted of the first `length` characters."""
@@ -101,6 +112,7 @@ async def encode_stretches(
     # The text is walked from its end, where the keys of answers are. Its start is thus evicted last.
     parts: list[bytes] = []
     missing: list[tuple[int, int]] = []  # The index of a part, and that of its stretch.
+    new_images: list[tuple[int, int]] = []
     after_answer, index = None, len(stretches.digests)
     while index:
         if parts and (answer := answers.get(index) or table.get(stretches.prefixes[index], Piece)):
@@ -109,11 +121,18 @@ async def encode_stretches(
             index = bisect_left(bounds, bounds[index] - answer.length)
             continue
         index -= 1
-        if (piece := table.get(stretches.digests[index], Piece)) is None:
-            missing.append((len(parts), index))
+        piece = table.get(digest := stretches.digests[index], Piece)
+        if piece is None:
+            (new_images if digest in stretches.images else missing).append((len(parts), index))
         parts.append(piece.ids.data if piece else b"")
     if meter is not None:
         meter.add(_count_ids(parts))
+
+    for part, index in new_images:
+        assert tokenizer.image_rule is not None
+        run = _image_run(tokenizer.image_rule, stretches.images[stretches.digests[index]], meter)
+        cache.put(scope, stretches.digests[index], Piece(run, bounds[index + 1] - bounds[index]))
+        parts[part] = run.data
 
     missing.reverse()
     known = [_known_pieces(table, text, Span(bounds[i], bounds[i], bounds[i + 1]), meter) for _, i in missing]
@@ -126,6 +145,16 @@ async def encode_stretches(
     ids = TokenIds.from_bytes(b"".join(reversed(parts)))
     answer_end = len(ids) - _count_ids(parts[:after_answer])
     return JoinedIds(ids, answer_end, len(ids) - _count_ids(parts[:1]))
+
+
+def _image_run(rule: ImageRule, image: Image, meter: PromptMeter | None) -> TokenIds:
+    length = rule.tokens(image.width, image.height)
+    if meter is not None:
+        meter.add(length)
+    try:
+        return TokenIds(image.run(length))
+    except ValueError as error:
+        raise bad_request(f"The model cannot show an image of this size: {error}.", code="invalid_value") from None
 
 
 def _known_pieces(table: ScopeTable, text: str, span: Span, meter: PromptMeter | None) -> tuple[list[Piece], Span]:

@@ -12,6 +12,7 @@ from itertools import groupby, takewhile
 from typing import Any
 
 from segue.models.template_variables import EFFORTS, THINKING_SWITCHES
+from segue_ingress.text.images import SLOT
 from segue_ingress.text.template_input import REASONING_KEYS, TemplateData, reasoning_as_part
 from segue_ingress.text.template_probes import Abilities
 from segue_ingress.tools.formats import CallFormat, JsonArguments
@@ -29,6 +30,7 @@ To call a function, answer with one block like this for each call:
 You will then receive the results. If no function is needed, answer in plain text."""
 _EMPTY = "(empty)"
 _NO_RESULT = "(no result)"
+_MOVED_IMAGE = "(image in the next message)"
 _JSON_TYPES = ("string", "integer", "number", "boolean", "array", "object")
 
 
@@ -43,7 +45,7 @@ def describe_tools(messages: Messages, tools: Sequence[TemplateData], spelling: 
     return [prompt, *messages]
 
 
-def fit_messages(messages: Messages, can: Abilities, spelling: CallFormat) -> Messages:
+def fit_messages(messages: Messages, can: Abilities, spelling: CallFormat, *, has_images: bool) -> Messages:
     """Apply the rewrites that a template needs. Calls that it cannot write are spelt as `spelling` says."""
     rewrites: list[tuple[bool, Callable[[Messages], Messages]]] = [
         (False, lambda messages: _pair_results(messages, numbered=spelling.numbered)),
@@ -56,6 +58,7 @@ def fit_messages(messages: Messages, can: Abilities, spelling: CallFormat) -> Me
         (can.calls, lambda messages: [_inline_calls(message, spelling) for message in messages]),
         (can.system, _inline_system),
         (can.late_system, _inline_late_system),
+        (not has_images, lambda messages: _move_images(messages, {"system", "tool"} - can.image_roles)),
         (can.assistant_first, _begin_with_user),
         (can.repeated_roles, _merge_repeated_roles),
         (can.user_after_result, _merge_user_into_result),
@@ -250,6 +253,18 @@ def _inline_late_system(messages: Messages) -> Messages:
     """Join the leading system messages and write later ones into user turns, where they leave the prefix unchanged."""
     leading = _leading_system(messages)
     return ([_merge(leading)] if leading else []) + _inline_system(messages[len(leading) :])
+
+
+def _move_images(messages: Messages, roles: set[str]) -> Messages:
+    """Show the images of `roles` in a user turn. It follows the last of adjacent results, which must stay together."""
+    moved: Messages = []
+    for run in _runs(messages):
+        slots = "".join(SLOT.findall(_join(run, "content"))) if run[0]["role"] in roles else ""
+        if slots:
+            run = [message | {"content": SLOT.sub(_MOVED_IMAGE, message["content"])} for message in run]
+            run.append({"role": "user", "content": slots})
+        moved += run
+    return moved
 
 
 def _merge_repeated_roles(messages: Messages) -> Messages:

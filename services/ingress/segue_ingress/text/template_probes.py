@@ -9,7 +9,7 @@ from itertools import product
 from typing import Any
 
 from segue.models.template_variables import EFFORTS, THINKING_SWITCHES
-from segue_ingress.text.jinja import JinjaTemplate, TemplateRenderError
+from segue_ingress.text.jinja import JinjaTemplate, TemplateRenderError, text_as_part
 from segue_ingress.text.template_input import REASONING_KEYS, TemplateData, reasoning_as_part
 from segue_ingress.tools.formats import CALL_FORMATS, HERMES, CallFormat
 
@@ -19,6 +19,7 @@ _TOOL = {"type": "function", "function": {"name": "probe", "description": "probe
 _VALUE = "probe-value"
 _SHORT_ID = "123456789"
 _ROLES = {"S": "system", "U": "user", "A": "assistant", "C": "assistant", "R": "tool"}
+_IMAGE_PROBES = {"system": "SU", "user": "UAU", "assistant": "UAUAU", "tool": "UCRCR"}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,6 +44,7 @@ class Abilities:
         assistant_first: An assistant message before the first user message.
         without_user: A conversation with no user message.
         empty_messages: Messages without text.
+        image_roles: The roles in whose messages it writes one marker for each image.
         thinking_switch: The one of `THINKING_SWITCHES` that the template reads, if any.
         efforts: The values of `EFFORTS` that the template knows.
     """
@@ -64,6 +66,7 @@ class Abilities:
     assistant_first: bool
     without_user: bool
     empty_messages: bool
+    image_roles: frozenset[str]
     thinking_switch: str | None
     efforts: tuple[str, ...]
 
@@ -87,6 +90,11 @@ class Probe:
     def lists_tools(self) -> bool:
         return "probe-tool" in self._render(self._messages("U"))
 
+    def needs_parts(self) -> bool:
+        """Return whether the template shows text only if it is in a list of parts, as SmolVLM's first one does."""
+        (question,) = self._messages("U")
+        return not self._shows("U") and question["content"] in self._render([text_as_part(question)])
+
     def detect_format(self) -> str | None:
         """Return the key of `CALL_FORMATS` in which the template writes calls, or in which it asks for them."""
         texts = []
@@ -102,12 +110,13 @@ class Probe:
         asks_for_hermes = _squeeze(HERMES.opening) + '{"name"' in _squeeze(self._render(self._messages("U")))
         return "hermes" if asks_for_hermes else None
 
-    def abilities(self, spelling: CallFormat | None, *, own_calls: bool) -> Abilities:
+    def abilities(self, spelling: CallFormat | None, *, own_calls: bool, marker: str) -> Abilities:
         """Probe the template.
 
         Args:
             spelling: The template's format, if it is known.
             own_calls: Whether the template may write calls and results itself.
+            marker: The text that it should write for an image, or an empty string.
         """
         styles = self._call_styles() if own_calls else ()
         probe = next((style for style in styles if style._writes_calls(spelling)), self)
@@ -138,6 +147,7 @@ class Probe:
             assistant_first=shows("AU") and shows(f"{loop}AU"),
             without_user=shows(f"S{loop}"),
             empty_messages=bool(render([*empty, question])) or not shows(f"SU{loop}AU"),
+            image_roles=frozenset(role for role in _IMAGE_PROBES if marker and probe._shows_images(role, marker)),
             thinking_switch=next((name for name in THINKING_SWITCHES if self._reads_switch(name)), None),
             efforts=_HARMONY_EFFORTS if spelling and spelling.channels else tuple(filter(self._knows_effort, EFFORTS)),
         )
@@ -180,6 +190,17 @@ class Probe:
     def _shows(self, letters: str) -> bool:
         messages = self._messages(letters)
         return _in_order(self._render(messages), *(message["content"] or _VALUE for message in messages))
+
+    def _shows_images(self, role: str, marker: str) -> bool:
+        """Each message gets another number of images, which may come before or after its own text."""
+        messages = self._messages(_IMAGE_PROBES[role])
+        texts, expected = [message["content"] or _VALUE for message in messages], []
+        for index, message in enumerate(messages):
+            if message["role"] == role:
+                message["content"] = text_as_part(message)["content"] + [{"type": "image"}] * (index + 1)
+            expected += [marker] * (index + 1) if message["role"] == role else [texts[index]]
+        text = self._render(messages)
+        return text.count(marker) == expected.count(marker) and _in_order(text, *expected) and _in_order(text, *texts)
 
     def _messages(self, letters: str) -> list[TemplateData]:
         messages: list[TemplateData] = []

@@ -205,7 +205,7 @@ class LocalTokenizer(ModelTokenizer):
         call_format = self.template.call_format if self.template else "hermes"
         turn_end_ids |= {i for i, token in added.items() if token.content in CALL_FORMATS[call_format].turn_ends}
         vocabulary = self.backend.get_vocab()
-        images = files.images
+        images = files.images if self.template else "it has no chat template"
         super().__init__(
             digest=files.tokenizer_digest,
             vocab_size=len(vocabulary),

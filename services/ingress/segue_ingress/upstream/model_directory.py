@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -110,6 +111,11 @@ class ModelDirectory:
     def list_models(self) -> list[ListedModel]:
         """Return the served models, sorted by name."""
         return [self._models[name] for name in sorted(self._models)]
+
+    async def text_only_reasons(self, models: Sequence[ListedModel]) -> list[str | None]:
+        """Return why each model takes no images: an empty string if it does, or None until its bundle is loaded."""
+        digests = [model.bundles[0].digest for model in models]
+        return list(map((await self._tokenizers.text_only_reasons(digests)).get, digests))
 
     async def find(self, name: str) -> ServedModel:
         """Return the model that has this name or alias, with the first of its bundles that can be used.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -27,6 +27,7 @@ _STEP_TIMEOUT_S = 120.0
 _CONCURRENT_LOADS = 2  # Loading takes several times the memory that a tokenizer keeps.
 RETRY_FETCH_S = 1.0
 _RETRY_BROKEN_S = 300.0  # The verdict may have come from a shortage of memory.
+_DESCRIBE_TIMEOUT_S = 2.0
 _KEEP_UNLISTED_S = 600.0  # A stream that began with a replaced bundle uses it once more when it ends.
 
 log = get_logger(__name__)
@@ -65,6 +66,7 @@ class TokenizerCache:
         self._loads: dict[str, asyncio.Task[None]] = {}
         self._failures: dict[str, tuple[str, float]] = {}  # The reason, and the time of the next attempt.
         self._model_names: Mapping[str, str] = {}
+        self._text_only_reasons: dict[str, str] = {}  # They outlast an eviction.
         self._evicted: set[str] = set()  # While any is listed, loading ahead would only evict another.
         self._closing: set[asyncio.Task[None]] = set()
         self._load_slots = asyncio.Semaphore(_CONCURRENT_LOADS)
@@ -84,6 +86,13 @@ class TokenizerCache:
         """Return a bundle's tokenizer, loading it if necessary. Raises `LoadError`."""
         return (await self._get(digest)).tokenizer
 
+    async def text_only_reasons(self, digests: Collection[str]) -> Mapping[str, str]:
+        """Return the `text_only_reason` of each bundle that has been loaded. Wait briefly for those of `digests`."""
+        first = set(digests) - self._text_only_reasons.keys() - self._failures.keys()
+        if loads := [task for digest, task in self._loads.items() if digest in first]:
+            await asyncio.wait(loads, timeout=_DESCRIBE_TIMEOUT_S)
+        return self._text_only_reasons
+
     def start_loading(self, digest: str) -> None:
         """Load a bundle in the background, unless it is loaded or has failed recently."""
         _, retry_at = self._failures.get(digest, ("", 0.0))
@@ -99,6 +108,8 @@ class TokenizerCache:
         self._model_names = listed
         kept, now = set(listed), time.monotonic()
         self._failures = {digest: failure for digest, failure in self._failures.items() if digest in kept}
+        for digest in self._text_only_reasons.keys() - kept - self._loaded.keys():
+            del self._text_only_reasons[digest]
         self._evicted &= kept
         for digest, loaded in list(self._loaded.items()):
             if digest not in kept and not loaded.steps and now - loaded.used_at > _KEEP_UNLISTED_S:
@@ -168,6 +179,7 @@ class TokenizerCache:
         else:
             tokenizer = ModelTokenizer(**processes.facts, runner=partial(self._run, digest))
             self._loaded[digest] = _Loaded(processes, tokenizer)
+            self._text_only_reasons[digest] = tokenizer.text_only_reason
             self._failures.pop(digest, None)
             self._evicted.discard(digest)
             log.info("tokenizer loaded", bundle=digest[:16], memory_bytes=processes.memory_bytes)

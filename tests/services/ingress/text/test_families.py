@@ -95,7 +95,7 @@ def assert_renders_histories(model: LocalTokenizer) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("template", [name for name in ALL_TEMPLATES if not re.match("idefics|llava|smolvlm$", name)])
+@pytest.mark.parametrize("template", [name for name in ALL_TEMPLATES if not re.match("idefics|llava", name)])
 def test_every_template_of_trl_is_classified_and_renders_histories(template: str) -> None:
     model = Family(template, "hermes", "</s>").model()
     known = next((name for pattern, name in FORMATS_BY_TEMPLATE.items() if re.match(pattern, template)), None)
