@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
 import re
 import shutil
@@ -22,6 +23,7 @@ from tests.e2e.support import SEGUE, TIMEOUT_S, cli_environment, deploy_tiny, re
 from tests.support.certificates import Pki
 from tests.support.deployment import Deployment
 from tests.support.processes import start_process
+from tests.support.vision_models import picture
 
 CHROMIUM = shutil.which("chromium")
 MARKUP = "<img src=x><b>bold</b>"
@@ -139,6 +141,44 @@ async def check_markup_stays_text(page: Page) -> None:
     await expect(turn.locator("img, b")).to_have_count(0)
 
 
+async def paste(page: Page, png: bytes) -> str:
+    """Paste an image from the clipboard into the message. Return the URL of its preview, once that is drawn."""
+    preview = page.locator("#pasted img").nth(await page.locator("#pasted img").count())
+    await page.context.grant_permissions(["clipboard-write"])
+    await page.evaluate(
+        """(bytes) => navigator.clipboard.write(
+            [new ClipboardItem({"image/png": new Blob([Uint8Array.from(bytes)], {type: "image/png"})})])""",
+        list(png),
+    )
+    await page.get_by_label("Message").press("ControlOrMeta+v")
+    await preview.evaluate("(image) => image.decode()")
+    return await preview.get_attribute("src")
+
+
+async def check_pasted_images(page: Page) -> None:
+    """The tiny model is text-only, so the ingress refuses the image, and the browser supplies the later answers."""
+    await page.get_by_role("button", name="New chat").click()
+    await page.get_by_label("Message").clear()
+    removed, url = await paste(page, picture(64, 48, seed=1)), await paste(page, picture(320, 200))
+    await page.get_by_role("button", name="Remove this image").first.click()
+    assert removed != url and base64.b64decode(url.removeprefix("data:image/png;base64,")).startswith(b"\x89PNG")
+    await expect((await send(page, "")).locator(".problem")).to_contain_text("send a message without it")
+    await expect(page.locator("#pasted img")).to_have_attribute("src", url)
+
+    served = dict.fromkeys(("cached_tokens", "restored_tokens", "computed_tokens"), 0) | {"restored_by_tier": {}}
+    event = f"data: {json.dumps({'choices': [{'delta': {'content': 'A fractal.'}}], 'segue': served})}\n\n"
+    await page.route("**/api/chat/completions", lambda route: route.fulfill(body=event), times=2)
+    await expect((await send(page, "What is this?")).locator(".question img")).to_have_attribute("src", url)
+    await expect(page.locator("#pasted")).to_be_hidden()
+    async with page.expect_request("**/api/chat/completions") as request:
+        await send(page, "Why?")
+    assert [message["content"] for message in (await request.value).post_data_json["messages"]] == [
+        [{"type": "image_url", "image_url": {"url": url}}, {"type": "text", "text": "What is this?"}],
+        "A fractal.",
+        "Why?",
+    ]
+
+
 async def test_dashboard_from_first_visit_to_a_lost_router(tmp_path: Path) -> None:
     key, keys_file, pki = generate_key(), tmp_path / "keys.json", Pki(tmp_path / "pki")
     keys_file.write_text(json.dumps({"keys": {key: "alice"}}))
@@ -150,6 +190,7 @@ async def test_dashboard_from_first_visit_to_a_lost_router(tmp_path: Path) -> No
             await check_empty_cluster_and_enter_the_key(page, key)
             await check_conversation_and_its_statistics(page, live)
             await check_markup_stays_text(page)
+            await check_pasted_images(page)
 
             live.cluster.routers[0].kill()
             await expect(page.locator("#problems")).to_contain_text(f"router at {live.cluster.router_target}")

@@ -81,6 +81,21 @@ async def test_chat_is_streamed_and_cancelled_when_one_side_leaves(
     assert not [record for record in caplog.records if record.exc_info]
 
 
+async def test_a_chat_with_large_images_is_relayed_whole() -> None:
+    body = b"a" * (4 << 20)
+
+    async def compare(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n%r" % (await reader.readexactly(len(body)) == body))
+        writer.close()
+
+    async with (
+        await asyncio.start_server(compare, "127.0.0.1", 0) as ingress,
+        dashboard(f"http://127.0.0.1:{ingress.sockets[0].getsockname()[1]}/v1") as http,
+    ):
+        assert (await http.post("/api/chat/completions", content=body)).text == "True"
+
+
 @asynccontextmanager
 async def browser_stream(
     browser: httpx2.AsyncClient, request: httpx2.Request

@@ -7,6 +7,7 @@ const TEMPERATURE = 0.2;
 const MODELS_REFRESH_MS = 5000;
 
 let history = [];
+let pasted = []; // The images of the next message, as data URLs.
 let apiKey = ""; // A key that the user enters is kept only here.
 let running = null; // The AbortController of the turn in progress.
 
@@ -16,8 +17,10 @@ export async function startChat() {
   byId("stop").onclick = () => running?.abort();
   byId("chat-form").onsubmit = (event) => {
     event.preventDefault();
-    if (!running && !byId("send").disabled && byId("message").value.trim()) runTurn(byId("message").value.trim());
+    const text = byId("message").value.trim();
+    if (!running && !byId("send").disabled && (text || pasted.length)) runTurn(text, pasted);
   };
+  byId("message").onpaste = pasteImages;
   byId("message").onkeydown = (event) => {
     if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
     event.preventDefault();
@@ -38,7 +41,32 @@ export async function startChat() {
 function newChat() {
   running?.abort();
   history = [];
+  setPasted([]);
   byId("turns").replaceChildren(empty("Send two messages. The second turn reuses the KV cache of the first."));
+}
+
+function pasteImages(event) {
+  const { files, types } = event.clipboardData;
+  // Office programs add a picture of the text that was copied.
+  if (types.includes("text/plain") && types.includes("text/html")) return;
+  for (const file of [...files].filter(({ type }) => type.startsWith("image/"))) {
+    event.preventDefault();
+    const reader = new FileReader();
+    reader.onload = () => setPasted([...pasted, reader.result]);
+    reader.readAsDataURL(file);
+  }
+}
+
+const picture = (url) => html("img", { src: url, alt: "Pasted image" });
+
+function setPasted(urls) {
+  pasted = urls;
+  const button = { type: "button", title: "Remove this image", "aria-label": "Remove this image" };
+  const preview = (url, index) => {
+    const onclick = () => setPasted(urls.filter((_, other) => other !== index));
+    return html("button", { ...button, onclick }, picture(url));
+  };
+  byId("pasted").replaceChildren(...urls.map(preview));
 }
 
 async function loadModels() {
@@ -59,12 +87,18 @@ async function loadModels() {
   byId("model").hidden = byId("send").disabled = Boolean(failure);
 }
 
-async function runTurn(text) {
-  const messages = [...history, { role: "user", content: text }];
+async function runTurn(text, images) {
+  const parts = images.map((url) => ({ type: "image_url", image_url: { url } }));
+  if (text) parts.push({ type: "text", text });
+  const messages = [...history, { role: "user", content: images.length ? parts : text }];
+  const question = html("p", { class: "question" }, images.map(picture), text);
   const answer = html("p", { class: "answer" });
-  const turn = html("div", { class: "turn", "aria-busy": true }, html("p", { class: "question" }, text), answer);
+  const turn = html("div", { class: "turn", "aria-busy": true }, question, answer);
   byId("turns").querySelector(".empty")?.remove();
   byId("message").value = "";
+  setPasted([]);
+  // An image has no height until it is decoded.
+  for (const image of question.children) image.onload = () => (byId("turns").scrollTop += image.height);
   appendAndFollow(byId("turns"), turn);
   setRunning(new AbortController());
   try {
@@ -74,7 +108,10 @@ async function runTurn(text) {
   } catch (error) {
     const reason = running.signal.aborted ? "Stopped" : error.message.replace(/\.$/, "");
     appendAndFollow(turn, problem(`${reason}. This turn is not kept.`));
-    if (!running.signal.aborted) byId("message").value ||= text;
+    if (!running.signal.aborted) {
+      byId("message").value ||= text;
+      if (!pasted.length) setPasted(images);
+    }
     if (error.status === 401) loadModels();
   } finally {
     turn.removeAttribute("aria-busy");
