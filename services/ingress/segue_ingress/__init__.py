@@ -5,6 +5,7 @@ The ingress turns text into token ids, submits them to a router and streams the 
 - `app` routes each URL to an API adapter: `openai`, `responses` or `anthropic`. Adapters only translate.
 - `inference` runs the requests of all adapters. It uses the packages below.
 - `http` serves connections, reads request bodies and writes responses.
+- `images` checks images and uploads them.
 - `tenants` checks API keys and rate limits.
 - `limits` and `sharing` bound the memory and time of requests, and divide them among tenants.
 - `text` applies chat templates, tokenizes and detokenizes.

@@ -11,12 +11,15 @@ from segue_ingress.http.fields import Body, Ignored, Items, Metadata
 from segue_ingress.http.omissions import (
     AllowedCallers,
     OrOmitted,
+    keep_images,
     object_as_text,
     omit_hosted_tools,
     omit_if,
     omit_other_types,
+    part_of,
 )
 from segue_ingress.inference.packed_reasoning import unpack_reasoning
+from segue_ingress.text.messages import Part, join_parts
 
 _BY_TYPE = Field(discriminator="type")
 Name = Annotated[str, Field(min_length=1, max_length=256)]
@@ -30,6 +33,11 @@ class _HasText(Protocol):
 def join_text(content: str | Iterable[_HasText]) -> str:
     """Return the text of a string or of blocks, each of which becomes a paragraph."""
     return content if isinstance(content, str) else paragraphs(block.text for block in content)
+
+
+def join_blocks(blocks: Iterable[_HasText]) -> list[Part]:
+    """Like `join_text`, for blocks that may be images."""
+    return join_parts(filter(None, map(part_of, blocks)), "\n\n")
 
 
 def paragraphs(texts: Iterable[str]) -> str:
@@ -120,15 +128,16 @@ _ResultBlock = Annotated[
 class ToolResultBlock(Cacheable):
     type: Literal["tool_result"]
     tool_use_id: str
-    content: Annotated[str | Items[_ResultBlock], BeforeValidator(object_as_text)] = ""
+    content: Annotated[str | Items[_ResultBlock], BeforeValidator(object_as_text), BeforeValidator(keep_images)] = ""
     is_error: bool = False
     status: str = ""
     toolset_name: Metadata = None
 
     @property
-    def text(self) -> str:
+    def parts(self) -> list[Part]:
+        parts = [self.content] if isinstance(self.content, str) else join_blocks(self.content)
         # Chat templates have no flag for a failed call.
-        return ("Error: " if self.is_error or self.status == "failed" else "") + join_text(self.content)
+        return join_parts(["Error: ", *parts], "") if self.is_error or self.status == "failed" else parts
 
 
 class ToolUseBlock(Cacheable):

@@ -17,7 +17,7 @@ from segue_ingress.anthropic.blocks import (
     ToolResultBlock,
     ToolUseBlock,
     UserBlock,
-    join_text,
+    join_blocks,
     paragraphs,
 )
 from segue_ingress.anthropic.request_fields import PromptBody
@@ -86,10 +86,10 @@ def _user_turn(blocks: Sequence[UserBlock]) -> Iterator[Message]:
     """Yield the tool results first, because templates expect them directly after their calls."""
     results = [block for block in blocks if isinstance(block, ToolResultBlock)]
     for result in results:
-        yield Message("tool", result.text, tool_call_id=result.tool_use_id)
-    text = join_text(block for block in blocks if not isinstance(block, ToolResultBlock))
-    if text or not results:
-        yield Message("user", text)
+        yield Message.of("tool", result.parts, tool_call_id=result.tool_use_id)
+    parts = join_blocks(block for block in blocks if not isinstance(block, ToolResultBlock))
+    if parts or not results:
+        yield Message.of("user", parts)
 
 
 def _assistant_turn(blocks: Sequence[AssistantBlock]) -> Message:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
 from segue_ingress.anthropic.blocks import (
     AnyTool,
@@ -24,7 +24,7 @@ from segue_ingress.anthropic.blocks import (
     UserBlock,
 )
 from segue_ingress.http.fields import Body, Items, Metadata, invalid, unsupported
-from segue_ingress.http.omissions import OrOmitted, check_forced_call, kept, omit_other_types
+from segue_ingress.http.omissions import OrOmitted, check_forced_call, keep_images, kept, omit_other_types
 from segue_ingress.inference.request import MAX_STOP_CHARACTERS, MAX_STOP_STRINGS
 from segue_ingress.tools.constraints import NamedTool, ToolChoice
 
@@ -33,7 +33,7 @@ _StopSequence = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARACTER
 
 class UserMessage(Cacheable):
     role: Literal["user"]
-    content: str | Items[UserBlock]
+    content: Annotated[str | Items[UserBlock], BeforeValidator(keep_images)]
 
 
 class AssistantMessage(Cacheable):

@@ -10,6 +10,7 @@ from segue_ingress.anthropic.request_fields import MessagesBody, PromptBody
 from segue_ingress.errors import ApiError
 from segue_ingress.http.endpoint import ErrorFormat, Exchange, JsonResponse
 from segue_ingress.http.routes import HttpRoute
+from segue_ingress.images.intake import take_images
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Event, Json
 from segue_ingress.inference.generation import prepare
@@ -34,7 +35,8 @@ async def create_message(api: ApiContext, exchange: Exchange) -> JsonResponse | 
     exchange.response.headers["request-id"] = exchange.request_id
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.admit(MessagesBody)
-    generation = await prepare(api, exchange, tenant, await exchange.offload(partial(_to_request, body)))
+    images = await take_images(api, exchange, tenant, body.model)
+    generation = await prepare(api, exchange, tenant, await exchange.offload(partial(_to_request, body)), images)
     reply = Reply(exchange.request_id.replace("req-", "msg_"), body)
 
     def on_event(_choice: int, event: Event) -> None:
@@ -55,6 +57,7 @@ async def count_tokens(api: ApiContext, exchange: Exchange) -> JsonResponse:
     tenant = api.authenticate(exchange)
     body = await exchange.admit(PromptBody)
     model = await api.find_model(body.model)
+    await take_images(api, exchange, tenant, body.model, counting=True)
     conversation = await exchange.offload(partial(to_conversation, body))
     request = InferenceRequest(model=body.model, input=conversation, constraint=_output_schema(body))
     (prompt,) = await exchange.run_while_connected(

@@ -18,7 +18,7 @@ from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue_ingress.errors import ApiError, ClientDisconnectedError, internal_error, overloaded, unavailable
 from segue_ingress.http.connection import connection_of
-from segue_ingress.http.fields import IGNORED_FIELDS_HEADER, BodyT, ignored_fields, parse_body
+from segue_ingress.http.fields import IGNORED_FIELDS_HEADER, BodyT, ImagePart, ignored_fields, parse_body
 from segue_ingress.http.json_limits import measure_json
 from segue_ingress.http.request_body import read_body
 from segue_ingress.http.responses import ResponseWriter
@@ -97,6 +97,7 @@ class Exchange:
         errors: The route's error format. A handler may replace it, if its error event depends on the stream so far.
         resources: Closed when the request ends, however it ends.
         tenant_slot: One of them, which counts the request against its tenant's concurrency limit.
+        images: The images in the body. Their data counts towards `memory` until `drop_images`.
     """
 
     def __init__(self, context: HttpContext, request: Request, send: Send, errors: ErrorFormat = OPENAI_ERRORS) -> None:
@@ -105,6 +106,7 @@ class Exchange:
         self.response = ResponseWriter(request, send, self.request_id)
         self.memory = Reservation(context.memory)
         self.errors = errors
+        self.images: list[ImagePart] = []
         self.resources = ExitStack()
         self.resources.callback(self.memory.release)
         self.resources.callback(self.release_slot)
@@ -150,13 +152,27 @@ class Exchange:
         self._small_body = len(raw) <= _INLINE_BODY_BYTES
         size = await self.offload(lambda: measure_json(raw))
         self.memory.add(size.parsed)
-        body, (ignored, omitted) = await self.offload(lambda: (body := parse_body(schema, raw), ignored_fields(body)))
-        # Screenshots can be most of an agent's request, and they take no memory from here on.
+        body, (ignored, omitted, self.images) = await self.offload(
+            lambda: (body := parse_body(schema, raw), ignored_fields(body))
+        )
+        # Media can be most of an agent's request. From here on, only the data of images takes memory, and only once.
         self.memory.release()
-        self.memory.add(len(raw) - omitted + size.kept(omitted))
+        self.memory.add(len(raw) - omitted + size.kept(omitted) + sum(len(image.data) for image in self.images))
         if ignored:
             self.response.headers[IGNORED_FIELDS_HEADER] = ignored
         return body
+
+    def drop_images(self) -> None:
+        """Free the data of the body's images, and give back its memory."""
+        self.memory.shrink_to(self.memory.size - sum(len(image.data) for image in self.images))
+        for image in self.images:
+            image.data = ""
+
+    def name_ignored(self, *paths: str) -> None:
+        """Add to the header of ignored fields what turns out to be ignored after parsing."""
+        named = self.response.headers.get(IGNORED_FIELDS_HEADER, "").split(", ")
+        if paths:
+            self.response.headers[IGNORED_FIELDS_HEADER] = ", ".join(dict.fromkeys(filter(None, [*named, *paths])))
 
     async def offload(self, step: Callable[[], T]) -> T:
         """Run a step whose cost grows with the request body, off the event loop unless the body is small."""

@@ -33,6 +33,7 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticCustomError
 
+from segue.images import Image
 from segue_ingress.errors import ApiError, abbreviate, bad_request
 from segue_ingress.text.json_text import parse_json
 
@@ -43,7 +44,7 @@ IGNORED_FIELDS_HEADER = "x-segue-ignored-fields"
 _MAX_IGNORED_FIELDS = 20  # Proxies limit a response's headers to a few KiB.
 _MAX_IGNORED_FIELD_CHARACTERS = 80
 _BLANKS: tuple[object, ...] = (None, "", [], {}, [""])
-MEDIA_NOTE = "[An image or file was left out here, because this model reads only text.]"
+MEDIA_NOTE = "[An image or file was left out here, because this model cannot read it.]"
 
 Items = Annotated[list[T], Field(fail_fast=True)]
 """A list whose validation stops at the first bad item. Otherwise pydantic builds an error for each of them."""
@@ -86,7 +87,7 @@ def _means_omitted(field: FieldInfo, blank: int) -> bool:
     return False
 
 
-@dataclass(frozen=True)
+@dataclass
 class Omitted:
     """What is kept of an object that the model does not see.
 
@@ -104,6 +105,23 @@ class Omitted:
     def text(self) -> str:
         """The replacement of a content part."""
         return MEDIA_NOTE
+
+
+@dataclass
+class ImagePart(Omitted):
+    """An image from a user or a tool. It stays omitted unless `images.intake` finds that the model can see it.
+
+    Attributes:
+        data: Its URL or its base64 text, for as long as the request keeps that.
+        shown: What the model gets, which is the image or a note.
+        path: Its name in the header of ignored fields.
+        param: Its field, if it is in the user's new message (`omissions.check_new_message`).
+    """
+
+    data: str = ""
+    shown: str | Image = MEDIA_NOTE
+    path: str = "input[].content[].input_image"
+    param: str | None = None
 
 
 def invalid(reason: str, field: str = "") -> PydanticCustomError:
@@ -170,35 +188,39 @@ def parse_body(schema: type[BodyT], raw: bytes) -> BodyT:
         raise _to_api_error(error, content) from None
 
 
-def ignored_fields(body: Body) -> tuple[str, int]:
-    """Return the paths of unknown fields and omitted objects, and the length of the strings that were dropped.
+def ignored_fields(body: Body) -> tuple[str, int, list[ImagePart]]:
+    """Return the paths of unknown fields and omitted objects, the length of the omitted strings, and the images.
 
-    The paths are joined for a header, such as `colour, tools[].web_search`.
+    The paths are joined for a header, such as `colour, tools[].web_search`. Images count only towards the length.
     """
     ignored = list(_ignored(body, ""))
-    paths = dict.fromkeys(path for path, _ in ignored)
+    paths = dict.fromkeys(path for path, item in ignored if not isinstance(item, ImagePart))
     names = [quote(path, safe="[]")[:_MAX_IGNORED_FIELD_CHARACTERS] for path in islice(paths, _MAX_IGNORED_FIELDS)]
     header = ", ".join([name or '""' for name in names] + ["..."] * (len(paths) > len(names)))
-    return header, sum(characters for _, characters in ignored)
+    images = [item for _, item in ignored if isinstance(item, ImagePart)]
+    return header, sum(item.characters for _, item in ignored if item), images
 
 
-def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, int]]:
-    """Yield the path of everything that is ignored, and the number of its characters that the body does not hold."""
+def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, Omitted | None]]:
+    """Yield the path of everything that is ignored, and what is kept of it if it is an omitted object."""
     for key in body.model_extra or ():
-        yield prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS], 0
+        yield prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS], None
     for name, value in vars(body).items():
         if value is None or type(value) is str:  # Most are, and checking for a pydantic class is slow.
             continue
         if isinstance(value, Body):
             yield from _ignored(value, f"{prefix}{name}.")
         elif isinstance(value, Omitted):
-            yield prefix + name, 0
+            yield prefix + name, None
         elif isinstance(value, list) and value and not isinstance(value[0], int):  # Token ids can be many.
             for item in value:
                 if isinstance(item, Body):
                     yield from _ignored(item, f"{prefix}{name}[].")
                 elif isinstance(item, Omitted):
-                    yield f"{prefix}{name}[].{item.type}", item.characters
+                    path = f"{prefix}{name}[].{item.type}"
+                    if isinstance(item, ImagePart):
+                        item.path = path
+                    yield path, item
 
 
 def _to_api_error(error: ValidationError, content: dict[str, Any]) -> ApiError:

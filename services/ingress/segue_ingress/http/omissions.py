@@ -2,7 +2,8 @@
 
 Agents offer hosted tools by default, and clients repeat their history in every later request. The parser puts an
 `Omitted` in the place of a hosted tool, of media and of any type in a history that it does not know.
-`fields.ignored_fields` names it for the response header.
+`fields.ignored_fields` names it for the response header. Whether the model can see an image is known only after
+parsing, so the parser makes it an `ImagePart`, and `leave_out` applies the same rule later.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from pydantic.json_schema import SkipJsonSchema
 from pydantic_core.core_schema import is_instance_schema
 
 from segue_ingress.errors import abbreviate, bad_request
-from segue_ingress.http.fields import Omitted, invalid, refusal
+from segue_ingress.http.fields import MEDIA_NOTE, ImagePart, Omitted, invalid, refusal
+from segue_ingress.text.messages import Part
 
 T = TypeVar("T")
 
@@ -52,6 +54,42 @@ def omit_hosted_tools(*served: str) -> BeforeValidator:
     return omit_if(is_hosted)
 
 
+def keep_images(content: object) -> object:
+    """Make an `ImagePart` of each image, in any API's form, in the content of a user's message or a tool's result."""
+    return list(map(_keep_image, content)) if isinstance(content, list) else content
+
+
+def _keep_image(part: object) -> object:
+    if not isinstance(part, dict):
+        return part
+    if (kind := part.get("type") or next(iter(part), None)) not in ("image_url", "input_image", "image"):
+        return part
+    match part:
+        case {"image_url": {"url": str(data)} | str(data)} | {"source": {"data": str(data)}} if data.isascii():
+            return ImagePart(kind, None, _length(part), data)
+    return ImagePart(kind, None, _length(part))
+
+
+def leave_out(image: ImagePart, reason: str, *, text_only: bool = False) -> None:
+    """Replace an image with a note, or raise `ApiError` (400) if it is in the user's new message."""
+    if image.param:
+        message = f"The {image.type} in '{image.param}' cannot be used, because {reason}; send a message without it."
+        if text_only:
+            raise bad_request(message, f"{image.param}.type", "unsupported_parameter")
+        raise bad_request(message, image.param, "invalid_image")
+    image.shown = MEDIA_NOTE if text_only else image_note(reason)
+
+
+def image_note(reason: str) -> str:
+    """Return the text that takes the place of an image. `reason` is a clause."""
+    return f"[An image was left out here, because {reason}.]"
+
+
+def part_of(block: Any) -> Part:
+    """Return what the model gets for a content block, which is an image or has a `text`."""
+    return block.shown if isinstance(block, ImagePart) else str(block.text)
+
+
 def object_as_text(value: object) -> object:
     """Write an object as JSON. Clients forget to do so for a call's arguments and a tool's result."""
     return json.dumps(value, ensure_ascii=False) if isinstance(value, dict) else value
@@ -83,6 +121,7 @@ def check_new_message(field: str, messages: Iterable[tuple[str, object]]) -> Non
 
     This ends no conversation, because the user's next message makes this one history. A message that has been answered
     is history too. One that follows a tool result is also accepted, because many clients put a tool's images there.
+    An image is only marked here, for `leave_out`.
 
     Args:
         field: The name of the request's list of messages.
@@ -100,9 +139,12 @@ def check_new_message(field: str, messages: Iterable[tuple[str, object]]) -> Non
     if content is None:
         raise invalid("a user message needs content", f"{field}[{index}].content")
     for position, part in enumerate(content if isinstance(content, list) else ()):
-        if isinstance(part, Omitted):
-            reason = f"the type '{part.type}' is not supported, because only text is served; send a message without it"
-            raise refusal(reason, f"{field}[{index}].content[{position}].type")
+        param = f"{field}[{index}].content[{position}]"
+        if isinstance(part, ImagePart):
+            part.param = param
+        elif isinstance(part, Omitted):
+            reason = f"the type '{part.type}' is not supported; send only text and images"
+            raise refusal(reason, f"{param}.type")
 
 
 def check_forced_call(candidates: Sequence[object]) -> None:

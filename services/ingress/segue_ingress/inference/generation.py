@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
-from segue.token_ids import TOKEN_BYTES
+from segue.token_ids import TOKEN_BYTES, TokenIds
 from segue_ingress.errors import ApiError
 from segue_ingress.http.endpoint import Exchange
-from segue_ingress.http.fields import IGNORED_FIELDS_HEADER
+from segue_ingress.images.intake import RequestImages
 from segue_ingress.inference.choice_output import ChoiceOutput, decode_prompt_logprobs
 from segue_ingress.inference.choice_slots import ChoiceSlots
 from segue_ingress.inference.context import ApiContext
@@ -43,18 +43,24 @@ _BYTES_PER_LOGPROB = 512  # a `Logprob`, its JSON object and the encoded text
 StartCallback = Callable[[int, Started], Awaitable[None]]
 
 
-async def prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request: InferenceRequest) -> Generation:
-    """Do everything that precedes the submission to a router.
+async def prepare(
+    api: ApiContext, exchange: Exchange, tenant: Tenant, request: InferenceRequest, images: RequestImages | None = None
+) -> Generation:
+    """Do everything that precedes the submission to a router. `images` are those of a chat, already resolved.
 
     Raises:
         ApiError: 404 for an unknown model, 400 if the request does not suit it, 413 or 429 for lack of memory,
             429 if the tenant is over a limit, 503 if the model has no worker and too many requests are held.
         ClientDisconnectedError: If the client disconnects first.
     """
-    return await exchange.run_while_connected(_prepare(api, exchange, tenant, request))
+    return await exchange.run_while_connected(
+        _prepare(api, exchange, tenant, request, images or RequestImages(api, tenant))
+    )
 
 
-async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request: InferenceRequest) -> Generation:
+async def _prepare(
+    api: ApiContext, exchange: Exchange, tenant: Tenant, request: InferenceRequest, images: RequestImages
+) -> Generation:
     model = await api.wait_for_model(request.model, exchange.memory)
     prompts = await tokenize_input(api, exchange.memory, tenant, model, request)
     quota = api.tenants.quota(tenant)
@@ -84,7 +90,7 @@ async def _prepare(api: ApiContext, exchange: Exchange, tenant: Tenant, request:
             output = ChoiceOutput(request, plan, model.tokenizer.token_bytes, shared.stop_token_ids, request_id, budget)
             choices.append(Choice(index, prompt, progress, output, prefill, reported_ids))
     api.demand.check_room(tenant.id, model.name)
-    return Generation(api, exchange, tenant, request, model, plan, choices)
+    return Generation(api, exchange, tenant, request, model, plan, choices, images)
 
 
 @dataclass(frozen=True)
@@ -110,6 +116,7 @@ class Generation:
     model: ServedModel
     plan: OutputPlan
     choices: Sequence[Choice]
+    images: RequestImages
 
     @property
     def prompts(self) -> list[Prompt]:
@@ -250,11 +257,12 @@ class _ChoiceRun:
     async def start(self, prompt_logprobs: PromptLogprobs) -> None:
         generation, choice = self.generation, self.choice
         self.first_token_at = time.monotonic()
+        generation.exchange.drop_images()  # From here on, a loss matters only after a failover to a cold worker.
         generation.api.metrics.ttft.observe(self.first_token_at - self.submitted_at)
         if prompt_logprobs.logprobs:
             token_bytes, ids = generation.model.tokenizer.token_bytes, choice.prompt.ids
             self.prompt_logprobs = await offload(lambda: decode_prompt_logprobs(token_bytes, ids, prompt_logprobs))
-        started = Started(len(choice.prompt.ids), choice.progress.cached_tokens, self.prompt_logprobs)
+        started = Started(len(choice.progress.prompt), choice.progress.cached_tokens, self.prompt_logprobs)
         if self.stream:
             await generation.exchange.response.open_stream()
         if self.on_start:
@@ -273,13 +281,16 @@ class _ChoiceRun:
         self.allowance.charge(choice.index, len(choice.output.ids) - charged)  # Tokens after a stop string are free.
         return not choice.output.ended_by_text
 
+    async def recover_images(self, prompt: TokenIds, digests: set[str]) -> TokenIds:
+        return await self.generation.images.recover(self.generation.model.tokenizer, prompt, digests)
+
     def _summarize(self) -> Finished:
         prompt, progress, output = self.choice.prompt, self.choice.progress, self.choice.output
         ttft_s, total_s = max(0.0, self.first_token_at - self.submitted_at), time.monotonic() - self.submitted_at
         details = serving_details(progress, prompt.spliced_tokens, ttft_s, total_s)
         if self.choice.reported_prompt_ids is not None:
             details |= {"prompt_token_ids": self.choice.reported_prompt_ids, "token_ids": output.ids}
-        finished = output.summarize(len(prompt.ids), progress.cached_tokens, details)
+        finished = output.summarize(len(progress.prompt), progress.cached_tokens, details)
         return replace(finished, prompt_logprobs=self.prompt_logprobs, turn_tokens=self._cache_turn())
 
     def _cache_turn(self) -> TurnTokens | None:
@@ -312,9 +323,7 @@ async def _plan_thinking(
     if request.thinking_token_budget is None or plan.reasoning is None:
         return None
     if routed.unresumable:
-        headers = exchange.response.headers
-        ignored = filter(None, [headers.get(IGNORED_FIELDS_HEADER), request.budget_param])
-        headers[IGNORED_FIELDS_HEADER] = ", ".join(ignored)
+        exchange.name_ignored(request.budget_param)
         return None
     return await plan_budget(model.tokenizer, plan, request.thinking_token_budget, routed.max_new_tokens)
 

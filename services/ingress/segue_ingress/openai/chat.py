@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from segue_ingress.http.endpoint import Exchange, JsonResponse
+from segue_ingress.images.intake import take_images
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import (
     Delta,
@@ -34,8 +35,9 @@ async def create_chat_completion(api: ApiContext, exchange: Exchange) -> JsonRes
     """Generate the assistant's next message. Return None if the response was streamed."""
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.admit(ChatBody)
+    images = await take_images(api, exchange, tenant, body.model)
     request = await exchange.offload(body.to_request)
-    generation = await prepare(api, exchange, tenant, request)
+    generation = await prepare(api, exchange, tenant, request, images)
     chat_format, prompt_fields = _ChatFormat(body), _prompt_fields(body, generation)
     if body.echo:
         exchange.memory.add(body.n * len(chat_format.echo) * BYTES_PER_ECHOED_CHARACTER)

@@ -23,15 +23,17 @@ from segue_ingress.http.omissions import (
     OrOmitted,
     check_forced_call,
     check_new_message,
+    keep_images,
     kept,
     object_as_text,
     omit_hosted_tools,
     omit_if,
     omit_other_types,
+    part_of,
 )
 from segue_ingress.inference.request import InferenceRequest, reasoning_variables
 from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
-from segue_ingress.text.messages import Conversation, Message, Role, Tool, ToolCall
+from segue_ingress.text.messages import Conversation, Message, Part, Role, Tool, ToolCall, join_parts
 from segue_ingress.tools.constraints import NamedTool, ToolChoice
 
 _ROLES: dict[str, Role] = {
@@ -69,11 +71,11 @@ _Part = Annotated[
 ContentPart.model_rebuild()
 
 
-def _kind_and_text(part: str | ContentPart | Omitted) -> tuple[str, str]:
+def _kind_and_part(part: str | ContentPart | Omitted) -> tuple[str, Part]:
     if isinstance(part, ContentPart):
         text = getattr(part, part.type)
         return part.type, text if isinstance(text, str) else "".join(inner.text for inner in text)
-    return "text", part if isinstance(part, str) else part.text
+    return "text", part if isinstance(part, str) else part_of(part)
 
 
 class FunctionCall(Body):
@@ -122,8 +124,11 @@ class ChatMessage(Body):
 
     @field_validator("content", mode="before")
     @classmethod
-    def _write_result(cls, value: object, info: ValidationInfo) -> object:
-        return object_as_text(value) if info.data.get("role") in ("tool", "function") else value
+    def _read_content(cls, value: object, info: ValidationInfo) -> object:
+        role = info.data.get("role")
+        if role in ("tool", "function"):
+            return keep_images(object_as_text(value))
+        return keep_images(value) if role == "user" else value
 
     @model_validator(mode="after")
     def _check_role(self) -> Self:
@@ -132,17 +137,18 @@ class ChatMessage(Body):
         return self
 
     def to_message(self) -> Message:
-        content, thinking = self.content, ""
-        if isinstance(content, list):
-            parts = [_kind_and_text(part) for part in content]
-            thinking = "\n".join(text for kind, text in parts if kind == "thinking")
-            content = "\n".join(text for kind, text in parts if kind != "thinking")
+        content: list[Part] = [self.content] if isinstance(self.content, str) else []
+        thinking = ""
+        if isinstance(self.content, list):
+            parts = [_kind_and_part(part) for part in self.content]
+            thinking = "\n".join(str(part) for kind, part in parts if kind == "thinking")
+            content = join_parts((part for kind, part in parts if kind != "thinking"), "\n")
         calls = [(call.id, call.function) for call in kept(self.tool_calls or ())]
         if self.function_call and not calls:
             calls = [(self.function_call.name, self.function_call)]  # The legacy API pairs results by name.
-        return Message(
-            role=_ROLES[self.role],
-            content=content or self.refusal or (MEDIA_NOTE if self.audio else ""),
+        return Message.of(
+            _ROLES[self.role],
+            content if any(content) else [self.refusal or (MEDIA_NOTE if self.audio else "")],
             tool_calls=tuple(ToolCall(call_id, call.name, call.arguments) for call_id, call in calls),
             tool_call_id=self.name if self.role == "function" else self.tool_call_id,
             reasoning=self.reasoning or self.reasoning_content or thinking or None,
@@ -248,7 +254,7 @@ class ChatBody(GenerationBody, TemplateFields):
     prompt_cache_retention: Metadata = None
 
     audio: Metadata = None  # It only tunes a modality that is refused.
-    modalities: Annotated[Any, unsupported("only text is served", ["text"])] = None
+    modalities: Annotated[Any, unsupported("only text is generated", ["text"])] = None
     moderation: Annotated[Any, unsupported("there is no moderation model")] = None
 
     # vLLM's extensions

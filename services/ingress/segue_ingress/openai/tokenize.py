@@ -11,6 +11,7 @@ from segue.images import MAX_IMAGES, find_runs
 from segue.token_ids import TokenIds
 from segue_ingress.http.endpoint import Exchange, JsonResponse
 from segue_ingress.http.fields import Body, Items, invalid
+from segue_ingress.images.intake import take_images
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.prompts import MAX_TOKENIZED, check_token_ids, tokenize_input
 from segue_ingress.inference.request import InferenceRequest
@@ -65,6 +66,7 @@ async def tokenize(api: ApiContext, exchange: Exchange) -> JsonResponse:
     tenant = api.authenticate(exchange)
     body = await exchange.admit(TokenizeBody)
     model = await api.find_model(body.model)
+    await take_images(api, exchange, tenant, body.model, counting=True)
     request = await exchange.offload(body.to_request)
     (prompt,) = await exchange.run_while_connected(
         tokenize_input(api, exchange.memory, tenant, model, request, must_fit=False)

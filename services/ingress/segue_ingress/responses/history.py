@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import accumulate, groupby, pairwise
 
+from segue.images import ImageRule
 from segue_ingress.errors import ApiError, abbreviate, bad_request
+from segue_ingress.http.fields import ImagePart
 from segue_ingress.inference.events import Json
 from segue_ingress.limits import offload
-from segue_ingress.responses.items import InputItem, ItemReference, role_of, text_of
+from segue_ingress.responses.items import (
+    InputItem,
+    ItemReference,
+    image_entries,
+    image_of,
+    role_of,
+    settle_image,
+    text_of,
+)
 from segue_ingress.responses.records import TenantRecords, is_running, new_item_id, response_id_of
 from segue_ingress.text.messages import TurnTokens
 
@@ -30,6 +41,15 @@ class History:
         """Whether the last item is an unfinished assistant message, which is continued as in vLLM."""
         return any(item.get("role") == "assistant" and item["status"] != "completed" for item in self.items[-1:])
 
+    @contextmanager
+    def resolving_images(self) -> Iterator[list[ImagePart]]:
+        """Yield the images, stored and new, and then write what the model gets for each into the items."""
+        entries = [entry for item in self.items for entry in image_entries(item)]
+        parts = [entry.get("pending") or ImagePart(entry["type"], None, 0, shown=image_of(entry)) for entry in entries]
+        yield parts
+        for entry, part in zip(entries, parts, strict=True):
+            settle_image(entry, part.shown)
+
     def cut_at(self, index: int) -> History:
         """Drop the items before `index`, except leading system items, tools and the user's turn before a tool loop."""
         roles = [role_of(item) for item in self.items]
@@ -42,16 +62,21 @@ class History:
         stay = sorted({*range(min(lead, index)), *task, *tools})
         return History([self.items[i] for i in stay] + self.items[index:], self.turn)
 
-    def cuts(self, room_bytes: float, bytes_per_token: float) -> list[int]:
+    def cuts(self, room_bytes: float, bytes_per_token: float, image_rule: ImageRule | None = None) -> list[int]:
         """Return the indexes at which `truncation: auto` may cut, in order and beginning with 0.
 
         Each new cut costs a full prefill. The cuts therefore lie on a grid that is measured from the history's start,
         so the first one that fits stays the same while the history grows. A turn that is longer than the grid's spacing
         has a cut on both sides, and the last turn has one as a last resort.
         """
-        markup = _MARKUP_TOKENS * bytes_per_token
+
+        def size(item: Json) -> float:
+            images = map(image_of, image_entries(item))
+            tokens = sum(image_rule.tokens(image.width, image.height) for image in images) if image_rule else 0
+            return len(text_of(item).encode()) + (_MARKUP_TOKENS + tokens) * bytes_per_token
+
         # Templates, clients and the response store all drop old reasoning, so it must not shift the grid.
-        sizes = (0 if item["type"] == "reasoning" else len(text_of(item).encode()) + markup for item in self.items)
+        sizes = (0 if item["type"] == "reasoning" else size(item) for item in self.items)
         offsets = [0, *accumulate(sizes)]
         spoken = [(i, role) for i, item in enumerate(self.items) if (role := role_of(item)) != "system"]
         # System items go with the turn that follows them.

@@ -1,23 +1,25 @@
 """The items of a request's `input`, and the conversion of items to chat messages.
 
 Clients may abbreviate items. `to_json` gives the full form, which output items have too. That form is stored, listed
-by `input_items` and read by `to_messages`.
+by `input_items` and read by `to_messages`. An image appears in it as a `file_id` that spells its identity. The
+parser reads no `file_id`, so a client cannot refer to an image that way.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field
+from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator
 
-from segue_ingress.http.fields import Body, Items, Metadata, Omitted
-from segue_ingress.http.omissions import OrOmitted, object_as_text, omit_other_types
+from segue.images import Image
+from segue_ingress.http.fields import Body, ImagePart, Items, Metadata, Omitted
+from segue_ingress.http.omissions import OrOmitted, keep_images, object_as_text, omit_other_types
 from segue_ingress.inference.events import Json
 from segue_ingress.inference.packed_reasoning import unpack_reasoning
 from segue_ingress.responses.tools import AnyTool, custom_arguments, describe_tools, function_name
-from segue_ingress.text.messages import Message, Role, ToolCall
+from segue_ingress.text.messages import Message, Part, Role, ToolCall, join_parts
 
 MAX_IDENTIFIER_CHARACTERS = 2_048
 """OpenAI documents no limit for ids and user names. Gateways make long ids by packing their own state into them."""
@@ -61,10 +63,16 @@ class MessageItem(_Item):
     content: str | Items[_Part] | None = None
     phase: Metadata = None
 
+    @field_validator("content", mode="before")
+    @classmethod
+    def _read_content(cls, value: object, info: ValidationInfo) -> object:
+        return keep_images(value) if info.data.get("role") == "user" else value
+
     def to_json(self) -> Json:
-        texts = [self.content] if isinstance(self.content, str) else [part.text for part in self.content or ()]
-        make_part = output_text if self.role == "assistant" else _input_text
-        return self._fields("role") | {"content": [make_part(text) for text in texts]}
+        make_text = output_text if self.role == "assistant" else _input_text
+        if isinstance(self.content, str):
+            return self._fields("role") | {"content": [make_text(self.content)]}
+        return self._fields("role") | {"content": [_content(part, make_text) for part in self.content or ()]}
 
 
 class ReasoningItem(_Item):
@@ -111,13 +119,13 @@ class CustomCallItem(_CallItem):
 class CallOutputItem(_Item):
     type: Literal["function_call_output", "custom_tool_call_output"]
     call_id: Identifier | None = None
-    output: Annotated[str | Items[_Part], BeforeValidator(object_as_text)] = ""
+    output: Annotated[str | Items[_Part], BeforeValidator(object_as_text), BeforeValidator(keep_images)] = ""
     name: Metadata = None
     namespace: Metadata = None
     caller: Metadata = None
 
     def to_json(self) -> Json:
-        output = self.output if isinstance(self.output, str) else [_input_text(part.text) for part in self.output]
+        output = self.output if isinstance(self.output, str) else [_content(part, _input_text) for part in self.output]
         return self._fields("call_id") | {"output": output}
 
 
@@ -203,6 +211,31 @@ def _input_text(text: str) -> Json:
     return {"type": "input_text", "text": text}
 
 
+def _content(part: ItemText | ItemRefusal | Omitted, make_text: Callable[[str], Json]) -> Json:
+    return {"type": "input_image", "pending": part} if isinstance(part, ImagePart) else make_text(part.text)
+
+
+def image_entries(item: Json) -> list[Json]:
+    """Return an item's images. One from the request holds its `ImagePart` as `pending`, until `settle_image`."""
+    content = item.get("content") or item.get("output")
+    return [part for part in content if part["type"] == "input_image"] if isinstance(content, list) else []
+
+
+def settle_image(entry: Json, shown: Part) -> None:
+    """Overwrite one of the `image_entries` with a reference to the image, or with a note."""
+    entry.clear()
+    if isinstance(shown, str):
+        entry |= _input_text(shown)
+    else:
+        entry |= {"type": "input_image", "detail": "auto", "file_id": "image-{}-{}-{}".format(*shown)}
+
+
+def image_of(entry: Json) -> Image:
+    """Return the image that a settled entry refers to."""
+    _, digest, width, height = entry["file_id"].split("-")
+    return Image(digest, int(width), int(height))
+
+
 def role_of(item: Json) -> Role:
     """Return the role of the chat message that an item belongs to."""
     if item["type"].endswith("_output"):
@@ -226,9 +259,10 @@ def to_messages(instructions: str | None, items: Iterable[Json]) -> list[Message
         if role == "assistant":
             messages.append(_assistant_message(group))
         elif role == "tool":
-            messages += [Message(role, _text(item["output"]), tool_call_id=item.get("call_id")) for item in group]
+            messages += [Message.of(role, _parts(item["output"]), tool_call_id=item.get("call_id")) for item in group]
         else:
-            messages.append(Message(role, "\n\n".join(_text(item["content"]) for item in group)))
+            parts = (part for item in group for part in _parts(item["content"]))
+            messages.append(Message.of(role, join_parts(parts, "\n\n")))
     return messages
 
 
@@ -248,4 +282,10 @@ def _assistant_message(items: Iterable[Json]) -> Message:
 
 
 def _text(content: str | Sequence[Json]) -> str:
-    return content if isinstance(content, str) else "\n".join(part["text"] for part in content)
+    return content if isinstance(content, str) else "\n".join(part.get("text", "") for part in content)
+
+
+def _parts(content: str | Sequence[Json]) -> list[Part]:
+    if isinstance(content, str):
+        return [content]
+    return join_parts((part["text"] if "text" in part else image_of(part) for part in content), "\n") or [""]

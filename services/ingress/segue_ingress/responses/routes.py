@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -12,6 +13,7 @@ from pydantic_core import to_json
 from segue_ingress.errors import ApiError, abbreviate, bad_request
 from segue_ingress.http.endpoint import ErrorFormat, Exchange, JsonResponse
 from segue_ingress.http.routes import HttpRoute
+from segue_ingress.images.intake import RequestImages
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Event, Finished, Json
 from segue_ingress.inference.generation import Generation, prepare
@@ -53,19 +55,27 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     if body.store:
         await records.check_quota()
     history = await load_history(records, body.previous_response_id, body.input_items, response_id)
+    stored_within_s = math.ceil(api.settings.background_deadline_s) if body.store else 0
+    with history.resolving_images() as parts:
+        images = RequestImages(api, tenant, parts, stored_within_s, records.quota_bytes)
+        # A background response runs without the request, so it cannot upload an image that turns out to be missing.
+        await images.resolve(exchange, body.model, ask=body.background)
     if body.truncation == "auto":  # Truncating needs the tokenizer before `prepare` could wait for it.
         await exchange.run_while_connected(api.wait_for_model(body.model, exchange.memory))
-    tokenize = partial(prepare, api, exchange, tenant)
+    tokenize = partial(prepare, api, exchange, tenant, images=images)
     generation, history, tools = await _fit_context(api, exchange, body, history, tokenize, _leaves_room)
     parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
     response, style = new_response(response_id, parameters), body.output_style(tools)
     if body.background:
+        exchange.drop_images()
         record = await background.accept(api, records, generation, Record(response, history.items, None), style)
         if body.stream:
             return await Reader.of(api, exchange, records, record)
         return JsonResponse(record.response)
     builder = ResponseBuilder(response, style, generation.choices[0].output.logprobs)
     finished = await _generate(exchange, body, generation, builder)
+    if body.store:
+        await images.renew()
     # The client may continue on another replica as soon as it sees the end, so the response is stored first.
     if body.store and (reason := await records.save(Record(builder.response, history.items, finished.turn_tokens))):
         builder.mark_not_stored(reason)
@@ -94,7 +104,7 @@ async def _fit_context(
     bytes_per_token = len(_TYPICAL_TEXT) / len(await model.tokenizer.encode(_TYPICAL_TEXT))
     preamble = await offload(partial(to_json, [body.instructions, tools.functions]), inline=small)
     room_bytes = model.max_context * bytes_per_token - len(preamble)
-    cuts = await offload(partial(history.cuts, room_bytes, bytes_per_token), inline=small)
+    cuts = await offload(partial(history.cuts, room_bytes, bytes_per_token, model.tokenizer.image_rule), inline=small)
     best, low, high = None, 0, len(cuts)
     while low < high:  # A binary search for the first cut that fits. Most requests need none, so that is tried first.
         middle = (low + high) // 2 if low else 0
@@ -145,6 +155,8 @@ async def count_input_tokens(api: ApiContext, exchange: Exchange) -> JsonRespons
     tokenize = partial(tokenize_input, api, exchange.memory, tenant, model, must_fit=body.truncation == "auto")
     records = TenantRecords.of(api, tenant, exchange.memory)
     history = await load_history(records, body.previous_response_id, body.input_items, new_response_id())
+    with history.resolving_images() as parts:
+        await RequestImages(api, tenant, parts).resolve(exchange, body.model, counting=True)
     (prompt,), _, _ = await exchange.run_while_connected(_fit_context(api, exchange, body, history, tokenize))
     return JsonResponse({"object": "response.input_tokens", "input_tokens": len(prompt.ids)})
 

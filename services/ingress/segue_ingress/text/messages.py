@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 from typing import Any, Literal
 
 from segue.images import Image
@@ -11,6 +12,7 @@ from segue.token_ids import TokenIds
 from segue_ingress.tools.constraints import JsonSchema
 
 Role = Literal["system", "user", "assistant", "tool"]
+Part = str | Image
 
 
 @dataclass(frozen=True)
@@ -45,8 +47,23 @@ class Message:
     """The call that a `tool` message answers."""
     reasoning: str | None = None
     name: str | None = None
-    parts: tuple[str | Image, ...] = ()
+    parts: tuple[Part, ...] = ()
     """The content parts of a message with images, which the template receives in place of `content`, their text."""
+
+    @classmethod
+    def of(cls, role: Role, parts: Sequence[Part], **fields: Any) -> Message:
+        """Return a message with the parts that `join_parts` has returned."""
+        texts = [part for part in parts if isinstance(part, str)]
+        return cls(role, "\n".join(texts), parts=tuple(parts) if len(texts) < len(parts) else (), **fields)
+
+
+def join_parts(parts: Iterable[Part], separator: str) -> list[Part]:
+    """Join adjacent texts. Nothing is put around an image, because that is up to the chat template."""
+    joined: list[Part] = []
+    for kind, group in groupby(parts, type):
+        adjacent = list(group)
+        joined += [separator.join(map(str, adjacent))] if kind is str else adjacent
+    return joined
 
 
 @dataclass(frozen=True)

@@ -40,7 +40,7 @@ class Progress:
     def __init__(self, request: GenerationRequest, prompt: TokenIds, *, admitted: bool = False) -> None:
         self.request = request
         self.received_at = time.monotonic()
-        self._prompt = prompt
+        self.prompt = prompt
         self._admitted = admitted  # A later choice of a client's request, which routers must not shed.
         self.delivered: list[int] = []
         self.attempts: list[AttemptReport] = []
@@ -48,7 +48,7 @@ class Progress:
         self.routers_used = 1
         self.stopped = self.submitted = self.shed = False
         self._slice_start, self._slice_end = 0, request.max_new_tokens  # Both are lengths of the output.
-        self._abandoned = 0  # The submissions that `take_back` has ended.
+        self._abandoned = 0  # The submissions that `take_back` or `retry` has ended.
         self._last_attempt = 0  # The router's number for the last attempt of the previous slice.
         self._attempt_offset = 0  # Converts the current router's attempt numbers to those in `attempts`.
         self._usage_is_final = False
@@ -75,7 +75,7 @@ class Progress:
     @property
     def cached_tokens(self) -> int:
         """The prompt tokens whose KV cache was reused."""
-        return min(self.usage.cached_tokens, len(self._prompt))
+        return min(self.usage.cached_tokens, len(self.prompt))
 
     def resume(self, tokens: Sequence[int], fingerprint: str) -> None:
         """Start after the tokens of an earlier `Progress`, which may have been in another process.
@@ -97,7 +97,7 @@ class Progress:
         request.CopyFrom(self.request)
         if self._abandoned:  # A router refuses the id of a submission whose cancellation it has not yet read.
             request.request_id += f"-r{self._abandoned}"
-        append_tokens(request, self._prompt + self.delivered)
+        append_tokens(request, self.prompt + self.delivered)
         request.max_new_tokens = self.slice_remaining
         request.age_ms = math.ceil((time.monotonic() - self.received_at) * 1_000)
         request.interrupted = self._interrupted
@@ -165,6 +165,12 @@ class Progress:
         self._usage_is_final = bool(self.delivered)
         if self.attempts:
             self._attempt_offset = self.attempts[-1].attempt - self._last_attempt
+
+    def retry(self, prompt: TokenIds) -> None:
+        """Prepare to submit the slice again after a router has failed it, with a prompt that may have changed."""
+        self.prompt, self.request.output_start = prompt, len(prompt)
+        self._abandoned += 1
+        self.router_refused()
 
     def next_slice(self) -> None:
         """Begin the slice that follows a finished one."""

@@ -26,8 +26,10 @@ from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, Tok
 from segue.contracts.v1.router_pb2 import AttachMessage, Delivery, ErrorDelivery, TokensDelivery
 from segue.controller.protocol import FORGIVING_TOKENS
 from segue.counters import counter
+from segue.images import lost_images
 from segue.service import telemetry
 from segue.service.logs import get_logger
+from segue.token_ids import TokenIds
 from segue.tunnel import (
     ChannelFullError,
     CloseReason,
@@ -74,6 +76,9 @@ class TokenSink(Protocol):
 
     def add(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> bool:
         """Take new tokens without waiting. Returning False stops the generation."""
+
+    async def recover_images(self, prompt: TokenIds, digests: set[str]) -> TokenIds:
+        """Return the prompt to submit after a worker has found these images lost, or raise `ApiError`."""
 
 
 class Thinking(Protocol):
@@ -123,6 +128,10 @@ class _RouterRefusedError(Exception):
     """This router cannot serve the request, but another one may."""
 
 
+class _ImagesLostError(Exception):
+    """A worker needs images that the bucket has lost. The arguments are their digests."""
+
+
 class _StoppedError(Exception):
     """The rest of the submission's tokens are not wanted."""
 
@@ -137,6 +146,7 @@ class _Call:
     thinking: Thinking | None
     closings: int = 0
     router_losses: int = 0
+    lost_images: set[str] = field(default_factory=set)
     timeout: asyncio.Timeout = field(init=False)
     renewed_at: float = 0.0
     previous_span: tuple[Span, ...] = ()
@@ -303,6 +313,12 @@ class RouterClient:
                 delay_s = random.uniform(*_REFUSED_RETRY_RANGE_S)  # noqa: S311
                 refused_for_s += delay_s
                 await asyncio.sleep(delay_s)
+            except _ImagesLostError as error:
+                prompt = await call.sink.recover_images(progress.prompt, digests := set(error.args))
+                if digests <= call.lost_images:
+                    raise errors.unavailable("Workers cannot read the images that were just stored; retry.") from None
+                call.lost_images |= digests
+                progress.retry(prompt)
             except _RouterFullError as error:
                 if not progress.delivered:
                     progress.shed = True
@@ -387,6 +403,8 @@ def _end_submission(progress: Progress, delivery: Delivery) -> None:
         raise errors.cancelled_by_operator()
     elif error.refused:
         raise _RouterRefusedError(error.message)
+    elif digests := lost_images(error.message):
+        raise _ImagesLostError(*digests)
     else:
         progress.shed = _is_shed(error)
         raise _to_api_error(error, progress.request)

@@ -187,13 +187,14 @@ async def test_an_image_in_the_users_new_message_is_refused(harness: Harness, ap
     history = [USER, CALL[api], result(api, text("a")), ANSWER, {"role": "user", "content": [text("b"), image(api)]}]
     for path in (api, COUNTERS[api]):
         response = await post(harness, path, *history)
-        assert response.status_code == 400 and "[4].content[1].type" in response.text and "only text" in response.text
+        assert response.status_code == 400 and "[4].content[1]" in response.text
+        assert "only text (its engine takes only text)" in response.text
 
 
 async def test_the_messages_api_refuses_no_image(harness: Harness) -> None:
     prompt, header = await served(harness, MESSAGES, USER | {"content": [image(MESSAGES)]}, system=[image(MESSAGES)])
     assert byte_level().decode(prompt).count(MEDIA_NOTE) == 2
-    assert header == "messages[].content[].image, system[].image"
+    assert header == "system[].image, messages[].content[].image"
 
 
 @pytest.mark.parametrize("api", APIS)

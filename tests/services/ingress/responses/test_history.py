@@ -141,7 +141,9 @@ async def test_truncation_drops_later_system_messages_with_their_turns(api: Api)
 
 async def test_truncating_a_long_history_takes_few_attempts(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     attempts, prepare = [], routes.prepare
-    monkeypatch.setattr(routes, "prepare", lambda *arguments: attempts.append(1) or prepare(*arguments))
+    monkeypatch.setattr(
+        routes, "prepare", lambda *arguments, **named: attempts.append(1) or prepare(*arguments, **named)
+    )
     await api.create(input=[{"role": "user", "content": "x" * 200}] * 500, truncation="auto")
     assert len(api.routed.tokens) >= CONTEXT / 2 and 1 < len(attempts) <= 8
 

@@ -24,6 +24,7 @@ from segue.service.logs import get_logger
 from segue.token_ids import TOKEN_BYTES, TokenIds
 from segue_ingress.errors import ApiError, internal_error, unavailable
 from segue_ingress.http.endpoint import new_request_id
+from segue_ingress.images.intake import RequestImages
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.generation import count_finished
 from segue_ingress.inference.serving_details import serving_details
@@ -146,7 +147,7 @@ class Run:
         request, model = replace(transcript.request, input=Conversation(())), record.job.request.model
         with inference_span(request, model, self._running.id, stream=False) as span:
             if not output.HasField("ending"):
-                output = await self._generate(transcript, output)
+                output = await self._generate(transcript, output, tokenizer)
             transcript.end(output)
             if transcript.finished is not None:
                 record_response(span, [transcript.finished], 1, stream=False)
@@ -169,9 +170,9 @@ class Run:
         reply = await api.background_store.read_one(OutputPosition(owner=running.owner, id=running.id))
         return (record, tokenizer, reply.outputs[0]) if reply.outputs else None
 
-    async def _generate(self, transcript: Transcript, stored: Output) -> Output:
+    async def _generate(self, transcript: Transcript, stored: Output, tokenizer: ModelTokenizer) -> Output:
         """Generate the rest, and return the whole output once it is stored."""
-        generator = self._generator = _Generator(self._api, self._tenant, transcript, stored, self._held_at)
+        generator = self._generator = _Generator(self._api, self._tenant, transcript, stored, tokenizer, self._held_at)
         if self._running.cancelled:
             generator.cancel()
         demand, model = self._api.demand, transcript.job.request.model
@@ -198,11 +199,20 @@ class _Generator:
 
     blocked = False
 
-    def __init__(self, api: ApiContext, tenant: Tenant, transcript: Transcript, stored: Output, held_at: float) -> None:
+    def __init__(
+        self,
+        api: ApiContext,
+        tenant: Tenant,
+        transcript: Transcript,
+        stored: Output,
+        tokenizer: ModelTokenizer,
+        held_at: float,
+    ) -> None:
         self._api = api
         self._held_at = held_at
         self._tenant = tenant
         self._transcript = transcript
+        self._tokenizer = tokenizer
         self._id, self._fingerprint, self._cached_tokens = stored.id, stored.fingerprint, stored.cached_tokens
         self._allowance = Allowance(api.tenants.quota(tenant), background=True)
         self._progress = self._new_progress()
@@ -302,6 +312,9 @@ class _Generator:
         self._transcript.feed(tokens)
         self._allowance.charge(0, self.tokens - tokens_before)
         return not self._transcript.output.ended_by_text
+
+    async def recover_images(self, prompt: TokenIds, digests: set[str]) -> TokenIds:
+        return await RequestImages(self._api, self._tenant).recover(self._tokenizer, prompt, digests)
 
 
 def _end_of(output: Output) -> int:

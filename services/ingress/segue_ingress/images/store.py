@@ -1,0 +1,104 @@
+"""What this ingress knows about each tenant's images, and its client of the catalog's KeepImages."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+from typing import NamedTuple
+
+import grpc
+from cachetools import TTLCache
+
+from segue.backoff import Backoff
+from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
+from segue.contracts.v1.images_pb2 import KeepImagesRequest
+from segue.images import KEEP_IMAGES_INTERVAL_S, Image
+from segue.service.errors import read_error
+from segue.service.logs import get_logger
+from segue_ingress.errors import unavailable
+from segue_ingress.sharing import FairSemaphore
+from segue_ingress.upstream.response_store import ResponseStoreClient
+
+_MAX_ENTRIES = 1 << 17  # An image takes two, of about 350 bytes each.
+_ENTRY_LIFETIME_S = 86_400
+_CONCURRENT_UPLOADS = 4
+_ATTEMPTS = 4
+_RETRY = Backoff(initial_s=0.1, max_s=1.0)
+
+log = get_logger(__name__)
+
+
+class Kept(NamedTuple):
+    """The catalog's confirmation of an image: its time by `time.monotonic`, and the call's `stored_within_s`."""
+
+    at: float
+    stored_within_s: int
+
+    def covers(self, stored_within_s: int) -> bool:
+        """Return whether a request with this `stored_within_s` needs no call."""
+        return time.monotonic() < self.at + KEEP_IMAGES_INTERVAL_S and stored_within_s <= self.stored_within_s
+
+
+class Lost:
+    """A worker could not read the image. The catalog may still list it, because it cannot verify an object."""
+
+
+Entry = Image | Kept | Lost | str
+
+
+class ImageStore:
+    """Remembers images and stores them. It is used from the event loop only.
+
+    Attributes:
+        uploads: A turn must be held for as long as a file is in memory for its upload.
+    """
+
+    def __init__(self, catalog: grpc.aio.Channel, response_store: ResponseStoreClient) -> None:
+        self.uploads = FairSemaphore(_CONCURRENT_UPLOADS)
+        self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
+        self._response_store = response_store
+        self._tables: dict[str, TTLCache[bytes | str, Entry]] = {}
+        self._room = _MAX_ENTRIES  # It is never more than the real room.
+
+    def recall(self, owner: str, key: bytes | str) -> Entry | None:
+        """Return the `Image` for the hash of a text, or the state for a digest. A string says why the image is bad."""
+        if (table := self._tables.get(owner)) is None or (entry := table.get(key)) is None:
+            return None
+        table[key] = entry  # Its lifetime starts again.
+        return entry
+
+    def remember(self, owner: str, key: bytes | str, entry: Entry) -> None:
+        """Set an entry. If memory is full, the tenants with the most entries lose their least recently used ones."""
+        if owner not in self._tables:
+            self._tables[owner] = TTLCache(_MAX_ENTRIES, _ENTRY_LIFETIME_S)
+        self._tables[owner][key] = entry
+        self._room -= 1
+        if self._room <= 0:
+            self._room = _MAX_ENTRIES - sum(map(len, self._tables.values()))
+            if self._room <= 0:
+                max(self._tables.values(), key=len).popitem()
+
+    async def keep(self, request: KeepImagesRequest, timeout_s: float) -> set[str]:
+        """Call KeepImages, remember the images that it confirms, and return the digests of the missing ones.
+
+        Raises:
+            ApiError: 429 if the tenant's stored responses are over their quota, 503 if all attempts fail.
+        """
+        kept = Kept(time.monotonic(), request.stored_within_s)
+        for attempt in itertools.count(1):
+            try:
+                reply = await self._stub.KeepImages(request, timeout=kept.at + timeout_s - time.monotonic())
+                break
+            except grpc.aio.AioRpcError as error:
+                if read_error(error).reason == "QUOTA_EXCEEDED":
+                    raise self._response_store.over_quota(request.quota_bytes) from None
+                if attempt == _ATTEMPTS or time.monotonic() >= kept.at + timeout_s:
+                    log.warning("image store unavailable", detail=error.details())
+                    raise unavailable("The image store is unavailable: retry later, or send no new image.") from None
+            await asyncio.sleep(_RETRY.delay_s(attempt, random.random()))  # noqa: S311
+        missing = set(reply.missing)
+        for image in request.images:
+            self.remember(request.owner, image.digest, Lost() if image.digest in missing else kept)
+        return missing
