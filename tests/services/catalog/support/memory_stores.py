@@ -184,7 +184,7 @@ class MemoryStore:
 
     async def stat(self, key: str) -> ObjectStat | None:
         await self.hook()
-        return ObjectStat(len(self.objects[key].body)) if key in self.objects else None
+        return ObjectStat(len(found.body), found.modified_ms) if (found := self.objects.get(key)) else None
 
     async def read(self, key: str, offset: int = 0, length: int = 0) -> bytes | None:
         await self.hook()

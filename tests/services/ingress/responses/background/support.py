@@ -31,14 +31,14 @@ from tests.services.ingress.support.models import CONTEXT
 _CALLS = (
     "PutResponse", "GetResponse", "DeleteResponse", "GetResponseUsage", "RenewBackgroundLease",
     "ReleaseBackgroundLease", "StartBackground", "SyncBackground", "FinishBackground", "CancelBackground",
-    "ReadBackground",
+    "ReadBackground", "KeepImages",
 )  # fmt: skip
 LONG_INPUT = "q " * 50_000  # 100,000 tokens
 LEASE_S = 3_600  # A lease ends only when a test ends it.
 
 
 class StoringCatalog(FakeCatalog):
-    """Passes the calls about responses to the real catalog.
+    """Passes the calls about responses and images to the real catalog.
 
     Attributes:
         calls: The number of calls by name, including refused ones. "whole GetResponse" counts those with a prompt.
@@ -47,12 +47,13 @@ class StoringCatalog(FakeCatalog):
     def __init__(self, folder: Path, **settings: Any) -> None:
         super().__init__(read_bundle(folder), CONTEXT)
         self.etcd = EtcdState()
+        self.bucket = MemoryStore({}, unix_ms)
         self.calls: Counter[str] = Counter()
         self._failing: set[str] = set()
         self._real = create_servicer(
             CatalogSettings(**settings),
             MemoryEtcd(self.etcd),
-            MemoryStore({}, unix_ms),
+            self.bucket,
             CatalogMetrics(CollectorRegistry()),
         )
         for name in _CALLS:
