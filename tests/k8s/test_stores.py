@@ -16,6 +16,7 @@ import pytest
 from segue.chunks.tiers.object_store import ObjectStoreTier
 from segue.continuation.keys import parse_key
 from segue.contracts.v1 import maintenance_pb2
+from segue.images import image_key
 from segue.s3.client import S3Client
 from segue.s3.errors import StoreDeniedError
 from segue.s3.settings import S3Config
@@ -182,6 +183,22 @@ def test_workers_cannot_touch_responses_and_the_catalog_cannot_write_chunks(stor
             with pytest.raises(StoreDeniedError):
                 worker.remove(key)
             catalog.remove(key)
+
+
+def test_workers_can_only_read_images(stores: Stores) -> None:
+    key = image_key("owner", "digest")
+    with (
+        closing(S3Client(stores.catalog_settings().s3_config(), connections=1, timeout_s=60)) as catalog,
+        closing(S3Client(stores.worker_s3(), connections=1, timeout_s=60)) as worker,
+    ):
+        assert worker.download(key) is None, "a lost image must not look like a refusal"
+        assert catalog.put(key, b"file", overwrite=True)
+        with closing(worker.download(key)) as download:
+            assert download.read() == b"file"
+        for change in (partial(worker.put, body=b"", overwrite=True), worker.remove, worker.create_upload):
+            with pytest.raises(StoreDeniedError):
+                change(key)
+        catalog.remove(key)
 
 
 def test_workers_can_only_read_models_and_the_catalog_cannot_reach_them(stores: Stores, tmp_path: Path) -> None:

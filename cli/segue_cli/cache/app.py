@@ -193,7 +193,7 @@ def purge(
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Delete one tenant's chunks and stored responses from all tiers, immediately.
+    """Delete one tenant's chunks, stored responses and images from all tiers, immediately.
 
     Exit with code 3 if a worker or volume has not finished, or if the tenant kept
     storing data. --dry-run also shows the progress of the tenant's latest purge.

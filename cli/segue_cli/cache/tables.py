@@ -18,6 +18,7 @@ from rich.console import Console
 from rich.table import Table
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2
+from segue.images import IMAGES_PREFIX
 from segue_cli.cache.inventory import OwnerSummary, reason_label, stored_bytes
 
 if TYPE_CHECKING:
@@ -139,6 +140,8 @@ def _kind(item: maintenance_pb2.Collected) -> str:
         return "upload"
     if item.key.startswith("responses/"):
         return "response"
+    if item.key.startswith(IMAGES_PREFIX):
+        return "image"
     return "object" if item.key else "chunk"
 
 

@@ -111,7 +111,8 @@ class ImageStore:
         uncounted = [digest for digest, old in kept.items() if not old.size or (counter and not old.held_until_ms)]
         if added := sum(max(sizes[digest] or kept[digest].size, MIN_COUNTED_BYTES) for digest in uncounted):
             limit = request.quota_bytes if counter else self._max_unstored_bytes
-            if 0 < limit <= (used := await (counter or self._unstored_bytes).add(owner, added)):
+            used = await (counter or self._unstored_bytes).add(owner, added)
+            if 0 < limit <= used:
                 await (counter or self._unstored_bytes).add(owner, -added)
                 if counter:
                     raise QuotaExceededError(used, limit)

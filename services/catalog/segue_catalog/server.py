@@ -73,7 +73,7 @@ def create_servicer(
     retentions = Retentions(etcd, keys, RetentionLimits(settings.gc_idle_hours, settings.gc_max_age_hours))
     cleanup = Cleanup(etcd, keys, retentions, now_ms=now_ms)
     response_ms = round(settings.response_days * MS_PER_DAY)
-    policy = GcPolicy(settings.decision_days, response_ms)
+    policy = GcPolicy(settings.decision_days, response_ms, retentions.default, settings.unstored_image_bytes)
     holders = Holders(etcd, keys)
     response_bytes = ResponseBytes(etcd, keys, keys.response_counts)
     responses = ResponseStore(store, response_bytes, holders, response_ms, now_ms=now_ms)
@@ -81,7 +81,7 @@ def create_servicer(
     records = ChunkRecords(etcd, keys, store.config.bucket, Budget(Usage(settings.cache_budget_bytes, max_chunks)))
     publisher = Publisher(records, store, models, metrics, now_ms=now_ms)
     retrying_records = ChunkRecords(etcd.retrying(), keys, records.bucket, records.budget)  # For long jobs.
-    collector = Collector(retrying_records, store, metrics, policy, retentions.default, now_ms=now_ms)
+    collector = Collector(retrying_records, store, metrics, policy, now_ms=now_ms)
     ownership = BucketOwnership(etcd, keys, store)
     return CatalogServicer(
         etcd=etcd,

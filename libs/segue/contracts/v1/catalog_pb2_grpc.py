@@ -371,18 +371,18 @@ class CatalogServicer:
 
     def CollectGarbage(self, request, context):
         """CollectGarbage runs the periodic collection now, and streams its progress. It removes expired chunks, chunks
-        beyond the budget, all orphaned objects, and old decisions and responses. It can be cancelled and restarted at any
-        point. It fails with FAILED_PRECONDITION (reason BUCKET_NOT_OWNED) unless the bucket's ownership marker matches
-        etcd's.
+        beyond the budget, all orphaned objects, and old decisions, responses and images. It can be cancelled and restarted
+        at any point. It fails with FAILED_PRECONDITION (reason BUCKET_NOT_OWNED) unless the bucket's ownership marker
+        matches etcd's.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Purge(self, request, context):
-        """Purge removes one owner's chunks, objects, unfinished uploads and stored responses immediately, orders all workers
-        to delete their copies, and streams its progress. It waits for the workers, and then removes what they uploaded
-        in the meantime. The purge is complete if the last message lists nothing as pending or left.
+        """Purge removes one owner's chunks, objects, unfinished uploads, stored responses and images immediately, orders all
+        workers to delete their copies, and streams its progress. It waits for the workers, and then removes what was
+        uploaded meanwhile. The purge is complete if the last message lists nothing as pending or left.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -23,6 +23,7 @@ from segue_catalog.facts.schema import MS_PER_HOUR
 from segue_catalog.facts.validation import check_at_most, check_filters, check_owner
 from segue_catalog.gc.decisions import remove_expired_decisions
 from segue_catalog.gc.eviction import Evictor
+from segue_catalog.gc.images import evict_images
 from segue_catalog.gc.models import remove_unused_bundles, remove_unused_models
 from segue_catalog.gc.orphans import OrphanSearch, abort_stale_uploads, purge_orphans, purge_uploads
 from segue_catalog.gc.ownership import BucketOwnership
@@ -64,7 +65,6 @@ class Collector:
         store: AsyncS3Client,
         metrics: CatalogMetrics,
         policy: GcPolicy,
-        default_retention: RetentionLimits,
         *,
         now_ms: Callable[[], int],
     ) -> None:
@@ -74,7 +74,7 @@ class Collector:
         self._metrics = metrics
         self._policy = policy
         self._now_ms = now_ms
-        self._retentions = Retentions(etcd, keys, default_retention)
+        self._retentions = Retentions(etcd, keys, policy.retention)
         self._cleanup = Cleanup(etcd, keys, self._retentions, now_ms=now_ms)
         self._ownership = BucketOwnership(etcd, keys, store)
         self.evictor = Evictor()
@@ -89,6 +89,13 @@ class Collector:
         if not run.has_deleted:
             run.raise_failure()
         return run.has_deleted
+
+    async def evict_images(self) -> None:
+        """Evict the oldest unstored images of the tenants that are near their limit."""
+        run = await self._start_run()
+        async for _ in evict_images(run):
+            run.take_reported()
+        run.raise_failure()
 
     async def discard(self, keys: Collection[ObjectKey]) -> None:
         """Delete those of some objects that no chunk refers to."""

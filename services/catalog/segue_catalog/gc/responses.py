@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 
 from segue.contracts.v1 import background_pb2, maintenance_pb2
-from segue_catalog.etcd.transaction import Delete, KeyValue, Put, Unchanged
+from segue_catalog.etcd.transaction import KeyValue, Put, Unchanged
 from segue_catalog.facts.holders import Holders, Holding
 from segue_catalog.facts.response_bytes import Count
 from segue_catalog.facts.schema import last_part
+from segue_catalog.gc.counts import read_counts, recount
+from segue_catalog.gc.images import purge_images, remove_images
 from segue_catalog.gc.run import CONCURRENT_REQUESTS, Phase, Run
+from segue_catalog.images import HOLD_PERIOD_MS
 from segue_catalog.parallel import gather
 from segue_catalog.responses.journals import JOURNAL_KEY, JOURNALS_PREFIX, JournalStore
 from segue_catalog.responses.store import RESPONSE_KEY, RESPONSES_PREFIX, response_key
 
-_MAX_RECOUNT_ATTEMPTS = 64
 # This exceeds the time that storing a finished response can take.
 _FINISH_MS = 300_000
 
@@ -23,14 +25,15 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
     """Delete the expired responses or, if `purged_owner` is given, all responses of that owner.
 
     This also deletes what a crash can leave of a background response: its spills after its end, and its object after
-    its deletion.
+    its deletion. Images follow, because the responses decide which of them stay, and share their count.
     """
     reason = maintenance_pb2.COLLECT_REASON_PURGED if purged_owner else maintenance_pb2.COLLECT_REASON_OLD_RESPONSE
     holders = Holders(run.etcd, run.keys)
     if purged_owner and not run.dry_run:
         await holders.mark_all_deleted(purged_owner)
-    counts_before = await _read_counts(run, purged_owner)
+    counts_before = await read_counts(run, run.keys.response_count(purged_owner))
     kept_bytes: Counter[str] = Counter()
+    periods: defaultdict[str, set[int]] = defaultdict(set)
     async for page in run.store.list(f"{RESPONSES_PREFIX}{purged_owner}/" if purged_owner else RESPONSES_PREFIX):
         found = [(listed, match) for listed in page if (match := RESPONSE_KEY.fullmatch(listed.key))]
         run.responses_listed += len(found)
@@ -48,6 +51,8 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
         due = []
         for listed, match in found:
             owner, response = match["owner"], (match["owner"], match["id"])
+            # The images of an expired response stay until the next run, since a request may have just inherited them.
+            periods[owner].add(listed.modified_ms // HOLD_PERIOD_MS)
             unused = response not in located.journal_keys if match["spill"] else response in located.deleted
             if purged_owner or unused or listed.modified_ms + run.policy.response_ms <= run.now_ms:
                 due.append(maintenance_pb2.Collected(reason=reason, owner=owner, key=listed.key, bytes=listed.size))
@@ -59,12 +64,11 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
                 run.totals.responses_removed += 1
                 run.report(item)
         yield
-    if not run.dry_run:
-        for owner in counts_before.keys() | kept_bytes.keys():
-            before = counts_before.get(owner, Count())
-            if not before.used or before.used != kept_bytes[owner]:
-                await _recount(run, owner, kept_bytes[owner], before)
-                yield
+    async for _ in purge_images(run, purged_owner) if purged_owner else remove_images(run, periods, kept_bytes):
+        yield
+    for owner in counts_before.keys() | (+kept_bytes).keys():
+        await recount(run, run.keys.response_count(owner), kept_bytes[owner], counts_before.get(owner, Count()))
+        yield
 
 
 async def remove_deleted_responses(run: Run) -> Phase:
@@ -134,24 +138,3 @@ async def _replace_journal(
         if pointer := await run.etcd.get(pointer.key):
             unused.discard(pointer.value.decode())
     await journals.remove(unused)
-
-
-async def _read_counts(run: Run, owner: str) -> dict[str, Count]:
-    """Return the count of `owner` or, if that is empty, of all owners."""
-    prefix = run.keys.response_count(owner) if owner else run.keys.response_counts
-    return {last_part(stored.key): Count.decode(stored) async for page in run.etcd.scan(prefix) for stored in page}
-
-
-async def _recount(run: Run, owner: str, listed_bytes: int, before: Count) -> None:
-    """Set an owner's count to the listed bytes plus those written since `before`, which the listing may have missed.
-
-    A response that was stored or deleted during the listing can leave the count too high until the next run.
-    """
-    key = run.keys.response_count(owner)
-    for _attempt in range(_MAX_RECOUNT_ATTEMPTS):
-        stored = await run.etcd.get(key)
-        written = Count.decode(stored).written
-        used = listed_bytes + max(0, written - before.written)
-        write = Put(key, Count(used, written).encode()) if used else Delete(key)
-        if (await run.write([Unchanged.since_read(key, stored)], [write])).succeeded:
-            return

@@ -12,6 +12,7 @@ from segue.s3.errors import StoreError
 from segue_catalog.chunks.records import ChunkRecords
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Comparison, Operation, TxnResult
+from segue_catalog.facts.retention import RetentionLimits
 from segue_catalog.facts.schema import Keys
 from segue_catalog.gc.ownership import BucketOwnership
 from segue_catalog.metrics import CatalogMetrics
@@ -25,15 +26,19 @@ Phase = AsyncIterator[None]
 
 @dataclass(frozen=True, slots=True)
 class GcPolicy:
-    """Time limits of garbage collection.
+    """Limits of garbage collection.
 
     Attributes:
         decision_days: How long routing decisions are kept.
         response_ms: How long stored responses are kept.
+        retention: The limits of tenants without an override.
+        unstored_image_bytes: The space for each tenant's images outside stored responses.
     """
 
     decision_days: int
     response_ms: int
+    retention: RetentionLimits
+    unstored_image_bytes: int
 
 
 @dataclass(slots=True)
@@ -48,7 +53,7 @@ class Run:
         totals: Running totals for progress messages.
         failure: An error that the run has continued past, and that `raise_failure` raises at its end.
         has_deleted: Whether the store has deleted any object.
-        responses_listed: The number of stored responses that the run has come across.
+        responses_listed: The number of stored responses, images and holds that the run has come across.
     """
 
     records: ChunkRecords

@@ -69,7 +69,7 @@ class Upkeep:
         self._now_ms = now_ms
         self._marked_commits = 0
         self._unsaved_cursor: str | None = None  # Where a failed collection has left the search for orphans.
-        self._collect_after = self._evict_after = 0.0  # On the monotonic clock, like the next.
+        self._collect_after = self._evict_after = self._evict_images_after = 0.0  # Monotonic, like the next.
         self._compacted_at = time.monotonic()
         self._revision_to_compact = 0
         self._lowest_etcd_ratio = 1.0
@@ -84,6 +84,7 @@ class Upkeep:
                 ("checking the bucket's ownership", self.refresh_ownership),
                 ("deleting abandoned objects", self.discard_abandoned),
                 ("eviction", self.evict_while_exceeded),
+                ("eviction of images", self.evict_images),
                 ("garbage collection", self.collect_if_due),
             ):
                 tasks.create_task(_repeat(name, step), name=name)
@@ -174,6 +175,16 @@ class Upkeep:
                 if not error.is_outage:  # A refusal usually lasts, and each new attempt scans the tenants again.
                     now = time.monotonic()
                     self._evict_after = now + min(_COLLECTION_RETRY_S, _EVICTION_PAUSE_FACTOR * (now - started))
+                raise
+
+    async def evict_images(self) -> None:
+        """Keep each tenant's unstored images below their limit, if this process has the lock."""
+        if self.lock.held.is_set() and self._budget.owns_bucket and time.monotonic() >= self._evict_images_after:
+            try:
+                await self._collector.evict_images()
+            except StoreError as error:
+                if not error.is_outage:
+                    self._evict_images_after = time.monotonic() + _COLLECTION_RETRY_S
                 raise
 
     async def _read_schedule(self) -> tuple[float, str]:

@@ -1,0 +1,146 @@
+"""Delete the images that are expired, evicted or purged, and recount the rest. `images.py` describes the objects.
+
+No object is read. An image is deleted right after the page that lists it, so only an upload in that moment can be lost.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import AsyncIterator, Container, Mapping
+from dataclasses import dataclass, field
+from itertools import groupby
+
+from segue.contracts.v1 import maintenance_pb2
+from segue.images import DIGEST_BYTES, IMAGES_PREFIX, image_key
+from segue.s3.client import ListedObject
+from segue_catalog.facts.response_bytes import Count
+from segue_catalog.facts.retention import Retentions
+from segue_catalog.facts.schema import MS_PER_HOUR
+from segue_catalog.gc.counts import read_counts, recount
+from segue_catalog.gc.run import Phase, Run
+from segue_catalog.images import HOLD_PERIOD_MS, HOLDS, MIN_COUNTED_BYTES, UNSTORED_MS
+
+_KEY = re.compile(rf"{IMAGES_PREFIX}[0-9a-f]{{32}}/[0-9a-f]{{{2 * DIGEST_BYTES}}}({HOLDS}[0-9]+)?")
+# These are shares of `unstored_image_bytes`. Uploads go on during an eviction, which is rare because it lists twice.
+_EVICTION_START, _EVICTION_TARGET = 0.75, 0.5
+
+
+async def remove_images(run: Run, response_periods: Mapping[str, Container[int]], held_bytes: Counter[str]) -> Phase:
+    """Delete the expired images.
+
+    Args:
+        run: The collection.
+        response_periods: By owner id, the times at which its responses were written, in units of `HOLD_PERIOD_MS`.
+        held_bytes: Is increased by the size of each owner's remaining images that have holds.
+    """
+    overrides = await Retentions(run.etcd, run.keys, run.policy.retention).read_overrides()
+    listed = {folder.split("/")[1] for folder in await run.store.folders(IMAGES_PREFIX)}
+    for owner in sorted(listed.union(await read_counts(run, run.keys.image_counts))):
+        limits = overrides.get(owner, run.policy.retention)
+        life_ms = min(UNSTORED_MS, *(h * MS_PER_HOUR or UNSTORED_MS for h in (limits.idle_hours, limits.max_age_hours)))
+        sweep = _Sweep(run, owner, run.now_ms - life_ms, response_periods.get(owner, ()))
+        async for _ in sweep.remove():
+            yield
+        held_bytes[owner] += sweep.held_bytes
+
+
+async def evict_images(run: Run) -> Phase:
+    """Delete the oldest unstored images of each tenant that is near its limit."""
+    limit = run.policy.unstored_image_bytes
+    for owner, count in (await read_counts(run, run.keys.image_counts)).items():
+        if count.used < _EVICTION_START * limit:
+            continue
+        survey = _Sweep(run, owner, cutoff_ms=0)
+        async for _ in survey.remove():
+            yield
+        excess, cutoff_ms = survey.unstored_bytes.total() - _EVICTION_TARGET * limit, 0
+        for uploaded_ms, size in sorted(survey.unstored_bytes.items()):
+            if excess > 0:
+                excess, cutoff_ms = excess - size, uploaded_ms
+        if cutoff_ms:  # The second listing spares the images that have gained a hold since the first.
+            async for _ in _Sweep(run, owner, cutoff_ms).remove():
+                yield
+
+
+async def purge_images(run: Run, owner: str) -> Phase:
+    """Delete everything in a tenant's folder of images."""
+    before = (await read_counts(run, key := run.keys.image_counts + owner.encode())).get(owner)
+    async for page in run.store.list(image_key(owner, "")):
+        run.totals.objects_examined += len(page)
+        await _delete(run, owner, list(page), maintenance_pb2.COLLECT_REASON_PURGED)
+        yield
+    if before:
+        await recount(run, key, 0, before)
+
+
+@dataclass
+class _Sweep:
+    """One pass over a tenant's images.
+
+    Attributes:
+        cutoff_ms: Unstored images that were uploaded at this Unix time or before are deleted.
+        response_periods: As for `remove_images`, or None to keep all holds.
+        held_bytes: The counted size of the remaining images that have holds.
+        unstored_bytes: That of the others, by the time of their upload.
+    """
+
+    run: Run
+    owner: str
+    cutoff_ms: int
+    response_periods: Container[int] | None = None
+    held_bytes: int = 0
+    unstored_bytes: Counter[int] = field(default_factory=Counter)
+
+    async def remove(self) -> Phase:
+        run, key = self.run, self.run.keys.image_counts + self.owner.encode()
+        before, refused = Count.decode(await run.etcd.get(key)), False
+        async for page in self._list():
+            due = [listed for _, group in groupby(page, _image_of) for listed in self._judge(list(group))]
+            refused |= await _delete(run, self.owner, due, maintenance_pb2.COLLECT_REASON_OLD_IMAGE)
+            yield
+        if not refused:  # Images that the store does not delete must go on counting.
+            await recount(run, key, self.unstored_bytes.total(), before)
+
+    async def _list(self) -> AsyncIterator[list[ListedObject]]:
+        """Yield the tenant's objects in pages that never separate an image from its holds."""
+        rest: list[ListedObject] = []
+        async for page in self.run.store.list(image_key(self.owner, "")):
+            self.run.responses_listed += len(page)
+            objects = rest + [listed for listed in page if _KEY.fullmatch(listed.key)]
+            rest = [listed for listed in objects if _image_of(listed) == _image_of(objects[-1])]
+            yield objects[: len(objects) - len(rest)]
+        yield rest
+
+    def _judge(self, objects: list[ListedObject]) -> list[ListedObject]:
+        """Return those of an image's objects that are due for deletion, and count the image if it stays."""
+        holds = [listed for listed in objects if HOLDS in listed.key]
+        unused = [hold for hold in holds if not self._is_needed(hold)]
+        for image in (listed for listed in objects if HOLDS not in listed.key):
+            if len(unused) < len(holds):
+                self.held_bytes += max(image.size, MIN_COUNTED_BYTES)
+            elif holds or image.modified_ms <= self.cutoff_ms:
+                return objects
+            else:
+                self.unstored_bytes[image.modified_ms] += max(image.size, MIN_COUNTED_BYTES)
+        return unused
+
+    def _is_needed(self, hold: ListedObject) -> bool:
+        end_ms = int(hold.key.rpartition("/")[2])
+        if self.response_periods is None or self.run.now_ms < end_ms:
+            return True
+        periods = range(hold.modified_ms // HOLD_PERIOD_MS, end_ms // HOLD_PERIOD_MS)
+        return any(period in self.response_periods for period in periods)
+
+
+def _image_of(listed: ListedObject) -> str:
+    return listed.key.partition(HOLDS)[0]
+
+
+async def _delete(run: Run, owner: str, objects: list[ListedObject], reason: maintenance_pb2.CollectReason) -> bool:
+    """Delete objects and report the images among them. Return whether the store has refused any."""
+    refused = await run.delete([listed.key for listed in objects])
+    for listed in objects:
+        if HOLDS not in listed.key and listed.key not in refused:
+            run.report(maintenance_pb2.Collected(reason=reason, owner=owner, key=listed.key, bytes=listed.size))
+    return bool(refused)
