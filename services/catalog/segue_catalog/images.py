@@ -37,11 +37,11 @@ _RETRY_AFTER_S = 1.0
 
 
 class _Found(NamedTuple):
-    """What the bucket has of an image. Each field is 0 if the object or the holds do not exist."""
+    """What the bucket has of an image. `held_until_ms` is 0 if it has no holds, or they do not matter."""
 
-    size: int
-    uploaded_ms: int
-    held_until_ms: int
+    size: int = 0
+    is_fresh: bool = False
+    held_until_ms: int = 0
 
 
 class ImageStore:
@@ -100,13 +100,9 @@ class ImageStore:
         counter = self._response_bytes if request.stored_within_s else None
         end_ms = now_ms + 1_000 * (KEEP_IMAGES_INTERVAL_S + request.stored_within_s) + _CLOCK_SKEW_MS
         end_ms = end_ms + -end_ms % HOLD_PERIOD_MS if counter else 0
-        searches = (self._find(image_key(owner, digest)) for digest in sizes)
+        searches = (self._find(image_key(owner, digest), needs_hold=bool(counter)) for digest in sizes)
         found = dict(zip(sizes, await gather(searches, limit=_CONCURRENT_REQUESTS_PER_CALL), strict=True))
-        kept = {
-            digest: old
-            for digest, old in found.items()
-            if sizes[digest] or (old.size and (old.held_until_ms or now_ms < old.uploaded_ms + _RENEWAL_AGE_MS))
-        }
+        kept = {digest: old for digest, old in found.items() if sizes[digest] or old.is_fresh or old.held_until_ms}
         # Counting comes first, as for responses. A failure leaves a count too high until the next collection.
         uncounted = [digest for digest, old in kept.items() if not old.size or (counter and not old.held_until_ms)]
         if added := sum(max(sizes[digest] or kept[digest].size, MIN_COUNTED_BYTES) for digest in uncounted):
@@ -131,9 +127,12 @@ class ImageStore:
         await gather((write(one) for one in request.images if one.digest in kept), limit=_CONCURRENT_REQUESTS_PER_CALL)
         return [digest for digest in sizes if digest not in kept]
 
-    async def _find(self, key: str) -> _Found:
+    async def _find(self, key: str, *, needs_hold: bool) -> _Found:
         async with self._requests:
             if not (stat := await self._store.stat(key)):
-                return _Found(0, 0, 0)
+                return _Found()
+            is_fresh = self._now_ms() < stat.modified_ms + _RENEWAL_AGE_MS
+            if is_fresh and not needs_hold:
+                return _Found(stat.size, is_fresh)
             ends = [hold.key.removeprefix(key + HOLDS) async for page in self._store.list(key + HOLDS) for hold in page]
-        return _Found(stat.size, stat.modified_ms, max(map(int, filter(str.isdecimal, ends)), default=0))
+        return _Found(stat.size, is_fresh, max(map(int, filter(str.isdecimal, ends)), default=0))

@@ -268,7 +268,7 @@ async def test_after_a_purge_no_file_holds_the_tenants_images(catalog: RunningCa
     objects = await catalog.objects()
     await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=OWNER, dry_run=True)))
     assert await catalog.objects() == objects
-    assert not isinstance(s3_server, MinioServer) or files_with(mark) == 2
+    assert files_with(mark) == 2 or type(s3_server) is not MinioServer, "only MinIO has a folder for each bucket"
     result = await job_result(catalog.stub.Purge(maintenance_pb2.PurgeRequest(owner=OWNER)))
     assert len(result.collected) == 2 and not result.data_left and not files_with(mark)
     assert await catalog.objects() == {image_key(OTHER_OWNER, f"{1:034x}")}
