@@ -30,6 +30,7 @@ from segue.models.template_variables import SPECIAL_TOKENS
 
 GEMMA_TEMPLATE = Path(__file__).parent / "templates" / "gemma3.jinja"
 _MAX_EOS_IDS = 256
+_MAX_IMAGE_TOKENS = 1 << 16
 _MAX_IMAGE_TEXT = 600  # The characters of a marker, or of the reason for having no rule.
 _SAMPLING_RANGES: dict[str, tuple[type[float], float, float]] = {
     "temperature": (float, 0, 100),
@@ -123,11 +124,12 @@ def _parse_images(content: bytes) -> ImageRule | str:
         if isinstance(given := json.loads(content), str):
             return given[:_MAX_IMAGE_TEXT].encode(errors="replace").decode() or ModelFiles.images
         rule = ImageRule(**given)
-        # The ingress's own process applies the rule. With such settings, it takes constant time and cannot overflow.
-        is_bounded = all(type(value) is int and 0 < value < 1 << 31 for value in rule.settings.values())
-        if is_bounded and 1 < len(rule.marker.encode()) <= _MAX_IMAGE_TEXT and rule.tokens(MAX_SIDE, MAX_SIDE):
+        # The ingress's own process applies the rule, so it must neither overflow nor take long for the largest image.
+        is_plain = all(type(value) is int and 0 < value < 1 << 31 for value in rule.settings.values())
+        has_marker = 1 < len(rule.marker.encode()) <= _MAX_IMAGE_TEXT
+        if is_plain and has_marker and rule.tokens(MAX_SIDE, MAX_SIDE) <= _MAX_IMAGE_TOKENS:
             return rule
-    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError, MemoryError):
         pass
     return "this ingress does not understand the workers' rule for images: upgrade it"
 

@@ -48,7 +48,7 @@ def as_transformers(messages: Sequence[Message], *, all_parts: bool) -> list[dic
     converted = []
     for message in messages:
         parts = [
-            {"type": "text", "text": part} if isinstance(part, str) else {"type": "image"}
+            {"type": "text", "text": part} if isinstance(part, str) else {"type": "image", "size": part[1:]}
             for part in message.parts or (message.content,)
         ]
         data: dict[str, Any] = {

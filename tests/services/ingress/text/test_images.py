@@ -195,10 +195,9 @@ async def test_an_image_beyond_the_last_stretch_is_still_found(monkeypatch: pyte
 
 
 async def test_a_run_is_counted_before_it_is_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
-    huge = replace(SMOL, settings={"longest_edge": 1 << 30, "tile": 1, "tile_tokens": 1 << 30})
     monkeypatch.setattr(Image, "run", run := Mock())
-    model, meter = load("smolvlm", json.dumps(asdict(huge))), PromptMeter(4_096, "messages", Mock())
-    with pytest.raises(ApiError, match="maximum context length is 4096"):
+    model, meter = load("qwen3_8"), PromptMeter(256, "messages", Mock())
+    with pytest.raises(ApiError, match="maximum context length is 256"):
         await build_chat_prompt(model, TokenCache(0, 1), SCOPE, Conversation([user(A)]), meter)
     run.assert_not_called()
 
@@ -228,6 +227,7 @@ async def test_a_rule_that_gives_too_few_tokens_is_a_bad_request() -> None:
                 *({"marker": marker} for marker in ("", 7, "<" * 1_000, "<\udfff>")),
                 *({"settings": {"cell": cell, "max_cells": 280}} for cell in (0, -1, 1.5, "48", 10**400)),
                 *({"settings": settings} for settings in ({}, [], {"cell": 48, "max_cells": 280, "new": 1})),
+                {"family": "smolvlm", "settings": {"longest_edge": 200, "tile": 1, "tile_tokens": 1}},
             )
         ),
     ],
