@@ -260,7 +260,7 @@ class _ChoiceRun:
         generation.exchange.drop_images()  # From here on, a loss matters only after a failover to a cold worker.
         generation.api.metrics.ttft.observe(self.first_token_at - self.submitted_at)
         if prompt_logprobs.logprobs:
-            token_bytes, ids = generation.model.tokenizer.token_bytes, choice.prompt.ids
+            token_bytes, ids = generation.model.tokenizer.token_bytes, choice.progress.prompt
             self.prompt_logprobs = await offload(lambda: decode_prompt_logprobs(token_bytes, ids, prompt_logprobs))
         started = Started(len(choice.progress.prompt), choice.progress.cached_tokens, self.prompt_logprobs)
         if self.stream:

@@ -30,7 +30,7 @@ from segue.models.template_variables import SPECIAL_TOKENS
 
 GEMMA_TEMPLATE = Path(__file__).parent / "templates" / "gemma3.jinja"
 _MAX_EOS_IDS = 256
-_MAX_IMAGE_TOKENS = 1 << 16
+_MAX_IMAGE_TOKENS = 1 << 17
 _MAX_IMAGE_TEXT = 600  # The characters of a marker, or of the reason for having no rule.
 _SAMPLING_RANGES: dict[str, tuple[type[float], float, float]] = {
     "temperature": (float, 0, 100),

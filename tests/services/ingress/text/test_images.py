@@ -227,7 +227,7 @@ async def test_a_rule_that_gives_too_few_tokens_is_a_bad_request() -> None:
                 *({"marker": marker} for marker in ("", 7, "<" * 1_000, "<\udfff>")),
                 *({"settings": {"cell": cell, "max_cells": 280}} for cell in (0, -1, 1.5, "48", 10**400)),
                 *({"settings": settings} for settings in ({}, [], {"cell": 48, "max_cells": 280, "new": 1})),
-                {"family": "smolvlm", "settings": {"longest_edge": 200, "tile": 1, "tile_tokens": 1}},
+                {"family": "smolvlm", "settings": {"longest_edge": 256, "tile": 1, "tile_tokens": 1}},
             )
         ),
     ],
