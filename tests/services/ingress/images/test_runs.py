@@ -13,8 +13,9 @@ from segue.models.bundle import read_bundle
 from segue.token_ids import TokenIds
 from segue_ingress.upstream import tokenizer_cache
 from tests.services.ingress.http.test_omissions import CHAT, Json, text
-from tests.services.ingress.images.test_intake import RULE, Picture, Served, served, shared
+from tests.services.ingress.images.test_intake import RULE, TEMPLATE, Picture, Served, served, shared
 from tests.services.ingress.support.harness import running
+from tests.services.ingress.support.models import byte_level, write_folder
 from tests.services.ingress.upstream.test_tokenizer_cache import publish
 
 __all__ = ["served", "shared"]  # These are fixtures.
@@ -42,6 +43,15 @@ async def test_a_run_is_reported_as_ids_and_shown_as_the_marker(served: Served) 
     assert (await http.post("/detokenize", json={"model": "m", "tokens": ids})).json() == {"prompt": PROMPT}
     (run,) = find_runs(TokenIds(ids))
     assert (await http.post("/detokenize", json={"model": "m", "tokens": ids[run.start + 1 :]})).status_code == 400
+
+
+@pytest.mark.slow
+async def test_images_pass_through_the_tokenizers_own_process(tmp_path: Path) -> None:
+    folder, picture = write_folder(tmp_path, byte_level(), chat_template=TEMPLATE), Picture()
+    async with running(folder, isolated=True) as harness:
+        await publish(harness, sees=[read_bundle(folder, images=RULE)])
+        response = await harness.http.post("/tokenize", json={"model": "sees", "messages": [question(picture)]})
+    assert [run.image for run in find_runs(TokenIds(response.json()["tokens"]))] == [picture.image]
 
 
 async def test_a_client_cannot_send_the_ids_of_a_run(served: Served) -> None:
