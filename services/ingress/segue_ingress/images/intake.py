@@ -173,7 +173,7 @@ class RequestImages:
                 self._leave_out(digest, file)
 
     def _leave_out(self, digest: str, reason: str) -> None:
-        for part in self.parts:
+        for part in self.parts[-MAX_IMAGES:]:
             if isinstance(part.shown, Image) and part.shown.digest == digest:
                 leave_out(part, reason)
 

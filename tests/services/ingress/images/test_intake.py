@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import io
+import threading
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from itertools import count
@@ -154,6 +155,7 @@ async def served(shared: tuple[Cluster, BackgroundApi], monkeypatch: pytest.Monk
     served = Served(*shared)
 
     def record(file: bytes, *, decode: bool) -> tuple[int, int]:
+        assert threading.current_thread().name.startswith("image")
         served.decoded.extend([file] * decode)
         return measure(file, decode=decode)
 
@@ -328,6 +330,26 @@ async def test_data_is_counted_until_the_first_token_and_a_later_loss_needs_one_
     harness.router.script = served.work
     await served.post(CHAT, user(CHAT, picture))
     assert len(served.calls) == 2
+
+
+async def test_a_busy_ingress_frees_the_data_before_the_request_waits(served: Served) -> None:
+    picture, memory = Picture(), served.api.harness.ingress.api.memory
+    picture.file += bytes(600_000)
+    reserved: list[int] = []
+
+    async def measure_memory(call: RouterCall) -> None:
+        reserved.append(memory.held_by(tenancy.DEFAULT_TENANT))
+        await served.work(call)
+
+    served.api.harness.router.script = measure_memory
+    await served.post(CHAT, user(CHAT, picture))
+    await served.api.wait_idle()
+    memory.add("other", memory.capacity // 2)
+    try:
+        await served.post(CHAT, user(CHAT, picture))
+    finally:
+        memory.add("other", -memory.capacity // 2)
+    assert reserved[0] > 800_000 > reserved[1]
 
 
 async def test_a_stored_response_keeps_a_reference_that_no_client_can_send(served: Served) -> None:
