@@ -23,7 +23,7 @@ COMPLETION: dict[str, Any] = {"model": "m", "prompt": "hi"}
 
 @pytest.fixture(scope="module")
 async def harness(folder: Path) -> AsyncIterator[Harness]:
-    async with running(folder, generates([50, 51])) as shared:
+    async with running(folder, generates([50, 51]), request_memory_bytes=192 << 20) as shared:
         yield shared
         assert shared.router.calls == [], "a refused request reached the router"
 
