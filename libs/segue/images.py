@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from segue.token_ids import TokenIds
 
@@ -87,9 +87,7 @@ def check_size(width: int, height: int) -> None:
     if width * height > MAX_PIXELS or long > MAX_SIDE:
         raise ValueError(f"it has {width} by {height} pixels; the limits are {MAX_PIXELS:,}, and {MAX_SIDE:,} a side")
     if not short or long > MAX_ASPECT_RATIO * short:
-        raise ValueError(
-            f"it has {width} by {height} pixels; the aspect ratio may be at most {MAX_ASPECT_RATIO}"
-        )
+        raise ValueError(f"it has {width} by {height} pixels; the aspect ratio may be at most {MAX_ASPECT_RATIO}")
 
 
 def image_key(owner: str, digest: str) -> str:
@@ -107,13 +105,21 @@ def lost_images(message: str) -> list[str]:
     return re.findall(rf"\b[0-9a-f]{{{2 * DIGEST_BYTES}}}\b", message.partition(_LOST)[2])
 
 
+class Layout(NamedTuple):
+    """The model's own tokens for an image, each with its number of repetitions, and the grid that they cover."""
+
+    columns: int
+    rows: int
+    tokens: Sequence[tuple[str, int]]
+
+
 @dataclass(frozen=True)
 class ImageRule:
     """How a model shows an image. The worker checks the rule against the model's processor before it publishes it.
 
     Attributes:
         family: A key of `FAMILIES`.
-        settings: The arguments of that family's function, from the model's image processor.
+        settings: The arguments of that family's `layout`, from the model's image processor.
         marker: The text that the chat template writes for an image. A run replaces all of it.
     """
 
@@ -123,35 +129,88 @@ class ImageRule:
 
     def tokens(self, width: int, height: int) -> int:
         """Return the length of the run of an image of this size in pixels, which includes the model's delimiters."""
-        return FAMILIES[self.family](width, height, **self.settings)
+        return sum(count for _, count in self.layout(width, height).tokens)
+
+    def layout(self, width: int, height: int) -> Layout:
+        """Return the tokens that the run of an image of this size in pixels stands for."""
+        return FAMILIES[self.family].layout(width, height, **self.settings)
 
 
-def _qwen_tokens(width: int, height: int, *, cell: int, min_pixels: int, max_pixels: int) -> int:
+class Family(NamedTuple):
+    """The models that show images in the same way.
+
+    Attributes:
+        model_types: The prefixes of their `model_type` in config.json.
+        marker: As in `ImageRule`.
+        layout: Takes a width, a height and the settings. It must round exactly as the processor does.
+        settings: Picks the settings from those of the image processor.
+    """
+
+    model_types: tuple[str, ...]
+    marker: str
+    layout: Callable[..., Layout]
+    settings: Callable[[Mapping[str, Any]], dict[str, int]]
+
+
+def _qwen(width: int, height: int, *, cell: int, min_pixels: int, max_pixels: int) -> Layout:
     """Each square of `cell` pixels is a token, after the image is scaled to within the limits."""
     area, sides = width * height, (width, height)
-    cells = math.prod(round(side / cell) for side in sides)
-    if cells * cell**2 > max_pixels:
-        cells = math.prod(max(1, int(side / math.sqrt(area / max_pixels) / cell)) for side in sides)
-    elif cells * cell**2 < min_pixels:
-        cells = math.prod(math.ceil(side * math.sqrt(min_pixels / area) / cell) for side in sides)
-    return cells + 2
+    columns, rows = (round(side / cell) for side in sides)
+    if columns * rows * cell**2 > max_pixels:
+        columns, rows = (max(1, int(side / math.sqrt(area / max_pixels) / cell)) for side in sides)
+    elif columns * rows * cell**2 < min_pixels:
+        columns, rows = (math.ceil(side * math.sqrt(min_pixels / area) / cell) for side in sides)
+    return Layout(columns, rows, [("<|vision_start|>", 1), ("<|image_pad|>", columns * rows), ("<|vision_end|>", 1)])
 
 
-def _gemma4_tokens(width: int, height: int, *, cell: int, max_cells: int) -> int:
+def _gemma4(width: int, height: int, *, cell: int, max_cells: int) -> Layout:
     """Each square of `cell` pixels is a token, after the image is scaled to the area of `max_cells`."""
     scale = math.sqrt(max_cells * cell**2 / (width * height))
-    return math.prod(int(scale * side / cell) for side in (width, height)) + 2
+    columns, rows = (int(scale * side / cell) for side in (width, height))
+    return Layout(columns, rows, [("<|image>", 1), ("<|image|>", columns * rows), ("<image|>", 1)])
 
 
-def _smolvlm_tokens(width: int, height: int, *, longest_edge: int, tile: int, tile_tokens: int) -> int:
+def _smolvlm(width: int, height: int, *, longest_edge: int, tile: int, tile_tokens: int) -> Layout:
     """The image is scaled to `longest_edge` and cut into rows of tiles, which a tile of the whole image follows."""
-    columns, rows = (math.ceil(max(1, longest_edge * side // max(width, height)) / tile) for side in (width, height))
-    return tile_tokens + 3 + (rows * ((tile_tokens + 2) * columns + 1) if rows * columns > 1 else 0)
+    short = int(longest_edge / (width / height) if width >= height else longest_edge * (width / height))
+    many, few = (math.ceil(max(1, side) / tile) for side in (longest_edge, short))
+    columns, rows = (many, few) if width >= height else (few, many)
+    delimiter, embeddings, tokens = ("<fake_token_around_image>", 1), ("<image>", tile_tokens), []
+    for row in range(1, rows + 1) if many > 1 else ():
+        for column in range(1, columns + 1):
+            tokens += [delimiter, (f"<row_{row}_col_{column}>", 1), embeddings]
+        tokens.append(("\n" if row < rows else "\n\n", 1))
+    return Layout(columns, rows, [*tokens, delimiter, ("<global-img>", 1), embeddings, delimiter])
 
 
-FAMILIES: Mapping[str, Callable[..., int]] = {
-    "qwen": _qwen_tokens,
-    "gemma4": _gemma4_tokens,
-    "smolvlm": _smolvlm_tokens,
+FAMILIES: Mapping[str, Family] = {
+    "qwen": Family(
+        ("qwen3_5", "qwen4"),
+        "<|vision_start|><|image_pad|><|vision_end|>",
+        _qwen,
+        lambda given: {
+            "cell": given["patch_size"] * given["merge_size"],
+            "min_pixels": given.get("min_pixels") or given["size"]["shortest_edge"],
+            "max_pixels": given.get("max_pixels") or given["size"]["longest_edge"],
+        },
+    ),
+    "gemma4": Family(
+        ("gemma4",),
+        "<|image|>",
+        _gemma4,
+        lambda given: {
+            "cell": given["patch_size"] * given["pooling_kernel_size"],
+            "max_cells": given["max_soft_tokens"],
+        },
+    ),
+    "smolvlm": Family(
+        ("idefics3", "smolvlm"),
+        "<image>",
+        _smolvlm,
+        lambda given: {
+            "longest_edge": given["size"]["longest_edge"],
+            "tile": given["max_image_size"]["longest_edge"],
+            "tile_tokens": given["image_seq_len"],
+        },
+    ),
 }
-"""The function of each family of image processors, from a width and a height to a number of tokens."""

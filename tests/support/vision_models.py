@@ -44,7 +44,9 @@ _QWEN_TOKENS = {
     "vision_start_token": "<|vision_start|>",
     "vision_end_token": "<|vision_end|>",
 }
-_QWEN_PATCHES = {"patch_size": 16, "size": {"shortest_edge": 1 << 16, "longest_edge": 1 << 24}}
+# vLLM normalizes pixels on the device, and takes these from the file even if they are the processor's defaults.
+_NORMALIZED = {"do_rescale": True, "do_normalize": True, "image_mean": [0.5] * 3, "image_std": [0.5] * 3}
+_QWEN_PATCHES = _NORMALIZED | {"patch_size": 16, "size": {"shortest_edge": 1 << 16, "longest_edge": 1 << 24}}
 _GEMMA_TOKENS = {
     "image_token": "<|image|>",
     "boi_token": "<|image>",
@@ -77,7 +79,7 @@ VISION_FAMILIES = {
         {f"{name}_id": token for name, token in _GEMMA_TOKENS.items()},
         {
             "processor_class": "Gemma4Processor",
-            "image_processor": {"image_processor_type": "Gemma4ImageProcessor"},
+            "image_processor": {"image_processor_type": "Gemma4ImageProcessor", "do_rescale": True},
             "video_processor": {"video_processor_type": "Gemma4VideoProcessor"},
             "feature_extractor": {"feature_extractor_type": "Gemma4AudioFeatureExtractor"},
         },

@@ -21,10 +21,11 @@ def store(key, value, key_cache, value_cache, slots, cache_dtype, *scales):
 
 def attend(*, q, k, v, out, cu_seqlens_q, seqused_k, block_table, softmax_scale, window_size, softcap, sinks, **rest):
     """Causal attention over the cache. It reads no block that has left the window."""
-    assert rest["causal"] is True and rest["alibi_slopes"] is None and rest["mm_prefix_range"] is None
+    assert rest["causal"] is True and rest["alibi_slopes"] is None
     assert rest["chunk_lookback"] < 0 and rest["rswa_window"] is None
     starts = cu_seqlens_q.tolist()
-    for start, end, length, table in zip(starts, starts[1:], seqused_k.tolist(), block_table, strict=False):
+    rows = zip(starts, starts[1:], seqused_k.tolist(), block_table, strict=False)
+    for row, (start, end, length, table) in enumerate(rows):
         if start == end:
             continue
         window = window_size[0] if window_size[0] >= 0 else length
@@ -36,7 +37,10 @@ def attend(*, q, k, v, out, cu_seqlens_q, seqused_k, block_table, softmax_scale,
         if softcap:
             scores = softcap * torch.tanh(scores / softcap)
         distance = queries[:, None] - positions
-        scores.masked_fill_((distance < 0) | (distance > window), -torch.inf)
+        ahead = distance < 0
+        for first, last in () if rest["mm_prefix_range"] is None else rest["mm_prefix_range"][row].tolist():
+            ahead &= ~((queries[:, None] >= first) & (positions <= last))  # An image's tokens see each other.
+        scores.masked_fill_(ahead | (distance > window), -torch.inf)
         if sinks is not None:
             scores = torch.cat([scores, sinks.float()[:, None, None].expand(-1, end - start, 1)], -1)
         out[start:end] = torch.einsum("hqk,khd->qhd", scores.softmax(-1)[..., : len(positions)], values)

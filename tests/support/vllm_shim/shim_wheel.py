@@ -88,3 +88,9 @@ def _look_up_builtins_late(module):
     """The interpreter replaces Triton's builtins at each launch, so an alias made at import is stale."""
     for name in ("exp", "exp2", "log", "log2"):
         setattr(module, name, lambda x, name=name: getattr(module.tl, name)(x))
+
+
+@after_import("vllm.model_executor.models.qwen3_vl")
+def _interpolate_positions_in_pytorch(module):
+    """The interpreter would take seconds for each image."""
+    module.HAS_TRITON = False

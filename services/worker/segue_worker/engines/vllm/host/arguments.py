@@ -12,7 +12,7 @@ REQUIRED: Mapping[str, Any] = {
     "prefix_cache_retention_interval": None,  # The host keeps windows sparse itself; see `retention`.
     "scheduling_policy": "priority",  # Resumed requests go first.
     "skip_tokenizer_init": True,  # vLLM sees only token ids, and a model's own tokenizer may be missing or be code.
-    "language_model_only": True,  # Requests have no images, so a vision encoder would only take memory.
+    "language_model_only": True,  # This and the previous one are lifted for a model that takes images.
 }
 
 # Arguments that must keep vLLM's default, by reason.

@@ -22,6 +22,7 @@ from segue.controller.protocol import NO_PROMPT_LOGPROBS, GenerationRequest, Pro
 from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
 from segue_worker.engines.grammar import Grammar, load_grammar_tokenizer, validate_grammar
 from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens
+from segue_worker.engines.vllm.host.internals.images import ImageProcessor
 from segue_worker.engines.vllm.host.internals.requests import (
     MAX_NUM_LOGIT_BIAS_TOKENS,
     MAX_NUM_STOP_TOKEN_IDS,
@@ -50,8 +51,10 @@ _MAX_BIAS = 1e6  # An infinite bias would turn masked logits into NaN.
 class Translator:
     """Converts between the protocol and one started engine core."""
 
-    def __init__(self, config: Any, core: Any, tokenizer: Path | None) -> None:
-        model = config.model_config
+    def __init__(self, config: Any, core: Any, tokenizer: Path | None, images: ImageProcessor | None) -> None:
+        model, scheduler = config.model_config, core.scheduler
+        self._images = images
+        self._max_embeddings = min(scheduler.max_num_encoder_input_tokens, scheduler.encoder_cache_manager.cache_size)
         self._vocab: int = model.get_vocab_size()
         self._max_context: int = model.max_model_len
         self._tokenizer = load_grammar_tokenizer(Path(model.model), eos_token_ids(config), tokenizer)
@@ -73,10 +76,13 @@ class Translator:
                 f"the {reserved} reserved tokens of max_new_tokens={submit.max_new_tokens} must be positive and, with "
                 f"{len(submit.tokens)} prompt tokens, fit the context of {self._max_context}"
             )
+        tokens, features, images = (
+            self._images.expand(submit, self._max_embeddings) if self._images else (submit.tokens, [], None)
+        )
         request = GenerationRequest(
             request_id=str(submit.job),
             model="",
-            tokens=submit.tokens,
+            tokens=tokens,
             output_start=submit.output_start,
             max_new_tokens=min(submit.max_new_tokens, room),
             sampling=submit.sampling,
@@ -86,6 +92,7 @@ class Translator:
         self._validate(request)
         job = JobRequest(request, _sampling_parameters(request, self._vocab), self._masks(request))
         job.on_v1, job.reserved_tokens = self._speculates_on_v1, job.input_tokens + reserved
+        job.mm_features, job.images = features, images
         return job
 
     def output(self, submit: Submit, output: StepOutput) -> Output:

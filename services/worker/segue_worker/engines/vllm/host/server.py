@@ -4,6 +4,7 @@
     steps      adds, grows and cancels jobs, and runs vLLM's steps; it sleeps while no job can run
     commands   reads the worker's socket, prepares jobs, pins pages and starts copies
     copies     finishes each copy when every rank has answered, and starts those that waited for it
+    images     decodes and preprocesses the images that the next steps need
 
 One lock guards vLLM's scheduler and everything here. It is not held while the model runs, so copies overlap steps.
 """
@@ -28,6 +29,7 @@ from segue_worker.engines.base import NAN_ERROR
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
 from segue_worker.engines.vllm.host.connector import Ranks, transfer_config, zero_blocks
+from segue_worker.engines.vllm.host.images import Preprocessor
 from segue_worker.engines.vllm.host.internals.cache import check_windows, model_facts
 from segue_worker.engines.vllm.host.internals.config import (
     create_config,
@@ -36,6 +38,7 @@ from segue_worker.engines.vllm.host.internals.config import (
     prepare_process,
 )
 from segue_worker.engines.vllm.host.internals.core import Core, Rows, start_engine, watch_ranks
+from segue_worker.engines.vllm.host.internals.images import ImageProcessor, load_processor
 from segue_worker.engines.vllm.host.model import check_model
 from segue_worker.engines.vllm.host.pages import BlockName, Copy, PageCache
 from segue_worker.engines.vllm.host.retention import WindowRetention
@@ -66,12 +69,17 @@ class _Step:
     blocks: Mapping[int, BlockName]
 
 
-def configure(start: protocol.Start, directory: Path) -> Any:
-    """Return vLLM's config. Raise `HostStartError` if the arguments or the model's config rule out a start."""
+def configure(start: protocol.Start, directory: Path, overrides: Mapping[str, Any] | None = None) -> Any:
+    """Return vLLM's config, which is text-only unless `overrides` changes these engine arguments.
+
+    Raises:
+        HostStartError: If the arguments or the model's config rule out a start.
+    """
     given, written = parse_arguments(start.arguments)
     may_run_code = given.pop("trust_remote_code", False) and start.may_run_code
     required = {**REQUIRED, **ENGINE_ARGUMENTS, "model": start.model, "kv_transfer_config": transfer_config(directory)}
     check_arguments(given, required, written)
+    required |= deepcopy(overrides or {})
     try:
         # Even with the flag, vLLM's own classes come first, so that a fingerprint does not depend on the source.
         config = create_config(deepcopy(given) | required)
@@ -96,6 +104,15 @@ def configure(start: protocol.Start, directory: Path) -> Any:
     return config
 
 
+def configure_images(start: protocol.Start, directory: Path) -> tuple[Any, ImageProcessor | str]:
+    """Return vLLM's config, and the model's processor or the reason why it is text-only. Raise as `configure` does."""
+    config = configure(start, directory)
+    if parse_arguments(start.arguments)[0].get("language_model_only"):
+        return config, "its worker has --language-model-only"
+    images = load_processor(config, partial(configure, start, directory))
+    return config if isinstance(images, str) else images.config, images
+
+
 def check_start(worker: protocol.Channel, start: protocol.Start, directory: Path) -> None:
     """Answer `Check`, or raise as `configure` does."""
     # vLLM remembers by path what it has found in the weights' headers, so the folder gets another name for now.
@@ -111,14 +128,27 @@ class Server:
     def __init__(self, worker: protocol.Channel, start: protocol.Start, memory_fd: int, directory: Path) -> None:
         self._worker = worker
         self._ranks = Ranks(directory)
-        config = configure(start, directory)
+        config, images = configure_images(start, directory)
+        processor = None if isinstance(images, str) else images
         prepare_process(config)
         _start_thread(watch_ranks)
-        engine = start_engine(config, start.pinned_bytes)
+        try:
+            engine = start_engine(config, start.pinned_bytes)
+        except Exception as error:
+            if not processor:
+                raise
+            traceback.print_exc()
+            remedy = (
+                "if the vision encoder is the cause, as when memory is short, add --language-model-only to --vllm-args"
+            )
+            raise protocol.HostStartError(f"{type(error).__name__}: {error} ({remedy})") from None
         config = engine.vllm_config
         model = self._ranks.attach(config.parallel_config.world_size, memory_fd)
+        if processor:
+            model = replace(model, architecture={**model.architecture, "images": processor.settings})
+        self._preprocessor = Preprocessor(processor.process) if processor else None
         self._core = core = Core(engine, model)
-        self._translator = Translator(config, engine, Path(start.tokenizer) if start.tokenizer else None)
+        self._translator = Translator(config, engine, Path(start.tokenizer) if start.tokenizer else None, processor)
         self._layout = model.layout
         self._pages = PageCache(core.pool, model.cache_groups)
         self._lock = threading.Lock()
@@ -135,7 +165,7 @@ class Server:
         core.observe_steps(self._lock, self._on_scheduled, self._pages.hold, self._on_nan, self._on_step_done)
         core.pool.observe(self._pages.on_cached, self._pages.on_evicting)
         core.connector.has_pending_block_frees = self._pages.is_copying
-        worker.send(core.describe())
+        worker.send(replace(core.describe(), images=images if isinstance(images, str) else images.rule))
 
     def run(self) -> None:
         """Serve until any thread fails, and then exit the process."""
@@ -172,13 +202,13 @@ class Server:
 
     def _submit(self, submit: protocol.Submit) -> None:
         try:
-            job = _Job(submit, self._translator.request(submit))
+            job = _Job(replace(submit, images={}), self._translator.request(submit))
         except ValueError as error:
             with self._lock:
                 self._events.append(protocol.Ended(submit.job, error=str(error), invalid=True))
                 self._report()
             return
-        self._core.pool.use_page_keys(job.request, submit.root, submit.keys)
+        self._core.pool.use_page_keys(job.request, submit.root, submit.keys, submit.tokens)
         with self._lock:
             self._jobs[submit.job] = job
         self._inbox.put(job)
@@ -218,6 +248,9 @@ class Server:
                 with self._lock:
                     self._between_steps(item)
                     self._report()
+            if self._preprocessor:
+                with self._lock:
+                    self._prepare_images(self._preprocessor)
             if not self._core.step() and self._core.has_work():
                 time.sleep(_BLOCKED_RETRY_S)
 
@@ -235,6 +268,20 @@ class Server:
                 if item.clear_cache:
                     self._core.pool.evict_unused(range(self._core.pool.size))
                 self._events.append(protocol.Pong())
+
+    def _prepare_images(self, preprocessor: Preprocessor) -> None:
+        """Free the images that jobs have passed, end the jobs that cannot get theirs, and start the next ones."""
+        running, waiting = [], []
+        for job_id, job in self._jobs.items():
+            if (images := job.request.images) and not job.request.is_finished():
+                if computed := job.request.num_computed_tokens:
+                    images.move_to(computed)
+                if ended := images.failure(job_id):
+                    self._abort(ended)
+                else:
+                    (running if computed else waiting).append(images)
+        preprocessor.start_next(running + waiting)
+        self._report()
 
     def _abort(self, ended: protocol.Ended) -> None:
         """End a job with this event, unless it is unknown or already finished."""
@@ -319,6 +366,8 @@ class Server:
         for job in [job for job in self._ending if not job.steps_in_flight]:
             self._ending.remove(job)
             del self._jobs[job.submit.job]
+            if job.request.images:
+                job.request.images.move_to(len(job.submit.tokens))
             if job.retention:
                 self._pages.keep(self._core.pool.keys_of(job.request, job.retention.last_pages()))
             if job.had_nan and (blocks := self._pages.end_quarantine(job.submit.job)):

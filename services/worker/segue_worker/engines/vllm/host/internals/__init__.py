@@ -5,6 +5,7 @@
 - `pool`: the block pool and prefix cache.
 - `budget`: the blocks that each request can take.
 - `requests`: requests, outputs and samplers.
+- `images`: the multimodal processor, and the features of a request.
 - `speculation`: draft tokens.
 - `cache`: the model's facts and each rank's KV cache tensors.
 - `versions`: every difference between the supported versions.

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 from huggingface_hub import constants as hub
 from pydantic import ValidationError
 from vllm import envs
+from vllm.config import VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.logger import configure_logging_if_needed
@@ -24,7 +25,7 @@ from vllm.v1.request import Request
 
 from segue_worker.engines.vllm.host.arguments import REFUSED_NAMES
 from segue_worker.engines.vllm.host.internals import versions
-from segue_worker.engines.vllm.host.internals.names import require
+from segue_worker.engines.vllm.host.internals.names import patch, require
 from segue_worker.engines.vllm.host.internals.speculation import configure_speculation
 from segue_worker.engines.vllm.host.protocol import HostStartError
 
@@ -61,7 +62,8 @@ def create_config(arguments: Mapping[str, Any]) -> Any:
     engine_args = AsyncEngineArgs.from_cli_args(argparse.Namespace(**arguments))
     # vLLM ignores a name that it does not know, and a refusal would miss an argument that has been renamed.
     require(engine_args, *{*arguments, *REFUSED_NAMES} - versions.ABSENT_ARGUMENTS)
-    versions.keep_text_only()
+    # With a KV connector, vLLM would expect embeddings of every modality, and reserve room for those of a video.
+    patch(VllmConfig, "_resolve_mm_embedding_inputs", lambda _: None)
     try:
         config = engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
     except ValidationError as error:

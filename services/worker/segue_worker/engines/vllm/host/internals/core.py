@@ -21,7 +21,11 @@ from segue_worker.engines.vllm.host.internals.budget import BlockBudget
 from segue_worker.engines.vllm.host.internals.names import overrides, require
 from segue_worker.engines.vllm.host.internals.pool import VllmBlockPool
 from segue_worker.engines.vllm.host.internals.requests import StepOutput, read_outputs
-from segue_worker.engines.vllm.host.internals.versions import save_states_only_after_steps
+from segue_worker.engines.vllm.host.internals.versions import (
+    free_encoder_inputs,
+    save_states_only_after_steps,
+    send_encoder_input,
+)
 from segue_worker.engines.vllm.host.links import reserve_links
 from segue_worker.engines.vllm.host.protocol import (
     HostStartError,
@@ -91,6 +95,12 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
             self.core.budget.invalidate()
             self.core.budget.grant_growth()
             step = super().schedule(*args)
+            for request_id, indices in step.scheduled_encoder_inputs.items():
+                request = self.requests[request_id]
+                for index in indices:
+                    send_encoder_input(
+                        step, request, index, request.images.inputs[index - request.images.first].result()
+                    )
             self.observer.on_scheduled([self._rows(*scheduled) for scheduled in step.num_scheduled_tokens.items()])
             return step
 
@@ -100,6 +110,7 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
             for request_id, count in (result.num_nans_in_logits or {}).items():
                 if count:
                     self.observer.on_nan(int(request_id))
+            free_encoder_inputs(step, self.requests)
             by_client = super().update_from_output(step, result)
             outputs = [output for batch in by_client.values() for output in batch.outputs]
             sampled = {job: output for batch in by_client.values() for job, output in read_outputs(batch).items()}
@@ -116,8 +127,19 @@ class HostScheduler(Scheduler):  # type: ignore[misc]
         self.accepted_tokens += num_accepted_tokens
 
     def _handle_blocked_waiting_request(self, request: Any) -> bool:
+        if request.images and request.images.is_blocked():
+            return False
         # A connector can also delay a request, but vLLM ignores that if the request asks for prompt logprobs.
         return super()._handle_blocked_waiting_request(request) and self.core.budget.fits(request)
+
+    def _try_schedule_encoder_inputs(self, request: Any, start: int, count: int, *args: Any, **kwargs: Any) -> Any:
+        # vLLM calls this whenever it schedules a request with images, and would fail on an image without pixels.
+        request.images.move_to(start)
+        if request.images.is_blocked():
+            count = 0
+        elif missing := request.images.waits_for():
+            count = max(0, min(count, missing.start - self.num_prefill_lookahead - start))
+        return super()._try_schedule_encoder_inputs(request, start, count, *args, **kwargs)
 
     def _preempt_request(self, *args: Any, **kwargs: Any) -> None:
         self.preemptions += 1

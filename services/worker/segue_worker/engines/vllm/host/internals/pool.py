@@ -7,6 +7,7 @@ from typing import Any
 
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id, make_block_hash_with_group_id
 
+from segue.token_ids import TokenIds
 from segue_worker.engines.vllm.host.internals.names import patch, require
 from segue_worker.engines.vllm.host.protocol import KEY_BYTES, ModelDescription, PageKeys, page_keys, stored_blocks
 
@@ -39,16 +40,22 @@ class VllmBlockPool:
     def free_blocks(self) -> int:
         return int(self._pool.get_num_free_blocks())
 
-    def use_page_keys(self, request: Any, root: bytes, first_keys: Sequence[bytes] = ()) -> None:
-        """Make vLLM derive a new request's block hashes from `page_keys`, of which the first are given."""
-        unit = self._pool.hash_block_size
+    def use_page_keys(
+        self, request: Any, root: bytes, first_keys: Sequence[bytes] = (), tokens: Sequence[int] = ()
+    ) -> None:
+        """Make vLLM derive a new request's block hashes from `page_keys`, of which the first are given.
+
+        `tokens` replace the request's first tokens in the keys, because the model's own are equal for all images.
+        """
+        unit, named = self._pool.hash_block_size, TokenIds(tokens)
 
         def new_hashes(request: Any) -> list[bytes]:
             known = request.block_hashes
             if request.num_tokens - len(known) * unit < self._page_size:  # vLLM asks after every token.
                 return []
             parent = known[-1][:KEY_BYTES] if known else root
-            keys = page_keys(parent, request.all_token_ids[len(known) * unit :], self._page_size)
+            start = len(known) * unit
+            keys = page_keys(parent, named[start:] + request.all_token_ids[max(start, len(named)) :], self._page_size)
             return self._hashes(keys, unit)
 
         request.block_hashes[:] = self._hashes(first_keys, unit)

@@ -14,6 +14,7 @@ from vllm.v1.engine import FinishReason as VllmFinishReason
 from vllm.v1.request import Request, RequestStatus
 
 from segue.controller.protocol import FinishReason, GenerationRequest
+from segue_worker.engines.vllm.host.images import JobImages
 from segue_worker.engines.vllm.host.internals.names import patch
 from segue_worker.engines.vllm.host.internals.versions import mask_rows, sample_logprobs, uses_v1_runner
 from segue_worker.engines.vllm.host.masks import JobMasks, fill_bitmask
@@ -37,6 +38,7 @@ class JobRequest(Request):  # type: ignore[misc]
     """
 
     block_tables: Sequence[Sequence[int]] = ()  # The block ids of each cache group, once it has finished.
+    images: JobImages | None = None
     on_v1 = False  # Whether it runs on an engine that `speculates_on_v1`.
 
     def __init__(self, request: GenerationRequest, parameters: Mapping[str, Any], masks: JobMasks | None) -> None:

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import vllm
-from vllm.config import VllmConfig
 
 from segue_worker.engines.vllm.host.internals.names import patch
 
@@ -19,10 +18,28 @@ ABSENT_ARGUMENTS = frozenset(
 """The engine arguments that Segue sets or refuses, but that this version does not have."""
 
 
-def keep_text_only() -> None:
-    """Stop 0.32 from undoing `--language-model-only` whenever a KV connector is loaded."""
+def check_images(config: Any) -> None:
+    """Raise `ValueError` if this version cannot run a model's images correctly."""
+    if _IS_0_32 and config.model_config.is_mm_prefix_lm:
+        raise ValueError("vLLM 0.32 can split them between steps, which this model does not allow; use vLLM 0.36")
+    if _IS_0_32 and config.parallel_config.distributed_executor_backend != "uni":  # See `send_encoder_input`.
+        raise ValueError("vLLM 0.32 takes them only with one rank in the host's process; use vLLM 0.36")
+
+
+def send_encoder_input(step: Any, request: Any, index: int, item: Any) -> None:
+    """Give the ranks an image's pixels with the step that encodes it. 0.32's rank shares the scheduler's features."""
     if _IS_0_32:
-        patch(VllmConfig, "_resolve_mm_embedding_inputs", lambda _: None)
+        request.mm_features[index].data = item
+    else:
+        step.encoder_input_updates.setdefault(request.request_id, {})[index] = item
+
+
+def free_encoder_inputs(step: Any, requests: Mapping[str, Any]) -> None:
+    """Drop the pixels that a finished step has encoded. 0.36 does that itself."""
+    for request_id, indices in step.scheduled_encoder_inputs.items() if _IS_0_32 else ():
+        for index in indices if request_id in requests else ():
+            feature = requests[request_id].mm_features[index]
+            feature.data = type(feature.data)({k: part for k, part in feature.data.items() if part.field.keep_on_cpu})
 
 
 def uses_v1_runner(config: Any) -> bool:

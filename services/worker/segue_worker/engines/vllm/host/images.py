@@ -1,0 +1,123 @@
+"""Decode and preprocess images on one thread, shortly before the steps that encode them.
+
+A preprocessed image takes 2 to 90 MB, however small its file is. So all jobs together hold only a few at a time, and a
+job's prefill waits before an image that is not ready. Each job's images are preprocessed in order, so a job that holds
+some can always use them up.
+"""
+
+from __future__ import annotations
+
+import bisect
+import io
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import PIL.Image
+from PIL.ExifTags import Base
+from PIL.Image import Transpose
+
+from segue.images import FORMATS, Image, Run
+from segue_worker.engines.base import InvalidJobError
+from segue_worker.engines.vllm.host.protocol import Ended
+
+MAX_PREPROCESSED = 8
+_OLDEST_JOBS_SHARE = 2  # It may exceed the limit, which could be taken up by jobs that wait for its blocks.
+_ROTATIONS = {  # By EXIF orientation.
+    2: Transpose.FLIP_LEFT_RIGHT,
+    3: Transpose.ROTATE_180,
+    4: Transpose.FLIP_TOP_BOTTOM,
+    5: Transpose.TRANSPOSE,
+    6: Transpose.ROTATE_270,
+    7: Transpose.TRANSVERSE,
+    8: Transpose.ROTATE_90,
+}
+
+
+def decode(file: bytes, image: Image) -> PIL.Image.Image:
+    """Return the first frame in RGB, upright and on white. Raise `InvalidJobError` unless it has `image`'s size."""
+    try:
+        pixels: PIL.Image.Image = PIL.Image.open(io.BytesIO(file), formats=FORMATS)
+        if sorted(pixels.size) == sorted((image.width, image.height)):  # Only that size is known to be safe to decode.
+            pixels.load()
+            if (rotation := _ROTATIONS.get(PIL.Image.Image.getexif(pixels).get(Base.Orientation, 1))) is not None:
+                pixels = pixels.transpose(rotation)
+    except (OSError, SyntaxError, ValueError, PIL.Image.DecompressionBombError) as error:
+        raise InvalidJobError(f"image {image.digest} cannot be decoded ({type(error).__name__})") from None
+    if pixels.size != (image.width, image.height):
+        raise InvalidJobError(
+            f"image {image.digest} does not have the {image.width} by {image.height} pixels of its run"
+        )
+    if pixels.mode == "I;16":  # Pillow would clip the values to 8 bits.
+        pixels = pixels.point(lambda value: value / 257).convert("L")
+    result = PIL.Image.new("RGB", pixels.size, "white")  # It has no EXIF data, which a processor would apply again.
+    pixels = pixels.convert("RGBA") if pixels.has_transparency_data else pixels
+    result.paste(pixels, mask=pixels if pixels.mode == "RGBA" else None)
+    return result
+
+
+class JobImages:
+    """The images of one job. Use it under the scheduler's lock.
+
+    Attributes:
+        runs: Each image, with the positions from its first embedding to its last.
+        files: By digest. They are dropped when the prefill has passed the last image.
+        first: The index of the first image that is not completely in the KV cache.
+        inputs: The encoder's inputs for the next images, starting at `first`.
+    """
+
+    def __init__(self, runs: Sequence[Run], files: Mapping[str, bytes], position: int) -> None:
+        self.runs, self.files, self.first = runs, files, 0
+        self.inputs: list[Future[Any]] = []
+        self.move_to(position)
+
+    def move_to(self, position: int) -> None:
+        """Note the number of computed tokens, which falls if a prefix is lost, and free what the job has passed."""
+        first = bisect.bisect_right(self.runs, position, key=lambda run: run.end)
+        for _ in self.inputs[: first - self.first if first >= self.first else None]:
+            self.inputs.pop(0).cancel()
+        self.first = first
+        if first == len(self.runs):
+            self.files = {}
+
+    def waits_for(self) -> Run | None:
+        """Return the first image that the job has yet to compute and whose input is not ready."""
+        ready = (future.done() and not future.exception() for future in self.inputs)
+        index = self.first + [*ready, False].index(False)
+        return self.runs[index] if index < len(self.runs) else None
+
+    def is_blocked(self) -> bool:
+        """Return whether the job waits for its very next image."""
+        return self.first < len(self.runs) and self.waits_for() is self.runs[self.first]
+
+    def failure(self, job: int) -> Ended | None:
+        """Return the job's last event, if it cannot get an image that it needs."""
+        if self.first < len(self.runs) and any(run.image.digest not in self.files for run in self.runs[self.first :]):
+            return Ended(job, error="a cached prefix with images was evicted before the request could use it; retry")
+        for future in self.inputs:
+            if future.done() and (error := future.exception()):
+                return Ended(job, error=str(error) or repr(error), invalid=isinstance(error, InvalidJobError))
+        return None
+
+
+class Preprocessor:
+    """Shares the thread and the memory for preprocessing among jobs. `process` turns pixels into an encoder's input."""
+
+    def __init__(self, process: Callable[[PIL.Image.Image], Any]) -> None:
+        self._process = process
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="images")  # A processor is not safe for more.
+
+    def start_next(self, jobs: Sequence[JobImages]) -> None:
+        """Start as many images as the limit allows. `jobs` has no failed job, and has the running ones first."""
+        held = sum(len(job.inputs) for job in jobs)
+        jobs = [job for job in jobs if job.first < len(job.runs)]
+        for turn in range(MAX_PREPROCESSED):  # The jobs take turns, so that one image does not wait for a hundred.
+            for job in jobs:
+                has_room = held < MAX_PREPROCESSED or (job is jobs[0] and turn < _OLDEST_JOBS_SHARE)
+                if has_room and len(job.inputs) == turn < len(job.runs) - job.first:
+                    image = job.runs[job.first + turn].image
+                    job.inputs.append(self._thread.submit(self._preprocess, job.files[image.digest], image))
+                    held += 1
+
+    def _preprocess(self, file: bytes, image: Image) -> Any:
+        return self._process(decode(file, image))

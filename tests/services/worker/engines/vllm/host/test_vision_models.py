@@ -1,0 +1,202 @@
+"""Prompts with images on real vLLM, against transformers."""
+
+import base64
+import contextlib
+import hashlib
+import io
+import itertools
+import json
+import subprocess
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import PIL.Image
+import pytest
+from transformers import AutoTokenizer
+
+from segue.controller.protocol import Sampling
+from segue.images import DIGEST_BYTES, Image, find_runs
+from segue.token_ids import TokenIds
+from segue_worker.engines.vllm.host import protocol
+from segue_worker.engines.vllm.host.images import MAX_PREPROCESSED
+from tests.services.worker.engines.vllm.host.driver import Host, Output, running_host
+from tests.support.engines import VLLM_032_V1, VLLM_036, VllmBuild, distinct, plain_vllm_environment
+from tests.support.paths import REPO_ROOT
+from tests.support.processes import run_command
+from tests.support.vision_models import VISION_FAMILIES, picture, write_vision_model
+
+pytestmark = [pytest.mark.vllm, pytest.mark.slow]
+
+STEP = 384  # It has room for one of Gemma's images, but not for a video.
+ARGUMENTS = (
+    f"--dtype float32 --enforce-eager --block-size 32 --max-model-len 4096 --max-num-batched-tokens {STEP} "
+    "--max-num-seqs 4 --kv-cache-memory-bytes 64M --gpu-memory-utilization 0.1"
+)
+CASES = dict.fromkeys([*((family, VLLM_036) for family in VISION_FAMILIES), ("smolvlm", VLLM_032_V1)])
+FILES = picture(400, 130, 1), picture(640, 640, 2)
+numbers = itertools.count(1)
+
+
+@dataclass
+class Model:
+    family: str
+    build: VllmBuild
+    folder: Path
+
+    @contextlib.contextmanager
+    def start(self, arguments: str = "") -> Iterator[Host]:
+        with running_host(self.build.python, plain_vllm_environment()) as host:
+            assert isinstance(host.start(self.folder, f"{ARGUMENTS} {arguments}"), protocol.Ready), host.ready
+            assert host.ready.images == VISION_FAMILIES[self.family].rule
+            host.share_memory(32 << 20)
+            yield host
+
+    def messages(self, files: Sequence[bytes]) -> list[dict[str, Any]]:
+        parts = [{"type": "text", "text": "The build so far. " * 16}]
+        for file in files:
+            parts += [{"type": "image", "base64": base64.b64encode(file).decode()}, {"type": "text", "text": "And?"}]
+        return [{"role": "user", "content": parts}]
+
+    def job(self, files: Sequence[bytes] = FILES, **fields: Any) -> protocol.Submit:
+        """Return a job of a new tenant."""
+        rule, tokenizer = VISION_FAMILIES[self.family].rule, AutoTokenizer.from_pretrained(self.folder)
+        text = tokenizer.apply_chat_template(self.messages(files), add_generation_prompt=True, tokenize=False)
+        tokens, *later = (tokenizer.encode(part, add_special_tokens=False) for part in text.split(rule.marker))
+        for file, after in zip(files, later, strict=True):
+            size = PIL.Image.open(io.BytesIO(file)).size
+            tokens += Image(digest(file), *size).run(rule.tokens(*size)) + after
+        root, images = next(numbers).to_bytes(32), {digest(file): file for file in files}
+        job = protocol.Submit(0, root, TokenIds(tokens), len(tokens), 3, Sampling(logprobs=1), images=images)
+        return replace(job, **fields)
+
+    def logprobs_in_transformers(self, files: Sequence[bytes], answer: Sequence[int]) -> list[float]:
+        (chats := self.folder / "chats").write_text(json.dumps([{"messages": self.messages(files), "tokens": answer}]))
+        command = [self.build.python, "-P", REPO_ROOT / "tests/support/vision_reference.py", self.folder, chats]
+        output = subprocess.check_output(command, env=plain_vllm_environment())
+        return json.loads(output.splitlines()[-1])[0]["logprobs"]
+
+
+class Answer:
+    def __init__(self, host: Host, job: int) -> None:
+        self.ended = host.wait(protocol.Ended, job=job)
+        self.outputs = host.events(Output, job=job)
+        self.tokens = [token for output in self.outputs for token in output.tokens]
+        self.logprobs = [scores.logprob for output in self.outputs for scores in output.logprobs]
+        self.cached = [event.cached_tokens for event in host.events(protocol.Started, job=job)]
+        self.step_ends = [event.end for event in host.events(protocol.Prefilled, job=job)]
+
+
+def digest(file: bytes) -> str:
+    return hashlib.sha256(file).hexdigest()[: 2 * DIGEST_BYTES]
+
+
+def run_together(host: Host, *jobs: protocol.Submit) -> list[Answer]:
+    ids = [next(numbers) for _ in jobs]
+    for number, job in zip(ids, jobs, strict=True):
+        host.send(replace(job, job=number))
+    answers = [Answer(host, number) for number in ids]
+    for number in ids:
+        host.ask(protocol.Release(number), protocol.Released)
+    return answers
+
+
+def run(host: Host, job: protocol.Submit) -> Answer:
+    return run_together(host, job)[0]
+
+
+@pytest.fixture(scope="module", params=CASES, ids=lambda case: f"{case[0]}-{case[1]}")
+def model(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Model:
+    return Model(*request.param, write_vision_model(tmp_path_factory.mktemp("model"), request.param[0]))
+
+
+@pytest.fixture(scope="module")
+def host(model: Model) -> Iterator[Host]:
+    with model.start() as host:
+        yield host
+
+
+def test_logprobs_are_those_of_transformers_cold_and_after_a_restore_inside_an_image(model: Model, host: Host) -> None:
+    files = [*(picture(200 + 20 * seed, 60, seed) for seed in range(MAX_PREPROCESSED)), FILES[0], *FILES]
+    job, layout, page = model.job(files), host.ready.model.layout, host.ready.block_size
+    *_, last = find_runs(job.tokens)
+    cut = last.end // layout.chunking.chunk_tokens * layout.chunking.chunk_tokens
+    assert last.start + 10 < cut < last.end - 10
+    host.send(cancelled := model.job(files, job=next(numbers)))  # Its images must not go on taking up the room.
+    host.send(protocol.Cancel(cancelled.job))
+    cold, beside = run_together(host, replace(job, shared_tokens=cut), model.job(files))
+    assert cold.logprobs == pytest.approx(model.logprobs_in_transformers(files, cold.tokens), abs=1e-3)
+    assert beside.logprobs == pytest.approx(cold.logprobs, abs=1e-4)
+
+    keys = protocol.page_keys(job.root, job.tokens, page)
+    pages = {part.group: keys[part.start // page : cut // page] for part in layout.needed(cut)}
+    offsets = {group: index << 23 for index, group in enumerate(pages)}
+    assert host.ask(protocol.Capture(1, pages, offsets), protocol.Copied).groups == tuple(pages)
+    with model.start() as other:
+        assert other.ready.model == host.ready.model
+        other.memory[:] = host.memory[:]
+        assert other.ask(protocol.Load(1, 0, pages, offsets), protocol.Copied).groups == tuple(pages)
+        restored = run(other, replace(job, pinned_tokens=cut, images={last.image.digest: FILES[1]}))
+    assert (restored.cached, restored.tokens) == ([cut], cold.tokens)
+    assert restored.logprobs == pytest.approx(cold.logprobs, abs=1e-4)
+
+
+def test_one_changed_pixel_misses_the_cache_from_its_image_on(model: Model, host: Host) -> None:
+    pixels, changed = PIL.Image.open(io.BytesIO(FILES[1])), io.BytesIO()
+    pixels.putpixel((639, 639), (1, 2, 3))
+    pixels.save(changed, "PNG")
+    job = model.job()
+    _, last = find_runs(job.tokens)
+    run(host, job)
+    assert run(host, job).cached[0] > last.start
+    assert run(host, model.job([FILES[0], changed.getvalue()], root=job.root)).cached[0] <= last.start
+    assert run(host, model.job()).cached == [0]
+
+
+def test_only_gemmas_images_are_never_split_between_steps(model: Model, host: Host) -> None:
+    jobs = model.job(), model.job()
+    first, second = run_together(host, *jobs)
+    assert first.logprobs == pytest.approx(second.logprobs, abs=1e-4)
+    ends, runs = first.step_ends + second.step_ends, find_runs(jobs[0].tokens)
+    assert any(run.start + 1 < end < run.end - 1 for run in runs for end in ends) == (model.family != "gemma4")
+
+
+def test_a_lost_prefix_ends_the_job_as_retryable_before_it_starts(model: Model, host: Host) -> None:
+    job = model.job()
+    lost = replace(job, pinned_tokens=len(job.tokens) - 1, images={})
+    before = run(host, lost)
+    assert len(run(host, job).tokens) == 3
+    scored = run(host, replace(lost, sampling=Sampling(prompt_logprobs=1)))  # vLLM starts these from the first token.
+    for answer in (before, scored):
+        assert "evicted" in answer.ended.error and not answer.ended.invalid and not answer.cached
+
+
+def test_bad_runs_and_files_are_invalid(model: Model, host: Host) -> None:
+    job = model.job(FILES[:1])
+    ((start, end, image),) = find_runs(job.tokens)
+
+    def with_run(ids: Sequence[int]) -> protocol.Submit:
+        tokens = job.tokens[:start] + ids + job.tokens[end:]
+        return replace(job, tokens=tokens, output_start=len(tokens))
+
+    for bad, reason in (
+        (with_run(image.run(end - start + 1)), "but its run has"),
+        (with_run(image.run(6)[:5]), "outside the vocabulary"),
+        (with_run(image._replace(height=0).run(end - start)), "aspect ratio"),
+        (replace(job, output_start=end - 1), "all in its prompt"),
+        (replace(job, images={image.digest: FILES[0][:-100]}), "cannot be decoded"),
+        (replace(job, images={image.digest: FILES[1]}), "does not have the 400 by 130 pixels"),
+    ):
+        ended = run(host, bad).ended
+        assert ended.invalid and reason in ended.error
+
+
+def test_placeholders_outside_a_run_are_text_and_prompt_logprobs_have_the_real_tokens(model: Model, host: Host) -> None:
+    config, job = json.loads((model.folder / "config.json").read_text()), model.job(FILES[:1])
+    placeholders = [config[field] for field in VISION_FAMILIES[model.family].token_ids]
+    tokens = TokenIds(placeholders) + job.tokens + placeholders
+    resumed = replace(job, tokens=tokens, output_start=len(tokens) - len(placeholders))
+    assert len(run(host, replace(resumed, sampling=Sampling(repetition_penalty=1.5))).tokens) == 3
+    scored = run(host, model.job(FILES[:1], sampling=Sampling(prompt_logprobs=1)))
+    assert len(scored.outputs[0].prompt_logprobs[0]) == len(job.tokens) - 1
