@@ -10,9 +10,10 @@ import pytest
 
 from segue.continuation.object_format import PAGES_TENSOR
 from tests.support.paper_gpu import servers
-from tests.support.paper_gpu.families import FAMILIES, Family
+from tests.support.paper_gpu.families import FAMILIES, GEMMA4, QWEN3_5_27B, Family
 from tests.support.paper_gpu.workloads import text
 from tests.support.paths import REPO_ROOT
+from tests.support.vision_models import VISION_FAMILIES, add_processor
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -58,6 +59,15 @@ async def test_a_recipe_gets_another_flag_only_if_stock_needs_it(family: Family,
     with pytest.raises(servers.StockStartError, match=r"available Mamba cache blocks|No available memory"):
         async with servers.stock(family.write(tmp_path), family.gpu, family.flags.replace(family.needed_flags, "")):
             pass
+
+
+@pytest.mark.parametrize(("family", "images"), [(QWEN3_5_27B, "qwen"), (GEMMA4, "gemma4")], ids=str)
+async def test_a_recipe_starts_with_images(family: Family, images: str, tmp_path: Path) -> None:
+    folder, flags = add_processor(family.write(tmp_path), images), f"{family.recipe} {family.needed_flags}"
+    async with servers.segue(folder, family.gpu, flags) as server:
+        assert server.engine.process.ready.images == VISION_FAMILIES[images].rule
+        assert await server.generate(text(MIN_PROMPT_TOKENS, random.Random(0)), max_tokens=1)
+        print(table_row(family, server), server.engine.describe().model)
 
 
 def table_row(family: Family, server: servers.Segue) -> list[str]:

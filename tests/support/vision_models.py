@@ -126,14 +126,14 @@ def write_vision_model(folder: Path, family: str) -> Path:
         },
     }
     write_random_model(folder, **configs[family] | _TEXT)
-    return _add_processor(folder, family)
+    return add_processor(folder, family)
 
 
 def write_vision_model_without_weights(folder: Path, family: str) -> Path:
     """Write the tokenizer, the chat template and the processor's settings, beside the config.json of `tiny`."""
     write_tiny_without_weights(folder)
     _update(folder / "config.json", _TEXT)
-    return _add_processor(folder, family)
+    return add_processor(folder, family)
 
 
 def picture(width: int, height: int, seed: int = 0, file_format: str = "PNG") -> bytes:
@@ -147,7 +147,8 @@ def picture(width: int, height: int, seed: int = 0, file_format: str = "PNG") ->
     return file.getvalue()
 
 
-def _add_processor(folder: Path, name: str) -> Path:
+def add_processor(folder: Path, name: str) -> Path:
+    """Give a model with the tokenizer of `tiny` the processor, tokens and chat template of a family."""
     family = VISION_FAMILIES[name]
     saved = json.loads((folder / "tokenizer.json").read_text())
     saved["model"]["vocab"]["ĊĊ"] = VOCAB  # As in the real tokenizers, two newlines are one token.

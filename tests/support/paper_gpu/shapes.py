@@ -36,9 +36,9 @@ def _model(architecture: str, *parts: Shape) -> Shape:
     return {"architectures": [architecture], **{name: value for part in parts for name, value in part.items()}}
 
 
-def _with_vision(architecture: str, kind: str, text: Shape) -> Shape:
-    """Wrap a text model. The vision encoder has its class's defaults."""
-    return _model(architecture, {"model_type": kind, "dtype": "bfloat16", "text_config": text, "vision_config": {}})
+def _with_vision(architecture: str, kind: str, text: Shape, **vision: Any) -> Shape:
+    """Wrap a text model. The vision encoder has its class's defaults, apart from `vision`."""
+    return _model(architecture, {"model_type": kind, "dtype": "bfloat16", "text_config": text, "vision_config": vision})
 
 
 def _full_attention_every(period: int, layers: int, others: str) -> list[str]:
@@ -82,6 +82,7 @@ QWEN3_5_27B = _with_vision(
     "Qwen3_5ForConditionalGeneration",
     "qwen3_5",
     _qwen3_5("qwen3_5_text", 64, 5120, (24, 4), 48, intermediate_size=17_408),
+    **{"depth": 27, "hidden_size": 1152, "intermediate_size": 4304, "num_heads": 16, "out_hidden_size": 5120},
 )
 
 QWEN3_5_35B = _with_vision(
@@ -97,6 +98,8 @@ GEMMA4_31B = _with_vision(
     | {"layer_types": _full_attention_every(6, 60, "sliding_attention"), "sliding_window": 1024}
     | {"global_head_dim": 512, "num_global_key_value_heads": 4, "attention_k_eq_v": True}
     | {"hidden_size_per_layer_input": 0, "use_bidirectional_attention": "vision"},
+    **{"num_hidden_layers": 27, "hidden_size": 1152, "intermediate_size": 4304, "default_output_length": 280},
+    **{"num_attention_heads": 16, "num_key_value_heads": 16, "head_dim": 72},
 )
 
 GPT_OSS_120B = _model(

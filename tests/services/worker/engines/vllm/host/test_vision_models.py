@@ -199,4 +199,4 @@ def test_placeholders_outside_a_run_are_text_and_prompt_logprobs_have_the_real_t
     resumed = replace(job, tokens=tokens, output_start=len(tokens) - len(placeholders))
     assert len(run(host, replace(resumed, sampling=Sampling(repetition_penalty=1.5))).tokens) == 3
     scored = run(host, model.job(FILES[:1], sampling=Sampling(prompt_logprobs=1)))
-    assert len(scored.outputs[0].prompt_logprobs[0]) == len(job.tokens) - 1
+    assert len(scored.outputs[0].prompt_logprobs.logprobs) == len(job.tokens) - 1

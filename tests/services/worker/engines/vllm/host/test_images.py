@@ -1,0 +1,101 @@
+"""Decoding, and the limit on preprocessed images."""
+
+import io
+import threading
+from concurrent.futures import wait
+from typing import Any
+
+import PIL.Image
+import PIL.ImageOps
+import pytest
+from PIL.ExifTags import Base
+
+from segue.images import Image, Run
+from segue_worker.engines.base import InvalidJobError
+from segue_worker.engines.vllm.host.images import MAX_PREPROCESSED, JobImages, Preprocessor, decode
+from tests.support.vision_models import picture
+
+IMAGE, FILE = Image("a", 3, 2), picture(3, 2)
+
+
+def saved(pixels: PIL.Image.Image, file_format: str = "PNG", **options: Any) -> bytes:
+    pixels.save(file := io.BytesIO(), file_format, **options)
+    return file.getvalue()
+
+
+def job(count: int, position: int = 0, file: bytes = FILE) -> JobImages:
+    return JobImages([Run(10 * n + 1, 10 * n + 9, IMAGE) for n in range(count)], {IMAGE.digest: file}, position)
+
+
+@pytest.mark.parametrize("orientation", range(10))
+def test_an_image_is_rotated_once_as_its_exif_data_asks(orientation: int) -> None:
+    (exif := PIL.Image.Exif())[Base.Orientation] = orientation
+    file = saved(PIL.Image.open(io.BytesIO(picture(30, 20))), "JPEG", exif=exif)
+    upright = PIL.ImageOps.exif_transpose(PIL.Image.open(io.BytesIO(file)))
+    assert PIL.ImageOps.exif_transpose(decode(file, Image("a", *upright.size))).tobytes() == upright.tobytes()
+    with pytest.raises(InvalidJobError, match="does not have"):
+        decode(file, Image("a", upright.height, upright.width))
+
+
+@pytest.mark.parametrize(
+    ("mode", "color", "options", "expected"),
+    [
+        ("RGBA", (0, 0, 0, 0), {}, 255),
+        ("LA", (0, 128), {}, 127),
+        ("P", 0, {"transparency": 0}, 255),
+        ("RGB", (9, 9, 9), {"transparency": (9, 9, 9)}, 255),
+        ("I;16", 257 * 100, {}, 100),
+        ("I;16", 257 * 100, {"transparency": 1}, 100),
+        ("1", 0, {}, 0),
+        ("CMYK", (0, 0, 0, 255), {"file_format": "JPEG"}, 0),
+        ("L", 7, {"file_format": "GIF", "save_all": True, "append_images": [PIL.Image.new("L", (3, 2), 99)]}, 7),
+    ],
+)
+def test_any_mode_gives_the_first_frame_on_white(mode: str, color: Any, options: dict[str, Any], expected: int) -> None:
+    assert decode(saved(PIL.Image.new(mode, (3, 2), color), **options), IMAGE).getpixel((0, 0)) == (expected,) * 3
+
+
+def test_many_jobs_with_a_hundred_images_hold_only_a_few_and_all_finish() -> None:
+    preprocessor, jobs, steps = Preprocessor(lambda pixels: pixels), [job(100) for _ in range(20)], 0
+    while jobs:  # Only the first job runs, as if the others waited for its blocks.
+        preprocessor.start_next(jobs)
+        assert sum(len(each.inputs) for each in jobs) <= MAX_PREPROCESSED + 2
+        wait(jobs[0].inputs)
+        assert not jobs[0].is_blocked()
+        missing, steps = jobs[0].waits_for(), steps + 1
+        jobs[0].move_to(missing.start if missing else 1000)
+        if not missing:
+            assert not jobs[0].files and not jobs.pop(0).inputs
+    assert steps > 20 * 100 / MAX_PREPROCESSED
+
+
+def test_one_image_does_not_wait_for_a_hundred_and_cached_ones_are_not_read() -> None:
+    release = threading.Event()
+    many, cached, one = job(100), job(100, position=999), job(3, position=25)
+    Preprocessor(lambda _: release.wait()).start_next([many, cached, one])
+    assert [len(each.inputs) for each in (many, cached, one)] == [MAX_PREPROCESSED - 1, 0, 1]
+    assert one.is_blocked() and not cached.is_blocked()
+    queued = list(many.inputs[1:])
+    many.move_to(1000)
+    release.set()
+    assert all(future.cancelled() for future in queued)
+
+
+def test_a_preempted_job_starts_over_while_it_has_its_files_and_is_retryable_afterwards() -> None:
+    preprocessor, images = Preprocessor(lambda pixels: pixels), job(3, position=15)
+    preprocessor.start_next([images])
+    images.move_to(0)
+    assert not images.inputs and images.is_blocked() and not images.failure(1)
+    images.move_to(30)
+    images.move_to(20)
+    assert images.is_blocked() and not images.failure(1).invalid
+
+
+def test_a_bad_file_is_invalid_and_a_failure_of_the_processor_is_retryable() -> None:
+    def fail(_: object) -> None:
+        raise MemoryError
+
+    jobs = [job(1, file=b"text"), job(1)]
+    Preprocessor(fail).start_next(jobs)
+    wait(jobs[1].inputs)
+    assert [(each.is_blocked(), each.failure(1).invalid) for each in jobs] == [(True, True), (True, False)]
