@@ -94,3 +94,11 @@ def _look_up_builtins_late(module):
 def _interpolate_positions_in_pytorch(module):
     """The interpreter would take seconds for each image."""
     module.HAS_TRITON = False
+
+
+@after_import("transformers.image_processing_backends")
+def _decode_images_with_pillow(module):
+    """The decoders of torchvision are compiled against another build of torch."""
+    from transformers.image_utils import load_image
+
+    module.load_image_as_tensor = load_image
