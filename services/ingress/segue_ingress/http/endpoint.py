@@ -6,7 +6,7 @@ import asyncio
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -18,14 +18,21 @@ from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue_ingress.errors import ApiError, ClientDisconnectedError, internal_error, overloaded, unavailable
 from segue_ingress.http.connection import connection_of
-from segue_ingress.http.fields import IGNORED_FIELDS_HEADER, BodyT, ImagePart, ignored_fields, parse_body
-from segue_ingress.http.json_limits import measure_json
+from segue_ingress.http.fields import (
+    IGNORED_FIELDS_HEADER,
+    BodyT,
+    ImagePart,
+    ignored_fields,
+    parse_object,
+    validate_body,
+)
+from segue_ingress.http.json_limits import count_characters, measure_json
 from segue_ingress.http.request_body import read_body
 from segue_ingress.http.responses import ResponseWriter
 from segue_ingress.limits import CURRENT_TENANT, Reservation, offload
 from segue_ingress.metrics import RequestMetrics
 from segue_ingress.settings import IngressSettings
-from segue_ingress.sharing import Budget, Pacer
+from segue_ingress.sharing import Budget, FairSemaphore, Pacer
 
 T = TypeVar("T")
 
@@ -49,6 +56,8 @@ class HttpContext(ABC):
     memory: Budget
     request_slots: Budget
     pacer: Pacer = field(default_factory=Pacer)
+    parsing: FairSemaphore = field(default_factory=FairSemaphore)
+    """A large body needs twice its size while it is parsed, so only one at a time reserves that."""
     interrupts: set[Callable[[], None]] = field(default_factory=set)
     """One function for each running operation, which cancels it."""
     aborted: bool = False
@@ -151,10 +160,17 @@ class Exchange:
         self.take_slot()
         self._small_body = len(raw) <= _INLINE_BODY_BYTES
         size = await self.offload(lambda: measure_json(raw))
-        self.memory.add(size.parsed)
-        body, (ignored, omitted, self.images) = await self.offload(
-            lambda: (body := parse_body(schema, raw), ignored_fields(body))
-        )
+
+        def parse() -> tuple[BodyT, str, int, list[ImagePart]]:
+            body = validate_body(schema, content := parse_object(raw))
+            ignored, omitted, images = ignored_fields(body)
+            if omitted > len(raw) // 2:  # Escapes in base64 would otherwise count as megabytes of text.
+                omitted += size.text - count_characters(content)
+            return body, ignored, omitted, images
+
+        async with nullcontext() if self.memory.is_small else self._context.parsing.turn(self._tenant):
+            self.memory.add(size.parsed)
+            body, ignored, omitted, self.images = await self.offload(parse)
         # Media can be most of an agent's request. From here on, only the data of images takes memory, and only once.
         self.memory.release()
         self.memory.add(len(raw) - omitted + size.kept(omitted) + sum(len(image.data) for image in self.images))

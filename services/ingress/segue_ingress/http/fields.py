@@ -170,18 +170,23 @@ def only_types(*supported: str) -> BeforeValidator:
     return BeforeValidator(check)
 
 
-def parse_body(schema: type[BodyT], raw: bytes) -> BodyT:
-    """Parse `raw` and validate it against `schema`.
-
-    Raises:
-        ApiError: 400 for invalid JSON or a missing, invalid or unsupported field, which the error names.
-    """
+def parse_object(raw: bytes) -> dict[str, Any]:
+    """Parse a body, or raise `ApiError` (400) if it is not a JSON object."""
     try:
         content = parse_json(raw.removeprefix(codecs.BOM_UTF8))
     except ValueError as error:
         raise bad_request(f"The body is not valid JSON: {error}.", code="invalid_json") from None
     if not isinstance(content, dict):
         raise bad_request("The body is not a JSON object.", code="invalid_json")
+    return content
+
+
+def validate_body(schema: type[BodyT], content: dict[str, Any]) -> BodyT:
+    """Validate a parsed body against `schema`.
+
+    Raises:
+        ApiError: 400 for a missing, invalid or unsupported field, which the error names.
+    """
     try:
         return schema.model_validate(content)
     except ValidationError as error:

@@ -12,6 +12,8 @@ MAX_NODES = 1 << 16
 """Maximum number of strings (keys included), arrays and objects. A plain chat message has five."""
 MAX_VALUES = (1 << 20) + MAX_NODES
 """Maximum number of values of any type, enough for the token ids of a context of 1 Mi tokens."""
+MAX_SCANNED_BYTES = 32 << 20
+"""Maximum size apart from images and other long plain strings. Measuring takes up to five times as much memory."""
 
 _MAX_DIGITS = 100
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"0" * 9)
@@ -53,12 +55,14 @@ def measure_json(raw: bytes) -> JsonSize:
     The body need not be valid: the counts hold up to the first syntax error, where the parser stops.
 
     Raises:
-        ApiError: 413 for too many values, 400 for an overlong number or a body that is not an object.
+        ApiError: 413 for too many values or too much text, 400 for an overlong number or a body that is not an object.
     """
     if not _OBJECT_START.match(raw):
         raise bad_request("The body is not a JSON object in UTF-8.", code="invalid_json")
+    scanned = _empty_long_strings(raw)
+    _check_count(len(scanned), MAX_SCANNED_BYTES, "bytes apart from images")
     # Without these two escapes, every quote opens or closes a string.
-    unescaped = _empty_long_strings(raw).replace(b"\\\\", b"__").replace(b'\\"', b"__")
+    unescaped = scanned.replace(b"\\\\", b"__").replace(b'\\"', b"__")
     strings = unescaped.count(b'"') // 2
     _check_count(strings, MAX_NODES, "keys and strings")
     pieces = unescaped.split(b'"')
@@ -76,6 +80,15 @@ def measure_json(raw: bytes) -> JsonSize:
         parsed_text=text + (3 * sum(len(string) for string in pieces[1::2] if _width(string) > 1) if width > 1 else 0),
         structure=nodes * _BYTES_PER_NODE + values * BYTES_PER_TOKEN,
     )
+
+
+def count_characters(value: object) -> int:
+    """Return the length of all strings in a parsed value, including its keys."""
+    if isinstance(value, dict):
+        return sum(map(len, value)) + sum(map(count_characters, value.values()))
+    if isinstance(value, list):
+        return sum(map(count_characters, value))
+    return len(value) if isinstance(value, str) else 0
 
 
 def _empty_long_strings(raw: bytes) -> bytes:

@@ -19,6 +19,7 @@ from pydantic_core.core_schema import is_instance_schema
 
 from segue_ingress.errors import abbreviate, bad_request
 from segue_ingress.http.fields import MEDIA_NOTE, ImagePart, Omitted, invalid, refusal
+from segue_ingress.http.json_limits import count_characters
 from segue_ingress.text.messages import Part
 
 T = TypeVar("T")
@@ -34,7 +35,9 @@ def omit_if(condition: Callable[[dict[str, Any]], object]) -> BeforeValidator:
         if not (isinstance(value, dict) and isinstance(value.get("type"), str) and condition(value)):
             return value
         name = value.get("name")
-        return Omitted(abbreviate(value["type"]), abbreviate(name) if isinstance(name, str) else None, _length(value))
+        return Omitted(
+            abbreviate(value["type"]), abbreviate(name) if isinstance(name, str) else None, count_characters(value)
+        )
 
     return BeforeValidator(replace)
 
@@ -66,8 +69,8 @@ def _keep_image(part: object) -> object:
         return part
     match part:
         case {"image_url": {"url": str(data)} | str(data)} | {"source": {"data": str(data)}} if data.isascii():
-            return ImagePart(kind, None, _length(part), data)
-    return ImagePart(kind, None, _length(part))
+            return ImagePart(kind, None, count_characters(part), data)
+    return ImagePart(kind, None, count_characters(part))
 
 
 def leave_out(image: ImagePart, reason: str, *, text_only: bool = False) -> None:
@@ -93,12 +96,6 @@ def part_of(block: Any) -> Part:
 def object_as_text(value: object) -> object:
     """Write an object as JSON. Clients forget to do so for a call's arguments and a tool's result."""
     return json.dumps(value, ensure_ascii=False) if isinstance(value, dict) else value
-
-
-def _length(value: object) -> int:
-    if isinstance(value, dict):
-        return sum(map(_length, value.values()))
-    return len(value) if isinstance(value, str) else 0
 
 
 def _check_callers(callers: object) -> object:

@@ -10,7 +10,7 @@ import pytest
 from segue_ingress.anthropic.conversation import to_conversation
 from segue_ingress.anthropic.request_fields import MessagesBody
 from segue_ingress.errors import ApiError
-from segue_ingress.http.fields import parse_body
+from segue_ingress.http.fields import validate_body
 from segue_ingress.inference.packed_reasoning import pack_reasoning
 from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
 
@@ -26,7 +26,7 @@ def text(value: str) -> dict[str, Any]:
 def translate(*turns: tuple[str, object], **fields: Any) -> Conversation:
     messages = [{"role": role, "content": content} for role, content in turns or [("user", "hi")]]
     body = {"model": "m", "max_tokens": 1, "messages": messages, **fields}
-    return to_conversation(parse_body(MessagesBody, json.dumps(body).encode()))
+    return to_conversation(validate_body(MessagesBody, json.loads(json.dumps(body))))
 
 
 def test_system_blocks_are_joined_without_the_billing_header() -> None:

@@ -36,6 +36,14 @@ def test_small_values_between_two_strings_are_counted(before: str) -> None:
         measure_json(("{" + before + json.dumps([[]] * MAX_NODES) + ',"z"').encode())
 
 
+@pytest.mark.parametrize("unit", ['"', "😀"])
+def test_only_images_may_fill_a_large_body(monkeypatch: pytest.MonkeyPatch, unit: str) -> None:
+    monkeypatch.setattr(json_limits, "MAX_SCANNED_BYTES", len(IMAGE))
+    assert measure_json(json.dumps({"a": [IMAGE] * 3}).encode())
+    with pytest.raises(ApiError, match="apart from images"):
+        measure_json(json.dumps({"a": unit * len(IMAGE)}).encode())
+
+
 def test_skipping_never_changes_the_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
     rng, characters = random.Random(0), [*'"\\,:]}[{ /é😀', "\\u", *["abc"] * 8]
 
