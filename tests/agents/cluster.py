@@ -11,7 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from segue.continuation.tenancy import DEFAULT_TENANT
+from segue.continuation.tenancy import DEFAULT_TENANT, image_digest, owner, salt
+from segue.images import image_key
+from segue.s3.async_client import AsyncS3Client
+from segue.s3.settings import S3Config
 from segue.secrets.api_keys import generate_key
 from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.cluster import WorkerHandle
@@ -84,6 +87,24 @@ class ScriptedCluster:
         """Return a request's prompt and answer as its worker saw them, without the token that ended the answer."""
         return json.loads((self.folder / request_id).read_text())
 
+    def digest(self, file: bytes) -> str:
+        """Return the digest that an image's file has for the tenant of `KEY`."""
+        return image_digest(self._salt, file)
+
+    async def stored_image(self, digest: str) -> bytes | None:
+        """Return an image's file as a worker reads it from the bucket."""
+        s3 = self.deployment.cluster.s3_server
+        config = S3Config(s3.endpoint, s3.bucket, s3.access_key, s3.secret_key)
+        bucket = AsyncS3Client(config, timeout_s=60)
+        try:
+            return await bucket.read(image_key(owner(self._salt), digest))
+        finally:
+            await bucket.close()
+
+    @property
+    def _salt(self) -> str:
+        return salt(DEFAULT_TENANT, bytes.fromhex(self.deployment.cluster.tenant_secret))
+
     def resume(self) -> None:
         (self.folder / "resume").touch()
 
@@ -94,6 +115,8 @@ async def scripted_cluster(model: Model, folder: Path, workers: int = 2) -> Asyn
     vocabulary = await prepare(DEMO_MODEL, default_cache(), lambda _step, _fraction: None) / "tokenizer.json"
     model_folder = model.write_folder(folder / model.family, vocabulary)
     (folder / "keys.json").write_text(json.dumps({"keys": {KEY: DEFAULT_TENANT}}))
+    if model.images:
+        (folder / "images.json").write_text(json.dumps(asdict(model.images)))
     settings = {"keys_file": str(folder / "keys.json")}
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(Path(__file__).with_name("scripted_worker")), prepend=os.pathsep)

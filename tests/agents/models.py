@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tokenizers import Tokenizer
 
+from segue.images import ImageRule
 from tests.services.ingress.support.real_templates import FAMILIES
 from tests.support.random_models import write_random_model
+from tests.support.vision_models import VISION_FAMILIES
 
 CONTEXT_TOKENS = 65_536
 REASONING = "The next step is clear."
@@ -28,11 +30,13 @@ class Model:
         family: A key of `FAMILIES`.
         say: Returns a whole answer, with reasoning, given its text.
         call: Returns a whole answer, with reasoning, given a tool's name and arguments.
+        images: Its rule for images, unless it is text-only.
     """
 
     family: str
     say: Callable[[str], str]
     call: Callable[[str, Arguments], str]
+    images: ImageRule | None = None
 
     def write_folder(self, folder: Path, vocabulary: Path) -> Path:
         """Write one small layer of random weights, and add the family's tokens to the tokenizer file `vocabulary`."""
@@ -78,5 +82,6 @@ def _harmony_call(name: str, arguments: Arguments) -> str:
 
 
 QWEN = Model("qwen3_5", lambda text: f"{REASONING}\n</think>\n\n{text}<|im_end|>", _qwen_call)
+QWEN_VISION = replace(QWEN, family="qwen3_8", images=VISION_FAMILIES["qwen"].rule)
 GLM = Model("glm5", lambda text: f"{REASONING}</think>{text}<|user|>", _glm_call)
 GPT_OSS = Model("gpt_oss", lambda text: _harmony("final", f"{text}<|return|>"), _harmony_call)

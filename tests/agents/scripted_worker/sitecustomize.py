@@ -5,6 +5,8 @@ The folder named by SCRIPT_FOLDER holds `script.json`, a list of `tests.agents.c
 of the last step whose cues it contains, so any worker continues an answer identically. The tokens of a finished
 request are written to a file that is named after its id.
 
+If the folder also holds `images.json`, the worker publishes that `ImageRule`, and computes an image's ids like text.
+
 The first worker to reach a step's `pause_after` writes its id and its tokens to the file `paused`, and stops computing
 until the file `resume` exists.
 """
@@ -70,5 +72,21 @@ def _install(folder: Path) -> None:
     Lane.sample = sample_from_script  # type: ignore[method-assign]
 
 
+def _take_images(rule_file: Path) -> None:
+    from torch.nn import Embedding
+
+    from segue.images import ImageRule
+    from segue_worker import server
+    from segue_worker.engines.native.runtime import loop
+
+    rule, read_bundle, embed = ImageRule(**json.loads(rule_file.read_text())), server._read_bundle, Embedding.forward
+    vars(server)["_read_bundle"] = lambda settings, folder, _images: read_bundle(settings, folder, rule)
+    vars(loop)["validate_tokens"] = lambda _tokens, _vocab: None
+    Embedding.forward = lambda self, ids: embed(self, ids % self.num_embeddings)  # type: ignore[method-assign, assignment]
+
+
 if "segue_worker" in sys.orig_argv:
-    _install(Path(os.environ["SCRIPT_FOLDER"]))
+    _FOLDER = Path(os.environ["SCRIPT_FOLDER"])
+    _install(_FOLDER)
+    if (_FOLDER / "images.json").exists():
+        _take_images(_FOLDER / "images.json")
