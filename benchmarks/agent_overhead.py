@@ -8,6 +8,10 @@ the same requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
 - `rewritten_step` does the same, but sends the last answer back in another form.
 - `busy_step` has eight agents take rewritten steps without a pause. Its TTFT is mostly queueing for two cores.
 - `short_step` is a step after a history of 2,000 tokens without tools, which shows the fixed cost of a request.
+- `screenshot_step` is a step in which 50 of the earlier tool results are screenshots of 450 kB. It runs only on
+  `segue-images`, which has Qwen3.8's template and rule for images. Its `excess` is the CPU time that it takes in front
+  beyond a `step` there, as a multiple of the time for parsing its body and hashing the images' text.
+  `excess_once_received` leaves out the time that the ingress takes to read as many bytes and refuse them.
 - `token` streams 128 answers of 400 tokens at once. Its cost includes that of starting the requests.
 
 CPU time is that of whole processes, including their children and the work that they put off, less what they use in the
@@ -18,24 +22,32 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import base64
+import io
 import json
+import os
 import random
 import re
 import shutil
 import statistics
 import tempfile
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from urllib.parse import urlsplit
 
+import PIL.Image
 import uvloop
+from blake3 import blake3
 from huggingface_hub import hf_hub_download
+from pydantic_core import from_json
+from tokenizers import Tokenizer
 
 from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.dynamo import run_dynamo
@@ -43,24 +55,30 @@ from benchmarks.support.report import progress, save_report, spread
 from benchmarks.support.servers import log_file
 from segue.secrets.certificates import Authority
 from segue.service.access import Role
+from segue.service.malloc import TRANSFER_BUFFER_BYTES, keep_freed_memory
 from segue_cli.demo.scenario import demo_text
 from segue_cli.embedded.children import Child
 from segue_cli.embedded.cluster import ClusterSpec, run_cluster
 from segue_cli.embedded.models import DEMO_MODEL
 from tests.support.otlp import otlp_receiver
 from tests.support.processes import descendants
+from tests.support.vision_models import VISION_FAMILIES
 
-SYSTEMS = ("segue", "dynamo", "segue-tls", "segue-traced")
+SYSTEMS = ("segue", "dynamo", "segue-tls", "segue-traced", "segue-images")
+IMAGE_CASES = ("step", "screenshot_step")
+VISION = VISION_FAMILIES["qwen"]
 PREFILL_MS = 0.002  # For each token. If prefill were free, a router would have no reason to prefer a cached prefix.
 STEP_MS, LANES, MAX_CONTEXT = 20, 128, 131_072
 TOOLS, EARLIER_CALLS, STEPS, STEP_TOKENS = 16, 140, 5, 16
 BUSY_AGENTS = 8
+SCREENSHOTS, SCREENSHOT_BYTES, SCREEN = 50, 450_000, (1_280, 720)
 STREAMS, STREAM_TOKENS = 128, 400
 PAUSE_S, IDLE_S = 0.3, 2.0
 SETTLE_S = 1.5  # Long enough for checkpoints and batched records to be written.
 WARM_UP_S = 10.0  # Long enough for the history's chunks to be stored.
 MAX_COMPUTED_TOKENS = 1_024  # A step that computes more has missed the prefix cache.
 TIMEOUT_S = 60.0
+HEAD = b"POST /v1/chat/completions HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
 END_OF_BODY = b"\r\n0\r\n\r\n"
 WORDS = [word for word in demo_text().split() if word.isascii() and word.isalpha()]
 
@@ -69,11 +87,23 @@ Json = dict[str, Any]
 
 @dataclass
 class System:
-    """A running system: the HOST:PORT of its API, its processes by service, and their idle CPU ms per second."""
+    """A running system: the HOST:PORT of its API, its processes by service, and their idle CPU ms per second.
+
+    If it takes images, `image_log` is the file of events that support/image_hooks/sitecustomize.py describes.
+    """
 
     address: str
     services: dict[str, list[Child]]
+    image_log: Path | None = None
     idle_ms_per_s: dict[str, float] = field(default_factory=dict)
+
+    def take_image_events(self) -> Counter[str]:
+        """Count the events since the last call."""
+        if self.image_log is None:
+            return Counter()
+        events = Counter(self.image_log.read_text().split())
+        self.image_log.write_text("")
+        return events
 
     @contextmanager
     def cpu_ms(self) -> Iterator[dict[str, float]]:
@@ -124,12 +154,17 @@ class Answer:
         return int(re.findall(rb'"%b":(\d+)' % name.encode(), self.stream)[-1])
 
 
-def write_model(folder: Path) -> Path:
+def write_model(folder: Path, *, vision: bool) -> Path:
     """Write a model folder without weights."""
     folder.mkdir()
     for name in ("config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json"):
         shutil.copyfile(hf_hub_download(DEMO_MODEL, name), folder / name)
-    template = distribution("trl").locate_file("trl/chat_templates/qwen3_coder.jinja").read_text()
+    if vision:
+        tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
+        tokenizer.add_special_tokens(list(VISION.tokens.values()))
+        tokenizer.save(str(folder / "tokenizer.json"))
+    family = VISION.template if vision else "qwen3_coder"
+    template = distribution("trl").locate_file(f"trl/chat_templates/{family}.jinja").read_text()
     changes = {
         "config.json": {"max_position_embeddings": MAX_CONTEXT},
         "tokenizer_config.json": {"model_max_length": MAX_CONTEXT, "chat_template": template},
@@ -140,8 +175,9 @@ def write_model(folder: Path) -> Path:
 
 
 @asynccontextmanager
-async def start(name: str, model: Path, state: Path) -> AsyncIterator[System]:
+async def start(name: str, state: Path) -> AsyncIterator[System]:
     """Run one of `SYSTEMS`."""
+    model = write_model(state.with_name(f"{name}-model"), vision=name == "segue-images")
     async with AsyncExitStack() as stack:
         sink = stack.enter_context(log_file(f"agent_overhead-{name}"))
         if name == "dynamo":
@@ -177,7 +213,13 @@ async def start(name: str, model: Path, state: Path) -> AsyncIterator[System]:
         if name == "segue-traced":
             collector = await stack.enter_async_context(otlp_receiver())
             spec = replace(spec, otlp_endpoint=collector.endpoint)
-        cluster = await stack.enter_async_context(run_cluster(spec, sink))
+        image_log, hooks = None, {}
+        if name == "segue-images":
+            (model / "rule.json").write_text(json.dumps(asdict(VISION.rule)))
+            path = [str(Path(__file__).parent / "support/image_hooks"), *filter(None, [os.getenv("PYTHONPATH")])]
+            image_log, hooks = model / "events", {"PYTHONPATH": os.pathsep.join(path), "IMAGE_HOOKS_FOLDER": str(model)}
+        with patch.dict(os.environ, hooks):
+            cluster = await stack.enter_async_context(run_cluster(spec, sink))
         services = {
             "ingress": [cluster.ingress],
             "router": cluster.routers,
@@ -185,7 +227,7 @@ async def start(name: str, model: Path, state: Path) -> AsyncIterator[System]:
             "workers": [worker.child for worker in cluster.workers.values()],
             "minio": [cluster.s3],
         }
-        yield System(urlsplit(cluster.base_url).netloc, services)
+        yield System(urlsplit(cluster.base_url).netloc, services, image_log)
         if name == "segue-traced" and not collector.spans:
             raise RuntimeError("the traced cluster exported no span")
 
@@ -221,17 +263,48 @@ def make_history(rng: random.Random) -> Json:
     return {"tools": [make_tool(rng, index) for index in range(TOOLS)], "messages": messages, "seed": 2_000}
 
 
+def with_screenshots(history: Json, rng: random.Random) -> Json:
+    """Return the history with a screenshot in place of the text of its first tool results."""
+    messages = [dict(message) for message in history["messages"]]
+    for message in [message for message in messages if message["role"] == "tool"][:SCREENSHOTS]:
+        screen, file = PIL.Image.new("L", SCREEN), io.BytesIO()
+        screen.putdata(rng.randbytes(SCREENSHOT_BYTES))  # Noise cannot be compressed, and the black rest is free.
+        screen.save(file, "PNG", compress_level=1)
+        url = f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}"
+        message["content"] = [{"type": "image_url", "image_url": {"url": url}}]
+    return history | {"messages": messages}
+
+
+def parse_and_hash_ms(body: bytes) -> float:
+    """Return the CPU time of the least that a server must do to recognize the images in a body."""
+    started = time.thread_time()
+    for message in from_json(body, cache_strings=False)["messages"]:
+        if isinstance(message["content"], list):
+            blake3(message["content"][0]["image_url"]["url"].encode()).digest()
+    return 1_000 * (time.thread_time() - started)
+
+
+async def receive_ms(system: System, size: int) -> float:
+    """Return the ingress's CPU time for a body of `size` bytes that it reads whole, and refuses by its first byte."""
+    host, _, port = system.address.rpartition(":")
+    async with asyncio.timeout(TIMEOUT_S):
+        reader, writer = await asyncio.open_connection(host, int(port))
+        with closing(writer), system.cpu_ms() as cpu_ms:
+            writer.write(HEAD + b"content-length: %d\r\n\r\n" % size + b"x" * size)
+            await reader.readuntil(b"invalid_json")
+    return cpu_ms["ingress"]
+
+
 async def chat(address: str, fields: Json, tokens: int) -> Answer:
     """Stream a chat completion. An HTTP library would take as much CPU as the systems, so this reads the socket."""
     options = {"stream": True, "stream_options": {"include_usage": True}, "temperature": 1, "ignore_eos": True}
     body = json.dumps({"model": "echo", "max_tokens": tokens, **options, **fields}).encode()
-    head = b"POST /v1/chat/completions HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
     host, _, port = address.rpartition(":")
     async with asyncio.timeout(TIMEOUT_S):
         reader, writer = await asyncio.open_connection(host, int(port), limit=1 << 22)
         with closing(writer):
             started = time.perf_counter()
-            writer.write(head + b"content-length: %d\r\n\r\n" % len(body) + body)
+            writer.write(HEAD + b"content-length: %d\r\n\r\n" % len(body) + body)
             stream = await reader.readuntil(b"\r\n\r\n")
             if not stream.startswith(b"HTTP/1.1 200"):
                 raise RuntimeError(f"a request failed: {stream + await reader.read(1_000)!r}")
@@ -283,6 +356,25 @@ async def measure_steps(
     }
 
 
+async def measure_screenshots(system: System, history: Json, rng: random.Random) -> dict[str, float]:
+    """Add new screenshots to the history, and return the cost of a step once they are cached, beside its baseline."""
+    history = with_screenshots(history, rng)
+    await chat(system.address, history, STEP_TOKENS)
+    if (events := system.take_image_events())["upload"] != SCREENSHOTS or events["decode"] < SCREENSHOTS:
+        raise RuntimeError(f"{SCREENSHOTS} new screenshots should be decoded, and uploaded once: {events}")
+    body = json.dumps(history).encode()
+    baselines = [parse_and_hash_ms(body) for _ in range(STEPS)]
+    figures = await measure_steps(system, history, rng, rewrite=False)
+    baselines += [parse_and_hash_ms(body) for _ in range(STEPS)]
+    if events := system.take_image_events():
+        raise RuntimeError(f"cached screenshots were decoded or uploaded again: {events}")
+    return figures | {
+        "body_mb": len(body) / 1e6,
+        "parse_and_hash_cpu_ms": statistics.median(baselines),
+        "receive_cpu_ms": statistics.mean([await receive_ms(system, len(body)) for _ in range(STEPS)]),
+    }
+
+
 async def measure_tokens(system: System, rng: random.Random) -> dict[str, float]:
     """Return the cost of a token. The requests offer a tool, so their text is scanned for calls."""
     shared = {"tools": [make_tool(rng, 0)], "seed": 500}
@@ -304,9 +396,15 @@ async def measure_tokens(system: System, rng: random.Random) -> dict[str, float]
 async def measure(system: System, history: Json, cases: list[str], seed: int) -> dict[str, float]:
     """Run one round on a system. Equal seeds give equal requests, apart from the system's own answers."""
     rng, results = random.Random(seed), {}
+    if system.image_log:  # Its template would otherwise make the whole answer reasoning.
+        history = history | {"chat_template_kwargs": {"enable_thinking": False}}
     await system.measure_idle()
     for case in cases:
-        if case == "token":
+        if (case not in IMAGE_CASES) if system.image_log else (case == "screenshot_step"):
+            continue
+        if case == "screenshot_step":
+            figures = await measure_screenshots(system, history, rng)
+        elif case == "token":
             figures = await measure_tokens(system, rng)
         elif case == "short_step":
             short = {"messages": [{"role": "system", "content": prose(rng, 800)}], "seed": 100}
@@ -316,6 +414,11 @@ async def measure(system: System, history: Json, cases: list[str], seed: int) ->
         else:
             figures = await measure_steps(system, history, rng, rewrite=case == "rewritten_step")
         results |= {f"{case}.{name}": value for name, value in figures.items()}
+    if system.image_log and set(IMAGE_CASES) <= set(cases):
+        excess_ms = results["screenshot_step.front_cpu_ms"] - results["step.front_cpu_ms"]
+        baseline_ms, read_ms = (results[f"screenshot_step.{name}_cpu_ms"] for name in ("parse_and_hash", "receive"))
+        results["screenshot_step.excess"] = excess_ms / baseline_ms
+        results["screenshot_step.excess_once_received"] = (excess_ms - read_ms) / baseline_ms
     return results
 
 
@@ -345,10 +448,10 @@ async def run(names: list[str], cases: list[str], rounds: int) -> None:
     samples: dict[str, list[dict[str, float]]] = defaultdict(list)
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="segue-bench-")))
-        model, systems = write_model(folder / "model"), {}
+        systems = {}
         for name in names:
             progress(f"starting {name}")
-            systems[name] = await stack.enter_async_context(start(name, model, folder / name))
+            systems[name] = await stack.enter_async_context(start(name, folder / name))
             await chat(systems[name].address, history, STEP_TOKENS)
         await asyncio.sleep(WARM_UP_S)
         for index in range(rounds):
@@ -362,12 +465,13 @@ async def run(names: list[str], cases: list[str], rounds: int) -> None:
 
 def main() -> None:
     """Run the benchmark."""
-    cases = ["step", "rewritten_step", "busy_step", "short_step", "token"]
+    cases = ["step", "rewritten_step", "busy_step", "short_step", "screenshot_step", "token"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3, help="Rounds, of about 50 s for each system.")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="The systems to run.")
     parser.add_argument("--cases", nargs="+", choices=cases, default=cases, help="The cases to run.")
     args = parser.parse_args()
+    keep_freed_memory(TRANSFER_BUFFER_BYTES)  # Page faults would double the baseline in some runs.
     uvloop.run(run(args.systems, args.cases, args.rounds))
 
 

@@ -102,10 +102,11 @@ _ANY_DECODE_RATE = {"decode_rate": lambda _streams: 1.0}
 
 RUNS = {
     "agent_overhead": SmallRun(
-        "--rounds 1 --systems segue",
+        "--rounds 1 --systems segue segue-images",
         ("segue", "token.tokens_per_event", "median"),
         {"EARLIER_CALLS": 1, "STEPS": 1, "BUSY_AGENTS": 2, "STREAMS": 2, "STREAM_TOKENS": 4, "STEP_MS": 1}
-        | {"PAUSE_S": 0, "IDLE_S": 0.01, "SETTLE_S": 0, "WARM_UP_S": 0, "MAX_COMPUTED_TOKENS": math.inf},
+        | {"PAUSE_S": 0, "IDLE_S": 0.01, "SETTLE_S": 0, "WARM_UP_S": 0, "MAX_COMPUTED_TOKENS": math.inf}
+        | {"SCREENSHOTS": 1},
     ),
     "background": SmallRun(
         "--cases delay takeover --responses 2 --rounds 1 --load-rounds 0",
