@@ -78,7 +78,7 @@ class BucketRepository(Repository):
         )
         for file in by_age:
             if file.parent == versions or shutil.disk_usage(versions).free < needed_bytes:
-                with suppress(OSError), file.open() as lease:
+                with suppress(OSError), file.open("r+") as lease:  # NFS locks a file exclusively only for a writer.
                     fcntl.flock(lease, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     shutil.rmtree(file.with_suffix(""))
 
