@@ -199,7 +199,7 @@ def purge(
     storing data. --dry-run also shows the progress of the tenant's latest purge.
     """
     if not (dry_run or yes):
-        typer.confirm(f"Permanently delete all chunks and responses of owner {owner}?", abort=True, err=True)
+        typer.confirm(f"Permanently delete all chunks, responses and images of owner {owner}?", abort=True, err=True)
     request = maintenance_pb2.PurgeRequest(owner=owner, dry_run=dry_run, wait_ms=wait_s * 1_000)
     unreachable = run(context.obj, remote_model_names)
     result = run(context.obj, lambda stub: follow_job(stub.Purge(request), maintenance_pb2.PurgeResponse(), as_json))

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import NamedTuple
 
 from segue.contracts.v1 import images_pb2
 from segue.images import DIGEST_BYTES, KEEP_IMAGES_INTERVAL_S, MAX_IMAGE_BYTES, MAX_IMAGES, image_key
 from segue.s3.async_client import AsyncS3Client
+from segue.s3.errors import StoreError
 from segue_catalog.errors import CatalogUnavailableError, QuotaExceededError
 from segue_catalog.facts.response_bytes import ResponseBytes
 from segue_catalog.facts.schema import MS_PER_DAY, MS_PER_HOUR
@@ -31,17 +31,9 @@ MIN_COUNTED_BYTES = 64 << 10
 _RENEWAL_AGE_MS = 18 * MS_PER_HOUR
 _CLOCK_SKEW_MS = MS_PER_HOUR
 # Publications and responses need the other half of the bucket's threads, and no call may take all of these.
-_CONCURRENT_REQUESTS, _CONCURRENT_REQUESTS_PER_CALL = 8, 4
+_CONCURRENT_REQUESTS, _CONCURRENT_IMAGES_PER_CALL = 8, 4
 _MAX_PENDING_BYTES = 64 << 20
 _RETRY_AFTER_S = 1.0
-
-
-class _Found(NamedTuple):
-    """What the bucket has of an image. `held_until_ms` is 0 if it has no holds, or they do not matter."""
-
-    size: int = 0
-    is_fresh: bool = False
-    held_until_ms: int = 0
 
 
 class ImageStore:
@@ -84,55 +76,55 @@ class ImageStore:
         check_at_most("number of images", len(request.images), MAX_IMAGES)
         for image in request.images:
             check_hex("digest", image.digest, DIGEST_BYTES)
-        sizes = {image.digest: len(image.data) for image in request.images}
-        total = sum(sizes.values())
+        total = sum(len(image.data) for image in request.images)
         check_at_most("size of the images", total, MAX_IMAGE_BYTES)
         if self._pending_bytes + total > _MAX_PENDING_BYTES:
             raise CatalogUnavailableError(f"{self._pending_bytes} bytes of images await the bucket", _RETRY_AFTER_S)
         self._pending_bytes += total
         try:
-            return images_pb2.KeepImagesResponse(missing=await self._keep(request, sizes))
+            kept = await gather((self._keep(request, one) for one in request.images), limit=_CONCURRENT_IMAGES_PER_CALL)
         finally:
             self._pending_bytes -= total
+        missing = [image.digest for image, is_kept in zip(request.images, kept, strict=True) if not is_kept]
+        return images_pb2.KeepImagesResponse(missing=missing)
 
-    async def _keep(self, request: images_pb2.KeepImagesRequest, sizes: dict[str, int]) -> list[str]:
-        owner, now_ms = request.owner, self._now_ms()
-        counter = self._response_bytes if request.stored_within_s else None
-        end_ms = now_ms + 1_000 * (KEEP_IMAGES_INTERVAL_S + request.stored_within_s) + _CLOCK_SKEW_MS
-        end_ms = end_ms + -end_ms % HOLD_PERIOD_MS if counter else 0
-        searches = (self._find(image_key(owner, digest), needs_hold=bool(counter)) for digest in sizes)
-        found = dict(zip(sizes, await gather(searches, limit=_CONCURRENT_REQUESTS_PER_CALL), strict=True))
-        kept = {digest: old for digest, old in found.items() if sizes[digest] or old.is_fresh or old.held_until_ms}
-        # Counting comes first, as for responses. A failure leaves a count too high until the next collection.
-        uncounted = [digest for digest, old in kept.items() if not old.size or (counter and not old.held_until_ms)]
-        if added := sum(max(sizes[digest] or kept[digest].size, MIN_COUNTED_BYTES) for digest in uncounted):
-            limit = request.quota_bytes if counter else self._max_unstored_bytes
-            used = await (counter or self._unstored_bytes).add(owner, added)
-            if 0 < limit <= used:
-                await (counter or self._unstored_bytes).add(owner, -added)
-                if counter:
-                    raise QuotaExceededError(used, limit)
+    async def _keep(self, request: images_pb2.KeepImagesRequest, image: images_pb2.ImageFile) -> bool:
+        """Count, hold and store one image, as far as each is needed. Return False if it is missing."""
+        key, data = image_key(request.owner, image.digest), image.data
+        held_bytes = self._response_bytes if request.stored_within_s else None
+        async with self._requests:
+            stat = await self._store.stat(key)
+            is_fresh = stat is not None and self._now_ms() < stat.modified_ms + _RENEWAL_AGE_MS
+            held_until_ms = await self._held_until_ms(key) if stat and (held_bytes or not is_fresh) else 0
+        if not (data or is_fresh or held_until_ms):
+            return False
+        counter, added = held_bytes or self._unstored_bytes, 0
+        if not stat or (held_bytes and not held_until_ms):
+            # A refused image is never counted, because a recount would take each of its retries for an upload.
+            used = await counter.add(request.owner, 0)
+            if held_bytes and 0 < request.quota_bytes <= used:
+                raise QuotaExceededError(used, request.quota_bytes)
+            if not held_bytes and used >= self._max_unstored_bytes:
                 reason = f"the tenant's images take {used} bytes, and eviction has yet to bring them below "
-                raise CatalogUnavailableError(f"{reason}`unstored_image_bytes` ({limit})", _RETRY_AFTER_S)
-
-        async def write(image: images_pb2.ImageFile) -> None:
-            key = image_key(owner, image.digest)
+                reason += f"`unstored_image_bytes` ({self._max_unstored_bytes})"
+                raise CatalogUnavailableError(reason, _RETRY_AFTER_S)
+            added = max(stat.size if stat else len(data), MIN_COUNTED_BYTES)
+            await counter.add(request.owner, added)
+        end_ms = self._now_ms() + 1_000 * (KEEP_IMAGES_INTERVAL_S + request.stored_within_s) + _CLOCK_SKEW_MS
+        end_ms += -end_ms % HOLD_PERIOD_MS
+        try:
             async with self._requests:
                 # The hold comes first, so that no eviction sees the image without it. Its creation time must not move.
-                if kept[image.digest].held_until_ms < end_ms:
+                if held_bytes and held_until_ms < end_ms:
                     await self._store.put_if_absent(f"{key}{HOLDS}{end_ms}", b"")
-                if data := image.data:
+                if data:
                     await self._store.put(key, data)
+        except StoreError:
+            await counter.add(request.owner, -added)
+            raise
+        return True
 
-        await gather((write(one) for one in request.images if one.digest in kept), limit=_CONCURRENT_REQUESTS_PER_CALL)
-        return [digest for digest in sizes if digest not in kept]
-
-    async def _find(self, key: str, *, needs_hold: bool) -> _Found:
-        async with self._requests:
-            if not (stat := await self._store.stat(key)):
-                return _Found()
-            is_fresh = self._now_ms() < stat.modified_ms + _RENEWAL_AGE_MS
-            if is_fresh and not needs_hold:
-                return _Found(stat.size, is_fresh)
-            ends = [hold.key.removeprefix(key + HOLDS) async for page in self._store.list(key + HOLDS) for hold in page]
-        return _Found(stat.size, is_fresh, max(map(int, filter(str.isdecimal, ends)), default=0))
+    async def _held_until_ms(self, key: str) -> int:
+        """Return the end of an image's latest hold, or 0 if it has none."""
+        ends = [hold.key.removeprefix(key + HOLDS) async for page in self._store.list(key + HOLDS) for hold in page]
+        return max(map(int, filter(str.isdecimal, ends)), default=0)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
+import random
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 from unittest.mock import patch
@@ -15,11 +17,14 @@ import pytest
 
 from segue.contracts.v1 import images_pb2, maintenance_pb2, responses_pb2
 from segue.images import KEEP_IMAGES_INTERVAL_S, MAX_IMAGE_BYTES, MAX_IMAGES, image_key
-from segue.s3.errors import StoreDeniedError
+from segue.s3.errors import StoreDeniedError, StoreError, StoreUnavailableError
 from segue_catalog.errors import CatalogUnavailableError, QuotaExceededError
+from segue_catalog.gc.orphans import OrphanSearch
 from segue_catalog.images import HOLDS
 from segue_catalog.images import MIN_COUNTED_BYTES as UNIT
+from segue_catalog.parallel import gather
 from segue_cli.embedded.minio import MinioServer
+from segue_cli.embedded.polling import poll
 from tests.services.catalog.support.background import response_id
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS
 from tests.services.catalog.support.memory_catalog import TENANTS, BeforeRequest, MemoryCatalog
@@ -147,6 +152,20 @@ async def test_a_shorter_retention_applies_to_unstored_images(scene: Scene, limi
     assert await scene.after(2 * HOUR_MS) == [2] and scene.images(OTHER_OWNER) == [1]
 
 
+async def test_many_stored_responses_do_not_postpone_the_expiry_of_unstored_images(scene: Scene) -> None:
+    await scene.set_retention(0, idle_hours=2)
+    await scene.send(1)
+    await scene.send(2, **STORED)
+    await scene.respond(1)
+    collector = scene.process().collector
+    with patch("segue_catalog.gc.collector._LISTED_RESPONSES_PER_HOUR", 0.01):
+        await collector.collect_unattended(OrphanSearch())
+    scene.now_ms += 12 * HOUR_MS
+    with patch("segue_catalog.gc.collector.remove_responses") as listing:
+        await collector.collect_unattended(OrphanSearch())
+    assert scene.images() == [2] and not listing.called
+
+
 async def test_images_outlive_the_responses_that_name_or_inherit_them(scene: Scene) -> None:
     await scene.send(1)
     await scene.send(2, **STORED)
@@ -168,6 +187,19 @@ async def test_a_response_that_is_written_as_late_as_allowed_keeps_its_images(sc
     assert await scene.after(3 * DAY_MS + 1_000 * KEEP_IMAGES_INTERVAL_S) == [1]
     await scene.respond(1)
     assert await scene.after(29 * DAY_MS) == [1]
+
+
+async def test_a_copy_of_the_bucket_that_resets_all_times_keeps_the_images_of_responses(scene: Scene) -> None:
+    await scene.send(1, **STORED)
+    await scene.respond(1)
+    scene.now_ms += 10 * DAY_MS
+    for key in sorted(scene.objects):
+        scene.now_ms += 6 * HOUR_MS
+        scene.objects[key] = replace(scene.objects[key], modified_ms=scene.now_ms)
+    assert await scene.after(29 * DAY_MS) == [1]
+    await scene.respond(2)
+    await scene.delete(1)
+    assert not await scene.after(HOUR_MS)
 
 
 async def test_a_collection_never_takes_an_image_that_is_being_held() -> None:
@@ -202,6 +234,15 @@ async def test_held_images_fill_the_quota_and_deleting_their_responses_frees_it(
     await scene.delete(2)
     assert await scene.after(9 * HOUR_MS) == [1, 5] and await scene.used() == 1
     await scene.send(4, **limited)
+
+
+async def test_uploads_that_the_bucket_refuses_do_not_use_up_the_quota(scene: Scene) -> None:
+    with patch.object(MemoryStore, "put", side_effect=StoreDeniedError("memory", "AccessDenied")):
+        for _attempt in range(4):
+            with pytest.raises(StoreDeniedError):
+                await scene.send(1, **STORED, quota_bytes=2 * UNIT)
+    await scene.send(1, **STORED, quota_bytes=2 * UNIT)
+    assert await scene.used() == 1
 
 
 async def test_nothing_is_held_if_responses_are_not_stored(scene: Scene) -> None:
@@ -239,6 +280,54 @@ async def test_the_limit_holds_while_eviction_fails_and_lifts_afterwards(scene: 
     await scene.process().collector.evict_images()
     await scene.send(8)
     assert scene.images() == [4, 5, 6, 7, 8]
+
+
+async def test_retries_during_an_eviction_do_not_keep_the_tenant_at_its_limit(scene: Scene) -> None:
+    for number in range(8):
+        scene.now_ms += 1_000
+        await scene.send(number)
+
+    async def retry_until_half_are_gone() -> None:
+        if len(scene.images()) > 4:
+            with pytest.raises(CatalogUnavailableError):
+                await scene.send(8)
+
+    await scene.process(retry_until_half_are_gone).collector.evict_images()
+    await scene.send(8)
+
+
+@pytest.mark.slow
+async def test_background_work_keeps_up_with_two_busy_catalogs_whose_bucket_fails_one_write_in_twenty(
+    catalog: RunningCatalog,
+) -> None:
+    """Five times the limit is sent, which can end only if eviction runs by itself, several times."""
+    chance, put, failures = random.Random(1), type(catalog.store).put, []
+
+    async def unreliable_put(store: Any, key: str, body: bytes) -> None:
+        await put(store, key, body)
+        if key.startswith("images/") and chance.random() < 0.05:
+            failures.append(key)
+            raise StoreUnavailableError("bucket", "the reply was lost")
+
+    async def send(instance: RunningCatalog, number: int) -> None:
+        async for _ in poll("the catalog takes the image"):
+            with suppress(CatalogUnavailableError, StoreError):
+                await instance.servicer.images.keep(request([number], b"file", **({} if number % 10 else STORED)))
+                return
+
+    limit = {"unstored_image_bytes": 16 * UNIT}
+    with patch("segue_catalog.gc.upkeep.TICK_S", 0.05), patch.object(type(catalog.store), "put", unreliable_put):
+        async with (
+            catalog.second_instance(**limit) as first,
+            catalog.second_instance(**limit) as second,
+            asyncio.TaskGroup() as tasks,
+        ):
+            upkeeps = [tasks.create_task(instance.servicer.upkeep.run()) for instance in (first, second)]
+            await gather((send((first, second)[number % 2], number) for number in range(90)), limit=4)
+            for upkeep in upkeeps:
+                upkeep.cancel()
+    left = {int(key[-34:], 16) for key in await catalog.objects() if key.startswith("images/") and HOLDS not in key}
+    assert failures and left >= set(range(0, 90, 10)) and len(left) < 60
 
 
 async def test_a_purge_removes_an_upload_that_races_its_first_pass_and_reports_endless_ones(scene: Scene) -> None:

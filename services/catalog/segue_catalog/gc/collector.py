@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from functools import partial
 
@@ -23,7 +24,7 @@ from segue_catalog.facts.schema import MS_PER_HOUR
 from segue_catalog.facts.validation import check_at_most, check_filters, check_owner
 from segue_catalog.gc.decisions import remove_expired_decisions
 from segue_catalog.gc.eviction import Evictor
-from segue_catalog.gc.images import evict_images
+from segue_catalog.gc.images import evict_images, remove_images
 from segue_catalog.gc.models import remove_unused_bundles, remove_unused_models
 from segue_catalog.gc.orphans import OrphanSearch, abort_stale_uploads, purge_orphans, purge_uploads
 from segue_catalog.gc.ownership import BucketOwnership
@@ -135,8 +136,11 @@ class Collector:
         yield "decisions", remove_expired_decisions(run)
         yield "models", remove_unused_bundles(run)
         yield "models", remove_unused_models(run)
-        is_due = by_hand or run.now_ms not in self._listing_pause_ms
-        yield "responses", self._list_responses(run) if is_due else remove_deleted_responses(run)
+        if by_hand or run.now_ms not in self._listing_pause_ms:
+            yield "responses", self._list_responses(run)
+        else:
+            yield "responses", remove_deleted_responses(run)
+            yield "responses", remove_images(run, None, Counter())
         yield "responses", remove_unused_journals(run)
         yield "confirmations", remove_old_confirmations(run)
         yield "epochs", remove_old_epochs(run)

@@ -1,13 +1,14 @@
 """Delete the images that are expired, evicted or purged, and recount the rest. `images.py` describes the objects.
 
-No object is read. An image is deleted right after the page that lists it, so only an upload in that moment can be lost.
+No object is read. An image is deleted right after the page that lists it, so only an upload or a hold in that moment
+can be lost. The ingress recovers from that as from any lost image.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Container, Mapping
+from collections.abc import AsyncIterator, Mapping, Set
 from dataclasses import dataclass, field
 from itertools import groupby
 
@@ -16,7 +17,7 @@ from segue.images import DIGEST_BYTES, IMAGES_PREFIX, image_key
 from segue.s3.client import ListedObject
 from segue_catalog.facts.response_bytes import Count
 from segue_catalog.facts.retention import Retentions
-from segue_catalog.facts.schema import MS_PER_HOUR
+from segue_catalog.facts.schema import MS_PER_DAY, MS_PER_HOUR
 from segue_catalog.gc.counts import read_counts, recount
 from segue_catalog.gc.run import Phase, Run
 from segue_catalog.images import HOLD_PERIOD_MS, HOLDS, MIN_COUNTED_BYTES, UNSTORED_MS
@@ -26,20 +27,24 @@ _KEY = re.compile(rf"{IMAGES_PREFIX}[0-9a-f]{{32}}/[0-9a-f]{{{2 * DIGEST_BYTES}}
 _EVICTION_START, _EVICTION_TARGET = 0.75, 0.5
 
 
-async def remove_images(run: Run, response_periods: Mapping[str, Container[int]], held_bytes: Counter[str]) -> Phase:
+async def remove_images(run: Run, response_periods: Mapping[str, Set[int]] | None, held_bytes: Counter[str]) -> Phase:
     """Delete the expired images.
 
     Args:
         run: The collection.
-        response_periods: By owner id, the times at which its responses were written, in units of `HOLD_PERIOD_MS`.
+        response_periods: By owner id, the times at which its responses were written, in units of `HOLD_PERIOD_MS`. If
+            it is None, all holds stay, and only the tenants that have unstored images are listed.
         held_bytes: Is increased by the size of each owner's remaining images that have holds.
     """
     overrides = await Retentions(run.etcd, run.keys, run.policy.retention).read_overrides()
-    listed = {folder.split("/")[1] for folder in await run.store.folders(IMAGES_PREFIX)}
-    for owner in sorted(listed.union(await read_counts(run, run.keys.image_counts))):
+    owners = set(await read_counts(run, run.keys.image_counts))
+    if response_periods is not None:
+        owners.update(folder.split("/")[1] for folder in await run.store.folders(IMAGES_PREFIX))
+    for owner in sorted(owners):
         limits = overrides.get(owner, run.policy.retention)
         life_ms = min(UNSTORED_MS, *(h * MS_PER_HOUR or UNSTORED_MS for h in (limits.idle_hours, limits.max_age_hours)))
-        sweep = _Sweep(run, owner, run.now_ms - life_ms, response_periods.get(owner, ()))
+        periods = None if response_periods is None else response_periods.get(owner, set())
+        sweep = _Sweep(run, owner, run.now_ms - life_ms, periods)
         async for _ in sweep.remove():
             yield
         held_bytes[owner] += sweep.held_bytes
@@ -88,7 +93,7 @@ class _Sweep:
     run: Run
     owner: str
     cutoff_ms: int
-    response_periods: Container[int] | None = None
+    response_periods: Set[int] | None = None
     held_bytes: int = 0
     unstored_bytes: Counter[int] = field(default_factory=Counter)
 
@@ -129,8 +134,11 @@ class _Sweep:
         end_ms = int(hold.key.rpartition("/")[2])
         if self.response_periods is None or self.run.now_ms < end_ms:
             return True
-        periods = range(hold.modified_ms // HOLD_PERIOD_MS, end_ms // HOLD_PERIOD_MS)
-        return any(period in self.response_periods for period in periods)
+        if end_ms <= hold.modified_ms:
+            # Copying the bucket has reset the times of all objects, so any response of that copy may name the image.
+            copied_by = (hold.modified_ms + MS_PER_DAY) // HOLD_PERIOD_MS
+            return any(period <= copied_by for period in self.response_periods)
+        return not self.response_periods.isdisjoint(range(hold.modified_ms // HOLD_PERIOD_MS, end_ms // HOLD_PERIOD_MS))
 
 
 def _image_of(listed: ListedObject) -> str:

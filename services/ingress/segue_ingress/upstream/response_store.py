@@ -96,7 +96,8 @@ class ResponseStoreClient:
         self.counters.over_quota += 1
         message = (
             f"Your stored responses have reached their quota of {quota_bytes:,} bytes: send `store: false`, delete "
-            "responses with DELETE /v1/responses/{id}, or ask the operator to raise `stored_response_bytes`."
+            "responses with DELETE /v1/responses/{id}, or ask the operator to raise `stored_response_bytes`. Their "
+            "images count too, and are freed hours after all responses of the same time have been deleted."
         )
         return ApiError(429, message, "insufficient_quota", param="store", code="insufficient_quota")
 
