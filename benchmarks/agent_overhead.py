@@ -9,8 +9,8 @@ the same requests, with SmolLM2's tokenizer and Qwen3-Coder's chat template.
 - `busy_step` has eight agents take rewritten steps without a pause. Its TTFT is mostly queueing for two cores.
 - `short_step` is a step after a history of 2,000 tokens without tools, which shows the fixed cost of a request.
 - `screenshot_step` is a step in which 50 of the earlier tool results are screenshots of 450 kB. It runs only on
-  `segue-images`, which has Qwen3.8's template and rule for images. Its `excess` is the CPU time that it takes in front
-  beyond a `step` there, as a multiple of the time for parsing its body and hashing the images' text.
+  `segue-images`, which has Qwen3.8's template and rule for images. Its `excess` is the CPU time that the ingress takes
+  beyond a `step`, as a multiple of the time for parsing its body and hashing the images' text.
   `excess_once_received` leaves out the time that the ingress takes to read as many bytes and refuse them.
 - `token` streams 128 answers of 400 tokens at once. Its cost includes that of starting the requests.
 
@@ -415,7 +415,7 @@ async def measure(system: System, history: Json, cases: list[str], seed: int) ->
             figures = await measure_steps(system, history, rng, rewrite=case == "rewritten_step")
         results |= {f"{case}.{name}": value for name, value in figures.items()}
     if system.image_log and set(IMAGE_CASES) <= set(cases):
-        excess_ms = results["screenshot_step.front_cpu_ms"] - results["step.front_cpu_ms"]
+        excess_ms = results["screenshot_step.ingress_cpu_ms"] - results["step.ingress_cpu_ms"]
         baseline_ms, read_ms = (results[f"screenshot_step.{name}_cpu_ms"] for name in ("parse_and_hash", "receive"))
         results["screenshot_step.excess"] = excess_ms / baseline_ms
         results["screenshot_step.excess_once_received"] = (excess_ms - read_ms) / baseline_ms
