@@ -12,6 +12,7 @@ from segue_ingress.errors import ApiError, ClientDisconnectedError, abbreviate
 from segue_ingress.limits import Reservation
 
 _UPLOAD_TIMEOUT_S = 60.0
+_MIN_BYTES_PER_S = 256 << 10  # Each byte extends that time, so that 100 screenshots can cross a slow link.
 _LINGER_S = 2.0
 
 
@@ -29,9 +30,9 @@ async def read_body(request: Request, max_bytes: int, memory: Reservation) -> by
     if content_length.isdigit() and int(content_length) > max_bytes:
         raise _too_large(max_bytes)
     body = io.BytesIO()  # Unlike a bytearray, it becomes `bytes` without a copy.
-    more_body = True
+    more_body, started = True, asyncio.get_running_loop().time()
     try:
-        async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
+        async with asyncio.timeout(_UPLOAD_TIMEOUT_S) as timeout:
             while more_body:
                 message = await request.receive()
                 if message["type"] == "http.disconnect":
@@ -40,8 +41,11 @@ async def read_body(request: Request, max_bytes: int, memory: Reservation) -> by
                 if body.tell() > max_bytes:
                     raise _too_large(max_bytes)
                 memory.add(size, uploading=more_body)
+                if more_body:
+                    timeout.reschedule(started + _UPLOAD_TIMEOUT_S + body.tell() / _MIN_BYTES_PER_S)
     except TimeoutError:
-        raise ApiError(408, f"The body did not arrive within {_UPLOAD_TIMEOUT_S:g} s.", code="timeout") from None
+        reason = f"The body arrived at less than {_MIN_BYTES_PER_S} bytes a second: send less, or use a faster link."
+        raise ApiError(408, reason, code="timeout") from None
     return body.getvalue()
 
 
