@@ -94,6 +94,7 @@ VISION_FAMILIES = {
             "image_seq_len": 16,
             "image_processor": {
                 "image_processor_type": "Idefics3ImageProcessor",
+                **_NORMALIZED,
                 "size": {"longest_edge": 256},
                 "max_image_size": {"longest_edge": 64},
             },

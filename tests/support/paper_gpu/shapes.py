@@ -82,7 +82,11 @@ QWEN3_5_27B = _with_vision(
     "Qwen3_5ForConditionalGeneration",
     "qwen3_5",
     _qwen3_5("qwen3_5_text", 64, 5120, (24, 4), 48, intermediate_size=17_408),
-    **{"depth": 27, "hidden_size": 1152, "intermediate_size": 4304, "num_heads": 16, "out_hidden_size": 5120},
+    depth=27,
+    hidden_size=1152,
+    intermediate_size=4304,
+    num_heads=16,
+    out_hidden_size=5120,
 )
 
 QWEN3_5_35B = _with_vision(
@@ -98,8 +102,13 @@ GEMMA4_31B = _with_vision(
     | {"layer_types": _full_attention_every(6, 60, "sliding_attention"), "sliding_window": 1024}
     | {"global_head_dim": 512, "num_global_key_value_heads": 4, "attention_k_eq_v": True}
     | {"hidden_size_per_layer_input": 0, "use_bidirectional_attention": "vision"},
-    **{"num_hidden_layers": 27, "hidden_size": 1152, "intermediate_size": 4304, "default_output_length": 280},
-    **{"num_attention_heads": 16, "num_key_value_heads": 16, "head_dim": 72},
+    num_hidden_layers=27,
+    hidden_size=1152,
+    intermediate_size=4304,
+    default_output_length=280,
+    num_attention_heads=16,
+    num_key_value_heads=16,
+    head_dim=72,
 )
 
 GPT_OSS_120B = _model(

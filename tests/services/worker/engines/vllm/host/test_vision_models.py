@@ -200,3 +200,13 @@ def test_placeholders_outside_a_run_are_text_and_prompt_logprobs_have_the_real_t
     assert len(run(host, replace(resumed, sampling=Sampling(repetition_penalty=1.5))).tokens) == 3
     scored = run(host, model.job(FILES[:1], sampling=Sampling(prompt_logprobs=1)))
     assert len(scored.outputs[0].prompt_logprobs.logprobs) == len(job.tokens) - 1
+
+
+@pytest.mark.parametrize("build", distinct(VLLM_036, VLLM_032_V1), ids=str)
+async def test_which_models_take_images(build: VllmBuild, tmp_path: Path) -> None:
+    for family in VISION_FAMILIES:
+        write_vision_model(tmp_path / family, family)
+    env = plain_vllm_environment() | {"PYTHONPATH": "libs:services/worker", "VISION_MODELS": str(tmp_path)}
+    command = [build.python, "-m", "tests.services.worker.engines.vllm.host.image_checks"]
+    result = await run_command(command, 800, cwd=REPO_ROOT, env=env)
+    assert result.code == 0, result.stderr

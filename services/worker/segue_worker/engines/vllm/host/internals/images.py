@@ -58,9 +58,9 @@ def load_processor(text_only: Any, configure: Callable[[Mapping[str, Any]], Any]
         return f"Segue has no rule for the images of {kind} models"
     if getattr(model.multimodal_config.limit_per_prompt.get("image"), "count", None) == 0:
         return "its worker has an image limit of 0 in --limit-mm-per-prompt"
-    if not any("vis" in name for file in Path(model.model).glob("*.safetensors") for name in _tensor_names(file)):
-        return "its weights lack the vision encoder"
     try:
+        if not any("vis" in name for file in Path(model.model).glob("*.safetensors") for name in _tensor_names(file)):
+            return "its weights lack the vision encoder"
         return ImageProcessor(configure(_ARGUMENTS), family)
     except Exception as error:  # Files or packages may be missing, and the model can still serve text.
         return f"its images cannot be processed: {' '.join(str(error).replace(model.model, '.').split())[:300]}"
@@ -95,11 +95,7 @@ class ImageProcessor:
             size = {"shortest_edge": limits["min_pixels"], "longest_edge": MAX_PROCESSED_PIXELS}
             options.mm_processor_kwargs = {**(options.mm_processor_kwargs or {}), "size": size}
         self.rule = ImageRule(family, limits, FAMILIES[family].marker)
-        backend = (
-            type(processor.image_processor).__name__,
-            options.mm_device_do_normalize,
-            options.mm_encoder_attn_dtype,
-        )
+        backend = processor.image_processor.backend, options.mm_device_do_normalize, options.mm_encoder_attn_dtype
         self.settings = json.loads(json.dumps([settings, limits, backend], default=str))
         tokenizer, self._placeholder = info.get_tokenizer(), processor.image_token_id
         self._marker = tokenizer.encode(self.rule.marker, add_special_tokens=False)
