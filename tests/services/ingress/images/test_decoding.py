@@ -37,6 +37,10 @@ def png_with(chunks: bytes) -> bytes:
     return PNG[:33] + chunks + PNG[33:]
 
 
+def segments(marker: int, data: bytes, count: int) -> bytes:
+    return PROGRESSIVE[:2] + (struct.pack(">BBH", 0xFF, marker, len(data) + 2) + data) * count + PROGRESSIVE[2:]
+
+
 def orientation(value: int) -> PIL.Image.Exif:
     exif = PIL.Image.Exif()
     exif[Base.Orientation] = value
@@ -53,6 +57,8 @@ BOMBS = {
     "profiles": (png_with(chunk(b"iCCP", b"a\0\0" + zlib.compress(bytes(1 << 19))) * 100), "too many"),
     "tiny blocks": (b"\xff\xd8\xff" + b"\xff" * 200_000 + PROGRESSIVE[2:], "too many"),
     "scans": (PROGRESSIVE[:-2] + LAST_SCAN * 100 + PROGRESSIVE[-2:], "too many scans"),
+    "long header": (segments(0xEF, bytes(60_000), 80), "too much"),
+    "pieces of EXIF data": (segments(0xE1, b"Exif\0\0", 100), "too much"),
     "another format": (saved("TIFF"), "format"),
 }
 
@@ -90,6 +96,19 @@ def test_a_bomb_is_refused_before_it_is_decoded(name: str, decoded: list[int]) -
     with pytest.raises(BadImageError, match=reason):
         measure(file, decode=True)
     assert not decoded
+
+
+def test_metadata_is_limited_wherever_it_is_but_pixels_do_not_count() -> None:
+    exif = orientation(1).tobytes()[6:] + bytes(5 << 20)
+    for file in (
+        png_with(chunk(b"eXIf", exif)),
+        PNG[:-12] + chunk(b"eXIf", exif) + PNG[-12:],
+        saved("WEBP", exif=exif),
+    ):
+        with pytest.raises(BadImageError, match="too much metadata"):
+            measure(file, decode=False)
+    PIL.Image.new("RGB", (2_000, 1_000)).save(large := io.BytesIO(), "PNG", compress_level=0)
+    assert measure(large.getvalue(), decode=True) == (2_000, 1_000)
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
