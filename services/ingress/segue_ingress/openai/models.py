@@ -28,11 +28,8 @@ async def get_model(api: ApiContext, exchange: Exchange) -> JsonResponse:
 
 def _model_object(model: ListedModel, text_only_reason: str | None) -> dict[str, object]:
     inputs = ["text"] if text_only_reason else ["text", "image"]
-    modalities = {
-        "capabilities": {"image_input": {"supported": "image" in inputs}},
-        # OpenAI's API has no such field, so clients read OpenRouter's.
-        "architecture": {"input_modalities": inputs, "output_modalities": ["text"]},
-    }
+    # OpenAI's API has no such field, so clients read OpenRouter's. Anthropic's `capabilities` is valid only in full.
+    modalities = {"architecture": {"input_modalities": inputs, "output_modalities": ["text"]}}
     return {
         "id": model.name,
         "object": "model",

@@ -85,13 +85,10 @@ async def test_the_model_list_shows_which_models_take_images_even_after_an_evict
         assert not harness.ingress.tokenizers.is_loaded(bundles["sees"][0].digest)
         models = (await harness.http.get("/v1/models")).json()["data"]
         assert (await harness.http.get("/v1/models/sees")).json() == models[-1]
-    assert [
-        (m["capabilities"]["image_input"], m["architecture"]["input_modalities"], m["segue"]["text_only_reason"])
-        for m in models
-    ] == [
-        ({"supported": False}, ["text"], "it has no encoder"),
-        ({"supported": False}, ["text"], "its engine takes only text"),
-        ({"supported": True}, ["text", "image"], None),
+    assert [(m["architecture"]["input_modalities"], m["segue"]["text_only_reason"]) for m in models] == [
+        (["text"], "it has no encoder"),
+        (["text"], "its engine takes only text"),
+        (["text", "image"], None),
     ]
 
 
@@ -106,7 +103,7 @@ async def test_the_model_list_waits_only_briefly_for_a_bundle(folder: Path, monk
         monkeypatch.setattr(harness.ingress.tokenizers, "_fetch", delayed)
         monkeypatch.setattr(tokenizer_cache, "_DESCRIBE_TIMEOUT_S", 0)
         await publish(harness, sees=[read_bundle(folder, images=RULE)])
-        assert "capabilities" not in (await harness.http.get("/v1/models/sees")).json()
+        assert "architecture" not in (await harness.http.get("/v1/models/sees")).json()
 
         monkeypatch.setattr(tokenizer_cache, "_DESCRIBE_TIMEOUT_S", 600)
         directory = harness.ingress.api.directory
