@@ -6,7 +6,7 @@ Clients send every earlier screenshot again with each step. Such an image costs 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -91,8 +91,8 @@ class RequestImages:
             except TimeoutError:
                 raise unavailable(f"The images were not stored within {_TIMEOUT_S:g} s: retry later.") from None
         exchange.name_ignored(*(part.path for part in self.parts if isinstance(part.shown, str)))
-        # The data is kept only against a rare loss, which is no reason to refuse other requests.
-        if not self._shown() or self.api.memory.reserved > self.api.memory.capacity // 2:
+        # The request keeps the data only against a rare loss, which is no reason to refuse other requests.
+        if not self._shown() or self.api.memory.reserved > self.api.memory.capacity // 4:
             exchange.drop_images()
 
     async def renew(self) -> None:
@@ -101,27 +101,30 @@ class RequestImages:
             await self._keep()
 
     async def recover(self, tokenizer: ModelTokenizer, prompt: TokenIds, digests: set[str]) -> TokenIds:
-        """Upload the images that a worker has found lost. Return the prompt with notes for those of stored responses.
+        """Upload the images that a worker has found lost. Those of stored responses become notes instead.
+
+        Returns:
+            The prompt with these notes.
 
         Raises:
             ApiError: 503 if the request has dropped an image's data, or during an outage.
         """
         for digest in digests:
             self.api.image_store.remember(self._owner, digest, Lost())
-        sent = {digest: part for digest, part in self._shown().items() if digest in digests and part.characters}
-        for digest, part in sent.items():
-            if not part.data:
-                raise unavailable("An image was lost from the bucket: retry the request, which stores it again.")
-            await self._upload(digest, part)
-        note = await tokenizer.encode(image_note(_LOST))
+        lost = {digest: part for digest, part in self._shown().items() if digest in digests}
+        if any(part.characters and not part.data for part in lost.values()):
+            raise unavailable("An image was lost from the bucket: retry the request, which stores it again.")
+        await self._replace(lost)
+        note, gone = await tokenizer.encode(image_note(_LOST)), digests - self._shown().keys()
         for start, end, image in reversed(find_runs(prompt)):
-            if image.digest in digests and image.digest not in sent:
+            if image.digest in gone:
                 prompt = prompt[:start] + note[: end - start] + prompt[end:]  # A longer prompt might not fit.
         return prompt
 
     def _shown(self) -> dict[str, ImagePart]:
-        """Return a part for each digest. The last one is used, because the parts with data follow the stored ones."""
-        return {part.shown.digest: part for part in self.parts if isinstance(part.shown, Image)}
+        """Return a part for each digest, and if possible one that came with its data."""
+        parts = sorted(self.parts, key=lambda part: part.characters)
+        return {part.shown.digest: part for part in parts if isinstance(part.shown, Image)}
 
     async def _identify(self, exchange: Exchange, parts: Sequence[ImagePart], *, decode: bool) -> None:
         store, salt = self.api.image_store, self.tenant.salt
@@ -156,11 +159,19 @@ class RequestImages:
             except ApiError as error:
                 if new or error.status != 503:
                     raise
-        for digest in missing:
-            if parts[digest].data:
-                await self._upload(digest, parts[digest])
-            else:
-                self._leave_out(digest, _LOST)
+        await self._replace({digest: part for digest, part in parts.items() if digest in missing})
+
+    async def _replace(self, missing: Mapping[str, ImagePart]) -> None:
+        """Upload missing images in parallel, and leave out those without data. The first failure stops the others."""
+        try:
+            async with asyncio.TaskGroup() as uploads:
+                for digest, part in missing.items():
+                    if part.data:
+                        uploads.create_task(self._upload(digest, part))
+                    else:
+                        self._leave_out(digest, _LOST)
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None
 
     async def _upload(self, digest: str, part: ImagePart) -> None:
         store = self.api.image_store

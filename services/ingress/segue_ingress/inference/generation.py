@@ -257,7 +257,6 @@ class _ChoiceRun:
     async def start(self, prompt_logprobs: PromptLogprobs) -> None:
         generation, choice = self.generation, self.choice
         self.first_token_at = time.monotonic()
-        generation.exchange.drop_images()  # From here on, a loss matters only after a failover to a cold worker.
         generation.api.metrics.ttft.observe(self.first_token_at - self.submitted_at)
         if prompt_logprobs.logprobs:
             token_bytes, ids = generation.model.tokenizer.token_bytes, choice.progress.prompt

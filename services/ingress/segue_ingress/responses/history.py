@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, groupby, pairwise
 
 from segue.images import ImageRule
 from segue_ingress.errors import ApiError, abbreviate, bad_request
-from segue_ingress.http.fields import ImagePart
 from segue_ingress.inference.events import Json
 from segue_ingress.limits import offload
-from segue_ingress.responses.items import (
-    InputItem,
-    ItemReference,
-    image_entries,
-    image_of,
-    role_of,
-    settle_image,
-    text_of,
-)
+from segue_ingress.responses.items import InputItem, ItemReference, image_entries, image_of, role_of, text_of
 from segue_ingress.responses.records import TenantRecords, is_running, new_item_id, response_id_of
 from segue_ingress.text.messages import TurnTokens
 
@@ -40,15 +30,6 @@ class History:
     def ends_in_mid_answer(self) -> bool:
         """Whether the last item is an unfinished assistant message, which is continued as in vLLM."""
         return any(item.get("role") == "assistant" and item["status"] != "completed" for item in self.items[-1:])
-
-    @contextmanager
-    def resolving_images(self) -> Iterator[list[ImagePart]]:
-        """Yield the images, stored and new, and then write what the model gets for each into the items."""
-        entries = [entry for item in self.items for entry in image_entries(item)]
-        parts = [entry.get("pending") or ImagePart(entry["type"], None, 0, shown=image_of(entry)) for entry in entries]
-        yield parts
-        for entry, part in zip(entries, parts, strict=True):
-            settle_image(entry, part.shown)
 
     def cut_at(self, index: int) -> History:
         """Drop the items before `index`, except leading system items, tools and the user's turn before a tool loop."""

@@ -22,7 +22,7 @@ from itertools import accumulate, islice, pairwise
 
 from segue.images import Image, ImageRule
 from segue.token_ids import TOKEN_BYTES, TokenIds
-from segue_ingress.errors import bad_request
+from segue_ingress.errors import bad_request, unavailable
 from segue_ingress.limits import PromptMeter
 from segue_ingress.text.images import REFERENCE, reference
 from segue_ingress.text.token_cache import CacheScope, ScopeTable, TokenCache
@@ -129,7 +129,8 @@ async def encode_stretches(
         meter.add(_count_ids(parts))
 
     for part, index in new_images:
-        assert tokenizer.image_rule is not None
+        if tokenizer.image_rule is None:
+            raise unavailable("The model's workers were replaced by ones that take only text: retry the request.")
         run = _image_run(tokenizer.image_rule, stretches.images[stretches.digests[index]], meter)
         cache.put(scope, stretches.digests[index], Piece(run, bounds[index + 1] - bounds[index]))
         parts[part] = run.data

@@ -311,45 +311,77 @@ async def test_an_image_that_stays_unreadable_ends_the_request(served: Served) -
     assert len(served.calls) == 2
 
 
-async def test_data_is_counted_until_the_first_token_and_a_later_loss_needs_one_retry(served: Served) -> None:
+@pytest.mark.parametrize("busy", [False, True])
+async def test_a_loss_in_mid_stream_is_repaired_unless_a_busy_ingress_has_freed_the_data(
+    served: Served, busy: bool
+) -> None:
     picture, harness = Picture(), served.api.harness
     picture.file += bytes(600_000)
-    reserved: list[int] = []
+    memory = harness.ingress.api.memory
 
-    async def lose_in_mid_stream(call: RouterCall) -> None:
-        reserved.append(harness.ingress.api.memory.reserved)
+    async def begin(call: RouterCall) -> None:
         call.tokens([50], 0)
 
-    harness.router.script = lose_in_mid_stream
-    stream = await harness.start_stream(messages=[user(CHAT, picture)])
-    assert reserved[0] - harness.ingress.api.memory.reserved > 800_000
+    harness.router.script = begin
+    memory.add("other", busy * memory.capacity // 4)
+    try:
+        stream = await harness.start_stream(messages=[user(CHAT, picture)])
+    finally:
+        memory.add("other", -busy * memory.capacity // 4)
+    assert (memory.reserved < 800_000) == busy
     (lost,) = served.images
-    del served.objects[image_key(tenancy.owner(SALT), lost.digest)]
-    served.calls[-1].fail(grpc.StatusCode.INVALID_ARGUMENT, lost_images_message([lost.digest]))
-    assert b"service_unavailable" in await stream.aread()
+    del served.objects[key := image_key(tenancy.owner(SALT), lost.digest)]
     harness.router.script = served.work
-    await served.post(CHAT, user(CHAT, picture))
-    assert len(served.calls) == 2
+    served.calls[-1].fail(grpc.StatusCode.INVALID_ARGUMENT, lost_images_message([lost.digest]))
+    assert (b"service_unavailable" if busy else b"[DONE]") in await stream.aread()
+    if busy:
+        await served.post(CHAT, user(CHAT, picture))
+    assert len(served.calls) == 2 and served.objects[key].body == picture.file
 
 
-async def test_a_busy_ingress_frees_the_data_before_the_request_waits(served: Served) -> None:
-    picture, memory = Picture(), served.api.harness.ingress.api.memory
-    picture.file += bytes(600_000)
-    reserved: list[int] = []
+async def test_a_request_uploads_several_images_at_once(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    real, together = served.cluster.catalog._real, asyncio.Barrier(store._CONCURRENT_UPLOADS)
+    keep, pictures = real.images.keep, [Picture() for _ in range(2 * together.parties)]
 
-    async def measure_memory(call: RouterCall) -> None:
-        reserved.append(memory.held_by(tenancy.DEFAULT_TENANT))
+    async def wait_for_others(request: Any) -> Any:
+        if request.images[0].data:
+            await together.wait()
+        return await keep(request)
+
+    monkeypatch.setattr(real.images, "keep", wait_for_others)
+    await served.post(CHAT, user(CHAT, *pictures))
+    assert all(picture.key in served.objects for picture in pictures)
+
+
+async def test_a_model_that_stops_taking_images_during_a_request_asks_for_a_retry(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory, asked = served.api.harness.ingress.api.directory, count()
+    find = directory.find
+    monkeypatch.setattr(directory, "find", lambda name: find("blind" if next(asked) else name))
+    assert "only text" in (await served.post(CHAT, user(CHAT, Picture()), status=503)).text
+
+
+async def test_an_image_that_is_both_sent_and_referenced_is_uploaded_again(served: Served) -> None:
+    picture = Picture()
+    first = (await served.post(RESPONSES, user(RESPONSES, picture))).json()
+    (item,) = (await served.api.http.get(f"{RESPONSES}/{first['id']}/input_items")).json()["data"]
+    del served.objects[picture.key]
+    await served.post(RESPONSES, user(RESPONSES, picture), {"type": "item_reference", "id": item["id"]})
+    assert served.images == [picture.image] * 2 and picture.key in served.objects
+
+
+async def test_a_background_response_that_ends_late_holds_its_images_again(served: Served) -> None:
+    picture, keeps = Picture(), list[int]()
+
+    async def take_long(call: RouterCall) -> None:
+        served.age(picture)
+        keeps.append(served.keeps)
         await served.work(call)
 
-    served.api.harness.router.script = measure_memory
-    await served.post(CHAT, user(CHAT, picture))
-    await served.api.wait_idle()
-    memory.add("other", memory.capacity // 2)
-    try:
-        await served.post(CHAT, user(CHAT, picture))
-    finally:
-        memory.add("other", -memory.capacity // 2)
-    assert reserved[0] > 800_000 > reserved[1]
+    served.api.harness.router.script = take_long
+    await served.api.result(await served.api.start(input=[user(RESPONSES, picture)]))
+    assert keeps == [served.keeps - 1]
 
 
 async def test_a_stored_response_keeps_a_reference_that_no_client_can_send(served: Served) -> None:
@@ -404,6 +436,9 @@ async def test_a_stored_image_that_is_lost_becomes_a_note(served: Served, found_
     assert second["status"] == "completed" and len(served.calls) == (3 if found_by == "worker" else 2)
     assert served.images == [kept.image] and "no longer stored" in served.text
     assert background or second["usage"]["input_tokens"] == len(served.calls[-1].prompt)
+    served.calls.clear()
+    await served.post(RESPONSES, previous_response_id=second["id"])
+    assert len(served.calls) == 1 and served.images == [kept.image]
 
 
 async def test_a_background_response_does_not_trust_what_was_known_before_a_purge(served: Served) -> None:

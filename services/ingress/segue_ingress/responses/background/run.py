@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -31,7 +32,7 @@ from segue_ingress.inference.serving_details import serving_details
 from segue_ingress.inference.tracing import inference_span, record_response
 from segue_ingress.limits import CURRENT_TENANT, offload
 from segue_ingress.responses.background.transcript import Transcript, make_ending
-from segue_ingress.responses.items import to_messages
+from segue_ingress.responses.items import ItemImages, to_messages
 from segue_ingress.responses.records import TOO_LARGE, Record, TenantRecords, encode_record, is_running
 from segue_ingress.tenants import Tenant
 from segue_ingress.tenants.quota import Allowance
@@ -44,6 +45,7 @@ from segue_ingress.upstream.progress import Progress
 from segue_ingress.upstream.router_client import SharedPrompt
 
 T = TypeVar("T")
+_Recover = Callable[[TokenIds, set[str]], Awaitable[TokenIds]]  # as `TokenSink.recover_images`
 
 REPLAY_TOKENS = 128
 """The stored tokens that are parsed in one turn of the event loop, in about 4 ms."""
@@ -145,13 +147,17 @@ class Run:
             await asyncio.sleep(0)
         self._stored_tokens = len(tokens)
         request, model = replace(transcript.request, input=Conversation(())), record.job.request.model
+        named, stored_within_s = ItemImages(record.input), math.ceil(self._api.settings.background_deadline_s)
+        images = RequestImages(self._api, self._tenant, named.parts, stored_within_s, self._records.quota_bytes)
         with inference_span(request, model, self._running.id, stream=False) as span:
             if not output.HasField("ending"):
-                output = await self._generate(transcript, output, tokenizer)
+                output = await self._generate(transcript, output, partial(images.recover, tokenizer))
             transcript.end(output)
             if transcript.finished is not None:
                 record_response(span, [transcript.finished], 1, stream=False)
                 count_finished(self._api.metrics, transcript.finished)
+        await images.renew()  # After an outage, this write can come long after the deadline.
+        named.settle()
         finished = Record(transcript.response, record.input, self._cache_turn(record, transcript, tokenizer))
         return await offload(partial(_encode, finished, transcript, output))
 
@@ -170,9 +176,9 @@ class Run:
         reply = await api.background_store.read_one(OutputPosition(owner=running.owner, id=running.id))
         return (record, tokenizer, reply.outputs[0]) if reply.outputs else None
 
-    async def _generate(self, transcript: Transcript, stored: Output, tokenizer: ModelTokenizer) -> Output:
+    async def _generate(self, transcript: Transcript, stored: Output, recover: _Recover) -> Output:
         """Generate the rest, and return the whole output once it is stored."""
-        generator = self._generator = _Generator(self._api, self._tenant, transcript, stored, tokenizer, self._held_at)
+        generator = self._generator = _Generator(self._api, self._tenant, transcript, stored, recover, self._held_at)
         if self._running.cancelled:
             generator.cancel()
         demand, model = self._api.demand, transcript.job.request.model
@@ -200,19 +206,13 @@ class _Generator:
     blocked = False
 
     def __init__(
-        self,
-        api: ApiContext,
-        tenant: Tenant,
-        transcript: Transcript,
-        stored: Output,
-        tokenizer: ModelTokenizer,
-        held_at: float,
+        self, api: ApiContext, tenant: Tenant, transcript: Transcript, stored: Output, recover: _Recover, held_at: float
     ) -> None:
         self._api = api
         self._held_at = held_at
         self._tenant = tenant
         self._transcript = transcript
-        self._tokenizer = tokenizer
+        self._recover = recover
         self._id, self._fingerprint, self._cached_tokens = stored.id, stored.fingerprint, stored.cached_tokens
         self._allowance = Allowance(api.tenants.quota(tenant), background=True)
         self._progress = self._new_progress()
@@ -314,7 +314,7 @@ class _Generator:
         return not self._transcript.output.ended_by_text
 
     async def recover_images(self, prompt: TokenIds, digests: set[str]) -> TokenIds:
-        return await RequestImages(self._api, self._tenant).recover(self._tokenizer, prompt, digests)
+        return await self._recover(prompt, digests)
 
 
 def _end_of(output: Output) -> int:
