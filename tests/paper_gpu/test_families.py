@@ -67,7 +67,6 @@ async def test_a_recipe_starts_with_images(family: Family, images: str, tmp_path
     async with servers.segue(folder, family.gpu, flags) as server:
         assert server.engine.process.ready.images == VISION_FAMILIES[images].rule
         assert await server.generate(text(MIN_PROMPT_TOKENS, random.Random(0)), max_tokens=1)
-        print(table_row(family, server), server.engine.describe().model)
 
 
 def table_row(family: Family, server: servers.Segue) -> list[str]:

@@ -58,7 +58,7 @@ class Family:
         """
         write_tiny_without_weights(folder)
         (folder / "config.json").write_text(json.dumps(self.shape))
-        save_file({"unused": np.zeros(1, np.float32)}, folder / "model.safetensors")
+        save_file({"vision": np.zeros(1, np.float32)}, folder / "model.safetensors")
         if full_vocabulary:
             _add_words(folder / "tokenizer.json", self.shape.get("text_config", self.shape)["vocab_size"])
         if not self.has_tokenizer:
