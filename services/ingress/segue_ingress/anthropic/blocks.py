@@ -37,7 +37,7 @@ def join_text(content: str | Iterable[_HasText]) -> str:
 
 def join_blocks(blocks: Iterable[_HasText]) -> list[Part]:
     """Like `join_text`, for blocks that may be images."""
-    return join_parts(filter(None, map(part_of, blocks)), "\n\n")
+    return join_parts(list(filter(None, map(part_of, blocks))), "\n\n")
 
 
 def paragraphs(texts: Iterable[str]) -> str:

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 from itertools import islice
+from operator import itemgetter
 from typing import Annotated, Any, TypeVar
 from urllib.parse import quote
 
@@ -210,8 +211,8 @@ def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, Omitted | None]]:
     """Yield the path of everything that is ignored, and what is kept of it if it is an omitted object."""
     for key in body.model_extra or ():
         yield prefix + key[:_MAX_IGNORED_FIELD_CHARACTERS], None
-    for name, value in vars(body).items():
-        if value is None or type(value) is str:  # Most are, and checking for a pydantic class is slow.
+    for name, value in filter(itemgetter(1), vars(body).items()):
+        if type(value) is str:  # Most values are empty or strings, and checking for a pydantic class is slow.
             continue
         if isinstance(value, Body):
             yield from _ignored(value, f"{prefix}{name}.")

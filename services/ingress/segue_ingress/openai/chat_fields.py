@@ -142,7 +142,7 @@ class ChatMessage(Body):
         if isinstance(self.content, list):
             parts = [_kind_and_part(part) for part in self.content]
             thinking = "\n".join(str(part) for kind, part in parts if kind == "thinking")
-            content = join_parts((part for kind, part in parts if kind != "thinking"), "\n")
+            content = join_parts([part for kind, part in parts if kind != "thinking"], "\n")
         calls = [(call.id, call.function) for call in kept(self.tool_calls or ())]
         if self.function_call and not calls:
             calls = [(self.function_call.name, self.function_call)]  # The legacy API pairs results by name.

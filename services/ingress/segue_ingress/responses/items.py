@@ -273,7 +273,7 @@ def to_messages(instructions: str | None, items: Iterable[Json]) -> list[Message
         elif role == "tool":
             messages += [Message.of(role, _parts(item["output"]), tool_call_id=item.get("call_id")) for item in group]
         else:
-            parts = (part for item in group for part in _parts(item["content"]))
+            parts = [part for item in group for part in _parts(item["content"])]
             messages.append(Message.of(role, join_parts(parts, "\n\n")))
     return messages
 
@@ -300,4 +300,4 @@ def _text(content: str | Sequence[Json]) -> str:
 def _parts(content: str | Sequence[Json]) -> list[Part]:
     if isinstance(content, str):
         return [content]
-    return join_parts((part["text"] if "text" in part else image_of(part) for part in content), "\n") or [""]
+    return join_parts([part["text"] if "text" in part else image_of(part) for part in content], "\n") or [""]

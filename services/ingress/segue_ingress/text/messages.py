@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Any, Literal
@@ -53,16 +53,19 @@ class Message:
     @classmethod
     def of(cls, role: Role, parts: Sequence[Part], **fields: Any) -> Message:
         """Return a message with the parts that `join_parts` has returned."""
+        if len(parts) == 1 and isinstance(parts[0], str):
+            return cls(role, parts[0], **fields)
         texts = [part for part in parts if isinstance(part, str)]
         return cls(role, "\n".join(texts), parts=tuple(parts) if len(texts) < len(parts) else (), **fields)
 
 
-def join_parts(parts: Iterable[Part], separator: str) -> list[Part]:
+def join_parts(parts: list[Part], separator: str) -> list[Part]:
     """Join adjacent texts. Nothing is put around an image, because that is up to the chat template."""
+    if len(parts) < 2:  # Most messages have one part, and an agent's step has hundreds of messages.
+        return parts
     joined: list[Part] = []
     for kind, group in groupby(parts, type):
-        adjacent = list(group)
-        joined += [separator.join(map(str, adjacent))] if kind is str else adjacent
+        joined += [separator.join(map(str, group))] if kind is str else group
     return joined
 
 

@@ -328,12 +328,12 @@ async def test_a_loss_in_mid_stream_is_repaired_unless_a_busy_ingress_has_freed_
         stream = await harness.start_stream(messages=[user(CHAT, picture)])
     finally:
         memory.add("other", -busy * memory.capacity // 4)
-    assert (memory.reserved < 800_000) == busy
-    (lost,) = served.images
+    reserved, (lost,) = memory.reserved, served.images
     del served.objects[key := image_key(tenancy.owner(SALT), lost.digest)]
     harness.router.script = served.work
     served.calls[-1].fail(grpc.StatusCode.INVALID_ARGUMENT, lost_images_message([lost.digest]))
     assert (b"service_unavailable" if busy else b"[DONE]") in await stream.aread()
+    assert (reserved < 800_000) == busy
     if busy:
         await served.post(CHAT, user(CHAT, picture))
     assert len(served.calls) == 2 and served.objects[key].body == picture.file
