@@ -135,7 +135,7 @@ class ToolResultBlock(Cacheable):
 
     @property
     def parts(self) -> list[Part]:
-        parts = [self.content] if isinstance(self.content, str) else join_blocks(self.content)
+        parts: list[Part] = [self.content] if isinstance(self.content, str) else join_blocks(self.content)
         # Chat templates have no flag for a failed call.
         return join_parts(["Error: ", *parts], "") if self.is_error or self.status == "failed" else parts
 

@@ -143,7 +143,7 @@ class RequestImages:
 
     async def _keep(self, *, ask: bool = False) -> None:
         store, parts = self.api.image_store, self._shown()
-        missing, new, due = set(), set(), set()
+        missing, new, due = set[str](), set[str](), set[str]()
         for digest, part in parts.items():
             if isinstance(state := store.recall(self._owner, digest), Kept):
                 if ask or not state.covers(self.stored_within_s):

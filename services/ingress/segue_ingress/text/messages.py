@@ -65,7 +65,8 @@ def join_parts(parts: list[Part], separator: str) -> list[Part]:
         return parts
     joined: list[Part] = []
     for kind, group in groupby(parts, type):
-        joined += [separator.join(map(str, group))] if kind is str else group
+        adjacent = list(group)
+        joined += [separator.join(map(str, adjacent))] if kind is str else adjacent
     return joined
 
 

@@ -194,7 +194,7 @@ class Probe:
     def _shows_images(self, role: str, marker: str) -> bool:
         """Each message gets another number of images, which may come before or after its own text."""
         messages = self._messages(_IMAGE_PROBES[role])
-        texts, expected = [message["content"] or _VALUE for message in messages], []
+        texts, expected = [message["content"] or _VALUE for message in messages], list[str]()
         for index, message in enumerate(messages):
             if message["role"] == role:
                 message["content"] = text_as_part(message)["content"] + [{"type": "image"}] * (index + 1)
