@@ -74,15 +74,16 @@ class ImageFetcher:
             self._budget.release(sum(sizes.values()))
 
     async def _read_each(self, digests: Collection[str], read: Callable[[str], Awaitable[T]]) -> dict[str, T]:
-        """Run the reads in parallel. The first failure stops them, and is raised."""
+        """Run one job's reads in parallel. The first failure stops them, and is raised."""
+        own_turns = asyncio.Semaphore(CONCURRENT_READS)  # Other jobs must not queue behind all of this one's reads.
 
         async def read_in_turn(digest: str) -> T:
-            async with self._reads:
+            # The reads of other jobs may come first, so the timeout allows for all bytes in the budget.
+            async with own_turns, asyncio.timeout(_TIMEOUT_S + self._budget.used / _MIN_BYTES_PER_S), self._reads:
                 return await read(digest)
 
-        timeout_s = _TIMEOUT_S + self._budget.used / _MIN_BYTES_PER_S  # The reads of other jobs may come first.
         try:
-            async with asyncio.timeout(timeout_s), asyncio.TaskGroup() as group:
+            async with asyncio.TaskGroup() as group:
                 tasks = {digest: group.create_task(read_in_turn(digest)) for digest in digests}
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None

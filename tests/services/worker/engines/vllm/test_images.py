@@ -206,6 +206,19 @@ async def test_a_hundred_images_are_read_in_parallel_from_a_store_that_fails_one
         assert bucket.calls.total() == 210
 
 
+async def test_one_image_does_not_wait_for_the_reads_of_a_hundred() -> None:
+    async with with_bucket() as (driver, host, bucket):
+        bucket.open.clear()
+        driver.submit(driver.reserve(bucket.upload(*range(100), length=8)))
+        driver.submit(driver.reserve(bucket.upload(100)))
+        await until(lambda: bucket.waiting)
+        with patch.object(bucket._client, "stat", wraps=bucket._client.stat) as stat:
+            bucket.open.set()
+            files = (await submitted(host))[1]
+        assert [call.args[0] for call in stat.call_args_list].index(key_of(100)) <= 2 * images.CONCURRENT_READS
+        assert files == files_of(100)
+
+
 @pytest.mark.parametrize("fault", ["error", "hang"])
 async def test_an_unavailable_bucket_fails_the_job_as_retryable(fault: str) -> None:
     async with with_bucket() as (driver, host, bucket):
