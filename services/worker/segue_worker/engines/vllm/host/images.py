@@ -71,13 +71,18 @@ class JobImages:
         self.inputs: list[Future[Any]] = []
         self.move_to(position)
 
+    @property
+    def remaining(self) -> int:
+        """The number of images that are not completely in the KV cache."""
+        return len(self.runs) - self.first
+
     def move_to(self, position: int) -> None:
         """Note the number of computed tokens, which falls if a prefix is lost, and free what the job has passed."""
         first = bisect.bisect_right(self.runs, position, key=lambda run: run.end)
         for _ in self.inputs[: first - self.first if first >= self.first else None]:
             self.inputs.pop(0).cancel()
         self.first = first
-        if first == len(self.runs):
+        if not self.remaining:
             self.files = {}
 
     def waits_for(self) -> Run | None:
@@ -88,11 +93,11 @@ class JobImages:
 
     def is_blocked(self) -> bool:
         """Return whether the job waits for its very next image."""
-        return self.first < len(self.runs) and self.waits_for() is self.runs[self.first]
+        return self.remaining > 0 and self.waits_for() is self.runs[self.first]
 
     def failure(self, job: int) -> Ended | None:
         """Return the job's last event, if it cannot get an image that it needs."""
-        if self.first < len(self.runs) and any(run.image.digest not in self.files for run in self.runs[self.first :]):
+        if any(run.image.digest not in self.files for run in self.runs[self.first :]):
             return Ended(job, error="a cached prefix with images was evicted before the request could use it; retry")
         for future in self.inputs:
             if future.done() and (error := future.exception()):
@@ -110,11 +115,11 @@ class Preprocessor:
     def start_next(self, jobs: Sequence[JobImages]) -> None:
         """Start as many images as the limit allows. `jobs` has no failed job, and has the running ones first."""
         held = sum(len(job.inputs) for job in jobs)
-        jobs = [job for job in jobs if job.first < len(job.runs)]
+        jobs = [job for job in jobs if job.remaining]
         for turn in range(MAX_PREPROCESSED):  # The jobs take turns, so that one image does not wait for a hundred.
             for job in jobs:
                 has_room = held < MAX_PREPROCESSED or (job is jobs[0] and turn < _OLDEST_JOBS_SHARE)
-                if has_room and len(job.inputs) == turn < len(job.runs) - job.first:
+                if has_room and len(job.inputs) == turn < job.remaining:
                     image = job.runs[job.first + turn].image
                     job.inputs.append(self._thread.submit(self._preprocess, job.files[image.digest], image))
                     held += 1

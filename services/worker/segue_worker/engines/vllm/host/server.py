@@ -273,7 +273,7 @@ class Server:
         """Free the images that jobs have passed, end the jobs that cannot get theirs, and start the next ones."""
         running, waiting = [], []
         for job_id, job in self._jobs.items():
-            if (images := job.request.images) and not job.request.is_finished():
+            if (images := job.request.images) and images.remaining and not job.request.is_finished():
                 if computed := job.request.num_computed_tokens:
                     images.move_to(computed)
                 if ended := images.failure(job_id):

@@ -84,6 +84,13 @@ class ImagesTest(unittest.TestCase):
             save_file({"lm_head.weight": np.zeros(1)}, folder / "model.safetensors")
             self.assertIn("lack the vision encoder", load(folder))
 
+    def test_a_model_whose_steps_cannot_end_between_images_is_text_only(self) -> None:
+        with mock.patch("segue_worker.engines.vllm.host.internals.images.envs", VLLM_BATCH_INVARIANT=True):
+            self.assertIn("unset VLLM_BATCH_INVARIANT", load("qwen"))
+            self.assertNotIsInstance(load("gemma4"), str)
+        with mock.patch("vllm.config.VllmConfig.num_prefill_lookahead_tokens", 3):
+            self.assertIn("use one draft token", load("qwen"))
+
     def test_tokens_follow_from_the_size_and_names_from_the_tenant(self) -> None:
         images, tokens = load("qwen"), []
         for number in range(100):

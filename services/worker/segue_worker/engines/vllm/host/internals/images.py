@@ -11,6 +11,7 @@ import numpy as np
 import PIL.Image
 import torch
 from safetensors import safe_open
+from vllm import envs
 from vllm.multimodal import MULTIMODAL_REGISTRY
 from vllm.multimodal.inputs import (
     MultiModalBatchedField,
@@ -154,9 +155,16 @@ class ImageProcessor:
         return np.repeat([self._ids[text] for text in texts], counts), grid
 
     def _check_steps(self) -> None:
+        """Keep an image in one step if the model needs that. Raise `ValueError` if the settings rule out images."""
         steps, model = self.config.scheduler_config, self.config.model_config
         if not steps.enable_chunked_prefill:
             raise ValueError("a prefill must be able to wait for an image, so remove --no-enable-chunked-prefill")
+        # In these two cases, a job can finish an image only when the next one is ready. It would occupy the encoder's
+        # cache meanwhile, and the jobs that hold all preprocessed images could be waiting for that cache.
+        if self.config.num_prefill_lookahead_tokens > 1:
+            raise ValueError("the draft model reads ahead from one image into the next, so use one draft token")
+        if envs.VLLM_BATCH_INVARIANT and model.is_hybrid:
+            raise ValueError("a step must be able to end between two images, so unset VLLM_BATCH_INVARIANT")
         if model.is_mm_prefix_lm:
             # An image's tokens attend to each other, so the KV cache is wrong if a step has only the first of them.
             steps.disable_chunked_mm_input = True
@@ -165,5 +173,3 @@ class ImageProcessor:
             limits = steps.max_num_batched_tokens, steps.max_num_scheduled_tokens, steps.long_prefill_token_threshold
             if min(filter(None, limits)) < needed:
                 raise ValueError(f"an image must fit one step, so raise --max-num-batched-tokens to {needed}")
-            if self.config.num_prefill_lookahead_tokens > 1:
-                raise ValueError("the draft model could end a step inside an image, so use one draft token")
