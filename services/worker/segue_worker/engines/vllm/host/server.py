@@ -135,7 +135,7 @@ class Server:
         try:
             engine = start_engine(config, start.pinned_bytes)
         except Exception as error:
-            if not processor:
+            if not processor or isinstance(error, protocol.HostStartError):
                 raise
             traceback.print_exc()
             remedy = (
