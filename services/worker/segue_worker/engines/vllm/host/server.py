@@ -29,7 +29,7 @@ from segue_worker.engines.base import NAN_ERROR
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.arguments import REQUIRED, check_arguments
 from segue_worker.engines.vllm.host.connector import Ranks, transfer_config, zero_blocks
-from segue_worker.engines.vllm.host.images import Preprocessor
+from segue_worker.engines.vllm.host.images import JobImages, Preprocessor
 from segue_worker.engines.vllm.host.internals.cache import check_windows, model_facts
 from segue_worker.engines.vllm.host.internals.config import (
     create_config,
@@ -271,7 +271,8 @@ class Server:
 
     def _prepare_images(self, preprocessor: Preprocessor) -> None:
         """Free the images that jobs have passed, end the jobs that cannot get theirs, and start the next ones."""
-        running, waiting = [], []
+        running: list[JobImages] = []
+        waiting: list[JobImages] = []
         for job_id, job in self._jobs.items():
             if (images := job.request.images) and images.remaining and not job.request.is_finished():
                 if computed := job.request.num_computed_tokens:

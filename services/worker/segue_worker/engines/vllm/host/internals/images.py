@@ -103,8 +103,8 @@ class ImageProcessor:
         # Only the thread that preprocesses may use the tokenizer later.
         self._ids = {text: tokenizer.encode(text, add_special_tokens=False)[0] for text in ("\n", "\n\n")}
         self._ids |= tokenizer.get_added_vocab()
-        for size in _CHECKED_SIZES:
-            self.process(PIL.Image.new("RGB", size))
+        for sides in _CHECKED_SIZES:
+            self.process(PIL.Image.new("RGB", sides))
         self._check_steps()
 
     def process(self, pixels: PIL.Image.Image) -> Any:
