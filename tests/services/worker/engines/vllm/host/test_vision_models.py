@@ -22,7 +22,7 @@ from segue.token_ids import TokenIds
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.images import MAX_PREPROCESSED
 from tests.services.worker.engines.vllm.host.driver import Host, Output, running_host
-from tests.support.engines import VLLM_032_V1, VLLM_036, VllmBuild, distinct, plain_vllm_environment
+from tests.support.engines import VLLM_032_V1, VLLM_036, VllmBuild, distinct, ngram_arguments, plain_vllm_environment
 from tests.support.paths import REPO_ROOT
 from tests.support.processes import run_command
 from tests.support.vision_models import VISION_FAMILIES, picture, write_vision_model
@@ -200,6 +200,15 @@ def test_placeholders_outside_a_run_are_text_and_prompt_logprobs_have_the_real_t
     assert len(run(host, replace(resumed, sampling=Sampling(repetition_penalty=1.5))).tokens) == 3
     scored = run(host, model.job(FILES[:1], sampling=Sampling(prompt_logprobs=1)))
     assert len(scored.outputs[0].prompt_logprobs.logprobs) == len(job.tokens) - 1
+
+
+@pytest.mark.parametrize("arguments", ["-tp 2", ngram_arguments()], ids=["two ranks", "speculation"])
+def test_two_ranks_and_speculation_keep_the_logprobs(arguments: str, tmp_path: Path) -> None:
+    model = Model("qwen", VLLM_036, write_vision_model(tmp_path, "qwen"))
+    with model.start(arguments) as host:
+        answer = run(host, model.job())
+    assert len(answer.tokens) == 3
+    assert answer.logprobs == pytest.approx(model.logprobs_in_transformers(FILES, answer.tokens), abs=1e-3)
 
 
 @pytest.mark.parametrize("build", distinct(VLLM_036, VLLM_032_V1), ids=str)
