@@ -287,8 +287,10 @@ class _ChoiceRun:
         prompt, progress, output = self.choice.prompt, self.choice.progress, self.choice.output
         ttft_s, total_s = max(0.0, self.first_token_at - self.submitted_at), time.monotonic() - self.submitted_at
         details = serving_details(progress, prompt.spliced_tokens, ttft_s, total_s)
-        if self.choice.reported_prompt_ids is not None:
-            details |= {"prompt_token_ids": self.choice.reported_prompt_ids, "token_ids": output.ids}
+        if (prompt_ids := self.choice.reported_prompt_ids) is not None:
+            if progress.prompt != prompt.ids:  # A lost image has become a note.
+                prompt_ids = progress.prompt.tolist()
+            details |= {"prompt_token_ids": prompt_ids, "token_ids": output.ids}
         finished = output.summarize(len(progress.prompt), progress.cached_tokens, details)
         return replace(finished, prompt_logprobs=self.prompt_logprobs, turn_tokens=self._cache_turn())
 
