@@ -1,15 +1,16 @@
-"""Run a native worker that pauses each answer at some length: `python -m tests.support.output_gate -m segue_worker`.
+"""Run a worker that pauses each answer at some length: `python -m tests.support.output_gate -m segue_worker`.
 
 A test can then disturb an answer that is certainly unfinished, however fast the worker is. Unlike a frozen worker, this
-one still sends heartbeats, writes checkpoints and ends cancelled jobs.
+one still sends heartbeats, writes checkpoints and ends cancelled jobs. With vLLM, every attempt gets one token.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -41,7 +42,7 @@ class OutputGate:
         self.pause_at(sys.maxsize)
 
 
-def _install() -> None:
+def _gate_native() -> None:
     from segue_worker.engines.native.runtime.lanes import Lane
 
     path, grammar_is_ready = Path(os.environ[_PATH_VARIABLE]), Lane.ready.fget
@@ -55,6 +56,38 @@ def _install() -> None:
     Lane.ready = property(is_ready)
 
 
+def _gate_vllm() -> None:
+    """Tell the host of no more reserved tokens than the gate allows."""
+    from segue_worker.engines.vllm.engine import VllmEngine
+    from segue_worker.engines.vllm.host import protocol
+    from segue_worker.engines.vllm.job import JobStage
+
+    path, warm_up = Path(os.environ[_PATH_VARIABLE]), VllmEngine.warm_up
+
+    async def warm_up_and_gate(engine: VllmEngine) -> None:
+        await warm_up(engine)
+        send = engine._host.send
+
+        def send_gated(command: protocol.Command) -> None:
+            if isinstance(command, protocol.Submit | protocol.Grow):
+                request = engine._jobs[command.job].request
+                allowed = max(1, int(path.read_text()) - (len(request.tokens) - request.output_start))
+                command = replace(command, output_tokens=min(command.output_tokens, allowed))
+            send(command)
+
+        def follow_gate(previous: str) -> None:
+            if (limit := path.read_text()) != previous:
+                for job in engine._jobs.values():
+                    if job.stage in (JobStage.QUEUED, JobStage.PREFILLING, JobStage.DECODING):
+                        send_gated(protocol.Grow(job.id, job.output_tokens))
+            asyncio.get_running_loop().call_later(_PAUSE_S, follow_gate, limit)
+
+        engine._host.send = send_gated
+        follow_gate("")
+
+    VllmEngine.warm_up = warm_up_and_gate
+
+
 if __name__ == "__main__":
-    _install()
+    (_gate_vllm if os.environ.get("SEGUE_WORKER_ENGINE") == "vllm" else _gate_native)()
     run_wrapped_module()
