@@ -28,7 +28,7 @@ async def client(deployment: Deployment) -> AsyncIterator[openai.AsyncOpenAI]:
 
 async def test_models_are_listed_and_retrieved(client: openai.AsyncOpenAI) -> None:
     assert [model.id async for model in client.models.list()] == ["tiny"]
-    await client.completions.create(model="tiny", prompt="Hi", max_tokens=1)  # This loads the bundle.
+    await client.responses.input_tokens.count(model="tiny", input="Hi")  # This loads the bundle.
     model = await client.models.retrieve("tiny")
     assert model.id == "tiny" and "--engine vllm" in model.segue["text_only_reason"]
     with pytest.raises(openai.NotFoundError):
