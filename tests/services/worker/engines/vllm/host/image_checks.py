@@ -33,8 +33,11 @@ def load(model: str | Path, *arguments: str):
 
 @unittest.skipUnless(VERSION == VLLM_CPU_VERSION, "only 0.32 has these limits")
 class OldVersionTest(unittest.TestCase):
-    def test_gemma_and_several_ranks_are_text_only(self) -> None:
-        self.assertIn("can split them between steps", load("gemma4"))
+    def test_bidirectional_images_and_several_ranks_are_text_only(self) -> None:
+        self.assertNotIsInstance(load("smolvlm"), str)
+        # Gemma's code needs torchvision, which this environment lacks, so SmolVLM takes on its kind of attention.
+        with mock.patch("vllm.config.ModelConfig.is_mm_prefix_lm", True):
+            self.assertIn("can split them between steps", load("smolvlm"))
         self.assertIn("only with one rank", load("smolvlm", "-tp=2"))
 
 

@@ -216,6 +216,7 @@ async def test_which_models_take_images(build: VllmBuild, tmp_path: Path) -> Non
     for family in VISION_FAMILIES:
         write_vision_model(tmp_path / family, family)
     env = plain_vllm_environment() | {"PYTHONPATH": "libs:services/worker", "VISION_MODELS": str(tmp_path)}
+    env["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"  # As in a host. It decides where 0.32 runs a single rank.
     command = [build.python, "-m", "tests.services.worker.engines.vllm.host.image_checks"]
     result = await run_command(command, 800, cwd=REPO_ROOT, env=env)
     assert result.code == 0, result.stderr
