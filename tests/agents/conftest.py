@@ -31,10 +31,13 @@ class _Clusters(AsyncExitStack):
 
     async def switch_to(self, model: Model, folder: Path) -> ScriptedCluster:
         if self.current is None or self.current.model is not model:
-            self.current = None
-            await self.aclose()
+            await self.stop()
             self.current = await self.enter_async_context(scripted_cluster(model, folder))
         return self.current
+
+    async def stop(self) -> None:
+        self.current = None
+        await self.aclose()
 
 
 @pytest.fixture(scope="session")
@@ -48,3 +51,9 @@ async def cluster(
     clusters: _Clusters, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> ScriptedCluster:
     return await clusters.switch_to(_model_of(request.node), tmp_path_factory.mktemp("cluster"))
+
+
+@pytest.fixture
+async def no_cluster(clusters: _Clusters) -> None:
+    """Stop the scripted cluster. While it runs, this process's environment scripts every worker that it starts."""
+    await clusters.stop()

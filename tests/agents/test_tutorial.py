@@ -67,6 +67,7 @@ async def first_terminal(command: str, checkout: Path) -> AsyncIterator[str]:
             print(log.read_text())
 
 
+@pytest.mark.usefixtures("no_cluster")
 async def test_the_tutorial_works_word_for_word(checkout: Path) -> None:
     page = (REPO_ROOT / "docs/tutorial.md").read_text()
     up, exports, request, chat, cache_ls, kill, story, install, agent = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
