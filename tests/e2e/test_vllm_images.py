@@ -19,6 +19,7 @@ import PIL.Image
 import PIL.ImageDraw
 import PIL.ImageFont
 import pytest
+from huggingface_hub import hf_hub_download
 
 from segue.continuation.tenancy import DEFAULT_TENANT, image_digest, owner
 from segue.contracts.v1 import background_pb2, registration_pb2
@@ -248,6 +249,9 @@ async def test_the_official_clients_read_a_word_from_a_picture(tmp_path: Path) -
         assert "HELLO" in result.stdout.upper(), result.output
         assert await site.metric("fetched_images_total") == 3
         assert "image" in (await site.api.models.retrieve(model)).architecture["input_modalities"]
+        # transformers' processor reads its template from a file that a worker does not download.
+        commit = site.deployment.model_folder.name
+        await asyncio.to_thread(hf_hub_download, SMOLVLM, "chat_template.json", revision=commit)
         await site.assert_as_in_transformers([await site.chat(messages)])
 
 
