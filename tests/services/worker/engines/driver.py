@@ -110,7 +110,10 @@ class Driver:
         return run
 
     async def finish(self, run: Run) -> Run:
-        await until(lambda: run.events_of(JobEnded))
+        # Each event gets a deadline of its own, because a real model's answer can take minutes on a busy machine.
+        while not run.events_of(JobEnded):
+            seen = len(run.events)
+            await until(lambda: len(run.events) > seen or run.events_of(JobEnded))  # noqa: B023
         run.ranges = [*(event.range for event in run.events_of(RangeCompleted)), *self.engine.release(run.assignment)]
         return run
 

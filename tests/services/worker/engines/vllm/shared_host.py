@@ -46,7 +46,7 @@ async def _end_all_jobs(process: HostProcess) -> None:
     await process.write(b"".join(map(protocol.encode, commands)))
     pending = set(map(protocol.Released, _JOB_IDS))
     while pending:
-        pending -= set((await process.receive()).events)
+        pending -= {event for event in (await process.receive()).events if isinstance(event, protocol.Released)}
     await process.write(protocol.encode(protocol.Ping(clear_cache=True)))
     while protocol.Pong() not in (update := await process.receive()).events:
         pass
