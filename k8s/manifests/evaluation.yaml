@@ -380,7 +380,8 @@ data:
             "arn:aws:s3:::BUCKET/journals/*",
             "arn:aws:s3:::BUCKET/decisions/*",
             "arn:aws:s3:::BUCKET/models/*",
-            "arn:aws:s3:::BUCKET/segue-owner"
+            "arn:aws:s3:::BUCKET/segue-owner",
+            "arn:aws:s3:::BUCKET/segue-registry"
           ]
         }
       ]
@@ -1240,7 +1241,7 @@ spec:
         app.kubernetes.io/part-of: segue
         app.kubernetes.io/name: segue-minio
       annotations:
-        segue/setup-checksum: 3abcbccaf4c36606778393b710d85ec407e89ac9c9cae4a4076f60e8067feb9b
+        segue/setup-checksum: 72bc1b6337c41b029253d65a8071997ea44e1e56d931e0f8f32aff5e94520d45
     spec:
       automountServiceAccountToken: false
       # Service links would inject SEGUE_* variables that look like settings.
