@@ -22,8 +22,8 @@ LANES, BACKGROUND, INTERACTIVE, QUEUE_SIZE = 16, 150, 20, 64
 SETTINGS = {
     # The worker must not take a closed gate for a hung engine.
     "worker": {"lanes": str(LANES), "max_num_batched_tokens": "512", "engine_timeout_s": "600"},
-    # Background responses overflow this queue. Shedding by predicted wait would depend on the machine's speed.
-    "router": {"max_queue_size": str(QUEUE_SIZE), "max_queue_wait_s": "86400"},
+    # Background responses overflow this queue.
+    "router": {"max_queue_size": str(QUEUE_SIZE)},
     "catalog": {"background_lease_s": "60"},
 }
 

@@ -29,7 +29,9 @@ KEYS = {"heavy": generate_key(), "light": generate_key()}
 
 
 @asynccontextmanager
-async def deploy_for_tenants(folder: Path, engine: EngineName, **worker_settings: str) -> AsyncIterator[Deployment]:
+async def deploy_for_tenants(
+    folder: Path, engine: EngineName, router_settings: dict[str, str] | None = None, **worker_settings: str
+) -> AsyncIterator[Deployment]:
     (folder / "keys.json").write_text(json.dumps({"keys": {key: tenant for tenant, key in KEYS.items()}}))
     async with deploy(
         str(write_random_model(folder / "model")),
@@ -38,7 +40,7 @@ async def deploy_for_tenants(folder: Path, engine: EngineName, **worker_settings
         routers=2,
         threads=1,
         worker_settings={"lanes": str(LANES), **worker_settings},
-        router_settings=RELAXED_ROUTER_SETTINGS,
+        router_settings=RELAXED_ROUTER_SETTINGS | (router_settings or {}),
         ingress_settings={"keys_file": str(folder / "keys.json")},
         sink=print_log,
     ) as deployment:
@@ -109,7 +111,7 @@ async def test_a_short_request_pauses_a_long_answer_which_stays_the_same(
 
 async def test_overload_is_shed_from_the_heavy_tenant_only(tmp_path: Path) -> None:
     # No answer ends during the test, so the outcome does not depend on how fast the requests arrive.
-    async with deploy_for_tenants(tmp_path, "echo", echo_decode_ms="200") as deployment:
+    async with deploy_for_tenants(tmp_path, "echo", {"max_queue_wait_s": "15"}, echo_decode_ms="200") as deployment:
         heavy = [
             asyncio.create_task(complete(deployment, "heavy", [7, number], max_tokens=1_000)) for number in range(80)
         ]

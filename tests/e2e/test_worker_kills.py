@@ -27,7 +27,7 @@ async def running() -> AsyncIterator[Deployment]:
         workers=6,
         routers=2,
         worker_settings={"kv_cache_bytes": "64MiB", "echo_decode_ms": "10"},
-        router_settings=RELAXED_ROUTER_SETTINGS | {"max_queue_wait_s": "600"},
+        router_settings=RELAXED_ROUTER_SETTINGS,
         sink=print_log,
     ) as deployment:
         yield deployment

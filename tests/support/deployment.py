@@ -122,7 +122,8 @@ async def deploy(
                 servers=tuple([await find_server(url, model) for url in engine_urls]),
                 otlp_endpoint=spans.endpoint,
                 worker_settings={**engine_settings, **(worker_settings or {})},
-                router_settings=router_settings or {},
+                # The wait that a router predicts, and so whether it sheds a request, depends on the machine's speed.
+                router_settings={"max_queue_wait_s": "86400", **(router_settings or {})},
                 # On a slow machine, a keep-alive would change a stream or its status. It would also hide a hang.
                 ingress_settings={"stream_keep_alive_s": "86400", **(ingress_settings or {})},
                 restart=restart,
