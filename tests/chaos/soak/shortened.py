@@ -1,8 +1,8 @@
 """The services' periods, retentions, lifetimes and budgets, shortened so that each comes round within five minutes.
 
 Those that are constants are replaced by running a service as `python -m tests.chaos.soak.shortened -m MODULE`. A day
-then lasts a minute. They are the same for every length of run, so a cluster that is level after ten minutes has nothing
-left that fills slowly. Failure timeouts keep their defaults, and so do jobs that already run at least every minute.
+then lasts a minute. They are the same for every length of run. Failure timeouts keep their defaults, and so do jobs
+that already run at least every minute. So do the router's tier index and its cache of hashes, which fill for hours.
 """
 
 from __future__ import annotations
