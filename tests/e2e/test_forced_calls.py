@@ -43,6 +43,7 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> ModelPair:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("call_format", CALL_FORMATS)
 async def test_forced_calls_fit_their_schema(tiny: ModelPair, tmp_path: Path, call_format: str) -> None:
     family, spelling = FAMILY_BY_FORMAT[call_format], CALL_FORMATS[call_format]
@@ -65,6 +66,7 @@ async def test_forced_calls_fit_their_schema(tiny: ModelPair, tmp_path: Path, ca
     requests.append({"tools": TOOLS[3:], "tool_choice": "required", "parallel_tool_calls": False})
     with Harness(tiny, tokenizer=load_grammar_tokenizer(folder, [tokenizer.token_to_id(family.eos)])) as engine:
         async with running(folder, generate) as ingress:
+            ingress.http.timeout = None  # Nothing arrives before an answer is complete, which takes up to 900 steps.
             responses = await asyncio.gather(*(ingress.chat(**fields, seed=1, logit_bias=bias) for fields in requests))
     for fields, response in zip(requests, responses, strict=True):
         assert response.status_code == 200, response.text
