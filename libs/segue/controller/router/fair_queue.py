@@ -23,7 +23,11 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from cachetools import LRUCache
+
 from segue.controller.protocol import Process
+
+_MAX_IDLE_FLOWS = 4_096
 
 
 class WaitReason(StrEnum):
@@ -93,7 +97,8 @@ class FairQueue:
         self._by_key: dict[str, Waiter] = {}
         self.counts: Counter[Blocker] = Counter()  # Has only the blockers of queued requests.
         self._virtual_time = 0.0  # The virtual time of the flow that was served last.
-        self._idle: dict[FlowKey, float] = {}  # Virtual times of idle flows that are still ahead of their share.
+        # An idle flow keeps its virtual time, so that a tenant cannot erase its usage by emptying its queue.
+        self._idle: LRUCache[FlowKey, float] = LRUCache(_MAX_IDLE_FLOWS)
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -191,14 +196,8 @@ class FairQueue:
 
     def _remove_flow_if_idle(self, key: FlowKey) -> None:
         flow = self._flows[key]
-        if flow.waiters or flow.checked_out:
-            return
-        del self._flows[key]
-        self._idle = {
-            other: virtual_time for other, virtual_time in self._idle.items() if virtual_time > self._virtual_time
-        }
-        if flow.virtual_time > self._virtual_time:
-            self._idle[key] = flow.virtual_time
+        if not (flow.waiters or flow.checked_out):
+            self._idle[key] = self._flows.pop(key).virtual_time
 
 
 def _is_background(waiter: Waiter) -> bool:

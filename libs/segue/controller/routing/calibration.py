@@ -35,6 +35,7 @@ _CORRECTION_PRIOR_MS = 1_000.0  # A new worker starts with this much correctly p
 _OUTLIER_RATIO = 3.0
 _OVERHEAD_SAMPLES = 15
 _OVERHEAD_MAX_AGE = 256  # Samples of a model's other tiers, after which those of an unused tier are forgotten.
+_MAX_OVERHEADS = 512  # Pairs of a model and a tier. Each rollout leaves some behind.
 
 _Key = TypeVar("_Key")
 
@@ -132,7 +133,7 @@ class OverheadEstimator:
     def __init__(self) -> None:
         self._errors: dict[tuple[str, Tier], deque[float]] = {}
         self._medians: dict[tuple[str, Tier], float] = {}
-        self._ages: dict[tuple[str, Tier], int] = {}
+        self._ages: dict[tuple[str, Tier], int] = {}  # The least recently sampled comes first.
 
     def overhead_ms(self, fingerprint: str, tier: Tier) -> float:
         """Return the time to add to a prediction. It can be negative, but no tier is cheaper than a GPU hit."""
@@ -167,11 +168,13 @@ class OverheadEstimator:
         errors = self._errors.setdefault(key, deque([0.0, 0.0], _OVERHEAD_SAMPLES))
         errors.append(error_ms)
         self._medians[key] = min(limit_ms, max(-limit_ms, median_low(errors)))
-        self._ages[key] = 0
-        for other in [other for other in self._ages if other[0] == candidate.fingerprint and other != key]:
-            self._ages[other] += 1
-            if self._ages[other] >= _OVERHEAD_MAX_AGE:
+        self._ages.pop(key, None)
+        for other in list(self._ages):
+            if other[0] == candidate.fingerprint:
+                self._ages[other] += 1
+            if self._ages[other] >= _OVERHEAD_MAX_AGE or len(self._errors) > _MAX_OVERHEADS:
                 del self._errors[other], self._medians[other], self._ages[other]
+        self._ages[key] = 0
 
 
 def _blend(average: Mapping[_Key, float], report: dict[_Key, float], weight: float) -> dict[_Key, float]:

@@ -92,6 +92,16 @@ def test_idle_tenant_earns_no_credit() -> None:
     assert abs(served["idle"] - served["busy"]) <= 2
 
 
+def test_an_idle_tenant_keeps_its_debt_until_thousands_of_others_have_been_served() -> None:
+    queue = FairQueue(9)
+    for tenant in ("early", *map(str, range(5_000)), "late"):
+        queue.add(waiter("first", tenant, cost=100))
+        drain(queue)
+    for tenant in ("early", "late", "new"):
+        queue.add(waiter(tenant, tenant))
+    assert drain(queue) == ["early", "new", "late"]
+
+
 @given(st.lists(st.tuples(st.sampled_from("xyz"), st.integers(1, 50), st.integers(0, 9), st.booleans()), max_size=30))
 def test_restored_checkouts_do_not_change_the_order(steps: list[tuple[str, int, int, bool]]) -> None:
     reference, retried = (FairQueue(99, {"x": 3.0}) for _ in range(2))

@@ -131,3 +131,14 @@ def test_the_overhead_of_an_unused_tier_expires() -> None:
     assert estimator.overhead_ms("f", Tier.SSD) == 80
     train(estimator, HIT, Timings(0, 0, 4, 9), samples=100)
     assert estimator.overhead_ms("f", Tier.SSD) == estimator.overhead_ms("f", Tier.GPU) == 4
+
+
+def test_the_overhead_of_a_retired_model_is_forgotten_after_many_rollouts() -> None:
+    estimator, timings = OverheadEstimator(), Timings(0, 0, 4, 9)
+    train(estimator, HIT, timings)
+    train(estimator, replace(HIT, fingerprint="retired"), timings)
+    assert estimator.overhead_ms("retired", Tier.GPU) == 4
+    for rollout in range(1_000):
+        train(estimator, replace(HIT, fingerprint=str(rollout)), timings, samples=1)
+        assert train(estimator, HIT, timings, samples=1) == 4
+    assert estimator.overhead_ms("retired", Tier.GPU) == 0
