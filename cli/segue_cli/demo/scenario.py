@@ -158,10 +158,10 @@ class Scenario:
         result = await drain(worker.target)
         clean = result.clean and not result.unpublished
         self._report.check(f"{worker.name} drains without unpublished chunks", clean, result.unpublished)
-        await self._admin.wait_until_worker_gone(worker.name)
-        yield
-        # A drain cannot be undone, so the supervisor has to start a new process.
-        worker.child.kill()
+        # A drained process would still serve its KV cache to peers, if that is predicted to beat the object store.
+        async with self._cluster.without_worker(worker):
+            await self._admin.wait_until_worker_gone(worker.name)
+            yield
         await self._admin.wait_for_worker(worker.name, newer_than=epoch)
 
     def _check_worker(self, turn: Turn, worker: WorkerHandle) -> None:

@@ -109,7 +109,7 @@ class ClusterSpec:
     tls_dir: Path | None = None
 
 
-@dataclass(frozen=True)
+@dataclass(eq=False)
 class WorkerHandle:
     """A worker's process, with its served model, gRPC address (`target`) and SSD tier (`chunk_dir`)."""
 
@@ -274,6 +274,13 @@ class Cluster:
     async def remove_worker(self, name: str) -> None:
         """Stop a worker gracefully and for good."""
         await self._supervisor.stop(self.workers.pop(name).child)
+
+    @asynccontextmanager
+    async def without_worker(self, worker: WorkerHandle) -> AsyncIterator[None]:
+        """Stop a worker gracefully. After the block, start it again with the same address and SSD, without waiting."""
+        await self._supervisor.stop(worker.child)
+        yield
+        worker.child = self._supervisor.spawn(worker.child.spec)
 
     async def _start_stores_and_fetch_models(self) -> None:
         spec = self.spec
