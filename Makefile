@@ -70,7 +70,7 @@ test-seaweedfs: setup  ## Run the storage tests on SeaweedFS instead of MinIO.
 	@$(PYTEST) --seaweedfs -m "not vllm" $(ARGS) $(STORAGE_TESTS)
 
 # The upgrades go into an environment of their own, so that .venv keeps the locked versions.
-test-newest:  ## Run CI's tests on the newest dependencies, apart from torch and aetcd.
+test-newest:  ## Run CI's tests on the newest dependencies, apart from torch, aetcd and the protos' generator.
 	@$(MAKE) --no-print-directory setup VENV=.venv-newest
 	@.venv-newest/bin/python -m pip install --upgrade --upgrade-strategy eager --editable '.[dev]'
 	@.venv-newest/bin/python -m pip install --upgrade --no-warn-conflicts minio uvicorn
