@@ -10,13 +10,15 @@ import sys
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 
 from segue.token_ids import TokenIds
-from segue_ingress.limits import PromptMeter
+from segue_ingress.limits import PromptMeter, offload
 from segue_ingress.text.answers import match_reply, reply_digest
 from segue_ingress.text.control_tokens import MARK
 from segue_ingress.text.images import REFERENCE, REFERENCE_START, images_of
+from segue_ingress.text.inline_reasoning import extract_reasoning
 from segue_ingress.text.messages import Conversation, Message, TurnTokens
 from segue_ingress.text.stretches import Stretches, encode_stretches, link
 from segue_ingress.text.token_cache import CacheScope, ScopeTable, TokenCache
@@ -87,6 +89,8 @@ async def build_chat_prompt(
         TemplateRenderError: If the template rejects the conversation.
         ApiError: If the prompt exceeds the limits of `meter` or cannot be tokenized.
     """
+    is_small_request = meter is None or meter.memory.is_small
+    conversation = await offload(partial(extract_reasoning, conversation, tokenizer), inline=is_small_request)
     small = _is_small(conversation)
     stretches, replies = await tokenizer.run(_render, replace(conversation, previous_turn=None), small=small)
     text, prefixes = stretches.text, stretches.prefixes

@@ -25,7 +25,7 @@ from segue_ingress.text.detokenizer import TokenBytes, UnsupportedDecoderError
 from segue_ingress.text.jinja import InvalidTemplateError, TemplateRenderError
 from segue_ingress.text.messages import Conversation, Message, Role, Tool, ToolCall
 from segue_ingress.text.model_files import BundleError, ModelFiles
-from segue_ingress.tools.formats import CALL_FORMATS
+from segue_ingress.tools.formats import CALL_FORMATS, REASONING_FORMATS, ReasoningFormat
 
 T = TypeVar("T")
 
@@ -115,6 +115,13 @@ class ModelTokenizer:
     image_rule: ImageRule | None
     text_only_reason: str
     runner: Callable[[Callable[..., Any], tuple[object, ...], bool], Awaitable[Any]]
+
+    @property
+    def reasoning_format(self) -> ReasoningFormat | None:
+        """The markers around the model's reasoning, or None if neither its call format nor its template has any."""
+        source = self.template_source or ""
+        mentioned = (markers for markers in REASONING_FORMATS if markers.start in source or markers.end in source)
+        return CALL_FORMATS[self.call_format].reasoning or next(mentioned, None)
 
     async def run(self, step: Callable[..., T], *arguments: object, small: bool) -> T:
         """Return `step(local_tokenizer, *arguments)`, or raise its error. All of these must be picklable.

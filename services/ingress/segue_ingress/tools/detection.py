@@ -14,7 +14,6 @@ from segue_ingress.text.tokenizer import ModelTokenizer
 from segue_ingress.tools.constraints import Constraint, JsonSchema, NamedTool, ToolChoice
 from segue_ingress.tools.formats import (
     CALL_FORMATS,
-    REASONING_FORMATS,
     CallFormat,
     ReasoningFormat,
     find_markers,
@@ -44,14 +43,13 @@ def plan_output(
     Raises:
         ApiError: 400 if a tool's name is invalid, or the tool choice demands a tool that is not there.
     """
-    assert tokenizer.template_source is not None
     tools = _callable_tools(prompt.conversation.tools, tool_choice, allowed_tools)
     call_format = CALL_FORMATS[tokenizer.call_format]
     conversation = prompt.conversation
     if conversation.continue_final_message:
         call_format = replace(call_format, content_opening="")
     forced = tool_choice not in ("auto", "none")
-    reasoning = _reasoning_format(call_format, tokenizer.template_source)
+    reasoning = tokenizer.reasoning_format
     state = reasoning and _reasoning_state(reasoning, call_format, prompt)
     markers = [*call_format.markers, *_RESULT_MARKERS] if conversation.tools or call_format.channels else []
     markers += find_markers(reasoning.start, reasoning.end) if reasoning else []
@@ -93,11 +91,6 @@ def _callable_tools(tools: Sequence[Tool], choice: ToolChoice, allowed: Sequence
     if choice == "required" and not schemas:
         raise bad_request("'tool_choice' requires a call: add at least one tool.", "tool_choice", "invalid_value")
     return {} if choice == "none" else schemas
-
-
-def _reasoning_format(call_format: CallFormat, template_source: str) -> ReasoningFormat | None:
-    mentioned = (m for m in REASONING_FORMATS if m.start in template_source or m.end in template_source)
-    return call_format.reasoning or next(mentioned, None)
 
 
 def _reasoning_state(markers: ReasoningFormat, call_format: CallFormat, prompt: ChatPrompt) -> _ReasoningState:
