@@ -114,8 +114,6 @@ class GenerationBody(OutputFormatFields):
 
     @model_validator(mode="after")
     def _check_streaming(self) -> Self:
-        if self.stream_options.include_usage and not self.stream:
-            raise invalid("only allowed when stream is true", "stream_options")
         if self.prompt_logprobs is not None and self.stream:
             raise invalid("only allowed when stream is false", "prompt_logprobs")
         return self

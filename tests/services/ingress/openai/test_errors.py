@@ -44,7 +44,7 @@ BAD_VALUES: list[tuple[str, Any]] = [
     ("temperature", -0.1), ("temperature", 2.1), ("temperature", "1"), ("top_p", 1.1), ("top_p", -1),
     ("frequency_penalty", 3), ("presence_penalty", -3), ("seed", 1.5), ("seed", 2**64), ("seed", "x"),
     ("stop", ["a", ""]), ("stop", ["a"] * 33), ("stop", 3), ("n", 129), ("n", 0), ("stream", "yes"),
-    ("stream_options", {"include_usage": True}), ("model", 3), ("top_k", -2), ("min_p", 2),
+    ("stream_options", True), ("model", 3), ("top_k", -2), ("min_p", 2),
     ("repetition_penalty", 0), ("repetition_penalty", 1e300), ("min_tokens", 2**40), ("stop_token_ids", [600]),
     ("logit_bias", {"600": 1}), ("logit_bias", {"x": 1}), ("logit_bias", dict.fromkeys(range(1_025), 1)),
     ("logprobs", 21), ("prompt_logprobs", -1), ("guided_json", "{"), ("guided_choice", [1]),

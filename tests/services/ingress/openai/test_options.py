@@ -120,6 +120,17 @@ async def test_chunks_carry_token_ids_and_usage_so_far(harness: Harness) -> None
     assert [chunk["usage"]["completion_tokens"] for chunk in chunks] == [0, 1, 2, 4, 5, 6, 7, 7]
 
 
+async def test_stream_options_are_accepted_without_a_stream(harness: Harness) -> None:
+    options = {"stream_options": {"include_usage": True, "continuous_usage_stats": True}}
+    for response in (
+        await harness.chat(**options),
+        await harness.http.post("/v1/completions", json={"prompt": "hi", **options}),
+        await harness.http.post("/v1/responses", json={"input": "hi", **options}),
+    ):
+        assert response.status_code == 200, response.text
+        assert response.json()["usage"]["total_tokens"]
+
+
 async def test_truncation_admits_a_prompt_beyond_the_context(harness: Harness) -> None:
     prompt = "a " * CONTEXT + "yz"
     await complete(harness, prompt=prompt, truncate_prompt_tokens=2)
