@@ -3,6 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
+import sys
+from io import BytesIO
+
+from blake3 import blake3
+from cachetools import LRUCache
 
 from segue_ingress.child_process import ChildProcess
 from segue_ingress.errors import bad_request, overloaded
@@ -12,15 +18,22 @@ from segue_ingress.tools.compiler_process import MAX_CPU_S, MAX_MEMORY_BYTES, OU
 from segue_ingress.tools.plan import OutputPlan
 
 _TIMEOUT_S = 30.0
+_CACHE_BYTES = 16 << 20
+_ENTRY_OVERHEAD_BYTES = 384  # An estimate for the key and the dictionary slots.
 _TOO_COMPLEX = f"-it nests too deeply, or needs over {MAX_CPU_S:g} s or {MAX_MEMORY_BYTES >> 20} MiB to compile"
 
 
 class GrammarCompiler(ChildProcess):
-    """Compiles one grammar at a time. Tenants share its time equally."""
+    """Compiles one grammar at a time. Tenants share its time equally.
+
+    An agent sends the same tools at every step, so recent grammars are cached. Tenants share no entries, or the time
+    of a request would reveal another tenant's schemas.
+    """
 
     def __init__(self) -> None:
         super().__init__(compiler_process.__name__)
         self._turns = FairSemaphore()
+        self._cache: LRUCache[tuple[str, bytes], str] = LRUCache(_CACHE_BYTES, getsizeof=_entry_bytes)
 
     async def compile(self, plan: OutputPlan, tenant_id: str, constraint_param: str = "response_format") -> str:
         """Return the plan's serialized grammar, or an empty string if it needs none.
@@ -33,17 +46,26 @@ class GrammarCompiler(ChildProcess):
         """
         if not plan.needs_grammar:
             return ""
-        lenient = plan.with_only_strict_schemas()
-        plan = plan if plan.fully_constrained else lenient
+        if not plan.fully_constrained:
+            plan = plan.with_only_strict_schemas()
+        key = (tenant_id, _digest(plan))
+        if key in self._cache:
+            return self._cache[key]
         try:
-            # Both tries share one turn, or the second would wait behind all of the tenant's other first tries.
             async with asyncio.timeout(_TIMEOUT_S), self._turns.turn(tenant_id):
-                reply, _, subject = (await self.ask(plan) or _TOO_COMPLEX).partition("\t")
-                if not (reply.startswith("+") or subject or plan.forced) and lenient != plan:
-                    # A limit was exceeded, perhaps by a schema that the client never asked to have enforced.
-                    reply, _, subject = (await self.ask(lenient) or _TOO_COMPLEX).partition("\t")
+                if key not in self._cache:  # A request ahead in the queue may have had the same plan.
+                    self._cache[key] = await self._compile_in_child(plan, constraint_param)
+                return self._cache[key]
         except TimeoutError:
             raise overloaded(f"The schema waited {_TIMEOUT_S:g} s to be compiled: retry later.", 1.0) from None
+
+    async def _compile_in_child(self, plan: OutputPlan, constraint_param: str) -> str:
+        # Both tries share one turn, or the second would wait behind all of the tenant's other first tries.
+        lenient = plan.with_only_strict_schemas()
+        reply, _, subject = (await self.ask(plan) or _TOO_COMPLEX).partition("\t")
+        if not (reply.startswith("+") or subject or plan.forced) and lenient != plan:
+            # A limit was exceeded, perhaps by a schema that the client never asked to have enforced.
+            reply, _, subject = (await self.ask(lenient) or _TOO_COMPLEX).partition("\t")
         if reply.startswith("+"):
             return reply[1:]
         subject = subject or compiler_process.subject(plan)
@@ -52,3 +74,16 @@ class GrammarCompiler(ChildProcess):
             constraint_param if subject.startswith(OUTPUT_FORMAT) else "tools",
             "invalid_schema",
         )
+
+
+def _digest(plan: OutputPlan) -> bytes:
+    """Hash all that the child process receives, including the order of properties, which a grammar enforces."""
+    pickled = BytesIO()
+    pickler = pickle.Pickler(pickled)
+    pickler.fast = True  # Otherwise the bytes would depend on which equal strings happen to be the same object.
+    pickler.dump(plan)
+    return blake3(pickled.getvalue()).digest()
+
+
+def _entry_bytes(grammar: str) -> int:
+    return sys.getsizeof(grammar) + _ENTRY_OVERHEAD_BYTES

@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
+from contextlib import aclosing
+from dataclasses import replace
 from functools import reduce
+from unittest.mock import patch
+from uuid import uuid4
 
 import pytest
 
@@ -39,6 +44,11 @@ REFUSED = {
 }
 
 
+def new_tenant() -> str:
+    """Return a tenant without cached grammars, whose request therefore reaches the child process."""
+    return uuid4().hex
+
+
 @pytest.fixture(scope="module")
 async def compiler() -> AsyncIterator[GrammarCompiler]:
     compiler = GrammarCompiler()
@@ -52,7 +62,7 @@ async def test_refusals(compiler: GrammarCompiler, constraint: Constraint, reaso
     with pytest.raises(ApiError, match=reason) as refusal:
         await compiler.compile(OutputPlan(constraint=constraint), "a")
     assert (refusal.value.status, refusal.value.code) == (400, "invalid_schema")
-    assert "harmless" in await compiler.compile(HARMLESS, "a")
+    assert "harmless" in await compiler.compile(HARMLESS, new_tenant())
 
 
 REFUSED_TOOLS = {
@@ -86,20 +96,53 @@ async def test_large_tool_set_is_accepted(compiler: GrammarCompiler, call_format
 
 
 async def test_cancelled_request_does_not_leave_its_reply_to_the_next(compiler: GrammarCompiler) -> None:
-    await compiler.compile(HARMLESS, "a")
+    await compiler.compile(HARMLESS, new_tenant())
     task = asyncio.create_task(compiler.compile(OutputPlan(constraint=Regex("secret")), "a"))
     await asyncio.sleep(0)
     assert task.cancel()
-    assert "harmless" in await compiler.compile(HARMLESS, "b")
+    assert "harmless" in await compiler.compile(HARMLESS, new_tenant())
     assert task.cancelled()
 
 
 async def test_tenants_take_turns(compiler: GrammarCompiler) -> None:
     served = []
 
-    async def ask(tenant: str) -> None:
-        await compiler.compile(HARMLESS, tenant)
+    async def ask(tenant: str, pattern: str) -> None:
+        await compiler.compile(OutputPlan(constraint=Regex(pattern)), tenant)
         served.append(tenant)
 
-    await asyncio.gather(*map(ask, "aaaab"))
+    await asyncio.gather(*map(ask, "aaaab", "12345"))
     assert served == list("abaaa")
+
+
+async def test_a_grammar_is_compiled_once_for_each_tenant(compiler: GrammarCompiler) -> None:
+    field = {"type": "string"}
+    schema = {"properties": {"x": field, "y": field}}
+    plan = OutputPlan(tools={"f": JsonSchema(schema, strict=True)})
+    parsed_again = OutputPlan(tools={"f": JsonSchema(json.loads(json.dumps(schema)), strict=True)})
+    with patch.object(compiler, "ask", wraps=compiler.ask) as ask:
+        (grammar,) = set(await asyncio.gather(*(compiler.compile(plan, "a") for _ in range(3))))
+        assert ask.call_count == 1
+        async with compiler._turns.turn("busy"):
+            assert await compiler.compile(parsed_again, "a") == grammar
+        assert await compiler.compile(plan, "b") == grammar
+        assert ask.call_count == 2
+
+
+async def test_similar_plans_get_their_own_grammars(compiler: GrammarCompiler) -> None:
+    # Python takes all of these for equal.
+    properties = [{"x": {"const": 1}, "y": {}}, {"x": {"const": True}, "y": {}}, {"y": {}, "x": {"const": 1}}]
+    plans = [OutputPlan(tools={"f": JsonSchema({"properties": each})}, forced=True) for each in properties]
+    plans.append(replace(plans[0], parallel=False))
+    plans.append(replace(plans[0], call_format=QWEN3_CODER))
+    plans.append(replace(plans[0], marker_ids={"<tool_call>": 7}))
+    assert len({await compiler.compile(plan, "a") for plan in plans}) == len(plans)
+
+
+async def test_the_least_recently_used_grammar_is_evicted_by_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("segue_ingress.tools.compiler._CACHE_BYTES", 25_000)
+    async with aclosing(GrammarCompiler()) as compiler:
+        with patch.object(compiler, "ask", return_value="+" + "x" * 10_000) as ask:
+            for pattern in "abacab":
+                await compiler.compile(OutputPlan(constraint=Regex(pattern)), "a")
+    assert [call.args[0].constraint.pattern for call in ask.call_args_list] == list("abcb")
