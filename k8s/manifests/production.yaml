@@ -1548,6 +1548,12 @@ spec:
           annotations:
             summary: Over 5% of requests wait more than 10 s for their first token.
             runbook: docs/runbook.md#seguefirsttokenslow
+        - alert: SegueResponseQuotaFilling
+          expr: sum by (namespace) (increase(segue_ingress_response_store_near_quota_total[1h])) > 0
+          labels: {severity: warning}
+          annotations:
+            summary: A tenant's stored responses take over 75% of its quota.
+            runbook: docs/runbook.md#segueresponsequotafilling
     - name: segue-processes
       rules:
         - alert: SegueServiceMissing

@@ -126,9 +126,8 @@ async def test_tenants_are_isolated_and_purged_separately(deployment: Deployment
 
 async def test_a_tenant_at_its_storage_quota_is_refused_until_it_deletes(deployment: Deployment, replica: str) -> None:
     async with client(replica, LIMITED_TENANT) as limited, client(replica) as default:
-        # Each of these passes the check at its start, unless another one has already finished.
-        results = await asyncio.gather(*(create(limited, "hi") for _ in range(3)), return_exceptions=True)
-        answered = [result for result in results if not isinstance(result, openai.RateLimitError)]
+        answered = await asyncio.gather(*(create(limited, "hi") for _ in range(3)))
+        answered.append(await create(limited, "hi"))  # This one finds the quota full at its start.
         (stored,) = [response for response in answered if response.store]
         assert all("quota of 100 bytes" in other.segue["not_stored"] for other in answered if other is not stored)
 

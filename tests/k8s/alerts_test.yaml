@@ -400,3 +400,17 @@ tests:
             exp_annotations:
               summary: An ingress cannot use its keys file, so revoked keys still work.
               runbook: docs/runbook.md#segueapikeysstale
+  - interval: 1m
+    input_series:
+      - {series: 'segue_ingress_response_store_near_quota_total{namespace="bad"}', values: 0x5 1x70}
+      - {series: 'segue_ingress_response_store_near_quota_total{namespace="good"}', values: 9x5 0x70}
+    alert_rule_test:
+      - {alertname: SegueResponseQuotaFilling, eval_time: 5m}
+      - alertname: SegueResponseQuotaFilling
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: bad}
+            exp_annotations:
+              summary: A tenant's stored responses take over 75% of its quota.
+              runbook: docs/runbook.md#segueresponsequotafilling
+      - {alertname: SegueResponseQuotaFilling, eval_time: 70m}

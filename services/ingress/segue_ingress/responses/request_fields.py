@@ -198,6 +198,12 @@ class ResponsesBody(GenerationBody):
         return bool(self.top_logprobs) or INCLUDE_LOGPROBS in self.include
 
     @property
+    def relies_on_storage(self) -> bool:
+        """Whether the client shows that it will read the response again. Most leave `store` unset, and never do."""
+        asks_to_store = self.store and "store" in self.model_fields_set
+        return asks_to_store or self.background or bool(self.previous_response_id)
+
+    @property
     def input_items(self) -> list[InputItem]:
         return [MessageItem(role="user", content=self.input)] if isinstance(self.input, str) else kept(self.input)
 

@@ -15,7 +15,7 @@ from segue_ingress.http.routes import HttpRoute
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Event, Finished, Json
 from segue_ingress.inference.generation import Generation, prepare
-from segue_ingress.inference.prompts import tokenize_input
+from segue_ingress.inference.prompts import Prompt, tokenize_input
 from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.limits import offload
 from segue_ingress.responses.background import handlers as background
@@ -26,6 +26,8 @@ from segue_ingress.responses.output import DONE, ResponseBuilder, new_response
 from segue_ingress.responses.records import Record, TenantRecords, new_response_id
 from segue_ingress.responses.request_fields import INCLUDE_LOGPROBS, ResponsesBody
 from segue_ingress.responses.tools import ToolSet
+from segue_ingress.tenants import Tenant
+from segue_ingress.upstream.model_directory import ServedModel
 
 T = TypeVar("T")
 
@@ -51,16 +53,21 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     tenant = api.authenticate(exchange, generates=True)
     body = await exchange.admit(ResponsesBody)
     records, response_id = TenantRecords.of(api, tenant, exchange.memory), new_response_id()
-    if body.store:
-        await records.check_quota()
-    history = await load_history(records, body.previous_response_id, body.input_items, response_id)
-    images = ItemImages(api, tenant, history.items, stored=bool(body.store))
-    # A background response runs without the request, so it cannot upload an image that turns out to be missing.
-    await images.resolve(exchange, body.model, ask=body.background)
+    not_stored_reason = None
+    try:
+        history, images = await _load_input(api, exchange, tenant, records, body, response_id)
+    except ApiError as error:
+        if error.code != "insufficient_quota" or body.relies_on_storage:
+            raise
+        not_stored_reason = error.message
+        body = body.model_copy(update={"store": False})
+        history, images = await _load_input(api, exchange, tenant, records, body, response_id)
     if body.truncation == "auto":  # Truncating needs the tokenizer before `prepare` could wait for it.
         await exchange.run_while_connected(api.wait_for_model(body.model, exchange.memory))
     tokenize = partial(prepare, api, exchange, tenant, images=images)
-    generation, history, tools = await _fit_context(api, exchange, body, history, tokenize, _leaves_room)
+    generation, history, tools = await _fit_context(
+        api, exchange, body, history, tokenize, lambda generation: generation.prompts[0]
+    )
     parameters = await offload(partial(body.echoed_fields, generation.model), inline=exchange.memory.is_small)
     response, style = new_response(response_id, parameters), body.output_style(tools)
     if body.background:
@@ -73,9 +80,10 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     finished = await _generate(exchange, body, generation, builder)
     if body.store:
         await images.renew()
-    # The client may continue on another replica as soon as it sees the end, so the response is stored first.
-    if body.store and (reason := await records.save(Record(builder.response, history.items, finished.turn_tokens))):
-        builder.mark_not_stored(reason)
+        # The client may continue on another replica as soon as it sees the end, so the response is stored first.
+        not_stored_reason = await records.save(Record(builder.response, history.items, finished.turn_tokens))
+    if not_stored_reason:
+        builder.mark_not_stored(not_stored_reason)
     if not body.stream:
         return JsonResponse(builder.response)
     _send(exchange, builder.final_event())
@@ -84,13 +92,31 @@ async def _create(api: ResponsesContext, exchange: Exchange) -> JsonResponse | R
     return None
 
 
+async def _load_input(
+    api: ApiContext, exchange: Exchange, tenant: Tenant, records: TenantRecords, body: ResponsesBody, response_id: str
+) -> tuple[History, ItemImages]:
+    """Assemble the conversation and upload its images.
+
+    Raises:
+        ApiError: 429 if the response is to be stored and the quota is full, or its images fill it. Otherwise as
+            `load_history` and `ItemImages.resolve`.
+    """
+    if body.store:
+        await records.check_quota()
+    history = await load_history(records, body.previous_response_id, body.input_items, response_id)
+    images = ItemImages(api, tenant, history.items, stored=body.store)
+    # A background response runs without the request, so it cannot upload an image that turns out to be missing.
+    await images.resolve(exchange, body.model, ask=body.background)
+    return history, images
+
+
 async def _fit_context(
     api: ApiContext,
     exchange: Exchange,
     body: ResponsesBody,
     history: History,
     tokenize: Callable[[InferenceRequest], Awaitable[T]],
-    is_short_enough: Callable[[T], bool] = lambda _: True,
+    prompt_of: Callable[[T], Prompt],
 ) -> tuple[T, History, ToolSet]:
     """Translate the request and pass it to `tokenize`. If the client allows it, drop old turns until the rest fits."""
     small = exchange.memory.is_small
@@ -98,6 +124,7 @@ async def _fit_context(
     if body.truncation != "auto":
         return await tokenize(await offload(partial(body.to_request, history, tools), inline=small)), history, tools
     model = await api.find_model(body.model)
+    max_prompt_tokens = model.max_context - _room_for_answer(body, model)
     bytes_per_token = len(_TYPICAL_TEXT) / len(await model.tokenizer.encode(_TYPICAL_TEXT))
     preamble = await offload(partial(to_json, [body.instructions, tools.functions]), inline=small)
     room_bytes = model.max_context * bytes_per_token - len(preamble)
@@ -109,7 +136,7 @@ async def _fit_context(
         shorter = await offload(partial(history.cut_at, cuts[middle]), inline=small)
         try:
             result = await tokenize(await offload(partial(body.to_request, shorter, tools), inline=small))
-            if is_last or is_short_enough(result):
+            if is_last or len(prompt_of(result).ids) <= max_prompt_tokens:
                 best, high = (result, shorter, tools), middle
                 continue
         except ApiError as error:
@@ -121,10 +148,10 @@ async def _fit_context(
     return best
 
 
-def _leaves_room(generation: Generation) -> bool:
-    """Return whether the output budget fits. One that is set without regard to the context must not cost every turn."""
-    context, (prompt,) = generation.model.max_context, generation.prompts
-    return context - len(prompt.ids) >= min(generation.request.max_tokens or 0, context // 4)
+def _room_for_answer(body: ResponsesBody, model: ServedModel) -> int:
+    """Return the tokens that truncation keeps free. An output limit that is huge or absent must not cost every turn."""
+    max_room = model.max_context // 4
+    return min(body.max_output_tokens or max_room, max_room)
 
 
 async def _generate(
@@ -153,7 +180,8 @@ async def count_input_tokens(api: ApiContext, exchange: Exchange) -> JsonRespons
     records = TenantRecords.of(api, tenant, exchange.memory)
     history = await load_history(records, body.previous_response_id, body.input_items, new_response_id())
     await ItemImages(api, tenant, history.items, stored=False).resolve(exchange, body.model, counting=True)
-    (prompt,), _, _ = await exchange.run_while_connected(_fit_context(api, exchange, body, history, tokenize))
+    fitting = _fit_context(api, exchange, body, history, tokenize, lambda prompts: prompts[0])
+    (prompt,), _, _ = await exchange.run_while_connected(fitting)
     return JsonResponse({"object": "response.input_tokens", "input_tokens": len(prompt.ids)})
 
 

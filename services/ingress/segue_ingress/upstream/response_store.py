@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import dataclass
 
 import grpc
+from cachetools import TTLCache
 
 from segue.contracts.v1 import responses_pb2
 from segue.contracts.v1.catalog_pb2_grpc import CatalogStub
@@ -21,6 +22,9 @@ TIMEOUT_S = 5.0
 _QUOTA_TIMEOUT_S = 1.0
 # A record's memory can be reserved only after it has arrived, so few may be on their way at once.
 _CONCURRENT_READS = 8
+_NEAR_QUOTA_RATIO = 0.75  # The alert SegueResponseQuotaFilling states this number.
+_LOG_INTERVAL_S = 600
+_MAX_LOGGED_OWNERS = 1_024
 _REMEDY = "retry later, or continue a conversation by sending all of it as input"
 
 log = get_logger(__name__)
@@ -31,6 +35,7 @@ class ResponseStoreCounters:
     """Exported as `segue_ingress_response_store_*`."""
 
     failures: int = counter("Failed attempts to store, read or delete a response")
+    near_quota: int = counter("Requests to store a response whose tenant has used over 75% of its storage quota")
     over_quota: int = counter("Responses refused or not stored because their tenant has used up its storage quota")
 
 
@@ -41,6 +46,7 @@ class ResponseStoreClient:
         self.counters = ResponseStoreCounters()
         self._stub = CatalogStub(catalog)  # type: ignore[no-untyped-call, unused-ignore]
         self._reads = FairSemaphore(_CONCURRENT_READS)
+        self._recently_logged: TTLCache[str, None] = TTLCache(_MAX_LOGGED_OWNERS, _LOG_INTERVAL_S)
 
     async def check_quota(self, owner: str, quota_bytes: int) -> None:
         """Raise `ApiError` (429) if the tenant's responses already take `quota_bytes`. An outage is not an error."""
@@ -49,8 +55,17 @@ class ResponseStoreClient:
             usage = await self._stub.GetResponseUsage(request, timeout=_QUOTA_TIMEOUT_S)
         except grpc.aio.AioRpcError:
             return
+        if usage.used_bytes > _NEAR_QUOTA_RATIO * quota_bytes:
+            self._report_near_quota(owner, usage.used_bytes, quota_bytes)
         if usage.used_bytes >= quota_bytes:
             raise self.over_quota(quota_bytes)
+
+    def _report_near_quota(self, owner: str, used_bytes: int, quota_bytes: int) -> None:
+        """Count the request for the alert, and log the owner, which no metric may name."""
+        self.counters.near_quota += 1
+        if owner not in self._recently_logged:
+            self._recently_logged[owner] = None
+            log.warning("response quota is filling", owner=owner, used_bytes=used_bytes, quota_bytes=quota_bytes)
 
     async def put(self, request: responses_pb2.PutResponseRequest) -> bool:
         """Store a response durably. Return False if the operator has disabled storing.

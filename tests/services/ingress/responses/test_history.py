@@ -124,7 +124,7 @@ async def test_a_cut_moves_only_when_it_no_longer_fits(api: Api, sizes: list[int
         kept.append(await count(items, truncation="auto"))
     unmoved = [old + after - before for old, (before, after) in zip(kept, pairwise(whole), strict=False)]
     moves = [expected for expected, actual in zip(unmoved, kept[1:], strict=True) if expected != actual]
-    assert len(moves) > 1 and min(moves) >= CONTEXT
+    assert len(moves) > 1 and min(moves) > CONTEXT - CONTEXT // 4 >= max(kept)
 
 
 async def test_truncation_drops_later_system_messages_with_their_turns(api: Api) -> None:
@@ -153,6 +153,19 @@ async def test_truncation_makes_room_for_the_answer(api: Api, budget: int, turns
     exchanges = [{"role": "user", "content": "a" * 800}, {"role": "assistant", "content": "ok"}] * 4
     await api.create(input=exchanges[:-1], truncation="auto", max_output_tokens=budget)
     assert sum(turn.startswith("user") for turn in api.turns) == turns
+
+
+@pytest.mark.parametrize("budget", [None, 900])
+async def test_a_growing_conversation_keeps_room_for_answers_and_is_counted_alike(api: Api, budget: int | None) -> None:
+    items: list[Any] = []
+    for _ in range(8):
+        items.append({"role": "user", "content": "x" * 600})
+        fields = {"input": items, "truncation": "auto", "max_output_tokens": budget}
+        await api.create(**fields)
+        assert CONTEXT - len(api.routed.tokens) >= (budget or CONTEXT // 4)
+        counted = await api.http.post("/v1/responses/input_tokens", json=fields)
+        assert counted.json()["input_tokens"] == len(api.routed.tokens)
+        items.append({"role": "assistant", "content": "ok"})
 
 
 @pytest.mark.parametrize("response_id", ["resp_" + "0" * 32, "resp_x", "é"])
