@@ -24,6 +24,7 @@ class RequestCounters:
         "tier", ("gpu", "ram", "ssd", "peer", "object"), "Prompt tokens whose KV cache was reused"
     )
     generation_tokens: int = counter("Generated tokens of finished requests")
+    tool_calls_refused: int = counter("Doubtful tool calls, which were returned so that no client runs them")
     request_memory_bytes: int = gauge("Memory reserved by requests in flight")
     token_cache_lookups: dict[str, int] = counter_by(
         "result", ("hit", "miss"), "Multi-turn chat prompts, by whether an earlier turn was in the token cache"

@@ -330,9 +330,11 @@ async def _plan_thinking(
 
 
 def count_finished(metrics: RequestMetrics, finished: Finished) -> None:
-    """Add a choice's tokens and cache hits to the metrics."""
+    """Add a choice's tokens, cache hits and refused call to the metrics."""
     metrics.counters.prompt_tokens += finished.prompt_tokens
     metrics.counters.generation_tokens += finished.completion_tokens
+    if finished.doubtful:
+        metrics.counters.tool_calls_refused += 1
     restored = {tier: part["tokens"] for tier, part in finished.details["restored_by_tier"].items()}
     metrics.count_cache_hits(finished.details["cached_tokens"], restored)
 

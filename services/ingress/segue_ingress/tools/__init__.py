@@ -14,5 +14,5 @@ During generation:
   Control tokens stand in that text as `symbols`, so that plain tokens cannot imitate them.
 - `content` decides which calls count, given the code fences and spans that `quotation` follows.
 - `calls` reads those calls, and `arguments` converts their arguments to JSON with the types from `value_types`.
-  `nesting` finds the end of a value that contains markup.
+  `value_end` finds the end of a value that has no escapes, and `nesting` counts the tags within it.
 """

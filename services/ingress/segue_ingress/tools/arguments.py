@@ -18,6 +18,7 @@ from segue_ingress.tools.formats import CallFormat, JsonArguments, TaggedArgumen
 from segue_ingress.tools.nesting import DoubtfulCallError, Nesting, Search
 from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink
 from segue_ingress.tools.symbols import MARKERS, SKIPPED
+from segue_ingress.tools.value_end import TAG_KEY, Value, ValueEndFinder
 from segue_ingress.tools.value_types import ANY_TYPE, Schema, declarations, parameter_types, type_of
 
 _WHITESPACE = re.compile(r"\s+")
@@ -26,7 +27,6 @@ _HEX_DIGITS = re.compile(r"[0-9a-fA-F]{0,8}")
 _BARE_KEY = re.compile(rf".[^:={{}}<\n{MARKERS}]{{0,1024}}")
 _BARE_VALUE = re.compile(rf".[^,{{}}\[\]<`\n{MARKERS}]{{0,1024}}")
 _BARE_VALUE_IN_PARENTHESES = re.compile(rf".[^,){{}}\[\]<`\n{MARKERS}]{{0,1024}}")
-_TAG_KEY = re.compile(rf'[^<>"\n{MARKERS}]{{0,256}}')
 _NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 _SCALAR_START = re.compile(r"\s{0,64}([\w.+-]{1,1024}\s{0,64})?")
 # Templates that print a value with Jinja's `string` filter teach the model Python's spelling.
@@ -128,6 +128,7 @@ class JsonReader:
         scanner, last = self._scanner, _CLOSERS.get(opener, ")")
         closers, at_key, types = [last], opener != "[", ANY_TYPE
         comma = ""  # It is held back until the next key has been checked.
+        after_value = False
         while True:
             space: list[str] = []
             yield from scanner.copy(_WHITESPACE, space.append if comma else sink)
@@ -142,11 +143,15 @@ class JsonReader:
             if is_outer and character in ("]", "}", last):
                 scanner.advance(1)
                 return True
+            is_scalar = character not in "{[]},:="
+            if self._raw_quote and after_value and (is_scalar or character in "{["):
+                raise DoubtfulCallError  # A missing or surplus raw quote has turned the strings inside out.
+            after_value = is_scalar or character in "]}"
             if (yield from scanner.at((",", "}"), (",", "]"), (",", last))):
                 scanner.advance(1)
             elif character == "," and is_outer and arguments:
                 comma, at_key = comma + scanner.advance(1), True
-            elif character in "{[]},:=":
+            elif not is_scalar:
                 sink(comma + scanner.advance(1).replace("=", ":"))
                 if character in _CLOSERS:
                     closers.append(_CLOSERS[character])
@@ -183,7 +188,9 @@ class JsonReader:
     def _copy_raw_string(self, sink: Sink, *, exact: bool) -> Reading[None]:
         """Copy a string up to its raw quote, unless that quote belongs to an example of a call within the string."""
         scanner, (start, end) = self._scanner, self._block
-        nesting, guessed = Nesting(scanner, start, end, [end]), False
+        nesting = Nesting(scanner, start, end, [end])
+        guessed = False
+        passed_block_end = False
 
         def write(text: str) -> None:
             sink(_escape(scanner.symbols.spell(text)))
@@ -200,7 +207,11 @@ class JsonReader:
                         raise DoubtfulCallError
                     return
                 guessed |= spare is Search.UNDECIDED
+            passed_block_end |= yield from scanner.at(end)
             yield from nesting.step(write)
+        if passed_block_end and not scanner.cut_short:  # The model has left out the closing quote, or misspelt it.
+            sink('"')
+            raise DoubtfulCallError
 
     def _read_escape(self, quote: str) -> Reading[str]:
         """Return the JSON for the escape whose backslash was just consumed."""
@@ -221,9 +232,6 @@ class JsonReader:
 class TaggedReader:
     """Reads arguments that are written as one tag for each parameter.
 
-    Nothing in a value is escaped. A value therefore ends only where its closing tag is followed by more markup of the
-    call and closes nothing within the value, or where the model has evidently left that tag out.
-
     Args:
         scanner: The text.
         call_format: A format with `TaggedArguments`.
@@ -234,44 +242,25 @@ class TaggedReader:
     """
 
     def __init__(self, scanner: Scanner, call_format: CallFormat) -> None:
-        tags, pattern, has_token = call_format.arguments, scanner.pattern, scanner.symbols.has_token
+        tags = call_format.arguments
         assert isinstance(tags, TaggedArguments)
-        before_key, after_key = tags.head.split("%s")
-        start, end, tail = call_format.start_marker, call_format.end_marker, call_format.tail
-        next_head = call_format.head.partition("%s")[0]
-        self.start = pattern(before_key)
-        self.imitable = has_token(end) and not has_token(tags.closer)
         self._scanner = scanner
-        self._after_key = pattern(after_key)
-        self._after_string_key = pattern(tags.string_head.partition("%s")[2])
-        self._padded = after_key.endswith("\n")
-        self._closer, self._opener = pattern(tags.closer), pattern(scanner.symbols.encode(tags.opener).rstrip(">"))
-        self._is_token = has_token(tags.closer)
-        # These cannot stand in a value unless it has opened a parameter. Text may hold one closing tag of XML.
-        self._strays = [self._closer, self._opener] if self._is_token else [self._closer * 2]
-        self._strays += [self._after_key[:1] if has_token(after_key) else self._closer[:2]] * self._is_token
-        self._unconfirmed_end = pattern(tags.closer, tail) if self.imitable else ()
-        self._block = pattern(start), pattern(end)
-        # Where the block's end is a token, only that token, another call or the answer's end confirms a call's end.
-        call_ends = [tail + following for following in (end, start, next_head)] if self.imitable else [tail]
-        self._to_key = pattern(tags.tail, before_key)
-        self._final_closers = [self._to_key, *(pattern(tags.tail, text) for text in (*call_ends, end) if text)]
-        unclosed = [pattern(tail, end, start), pattern(tail, call_format.separator or "", next_head)]
-        self._closed_ends, self._unclosed_ends = self._with_padding(self._final_closers), self._with_padding(unclosed)
-        self._early_start = _on_new_line(self.start) if tags.tail.endswith("\n") and not self._is_token else self.start
-        self._exact_end = (scanner.symbols.encode(tags.tail) + ("" if self._is_token else "<"),)
-        self._json = JsonReader(scanner, call_format, self._closed_ends + self._unclosed_ends, python=True)
+        self._finder = ValueEndFinder(scanner, call_format)
+        self._after_key = scanner.pattern(tags.head.partition("%s")[2])
+        self._after_string_key = scanner.pattern(tags.string_head.partition("%s")[2])
+        self._json = JsonReader(scanner, call_format, self._finder.ends, python=True)
+        self.start = self._finder.start
+        self.imitable = self._finder.imitable
 
     def nesting(self) -> Nesting:
         """Return a new count of this format's tags."""
-        opener = self._opener if self._opener[0] in self.start[0] else self.start  # GLM's key has a tag of its own.
-        return Nesting(self._scanner, opener, self._closer, self._final_closers, self._block)
+        return self._finder.nesting()
 
     def at_bare_key(self) -> Reading[bool]:
         """Return whether a key comes next whose opening tag the model left out."""
-        key = yield from self._scanner.look(_TAG_KEY)
+        key = yield from self._scanner.look(TAG_KEY)
         is_closed = bool(key.strip()) and (yield from self._scanner.match(self._after_key, len(key))) is not None
-        return is_closed and self._is_token
+        return is_closed and self._finder.closer_is_token
 
     def copy_arguments(self, arguments: Arguments, *, exact: bool) -> Reading[bool]:
         """Copy the parameters that come next as members of an object, and return whether they were complete.
@@ -285,20 +274,18 @@ class TaggedReader:
         """
         scanner = self._scanner
         while (yield from scanner.accept(self.start)) or (yield from self.at_bare_key()):
-            key = scanner.symbols.spell((yield from scanner.take(_TAG_KEY))).strip().removesuffix("'")
+            yield from scanner.accept(self.start)  # The model may have doubled it.
+            key = scanner.symbols.spell((yield from scanner.take(TAG_KEY))).strip().removesuffix("'")
             types = yield from self._read_head_end(parameter_types(key, arguments.schema))
             if not (yield from self._copy_member(arguments, key, types, exact=exact)):
                 return False
-            yield from scanner.accept(self._closer)
+            yield from scanner.accept(self._finder.closer)
         return not (yield from scanner.accept_cut())
-
-    def _with_padding(self, ends: list[Pattern]) -> list[Pattern]:
-        return [*map(_on_new_line, ends), *ends] if self._padded else ends
 
     def _read_head_end(self, types: frozenset[str]) -> Reading[frozenset[str]]:
         """Consume the rest of a parameter's head, and narrow `types` by it. The schema wins a contradiction."""
         scanner, first = self._scanner, self._after_key[:1]
-        while self._is_token and (yield from scanner.at(first * 2)) and first != ('"',):
+        while self._finder.closer_is_token and (yield from scanner.at(first * 2)) and first != ('"',):
             yield from scanner.accept(first)
         if (yield from scanner.accept(self._after_string_key)):
             types = types & _STRING or types
@@ -306,95 +293,48 @@ class TaggedReader:
             yield from scanner.accept(('"', ">"), first, self._after_key[1:])  # The model left out a part of the head.
         elif self._after_string_key:
             types = types - _STRING or types
-        if self._padded and (yield from scanner.peek()) == "\n":
+        if self._finder.padded and (yield from scanner.peek()) == "\n":
             scanner.advance(1)
         return types
 
     def _copy_member(self, arguments: Arguments, key: str, types: frozenset[str], *, exact: bool) -> Reading[bool]:
-        scanner, sink = self._scanner, arguments.sink
+        """Copy a value together with its key, and return whether it was complete."""
+        scanner = self._scanner
+        finder = self._finder
+        sink = arguments.sink
+        raw = _RawValue(sink, types)
         is_wrapper = not exact and arguments.is_wrapper(key) and (yield from scanner.at(("{",)))
         first = "" if "string" in types else (yield from scanner.skip_whitespace())
-        if "string" not in types and (yield from scanner.at(*self._final_closers)):
-            return True  # Models write an empty tag for an optional number that they do not want to give.
+        is_nested = is_wrapper or first in _CLOSERS
+
+        def write(text: str) -> None:
+            if not is_nested:
+                raw.add(scanner.symbols.spell(text))
+
+        value = Value(key, write, arguments.schema, arguments.keys, may_be_string="string" in types and not is_nested)
+        if "string" not in types:
+            is_empty = (yield from finder.accept_closing_tags(value)) or (yield from finder.at_closed_end())
+            if is_empty:
+                return True  # Models write an empty tag for an optional number that they do not want to give.
         if is_wrapper:
             complete = yield from self._json.copy_arguments(arguments, exact=False)
         else:
             arguments.add_key(key)
             sink(f"{', ' if len(arguments.keys) > 1 else ''}{_quote(key)}: ")
-            complete = first in _CLOSERS and (yield from self._json.copy_value(sink))
-        copy_text = self._copy_exact_text if exact else self._copy_text
-        if is_wrapper or first in _CLOSERS:
-            # Text after the value is passed on, since invalid JSON tells the model more than a silent loss.
-            is_certain = yield from copy_text(
-                lambda text: sink("".join(scanner.symbols.spell(text).split())), arguments
-            )
+            complete = is_nested and (yield from self._json.copy_value(sink))
+        is_certain = yield from finder.copy_exact(value) if exact else finder.copy(value)
+        if not scanner.unread and scanner.cut_short:
+            complete = False
+        elif is_nested:
+            is_certain = is_certain and value.is_blank  # Text after the JSON must not be lost silently.
         else:
-            value = _RawValue(sink, types)
-            is_certain = yield from copy_text(lambda text: value.add(scanner.symbols.spell(text)), arguments)
-            value.end(complete=(complete := bool(scanner.unread)))
+            # A value that has swallowed its markup is closed even at the turn's end, so that it can be retracted.
+            complete = bool(scanner.unread) or not is_certain
+        if not is_nested:
+            raw.end(complete=complete)
         if complete and not is_certain:
             raise DoubtfulCallError
         return complete
-
-    def _copy_text(self, sink: Sink, arguments: Arguments) -> Reading[bool]:
-        """Copy up to the value's end, and return whether that end is certain."""
-        scanner, nesting = self._scanner, self.nesting()
-        stops = [*self._closed_ends, *self._unclosed_ends, self._early_start, *nesting.tags, *self._strays]
-        guessed = is_stray = may_have_ended = False
-        while (yield from scanner.copy_until(stops, sink)):
-            spare = yield from self._search_at_end(nesting, arguments)
-            if spare is Search.NOT_FOUND:
-                break
-            guessed |= spare is Search.UNDECIDED
-            if spare is None and not (nesting.depth or nesting.blocks):
-                is_stray |= (yield from scanner.at(*self._strays)) and not (yield from nesting.at_opener())
-                may_have_ended |= yield from scanner.at(self._unconfirmed_end)
-            yield from nesting.step(sink)
-        # A tag or block that is still open may be that of a later parameter or call, which the value has swallowed.
-        swallowed_parameter = nesting.depth and (guessed or self._is_token)
-        swallowed_call = nesting.blocks and (nesting.depth or may_have_ended)
-        return not (is_stray or swallowed_parameter or swallowed_call)
-
-    def _search_at_end(self, nesting: Nesting, arguments: Arguments) -> Reading[Search | None]:
-        """Return whether the value's own closing tag is still to come, or None if no value could end here."""
-        scanner = self._scanner
-        if (yield from scanner.at(*self._closed_ends)):
-            if not nesting.depth:
-                return Search.NOT_FOUND
-            key = yield from self._key_after(self._to_key, int(scanner.unread[0] == "\n"))
-            if key is not None and not _is_due(key, arguments) and arguments.schema.get("properties"):
-                return Search.UNDECIDED  # Searching at each element would keep an XML file from streaming.
-        elif not (yield from scanner.at(*self._unclosed_ends)):
-            key = yield from self._key_after(self._early_start)
-            if key is None and (yield from nesting.at_opener(or_mention=False)):
-                key = yield from self._key_after(self.start)
-            if not _is_due(key, arguments):
-                return None
-        return (yield from nesting.find_spare_closer())
-
-    def _key_after(self, words: Pattern, start: int = 0) -> Reading[str | None]:
-        end = yield from self._scanner.match(words, start)
-        return None if end is None else (yield from self._scanner.look(_TAG_KEY, end))
-
-    def _copy_exact_text(self, sink: Sink, _arguments: Arguments) -> Reading[bool]:
-        """Copy up to the place where the grammar has ended the value (see `argument_grammar._string_regex`)."""
-        scanner, is_open, last = self._scanner, False, "\n"
-
-        def follow(text: str) -> None:
-            nonlocal last
-            last = text.rstrip(" \t")[-1:] or last
-            sink(text)
-
-        nesting = Nesting(scanner, self._opener, self._closer, ())
-        while (yield from scanner.copy_until([self._exact_end, *nesting.tags], follow)):
-            if not is_open and (yield from scanner.at(self._exact_end)):
-                break
-            if (yield from scanner.at(self._closer)):
-                is_open = False
-            elif last in "\n>" and not self._is_token and (yield from nesting.at_opener(or_mention=False)):
-                is_open = True
-            follow(scanner.advance(1))
-        return True
 
 
 class _RawValue:
@@ -439,11 +379,6 @@ def is_json(text: str) -> bool:
     return True
 
 
-def _is_due(key: str | None, arguments: Arguments) -> bool:
-    """Return whether the tool declares a parameter that the call still lacks."""
-    return key is not None and key not in arguments.keys and bool(declarations(key, arguments.schema))
-
-
 def _decoded(key: str) -> str:
     """Return the text of a key in JSON, so that an escape cannot hide its repetition."""
     with suppress(ValueError):
@@ -471,10 +406,6 @@ def _literal(text: str, types: frozenset[str]) -> str | None:
         return literal if literal and type_of(from_json(literal, allow_inf_nan=False)) in types else None
     except ValueError:
         return None
-
-
-def _on_new_line(words: Pattern) -> Pattern:
-    return ("\n" + words[0], *words[1:])
 
 
 def _scalar(word: str) -> str | None:

@@ -65,6 +65,7 @@ class CallReader:
         scanner: The text.
         listener: Receives the calls.
         trial: Whether the text may be a quotation. No slips are then forgiven, and no text after the run is read.
+        is_reasoning: Whether the text is reasoning, which no grammar shapes.
 
     Attributes:
         start: The start marker.
@@ -74,7 +75,15 @@ class CallReader:
         follows_grammar: Whether a grammar, if there is one, has begun the content at the same place as the parser.
     """
 
-    def __init__(self, plan: OutputPlan, scanner: Scanner, listener: CallListener, *, trial: bool = False) -> None:
+    def __init__(
+        self,
+        plan: OutputPlan,
+        scanner: Scanner,
+        listener: CallListener,
+        *,
+        trial: bool = False,
+        is_reasoning: bool = False,
+    ) -> None:
         self._plan, self._scanner, self._listener, self._trial = plan, scanner, listener, trial
         self._format = spelling = plan.call_format
         self.start, self._end = scanner.pattern(spelling.start_marker), scanner.pattern(spelling.end_marker)
@@ -87,6 +96,7 @@ class CallReader:
         self._tagged = TaggedReader(scanner, spelling) if isinstance(spelling.arguments, TaggedArguments) else None
         self._start_is_token = scanner.symbols.has_token(spelling.start_marker)
         self.head_is_token = bool(self.head_start) and scanner.symbols.has_token(spelling.head.partition("%s")[0])
+        self._has_grammar = plan.needs_grammar and not is_reasoning
         self._trusts_heads = True
         self._exact = False  # whether a grammar has shaped the current block
         self._name: str | None = None  # of the call that is being read, until it is reported
@@ -154,10 +164,11 @@ class CallReader:
         begins_json = bare and self.follows_grammar and (yield from scanner.at((BARE_CALL,)))
         while True:
             marked = yield from scanner.accept(self.start)
+            yield from scanner.accept(self.start)  # The model may have doubled it.
             has_head = headed and self._trusts_heads and not marked and (yield from scanner.accept(self.head_start))
             if not (marked or has_head or bare):
                 return
-            self._exact = plan.fully_constrained or (plan.needs_grammar and (marked or begins_json))
+            self._exact = plan.fully_constrained or (self._has_grammar and (marked or begins_json))
             self._announce(self._start_is_token if marked else has_head and self.head_is_token)
             yield from self._read_block(marked or (has_head and self.head_is_token), has_head)
             is_ended = not self._end
@@ -165,7 +176,7 @@ class CallReader:
                 self.after_block = is_ended = True
             self.after_block, self.is_enclosed, begins_json = True, marked and is_ended, False
             # A grammar may have ended a value early, so the plain text that follows may be the rest of that value.
-            self._trusts_heads = self.head_is_token or not plan.needs_grammar
+            self._trusts_heads = self.head_is_token or not self._has_grammar
             yield from scanner.skip_whitespace()
             self.after_block = False
             yield from scanner.accept_cut()
@@ -414,7 +425,7 @@ class CallReader:
         # A grammar leaves nothing to correct in JSON, but only the schema gives the values in tags their types.
         schema = {} if tool is None or (is_shaped and not self._tagged) else tool.schema
         self._call = Arguments(self._listener.arguments, schema)
-        if tool is not None and tool.strict and not is_shaped:
+        if tool is not None and tool.strict and not (is_shaped or self._trial):
             raise DoubtfulCallError  # The model has evaded the grammar, so nothing vouches for the schema.
         return self._call
 

@@ -51,12 +51,13 @@ class ContentReader:
     Attributes:
         calls: Reads the calls that count.
         quoted_until: The position up to which a quotation that began in the reasoning may reach.
+        needs_both_markers: Whether a call on trial needs its start and end marker even outside a quotation.
     """
 
     def __init__(
         self, plan: OutputPlan, scanner: Scanner, sink: Sink, listener: CallListener, *, is_reasoning: bool = False
     ) -> None:
-        self.calls = CallReader(plan, scanner, listener)
+        self.calls = CallReader(plan, scanner, listener, is_reasoning=is_reasoning)
         self._plan, self._scanner, self._sink, self._is_reasoning = plan, scanner, sink, is_reasoning
         self._may_call = bool(plan.tools) or plan.exclusive
         self._quotation = Quotation(plan.open_quotation)
@@ -66,6 +67,7 @@ class ContentReader:
         is_imitable = self.calls.head_start and not self.calls.head_is_token and scanner.symbols.has_token(start)
         self._spelt_start: Pattern = (start,) if is_imitable else ()
         self._headed = True
+        self.needs_both_markers = False
         self._tried_until = self.quoted_until = 0
 
     def read(self, *stops: Pattern) -> Reading[None]:
@@ -168,7 +170,7 @@ class ContentReader:
     def _read_on_trial(self) -> Reading[bool]:
         """Return whether whole calls come next. In a quotation they need both markers, since a fragment lacks one."""
         trial, is_quoted = _Trial(), self._is_quoted()
-        reader = CallReader(self._plan, self._scanner, trial, trial=True)
+        reader = CallReader(self._plan, self._scanner, trial, trial=True, is_reasoning=self._is_reasoning)
         try:
             yield from reader.read_blocks(headed=self._headed)
         except DoubtfulCallError:
@@ -180,4 +182,6 @@ class ContentReader:
             yield from self._take_markup()
             yield from self._scanner.skip_whitespace()
         self._tried_until = self._scanner.position  # Trying each opener within a fragment would take quadratic time.
-        return trial.complete and (reader.is_enclosed or not is_quoted)
+        if is_quoted or self.needs_both_markers:
+            return trial.complete and reader.is_enclosed
+        return trial.complete

@@ -1,4 +1,4 @@
-"""Find the end of a value that has no escapes, and that may contain the markup of its own format.
+"""Count the tags in a value that has no escapes, and that may contain the markup of its own format.
 
 A value may be an XML file, or notes with an example of a call. Its nested tags are therefore counted. Where markup
 could either end the value or belong to it, a bounded lookahead searches for the closing tag that would be left over

@@ -116,25 +116,36 @@ class OutputParser:
             yield from self._content.read(*stops)
 
     def _read_reasoning(self, markers: ReasoningFormat) -> Reading[None]:
-        """Read reasoning and its end. If the model ends its turn instead, the calls that it has just written count."""
-        scanner, plan, end = self._scanner, self._plan, self._scanner.pattern(markers.end)
+        """Read reasoning and its end. If the model ends its turn without an answer, the calls at that end count."""
+        scanner = self._scanner
+        end = scanner.pattern(markers.end)
         self._thought = self._thought or Quotation()
         yield from scanner.copy(_NEWLINES, discard)
-        if plan.tools and not plan.needs_grammar:
-            inner = Scanner(self._symbols)
-            steps = ContentReader(plan, inner, self._answer.reasoning, self._answer, is_reasoning=True).read()
-
-            def feed(text: str) -> None:
-                inner.feed(text)
-                next(steps, None)
-
-            yield from self._copy_thought([end], feed, trim=True)
-            inner.close(cut_short=bool(scanner.unread) or scanner.cut_short)
-            feed("")
+        if self._plan.tools and not self._plan.fully_constrained:
+            yield from self._read_reasoning_with_calls(end)
         else:
             yield from self._copy_thought([end], self._answer.reasoning, trim=True)
-        yield from scanner.accept(end)
+            yield from scanner.accept(end)
         yield from scanner.copy(_NEWLINES, discard)
+
+    def _read_reasoning_with_calls(self, end: Pattern) -> Reading[None]:
+        """Read reasoning through a scanner of its own, so that a drafted call cannot swallow the reasoning's end."""
+        scanner = self._scanner
+        inner = Scanner(self._symbols)
+        reader = ContentReader(self._plan, inner, self._answer.reasoning, self._answer, is_reasoning=True)
+        steps = reader.read()
+
+        def feed(text: str) -> None:
+            inner.feed(text)
+            next(steps, None)
+
+        yield from self._copy_thought([end], feed, trim=True)
+        # The model or a thinking budget may close the reasoning in the middle of a draft.
+        reader.needs_both_markers = yield from scanner.accept(end)
+        with scanner.lookahead():
+            has_answer = bool((yield from scanner.skip_whitespace()))
+        inner.close(cut_short=has_answer or scanner.cut_short)
+        feed("")
 
     def _copy_thought(self, ends: list[Pattern], sink: Sink, *, trim: bool = False) -> Reading[None]:
         """Copy up to the end of the reasoning. A grammar that dictates the answer takes no end for a quotation."""

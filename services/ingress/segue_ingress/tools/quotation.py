@@ -12,14 +12,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from segue_ingress.tools.scanner import Pattern, Reading, Scanner, Sink, discard
-from segue_ingress.tools.symbols import MARKERS
+from segue_ingress.tools.symbols import ANY_MARKER, MARKERS
 
 _PIECES = re.compile(r"`+|\n|[^`\n]+")
 _FENCE_LINE = re.compile(r"([ \t>]*(?:[-*+] +|\d+[.)] +)?)(`{3,}(?=[^`]*$)|~{3,})(.*)", re.DOTALL)
 _FENCE_AFTER_PROSE = re.compile(r"(?<!`)()(`{3,})([^\s`]*)\s*$")
 _BLOCK_START = re.compile(r"\s*(?:[-*+]|#+|\d+[.)]) [^`]*")
 _LINE = re.compile(rf"[{MARKERS}]?[^\n{MARKERS}]{{0,256}}\n?")
-_MARKER = re.compile(f"[{MARKERS}]")
 _BACKTICKS = re.compile("`{0,256}")
 _KEPT_LINE_CHARACTERS = 128  # at each end of a line
 
@@ -136,7 +135,7 @@ class Quotation:
                 ahead.feed("\n")
                 return scanner.cut_short or not all(fence.depth for fence in ahead._fences)
             ahead.feed(line)
-            if _MARKER.match(scanner.unread):
+            if ANY_MARKER.match(scanner.unread):
                 ahead._reach_marker()
         return True
 

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from functools import cache
 from typing import TypeVar
 
-from segue_ingress.tools.symbols import MARKERS, SKIPPED, Symbols
+from segue_ingress.tools.symbols import ANY_MARKER, MARKERS, SKIPPED, Symbols
 
 T = TypeVar("T")
 Reading = Generator[None, None, T]
@@ -26,10 +26,9 @@ _MAX_LOOKAHEAD = 1 << 14  # characters that are held back to decide where a valu
 _LOOKAHEAD_BUDGET = 1 << 18  # for all lookaheads of an answer
 _WINDOW = 512  # Consuming text copies the rest of `unread`, so longer texts wait in a queue.
 _MAX_GAP = 64
-_GAP = re.compile(rf"[\s{SKIPPED}]{{0,{_MAX_GAP}}}")
+GAP = re.compile(rf"[\s{SKIPPED}]{{0,{_MAX_GAP}}}")  # what may stand between the words of a pattern
 _QUOTE = re.compile("[\"']?")
 _WORD = re.compile(rf'<?[^\s<>"{MARKERS}]+>?|\S')
-_MARKER = re.compile(f"[{MARKERS}]")
 # Text that ends this many characters into a pattern is taken for the pattern, so that cut markup does not leak.
 _MIN_PARTIAL_MATCH = 6
 
@@ -124,7 +123,7 @@ class Scanner:
 
     def skip_whitespace(self) -> Reading[str]:
         """Consume whitespace, and return the character after it as `peek` does."""
-        yield from self.take(_GAP)
+        yield from self.take(GAP)
         return (yield from self.peek())
 
     def accept_cut(self) -> Reading[bool]:
@@ -141,7 +140,7 @@ class Scanner:
         position = start
         for index, word in enumerate(words):
             if index:
-                position += len((yield from self.look(_GAP, position)))
+                position += len((yield from self.look(GAP, position)))
             if word == '"':
                 position += len((yield from self.look(_QUOTE, position)))
                 continue
@@ -164,7 +163,7 @@ class Scanner:
     def accept(self, *patterns: Pattern) -> Reading[bool]:
         """Consume whitespace and the first of the non-empty `patterns` that comes next. Otherwise consume nothing."""
         for words in filter(None, patterns):
-            if (end := (yield from self.match(words, len((yield from self.look(_GAP)))))) is not None:
+            if (end := (yield from self.match(words, len((yield from self.look(GAP)))))) is not None:
                 self.advance(end)
                 return True
         return False
@@ -230,7 +229,7 @@ def _windows(text: str) -> list[str]:
 
 
 def _is_distinct(text: str) -> bool:
-    return len(text) >= _MIN_PARTIAL_MATCH or _MARKER.search(text) is not None
+    return len(text) >= _MIN_PARTIAL_MATCH or ANY_MARKER.search(text) is not None
 
 
 @cache

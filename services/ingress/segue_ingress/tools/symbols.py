@@ -13,10 +13,10 @@ MARKERS = "\ud800-\udbff"
 """The range of the symbols for the markers of calls and reasoning, for use in a character class."""
 SKIPPED = "\udc00-\udfff"
 """The range of the symbols for other special tokens. Only arguments keep them."""
+ANY_MARKER = re.compile(f"[{MARKERS}]")
 
 _MAX_SKIPPED = 0x400
 _SYMBOL = re.compile(f"[{MARKERS}{SKIPPED}]")
-_MARKER = re.compile(f"[{MARKERS}]")
 _SKIPPED = re.compile(f"[{SKIPPED}]")
 
 
@@ -36,7 +36,9 @@ class Symbols:
         self._skipped: dict[str, str] = {}
         self._spellings = {ord(symbol): marker for marker, symbol in self._markers.items()}
         parts = [symbol for marker, symbol in self._markers.items() if marker[0] not in "<["]
-        self.markup = re.compile("|".join([*(rf"</?{part}(?:[^<>\n]{{0,256}}>)?" for part in parts), _MARKER.pattern]))
+        self.markup = re.compile(
+            "|".join([*(rf"</?{part}(?:[^<>\n]{{0,256}}>)?" for part in parts), ANY_MARKER.pattern])
+        )
         self.markup_starts = [*self._markers.values(), *(bracket + part for part in parts for bracket in ("<", "</"))]
 
     def of_token(self, spelling: str) -> str:

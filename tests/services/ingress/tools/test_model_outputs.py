@@ -1,7 +1,8 @@
 """Through the HTTP API, each family's raw output becomes the right reasoning, content and calls.
 
 The cases in `outputs.jsonl` are written after the public bug reports that they name as their source. A case's
-`plain_text` lists the parts of its output that the model spells with plain tokens.
+`plain_text` lists the parts of its output that the model spells with plain tokens. `refused` marks an output that
+has another reading than the `expected` one, so that no client may run it.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import pytest
 from tests.services.ingress.anthropic.test_routes import create as create_message
 from tests.services.ingress.support.fakes import generates
 from tests.services.ingress.support.harness import Harness, parse_events, running, streamed_text
+from tests.services.ingress.support.parsing import is_json
 from tests.services.ingress.support.real_templates import FAMILIES
 
 CASES = [json.loads(line) for line in (Path(__file__).parent / "outputs.jsonl").read_text("utf-8").splitlines()]
@@ -39,12 +41,20 @@ async def test_reported_output_is_parsed(tmp_path: Path, case: dict[str, Any]) -
     async with answering(tmp_path, case["family"], case["output"], case.get("plain_text", ())) as harness:
         (choice,) = (await harness.chat(**fields)).json()["choices"]
         events = parse_events((await harness.chat(**fields, stream=True)).text)[:-1]
+        refusals = harness.metric("tool_calls_refused_total")
     message = choice["message"]
     calls = [call["function"] for call in message.get("tool_calls") or ()]
-    assert [call | {"arguments": json.loads(call["arguments"])} for call in calls] == expected["calls"]
+    if case.get("refused"):
+        (call,) = calls
+        assert not is_json(call["arguments"])
+        finish_reason = "length"
+    else:
+        assert [call | {"arguments": json.loads(call["arguments"])} for call in calls] == expected["calls"]
+        finish_reason = "tool_calls" if calls else "stop"
+    assert refusals == (2 if case.get("refused") else 0)  # The case is sent whole and streamed.
     assert (message.get("reasoning") or "").strip() == (expected["reasoning"] or "")
     assert (message["content"] or "") == streamed_text(events) == expected["content"]
-    assert choice["finish_reason"] == events[-1]["choices"][0]["finish_reason"] == ("tool_calls" if calls else "stop")
+    assert choice["finish_reason"] == events[-1]["choices"][0]["finish_reason"] == finish_reason
     pieces = [call["function"] for event in events for call in event["choices"][0]["delta"].get("tool_calls", ())]
     assert "".join(piece["arguments"] for piece in pieces) == "".join(call["arguments"] for call in calls)
 
