@@ -82,6 +82,18 @@ async def test_an_xml_file_arrives_whole(cluster: ScriptedCluster, agent: Agent,
 
 
 @each_agent
+async def test_a_doubled_closing_tag_does_not_reach_the_file(
+    cluster: ScriptedCluster, agent: Agent, tmp_path: Path
+) -> None:
+    file = tmp_path / "one.py"
+    write, done = write_steps(agent, file, "print(1)\n")
+    doubled = replace(write, answer=write.answer.replace("</function>", "</function>\n</function>"))
+    assert doubled != write
+    output, steps = await run_task(cluster, agent, tmp_path, doubled, done)
+    assert (DONE in output, steps, file.read_text()) == (True, 2, "print(1)\n")
+
+
+@each_agent
 async def test_a_doubtful_call_does_not_run_and_the_agent_carries_on(
     cluster: ScriptedCluster, agent: Agent, tmp_path: Path
 ) -> None:

@@ -273,11 +273,12 @@ class TaggedReader:
             DoubtfulCallError: If a key is repeated, or the end of a value is uncertain.
         """
         scanner = self._scanner
+        is_indented = scanner.follows_space
         while (yield from scanner.accept(self.start)) or (yield from self.at_bare_key()):
             yield from scanner.accept(self.start)  # The model may have doubled it.
             key = scanner.symbols.spell((yield from scanner.take(TAG_KEY))).strip().removesuffix("'")
             types = yield from self._read_head_end(parameter_types(key, arguments.schema))
-            if not (yield from self._copy_member(arguments, key, types, exact=exact)):
+            if not (yield from self._copy_member(arguments, key, types, exact=exact, is_indented=is_indented)):
                 return False
             yield from scanner.accept(self._finder.closer)
         return not (yield from scanner.accept_cut())
@@ -297,7 +298,9 @@ class TaggedReader:
             scanner.advance(1)
         return types
 
-    def _copy_member(self, arguments: Arguments, key: str, types: frozenset[str], *, exact: bool) -> Reading[bool]:
+    def _copy_member(
+        self, arguments: Arguments, key: str, types: frozenset[str], *, exact: bool, is_indented: bool
+    ) -> Reading[bool]:
         """Copy a value together with its key, and return whether it was complete."""
         scanner = self._scanner
         finder = self._finder
@@ -311,7 +314,14 @@ class TaggedReader:
             if not is_nested:
                 raw.add(scanner.symbols.spell(text))
 
-        value = Value(key, write, arguments.schema, arguments.keys, may_be_string="string" in types and not is_nested)
+        value = Value(
+            key,
+            write,
+            arguments.schema,
+            arguments.keys,
+            may_be_string="string" in types and not is_nested,
+            has_indented_opener=is_indented,
+        )
         if "string" not in types:
             is_empty = (yield from finder.accept_closing_tags(value)) or (yield from finder.at_closed_end())
             if is_empty:

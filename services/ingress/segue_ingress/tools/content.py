@@ -51,7 +51,7 @@ class ContentReader:
     Attributes:
         calls: Reads the calls that count.
         quoted_until: The position up to which a quotation that began in the reasoning may reach.
-        needs_both_markers: Whether a call on trial needs its start and end marker even outside a quotation.
+        may_be_interrupted: Whether the end of the text may have cut off the end of a call or of a quotation.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class ContentReader:
         is_imitable = self.calls.head_start and not self.calls.head_is_token and scanner.symbols.has_token(start)
         self._spelt_start: Pattern = (start,) if is_imitable else ()
         self._headed = True
-        self.needs_both_markers = False
+        self.may_be_interrupted = False
         self._tried_until = self.quoted_until = 0
 
     def read(self, *stops: Pattern) -> Reading[None]:
@@ -182,6 +182,6 @@ class ContentReader:
             yield from self._take_markup()
             yield from self._scanner.skip_whitespace()
         self._tried_until = self._scanner.position  # Trying each opener within a fragment would take quadratic time.
-        if is_quoted or self.needs_both_markers:
-            return trial.complete and reader.is_enclosed
-        return trial.complete
+        if self.may_be_interrupted:
+            return trial.complete and reader.is_enclosed and not is_quoted
+        return trial.complete and (reader.is_enclosed or not is_quoted)

@@ -141,7 +141,7 @@ class OutputParser:
 
         yield from self._copy_thought([end], feed, trim=True)
         # The model or a thinking budget may close the reasoning in the middle of a draft.
-        reader.needs_both_markers = yield from scanner.accept(end)
+        reader.may_be_interrupted = yield from scanner.accept(end)
         with scanner.lookahead():
             has_answer = bool((yield from scanner.skip_whitespace()))
         inner.close(cut_short=has_answer or scanner.cut_short)

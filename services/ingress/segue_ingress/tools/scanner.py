@@ -91,6 +91,12 @@ class Scanner:
         self._queue.extendleft(reversed(_windows(text[_WINDOW:])))
 
     @property
+    def follows_space(self) -> bool:
+        """Whether the last character that was consumed since `mark` is a space or a tab."""
+        last_piece = next(filter(None, reversed(self._consumed)), "")
+        return last_piece.endswith((" ", "\t"))
+
+    @property
     def may_look_ahead(self) -> bool:
         """Whether the answer's budget for lookaheads has not run out."""
         return self._budget > 0

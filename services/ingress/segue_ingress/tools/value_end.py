@@ -20,7 +20,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from segue_ingress.tools.formats import CallFormat, TaggedArguments
-from segue_ingress.tools.nesting import TAG_END, Nesting, Search
+from segue_ingress.tools.nesting import Nesting, Search
 from segue_ingress.tools.scanner import GAP, Pattern, Reading, Scanner, Sink
 from segue_ingress.tools.symbols import MARKERS
 from segue_ingress.tools.value_types import Schema, alternatives, declarations
@@ -29,8 +29,9 @@ TAG_KEY = re.compile(rf'[^<>"\n{MARKERS}]{{0,256}}')
 """Matches a parameter's name within its tag."""
 
 _MAX_SURPLUS_TAGS = 16
+_KEPT_LINE_CHARACTERS = 64
 _TAG_OR_TOKEN = re.compile(rf"(?:[{MARKERS}]|<[^<>\n]{{0,64}}>?)?")
-_CLOSING_TAG = re.compile(r"</([^<>]{0,64})>\Z")
+_CLOSING_TAG = re.compile(r"</[^<>]{0,64}>\Z")
 _INDENTATION = re.compile(r"\n[ \t]+\Z")
 
 
@@ -44,8 +45,11 @@ class Value:
         schema: The tool's schema.
         given_keys: The keys of the call so far.
         may_be_string: Whether the schema allows a string. Otherwise whitespace around the value means nothing.
+        has_indented_opener: Whether the model has indented the call's first parameter, and so may indent other markup.
         is_blank: Whether the text so far is only whitespace.
         may_have_ended: Whether the text has passed a closing tag that may have been the value's own.
+        keeps_closing_tags: Whether tags that looked surplus have turned out to close elements of the value.
+        last_line: The end of the text's last line so far.
     """
 
     key: str
@@ -53,14 +57,18 @@ class Value:
     schema: Schema
     given_keys: Collection[str]
     may_be_string: bool
+    has_indented_opener: bool
     is_blank: bool = True
     may_have_ended: bool = False
+    keeps_closing_tags: bool = False
+    last_line: str = ""
     _pieces: list[str] = field(default_factory=list)
     _last_character: str = "\n"  # apart from spaces and tabs
 
     def add(self, text: str) -> None:
         """Append non-empty text, and pass it to the sink."""
         self._pieces.append(text)
+        self.last_line = (self.last_line + text).rpartition("\n")[2][-_KEPT_LINE_CHARACTERS:]
         self._last_character = text.rstrip(" \t")[-1:] or self._last_character
         self.is_blank = self.is_blank and text.isspace()
         self.sink(text)
@@ -71,9 +79,9 @@ class Value:
 
     @property
     def ends_in_indentation(self) -> bool:
-        """Whether the value may be a string, and its last line so far consists of spaces or tabs."""
-        ends_in_space = bool(self._pieces) and self._pieces[-1].endswith((" ", "\t"))
-        return self.may_be_string and ends_in_space and self._last_character == "\n"
+        """Whether the last line so far consists of spaces or tabs that belong to a string, and not to the markup."""
+        is_indentation = bool(self.last_line) and self._last_character == "\n"
+        return is_indentation and self.may_be_string and not self.has_indented_opener
 
     @property
     def ends_line_or_tag(self) -> bool:
@@ -179,7 +187,7 @@ class ValueEndFinder:
                 guessed = True
             if spare is None and is_markup and (yield from scanner.at(*self._strays)):
                 has_stray |= not (yield from nesting.at_opener())
-            if not is_open and (yield from scanner.at(self.closer)):
+            if not nesting.blocks and (yield from scanner.at(self.closer)):
                 value.may_have_ended = True
             elif (yield from scanner.at(self._quoted_start)):
                 value.may_have_ended = False  # A real call would begin with the marker's token.
@@ -220,21 +228,27 @@ class ValueEndFinder:
         """Consume a value's closing tag and any surplus ones, if a missing parameter or the call's end follows them."""
         scanner = self._scanner
         position = yield from self._closer_end()
-        if position is None:
+        if position is None or value.keeps_closing_tags:
             return False
-        for _ in range(_MAX_SURPLUS_TAGS + 1):
+        surplus: list[str] = []
+        while True:
             gap = yield from scanner.look(GAP, position)
             position += len(gap)
             if (yield from self._call_continues(value, position)):
-                scanner.advance(position)
-                return True
+                break
             tag = yield from scanner.look(_TAG_OR_TOKEN, position)
-            if _INDENTATION.search(gap) or not _CLOSING_TAG.match(scanner.symbols.spell(tag)):
+            is_closing_tag = _CLOSING_TAG.match(scanner.symbols.spell(tag))
+            if not is_closing_tag or _INDENTATION.search(gap) or len(surplus) == _MAX_SURPLUS_TAGS:
                 return False
             if self._lacks_padding() and gap and tag == self._tags.closer:
                 return False  # This tag stands where the format puts the closing tag, and the first one does not.
+            surplus.append(tag)
             position += len(tag)
-        return False
+        if not self.closer_is_token and any(_count_open(value.text, tag) > 0 for tag in surplus):
+            value.keeps_closing_tags = True  # Counting again at each later tag would take quadratic time.
+            return False
+        scanner.advance(position)
+        return True
 
     def _call_continues(self, value: Value, position: int) -> Reading[bool]:
         """Return whether the call's end or a missing parameter begins at a position of the unread text."""
@@ -264,7 +278,9 @@ class ValueEndFinder:
             # The value may be a fragment of XML that reaches from one element into the next.
             if self._at_indented_tag(value):
                 return None
-            if value.is_blank or _INDENTATION.search(gap):
+            begins_with_closer = value.is_blank and not self._at_line_break()
+            opener_is_text = _INDENTATION.search(gap) and not value.has_indented_opener
+            if begins_with_closer or opener_is_text:
                 return Search.UNDECIDED
         return Search.NOT_FOUND
 
@@ -277,7 +293,8 @@ class ValueEndFinder:
             return Search.UNDECIDED  # The model may have doubled the value's opening tag.
         if value.is_missing(key) and (begins_line or (yield from nesting.at_opener(or_mention=False))):
             return (yield from nesting.find_spare_closer())
-        if begins_line and (value.may_have_ended or value.any_key_may_follow):
+        may_follow_closer = value.may_have_ended or "</" in value.last_line
+        if begins_line and (may_follow_closer or value.any_key_may_follow):
             return Search.UNDECIDED  # This may be a parameter that the tool does not declare.
         return None
 
@@ -289,11 +306,10 @@ class ValueEndFinder:
         text = text.rstrip()
         if self._tags.closer in text:
             return True
+        last_tag = _CLOSING_TAG.search(text)
+        if last_tag and _count_open(text, last_tag[0]) == 0:
+            return False
         last_line = text.rpartition("\n")[2]
-        if self.padded and last_line.startswith((" ", "\t")) and _CLOSING_TAG.match(last_line.lstrip()):
-            return False
-        if _ends_with_balanced_tag(text):
-            return False
         return "</" in last_line or last_line.endswith(">") or self._tags.closer.strip("<>") in last_line
 
     def _at_indented_tag(self, value: Value) -> bool:
@@ -320,13 +336,11 @@ class ValueEndFinder:
         return None if end is None else (yield from self._scanner.look(TAG_KEY, end))
 
 
-def _ends_with_balanced_tag(text: str) -> bool:
-    """Return whether a text ends with a closing tag, and opens that element as often as it closes it."""
-    tag = _CLOSING_TAG.search(text)
-    if tag is None:
-        return False
-    openers = re.findall(f"<{re.escape(tag[1])}{TAG_END}", text)
-    return len(openers) == text.count(tag[0])
+def _count_open(text: str, closing_tag: str) -> int:
+    """Return how many more times a text opens the XML element of `closing_tag` than it closes that element."""
+    name = closing_tag.removeprefix("</").removesuffix(">")
+    openers = re.findall(rf"<{re.escape(name)}(?:\s[^<>]*)?(?<!/)>", text)
+    return len(openers) - text.count(closing_tag)
 
 
 def _on_new_line(words: Pattern) -> Pattern:

@@ -120,6 +120,8 @@ def test_surplus_closing_tags_are_markup_whatever_their_names(name: str, gap: st
         "5\n\t</parameter>\n",
         "5\n    </parameter>\n  </function>\n</api>",
         "5\n</parameter>\n  </function>",
+        '<config>\n<parameter\n  name="x">\n5\n</parameter>\n</config>',
+        "<a>\n</parameter>\n</a>",
         "<function>\n<parameter>\n5\n</parameter>\n</function>",
         '5\n  </parameter>\n  <parameter name="rows">\n    6',
         '5</parameter>\n  <parameter name="rows">6</parameter>',
@@ -146,6 +148,8 @@ def test_a_dropped_closing_tag_is_forgiven_if_nothing_resembles_it(name: str, te
         "a\n</parameter>\n</invoke>\n<parameter=undeclared>\nb\n</parameter>\n</function>",
         "a</parameter>\n</parameter>\n</function>",
         "a\n  </parameter>\n</function>",
+        "a\n  </param>\n</function>",
+        "a\n</text>\n<parameter=undeclared>\nb\n</parameter>\n</function>",
         "<parameter>a</parameter>\n</function>",
         "Write <parameter=x> first.\n</parameter>\n</function>\n</function>",
         "a\n" + "</parameter>\n" * 40 + "</function>",
@@ -154,6 +158,23 @@ def test_a_dropped_closing_tag_is_forgiven_if_nothing_resembles_it(name: str, te
 def test_a_value_with_two_possible_ends_fails_closed(rest: str) -> None:
     output = f"<tool_call>\n<function=write>\n<parameter=text>\n{rest}\n</tool_call>"
     assert_fails_closed(plan_of("qwen3_coder"), output)
+
+
+def test_a_value_that_mentions_an_opening_tag_does_not_swallow_the_next_call() -> None:
+    output = spell("minimax_m2", ("write", {"text": 'Use <parameter name="x"> here'}), LS)
+    assert_fails_closed(plan_of("minimax_m2"), output.replace("</invoke>", "", 1))
+
+
+def test_a_model_may_indent_all_of_its_tags() -> None:
+    output = spell("qwen3_coder", ("shell", {"command": "ls", "undeclared": "a"}))
+    indented = re.sub("(?m)^(?=</?parameter)", "  ", output)
+    ((_, arguments),) = parse_tokens(plan_of("qwen3_coder"), indented).decoded_calls
+    assert arguments == {"command": "ls\n  ", "undeclared": "a\n  "}
+
+
+def test_an_undeclared_parameter_may_follow_a_value_that_is_evidently_empty() -> None:
+    call = ("write", {"text": "", "undeclared": "a"})
+    assert parse_tokens(plan_of("qwen3_coder"), spell("qwen3_coder", call)).decoded_calls == [call]
 
 
 @pytest.mark.parametrize("name", BLOCK_FORMATS)
@@ -165,7 +186,7 @@ def test_a_call_counts_if_only_the_end_of_the_reasoning_and_of_the_turn_follow(n
     assert (parsed.reasoning, parsed.content, parsed.decoded_calls) == ("Look first.", "", [LS])
     assert not parse_tokens(plan, output, cut_short=True).calls
     assert parse_tokens(plan, output + "No.") == (thought, "No.", [])
-    for draft in (f"````\n{thought}\n````", f"«{thought}»", f"{thought} No."):
+    for draft in (f"````\n{thought}\n````", f"````\n{thought}", f"«{thought}»", f"{thought} No."):
         assert not parse_tokens(plan, draft + plan.reasoning.end).calls
 
 
