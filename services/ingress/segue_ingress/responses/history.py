@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, groupby, pairwise
+from itertools import accumulate, groupby, pairwise, takewhile
 
 from segue.images import ImageRule
 from segue_ingress.errors import ApiError, abbreviate, bad_request
@@ -30,6 +30,11 @@ class History:
     def ends_in_mid_answer(self) -> bool:
         """Whether the last item is an unfinished assistant message, which is continued as in vLLM."""
         return any(item.get("role") == "assistant" and item["status"] != "completed" for item in self.items[-1:])
+
+    def leading_system_bytes(self) -> int:
+        """Return the size of the text of the leading system items, which no cut drops."""
+        leading = takewhile(lambda item: role_of(item) == "system", self.items)
+        return sum(len(text_of(item).encode()) for item in leading)
 
     def cut_at(self, index: int) -> History:
         """Drop the items before `index`, except leading system items, tools and the user's turn before a tool loop."""

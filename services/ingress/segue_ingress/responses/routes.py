@@ -124,10 +124,11 @@ async def _fit_context(
     if body.truncation != "auto":
         return await tokenize(await offload(partial(body.to_request, history, tools), inline=small)), history, tools
     model = await api.find_model(body.model)
-    max_prompt_tokens = model.max_context - _room_for_answer(body, model)
     bytes_per_token = len(_TYPICAL_TEXT) / len(await model.tokenizer.encode(_TYPICAL_TEXT))
     preamble = await offload(partial(to_json, [body.instructions, tools.functions]), inline=small)
     room_bytes = model.max_context * bytes_per_token - len(preamble)
+    fixed_bytes = len(preamble) + await offload(history.leading_system_bytes, inline=small)
+    max_prompt_tokens = model.max_context - _room_for_answer(body, model, int(fixed_bytes / bytes_per_token))
     cuts = await offload(partial(history.cuts, room_bytes, bytes_per_token, model.tokenizer.image_rule), inline=small)
     best, low, high = None, 0, len(cuts)
     while low < high:  # A binary search for the first cut that fits. Most requests need none, so that is tried first.
@@ -148,10 +149,13 @@ async def _fit_context(
     return best
 
 
-def _room_for_answer(body: ResponsesBody, model: ServedModel) -> int:
-    """Return the tokens that truncation keeps free. An output limit that is huge or absent must not cost every turn."""
-    max_room = model.max_context // 4
-    return min(body.max_output_tokens or max_room, max_room)
+def _room_for_answer(body: ResponsesBody, model: ServedModel, fixed_tokens: int) -> int:
+    """Return the tokens that truncation keeps free, given an estimate for the instructions and tools."""
+    context = model.max_context
+    if body.max_output_tokens:
+        return min(body.max_output_tokens, context // 4)  # A huge limit must not cost every turn.
+    # No cut drops the fixed tokens, so the answer gets a share of the rest. The floor covers too high an estimate.
+    return max((context - fixed_tokens) // 4, context // 32)
 
 
 async def _generate(

@@ -168,6 +168,16 @@ async def test_a_growing_conversation_keeps_room_for_answers_and_is_counted_alik
         items.append({"role": "assistant", "content": "ok"})
 
 
+async def test_long_instructions_do_not_cost_a_short_history(api: Api) -> None:
+    rules = "x" * (CONTEXT * 4 // 5)
+    turns = [{"role": "user", "content": "I am Al."}, {"role": "assistant", "content": "ok"}, USER]
+    in_field = {"instructions": rules, "input": turns}
+    in_message = {"input": [{"role": "developer", "content": rules}, *turns]}
+    for fields in (in_field, in_message):
+        await api.create(**fields, truncation="auto")
+        assert "I am Al." in "".join(api.turns)
+
+
 @pytest.mark.parametrize("response_id", ["resp_" + "0" * 32, "resp_x", "é"])
 async def test_an_unknown_id_is_not_found(api: Api, response_id: str) -> None:
     for method, suffix in (("GET", ""), ("DELETE", ""), ("GET", "/input_items")):

@@ -29,7 +29,7 @@ OTHER_SPELLINGS = {
     "gemma4": "<|channel>thought\nPonder.\n<channel|>",
     "gpt_oss": "<|channel|>analysis<|message|>Ponder.<|end|><|start|>assistant<|channel|>final<|message|>",
 }
-WITHOUT_REASONING = {"llama3", "qwen3_coder", "mimo"}
+WITHOUT_REASONING = {"llama3", "qwen3_coder"}
 
 
 @cache
