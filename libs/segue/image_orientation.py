@@ -6,6 +6,7 @@ import PIL.Image
 from PIL.ExifTags import Base
 from PIL.Image import Transpose
 
+_UPRIGHT = 1
 _MIRRORS = {2: Transpose.FLIP_LEFT_RIGHT, 3: Transpose.ROTATE_180, 4: Transpose.FLIP_TOP_BOTTOM}
 _QUARTER_TURNS = {5: Transpose.TRANSPOSE, 6: Transpose.ROTATE_270, 7: Transpose.TRANSVERSE, 8: Transpose.ROTATE_90}
 
@@ -22,5 +23,12 @@ def upright_size(image: PIL.Image.Image) -> tuple[int, int]:
 
 
 def _orientation(image: PIL.Image.Image) -> int:
-    orientation: int = PIL.Image.Image.getexif(image).get(Base.Orientation, 1)  # PNG's own method always decodes.
+    """Return the EXIF orientation. An image whose metadata cannot be read counts as upright, as in a browser."""
+    try:
+        exif = PIL.Image.Image.getexif(image)  # PNG's own method always decodes.
+        orientation: int = exif.get(Base.Orientation, _UPRIGHT)
+    except MemoryError:  # The ingress must refuse such a file, because the host would read it without a limit.
+        raise
+    except Exception:  # Pillow's parsers raise almost any type.
+        return _UPRIGHT
     return orientation

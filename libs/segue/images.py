@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -22,9 +22,10 @@ from segue.token_ids import TokenIds
 FORMATS = ("PNG", "JPEG", "WEBP", "GIF")
 """The formats that are accepted, by their names in Pillow."""
 MAX_IMAGE_BYTES = 20 << 20
-MAX_PIXELS = 1 << 25
+MAX_PIXELS = 51_200_000
+"""It admits the cameras that are sold as 50 megapixels, whose photos have up to 8,256 by 6,192."""
 MAX_SIDE = 16_384
-MAX_ASPECT_RATIO = 50
+MAX_ASPECT_RATIO = 200  # Qwen's processor refuses more.
 MAX_IMAGES = 100
 """The most images in one prompt."""
 DIGEST_BYTES = 17
@@ -36,7 +37,6 @@ KEEP_IMAGES_INTERVAL_S = 3_600
 _ID_BITS, _SPELLING_IDS = 28, 6
 _FIRST_ID, _LATER_ID = 0x5000_0000, 0x4000_0000
 _RUN = re.compile(rb"[\x50-\x5f][\x40-\x4f]{5,}")  # It is matched against the top byte of each id.
-_LOST = "the bucket has lost these images: "
 
 
 class Image(NamedTuple):
@@ -81,11 +81,11 @@ def find_runs(tokens: TokenIds) -> list[Run]:
     return runs
 
 
-def check_size(width: int, height: int) -> None:
+def check_size(width: int, height: int, max_pixels: int = MAX_PIXELS) -> None:
     """Raise `ValueError` unless an image of this size, in pixels, may be decoded."""
     short, long = sorted((width, height))
-    if width * height > MAX_PIXELS or long > MAX_SIDE:
-        raise ValueError(f"it has {width} by {height} pixels; the limits are {MAX_PIXELS:,}, and {MAX_SIDE:,} a side")
+    if width * height > max_pixels or long > MAX_SIDE:
+        raise ValueError(f"it has {width} by {height} pixels; the limits are {max_pixels:,}, and {MAX_SIDE:,} a side")
     if not short or long > MAX_ASPECT_RATIO * short:
         raise ValueError(f"it has {width} by {height} pixels; the aspect ratio may be at most {MAX_ASPECT_RATIO}")
 
@@ -93,16 +93,6 @@ def check_size(width: int, height: int) -> None:
 def image_key(owner: str, digest: str) -> str:
     """Return the key of the object that holds an image's file, byte for byte."""
     return f"{IMAGES_PREFIX}{owner}/{digest}"
-
-
-def lost_images_message(digests: Iterable[str]) -> str:
-    """Return the error with which a worker ends a request as invalid if images are missing or corrupt."""
-    return _LOST + " ".join(digests)
-
-
-def lost_images(message: str) -> list[str]:
-    """Return the digests in an error that contains a `lost_images_message`, or none for any other error."""
-    return re.findall(rf"\b[0-9a-f]{{{2 * DIGEST_BYTES}}}\b", message.partition(_LOST)[2])
 
 
 class Layout(NamedTuple):
@@ -167,6 +157,13 @@ def _gemma4(width: int, height: int, *, cell: int, max_cells: int) -> Layout:
     """Each square of `cell` pixels is a token, after the image is scaled to the area of `max_cells`."""
     scale = math.sqrt(max_cells * cell**2 / (width * height))
     columns, rows = (int(scale * side / cell) for side in (width, height))
+    # An image that is thinner than a cell becomes a single row or column.
+    if not rows:
+        rows = 1
+        columns = min(width // height, max_cells)
+    elif not columns:
+        columns = 1
+        rows = min(height // width, max_cells)
     return Layout(columns, rows, [("<|image>", 1), ("<|image|>", columns * rows), ("<image|>", 1)])
 
 
@@ -185,7 +182,7 @@ def _smolvlm(width: int, height: int, *, longest_edge: int, tile: int, tile_toke
 
 FAMILIES: Mapping[str, Family] = {
     "qwen": Family(
-        ("qwen3_5", "qwen4"),
+        ("qwen2_5_vl", "qwen3_vl", "qwen3_5", "qwen4"),
         "<|vision_start|><|image_pad|><|vision_end|>",
         _qwen,
         lambda given: {

@@ -9,7 +9,7 @@ from transformers.models.gemma4.image_processing_pil_gemma4 import get_aspect_ra
 from transformers.models.idefics3.image_processing_pil_idefics3 import Idefics3ImageProcessorPil
 from transformers.models.qwen2_vl.image_processing_pil_qwen2_vl import smart_resize
 
-from segue.images import MAX_ASPECT_RATIO, MAX_PIXELS, MAX_SIDE, ImageRule, check_size
+from segue.images import MAX_ASPECT_RATIO, MAX_PIXELS, MAX_SIDE, Image, ImageRule, check_size
 
 
 def sizes(count: int = 300) -> Iterator[tuple[int, int]]:
@@ -24,15 +24,16 @@ def sizes(count: int = 300) -> Iterator[tuple[int, int]]:
 
 
 @pytest.mark.parametrize("max_pixels", [1 << 21, 1 << 24])
-def test_qwen(max_pixels: int) -> None:
-    rule = ImageRule("qwen", {"cell": 32, "min_pixels": 1 << 16, "max_pixels": max_pixels}, "")
-    assert rule.tokens(1920, 1080) == 60 * 34 + 2
+@pytest.mark.parametrize(("cell", "min_pixels"), [(32, 1 << 16), (28, 4 * 28**2)])
+def test_qwen(cell: int, min_pixels: int, max_pixels: int) -> None:
+    rule = ImageRule("qwen", {"cell": cell, "min_pixels": min_pixels, "max_pixels": max_pixels}, "")
     for width, height in sizes():
         columns, rows, _ = rule.layout(width, height)
-        assert (32 * rows, 32 * columns) == smart_resize(height, width, 32, 1 << 16, max_pixels)
+        assert (cell * rows, cell * columns) == smart_resize(height, width, cell, min_pixels, max_pixels)
+        assert len(Image("ab", width, height).run(rule.tokens(width, height))) == columns * rows + 2
 
 
-@pytest.mark.parametrize("cells", [70, 280, 1120])
+@pytest.mark.parametrize("cells", [70, 140, 280, 1120])
 def test_gemma4(cells: int) -> None:
     rule = ImageRule("gemma4", {"cell": 48, "max_cells": cells}, "")
     for width, height in sizes():

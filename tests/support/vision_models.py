@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -100,16 +100,39 @@ VISION_FAMILIES = {
         },
     ),
 }
+VISION_FAMILIES["qwen3_vl"] = replace(VISION_FAMILIES["qwen"], template="qwen3_vl")
+_OLDER_PATCHES = _NORMALIZED | {"patch_size": 14, "min_pixels": 4 * 28**2, "max_pixels": 16_384 * 28**2}
+VISION_FAMILIES["qwen2_5_vl"] = replace(
+    VISION_FAMILIES["qwen"],
+    template="qwen2_5_vl",
+    rule=replace(VISION_FAMILIES["qwen"].rule, settings={"cell": 28, "min_pixels": 4 * 28**2, "max_pixels": 1 << 21}),
+    processor={
+        "processor_class": "Qwen2_5_VLProcessor",
+        "image_processor": {"image_processor_type": "Qwen2VLImageProcessor", **_OLDER_PATCHES},
+        "video_processor": {"video_processor_type": "Qwen2VLVideoProcessor", **_OLDER_PATCHES},
+    },
+)
 
 
 def write_vision_model(folder: Path, family: str) -> Path:
-    """Write a model of one of `VISION_FAMILIES`. On a CPU, "qwen" and "gemma4" take images only on `VLLM_036`."""
+    """Write a model of one of `VISION_FAMILIES`. On a CPU, all but "smolvlm" take images only on `VLLM_036`."""
     from tests.support.random_models import GATED_DELTA_VISION_MODEL, write_random_model  # It imports PyTorch.
 
     encoder = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 1}
+    qwen_encoder = GATED_DELTA_VISION_MODEL["vision_config"] | {"initializer_range": 0.05}
     configs: dict[str, dict[str, Any]] = {
-        "qwen": GATED_DELTA_VISION_MODEL
-        | {"vision_config": GATED_DELTA_VISION_MODEL["vision_config"] | {"initializer_range": 0.05}},
+        "qwen": GATED_DELTA_VISION_MODEL | {"vision_config": qwen_encoder},
+        "qwen3_vl": {
+            "model_type": "qwen3_vl",
+            "rope_parameters": {"rope_type": "default", "mrope_section": [6, 5, 5], "mrope_interleaved": True},
+            # The outputs of these encoder layers are added to the language model's first layers.
+            "vision_config": qwen_encoder | {"depth": 2, "deepstack_visual_indexes": [0, 1]},
+        },
+        "qwen2_5_vl": {
+            "model_type": "qwen2_5_vl",
+            "rope_parameters": {"rope_type": "default", "mrope_section": [4, 6, 6]},
+            "vision_config": qwen_encoder | {"depth": 2, "fullatt_block_indexes": [1]},
+        },
         "gemma4": {
             "model_type": "gemma4",
             "layer_types": ["sliding_attention", "sliding_attention", "full_attention"],
@@ -161,7 +184,8 @@ def add_processor(folder: Path, name: str) -> Path:
         control += ["<fake_token_around_image>", "<global-img>"]
         control += [f"<row_{row}_col_{column}>" for row, column in product(range(1, 7), repeat=2)]
     else:
-        next(known for known in FAMILIES.values() if known.template == family.template).tokenizer(base=tokenizer)
+        template = VISION_FAMILIES[family.rule.family].template  # All Qwen models share their control tokens.
+        next(known for known in FAMILIES.values() if known.template == template).tokenizer(base=tokenizer)
     tokenizer.add_special_tokens([AddedToken(token, normalized=False, special=True) for token in control])
     if name != "gemma4":
         tokenizer.post_processor = None  # Only Gemma's tokenizer adds a first token.

@@ -17,7 +17,7 @@ worker:
 
 ingress:
   replicas: 1
-  # For a model that takes images, add 640Mi to the limit. Checking the largest legal image can take that much.
+  # For a model that takes images, add 714Mi to the limit. Checking the largest legal image can take that much.
   resources:
     requests: {cpu: 100m, memory: 512Mi}
     limits: {cpu: 1, memory: 512Mi}

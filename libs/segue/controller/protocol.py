@@ -455,6 +455,7 @@ class Result:
     usage: Usage = Usage()
     timings: Timings = Timings()
     heartbeat: int = 0  # Sequence number of the last heartbeat sent to this router before the result, or 0.
+    lost_images: tuple[str, ...] = ()  # Digests of the images that are missing or corrupt in the bucket.
 
 
 @dataclass(frozen=True, slots=True)
@@ -558,6 +559,7 @@ class Heartbeat:
     held_reset: bool = False
     repeats: int = 0
     routers: int = 0  # routers that get this worker's heartbeats; 0 = not reported
+    engine_timeout_ms: int = 0  # time after which the worker fails a stalled attempt; 0 = not reported
 
 
 @dataclass(frozen=True, slots=True)
@@ -691,6 +693,7 @@ class ErrorDelivery:
     Attributes:
         message: The cause and its remedy. It never contains tenant data.
         refused: Only this router cannot serve the request, so the ingress should try another.
+        lost_images: Digests of the images that the ingress must store again before a worker can run the request.
     """
 
     request_id: str
@@ -700,6 +703,7 @@ class ErrorDelivery:
     usage: Usage = Usage()
     served: Served = Served()
     refused: bool = False
+    lost_images: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

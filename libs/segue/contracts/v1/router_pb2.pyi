@@ -132,20 +132,22 @@ class CompletedDelivery(_message.Message):
     def __init__(self, finish_reason: _Optional[_Union[_common_pb2.FinishReason, str]] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class ErrorDelivery(_message.Message):
-    __slots__ = ("code", "message", "retry_after_ms", "usage", "served", "refused")
+    __slots__ = ("code", "message", "retry_after_ms", "usage", "served", "refused", "lost_images")
     CODE_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
     USAGE_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
+    LOST_IMAGES_FIELD_NUMBER: _ClassVar[int]
     code: int
     message: str
     retry_after_ms: int
     usage: _common_pb2.Usage
     served: Served
     refused: bool
-    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., retry_after_ms: _Optional[int] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., served: _Optional[_Union[Served, _Mapping]] = ..., refused: _Optional[bool] = ...) -> None: ...
+    lost_images: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., retry_after_ms: _Optional[int] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., served: _Optional[_Union[Served, _Mapping]] = ..., refused: _Optional[bool] = ..., lost_images: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CancelledDelivery(_message.Message):
     __slots__ = ("usage", "served")

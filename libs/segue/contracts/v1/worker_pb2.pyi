@@ -169,7 +169,7 @@ class Delta(_message.Message):
     def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., index: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., timings: _Optional[_Union[_common_pb2.Timings, _Mapping]] = ..., prompt_logprobs: _Optional[_Union[_common_pb2.PromptLogprobs, _Mapping]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("assignment", "epoch", "status", "finish_reason", "error", "usage", "timings", "heartbeat")
+    __slots__ = ("assignment", "epoch", "status", "finish_reason", "error", "usage", "timings", "heartbeat", "lost_images")
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
@@ -178,6 +178,7 @@ class Result(_message.Message):
     USAGE_FIELD_NUMBER: _ClassVar[int]
     TIMINGS_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
+    LOST_IMAGES_FIELD_NUMBER: _ClassVar[int]
     assignment: _common_pb2.AssignmentId
     epoch: int
     status: _common_pb2.ResultStatus
@@ -186,7 +187,8 @@ class Result(_message.Message):
     usage: _common_pb2.Usage
     timings: _common_pb2.Timings
     heartbeat: int
-    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., status: _Optional[_Union[_common_pb2.ResultStatus, str]] = ..., finish_reason: _Optional[_Union[_common_pb2.FinishReason, str]] = ..., error: _Optional[str] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., timings: _Optional[_Union[_common_pb2.Timings, _Mapping]] = ..., heartbeat: _Optional[int] = ...) -> None: ...
+    lost_images: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, assignment: _Optional[_Union[_common_pb2.AssignmentId, _Mapping]] = ..., epoch: _Optional[int] = ..., status: _Optional[_Union[_common_pb2.ResultStatus, str]] = ..., finish_reason: _Optional[_Union[_common_pb2.FinishReason, str]] = ..., error: _Optional[str] = ..., usage: _Optional[_Union[_common_pb2.Usage, _Mapping]] = ..., timings: _Optional[_Union[_common_pb2.Timings, _Mapping]] = ..., heartbeat: _Optional[int] = ..., lost_images: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Resident(_message.Message):
     __slots__ = ("hash", "end", "tier", "fingerprint", "arrival_ms")
@@ -251,7 +253,7 @@ class TierCost(_message.Message):
     def __init__(self, tier: _Optional[_Union[_common_pb2.Tier, str]] = ..., latency_ms: _Optional[float] = ..., bytes_per_ms: _Optional[float] = ..., break_even_tokens: _Optional[int] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("worker", "epoch", "sequence", "repeats", "draining", "handing_over", "load", "lanes", "page_tokens", "max_context", "models", "prefill", "decode", "tiers", "resident", "gone", "snapshot", "bytes_per_token", "max_num_batched_tokens", "tokenizer", "held", "held_reset", "routers")
+    __slots__ = ("worker", "epoch", "sequence", "repeats", "draining", "handing_over", "load", "lanes", "page_tokens", "max_context", "models", "prefill", "decode", "tiers", "resident", "gone", "snapshot", "bytes_per_token", "max_num_batched_tokens", "tokenizer", "held", "held_reset", "routers", "engine_timeout_ms")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -275,6 +277,7 @@ class Heartbeat(_message.Message):
     HELD_FIELD_NUMBER: _ClassVar[int]
     HELD_RESET_FIELD_NUMBER: _ClassVar[int]
     ROUTERS_FIELD_NUMBER: _ClassVar[int]
+    ENGINE_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     worker: str
     epoch: int
     sequence: int
@@ -298,7 +301,8 @@ class Heartbeat(_message.Message):
     held: _containers.RepeatedCompositeFieldContainer[HeldObjects]
     held_reset: bool
     routers: int
-    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., repeats: _Optional[int] = ..., draining: _Optional[bool] = ..., handing_over: _Optional[bool] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., lanes: _Optional[int] = ..., page_tokens: _Optional[int] = ..., max_context: _Optional[int] = ..., models: _Optional[_Iterable[str]] = ..., prefill: _Optional[_Iterable[_Union[PrefillCost, _Mapping]]] = ..., decode: _Optional[_Iterable[_Union[DecodeCost, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[TierCost, _Mapping]]] = ..., resident: _Optional[_Iterable[_Union[Resident, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[Gone, _Mapping]]] = ..., snapshot: _Optional[bool] = ..., bytes_per_token: _Optional[int] = ..., max_num_batched_tokens: _Optional[int] = ..., tokenizer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[HeldObjects, _Mapping]]] = ..., held_reset: _Optional[bool] = ..., routers: _Optional[int] = ...) -> None: ...
+    engine_timeout_ms: int
+    def __init__(self, worker: _Optional[str] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., repeats: _Optional[int] = ..., draining: _Optional[bool] = ..., handing_over: _Optional[bool] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., lanes: _Optional[int] = ..., page_tokens: _Optional[int] = ..., max_context: _Optional[int] = ..., models: _Optional[_Iterable[str]] = ..., prefill: _Optional[_Iterable[_Union[PrefillCost, _Mapping]]] = ..., decode: _Optional[_Iterable[_Union[DecodeCost, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[TierCost, _Mapping]]] = ..., resident: _Optional[_Iterable[_Union[Resident, _Mapping]]] = ..., gone: _Optional[_Iterable[_Union[Gone, _Mapping]]] = ..., snapshot: _Optional[bool] = ..., bytes_per_token: _Optional[int] = ..., max_num_batched_tokens: _Optional[int] = ..., tokenizer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[HeldObjects, _Mapping]]] = ..., held_reset: _Optional[bool] = ..., routers: _Optional[int] = ..., engine_timeout_ms: _Optional[int] = ...) -> None: ...
 
 class SnapshotRequest(_message.Message):
     __slots__ = ()

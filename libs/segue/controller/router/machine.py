@@ -515,7 +515,8 @@ class RouterMachine:
         if result.status is ResultStatus.INVALID:
             if self._begin_or_fence(state, Trigger.RESULT_FAILED, event):
                 self._end_attempt(state, Outcome.FAILED, result.error)
-                self._fail(state, StatusCode.INVALID_ARGUMENT, result.error)
+                error = self._error(state.request.request_id, StatusCode.INVALID_ARGUMENT, result.error, state)
+                self._end_request(state, replace(error, lost_images=result.lost_images))
         elif result.status is ResultStatus.PAUSED:
             if self._begin_or_fence(state, Trigger.RESULT_PAUSED, event):
                 self._store_result(attempt, result)

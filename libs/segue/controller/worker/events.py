@@ -165,6 +165,7 @@ class RunFailed:
     assignment: AssignmentId
     error: str
     invalid: bool = False  # The request itself is at fault, so no other worker should try it.
+    lost_images: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -369,7 +369,7 @@ class WorkerMachine:
             case RunFailed():
                 if state := self._state_for(event.assignment, Trigger.RUN_FAILED, event):
                     status = ResultStatus.INVALID if event.invalid else ResultStatus.FAILED
-                    self._emit_result(state, status, error=event.error)
+                    self._emit_result(state, status, error=event.error, lost_images=event.lost_images)
                     self._transition(state, Trigger.RUN_FAILED, Phase.ENDING)
             case Quiesced():
                 if state := self._state_for(event.assignment, Trigger.QUIESCED, event):
@@ -732,9 +732,17 @@ class WorkerMachine:
         status: ResultStatus,
         finish_reason: FinishReason = FinishReason.UNSPECIFIED,
         error: str = "",
+        lost_images: tuple[str, ...] = (),
     ) -> None:
         result = Result(
-            state.offer.assignment, self.epoch, status, finish_reason, error, state.usage(), state.timings()
+            state.offer.assignment,
+            self.epoch,
+            status,
+            finish_reason,
+            error,
+            state.usage(),
+            state.timings(),
+            lost_images=lost_images,
         )
         self._effects.append(EmitResult(state.tunnel, result))
 

@@ -23,7 +23,7 @@ from segue_ingress.anthropic.blocks import (
     ToolChangeBlock,
     UserBlock,
 )
-from segue_ingress.http.fields import Body, Items, Metadata, invalid, unsupported
+from segue_ingress.http.fields import Body, ImagePart, Items, Metadata, invalid, unsupported
 from segue_ingress.http.omissions import OrOmitted, check_forced_call, keep_images, kept, omit_other_types
 from segue_ingress.inference.request import MAX_STOP_CHARACTERS, MAX_STOP_STRINGS
 from segue_ingress.tools.constraints import NamedTool, ToolChoice
@@ -117,6 +117,15 @@ class PromptBody(Cacheable):
             check_forced_call(self.offered_tools() or self.tools)
         elif self.tool_choice.type == "tool":
             check_forced_call([tool for tool in self.tools if tool.name == self.tool_choice.name])
+        return self
+
+    @model_validator(mode="after")
+    def _mark_new_images(self) -> Self:
+        last = next((message for message in reversed(self.messages) if message.role != "system"), None)
+        if isinstance(last, UserMessage) and isinstance(last.content, list):
+            for block in last.content:
+                if isinstance(block, ImagePart):
+                    block.is_new = True
         return self
 
     def offered_tools(self) -> list[CustomTool]:

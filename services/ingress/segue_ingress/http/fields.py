@@ -116,12 +116,16 @@ class ImagePart(Omitted):
         data: Its URL or its base64 text, or the file once that has been read, for as long as the request keeps it.
         shown: What the model gets, which is the image or a note.
         path: Its name in the header of ignored fields.
-        param: Its field, if it is in the user's new message (`omissions.check_new_message`).
+        options: The names of the options for the model's processor that came with it, which are ignored.
+        is_new: Whether it is in the user's new message.
+        param: Its field, if leaving it out is an error (`omissions.check_new_message`).
     """
 
     data: str | bytes = ""
     shown: str | Image = MEDIA_NOTE
     path: str = "input[].content[].input_image"
+    options: tuple[str, ...] = ()
+    is_new: bool = False
     param: str | None = None
 
 
@@ -226,6 +230,7 @@ def _ignored(body: Body, prefix: str) -> Iterator[tuple[str, Omitted | None]]:
                     path = f"{prefix}{name}[].{item.type}"
                     if isinstance(item, ImagePart):
                         item.path = path
+                        yield from ((f"{prefix}{name}[].{option}", None) for option in item.options)
                     yield path, item
 
 

@@ -24,6 +24,8 @@ from segue_ingress.text.messages import Part
 
 T = TypeVar("T")
 
+_PROCESSOR_OPTIONS = ("min_pixels", "max_pixels", "resized_width", "resized_height")  # Qwen's clients send them.
+
 OrOmitted = Annotated[Omitted, GetPydanticSchema(lambda *_: is_instance_schema(Omitted)), SkipJsonSchema()]
 """The alternative to declare beside the served types: `Annotated[OrOmitted | Part, omit_other_types("text")]`."""
 
@@ -69,7 +71,8 @@ def _keep_image(part: object) -> object:
         return part
     match part:
         case {"image_url": {"url": str(data)} | str(data)} | {"source": {"data": str(data)}} if data.isascii():
-            return ImagePart(kind, None, count_characters(part), data)
+            options = tuple(name for name in _PROCESSOR_OPTIONS if part.get(name))
+            return ImagePart(kind, None, count_characters(part), data, options=options)
     return ImagePart(kind, None, count_characters(part))
 
 
@@ -138,6 +141,7 @@ def check_new_message(field: str, messages: Iterable[tuple[str, object]]) -> Non
     for position, part in enumerate(content if isinstance(content, list) else ()):
         param = f"{field}[{index}].content[{position}]"
         if isinstance(part, ImagePart):
+            part.is_new = True
             part.param = param
         elif isinstance(part, Omitted):
             reason = f"the type '{part.type}' is not supported; send only text and images"

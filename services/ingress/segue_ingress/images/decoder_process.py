@@ -17,7 +17,8 @@ from segue_ingress.child_process import limit_cpu, serve
 
 _BASE_CPU_S = 1.0
 _CPU_S_PER_PIXEL = 3e-7  # Several times what the slowest format needs for noise.
-_MAX_MEMORY_BYTES = 16 * MAX_PIXELS + (128 << 20)  # WebP takes 16 bytes for each pixel, and the others 4 to 12.
+_MAX_MEMORY_BYTES = 12 * MAX_PIXELS + (128 << 20)  # A progressive CMYK JPEG takes 12 bytes for each pixel.
+_MAX_WEBP_PIXELS = 1 << 25  # Only WebP takes more, at 16 bytes for each.
 _MAX_READS = 100_000
 _PNG_METADATA = (b"eXIf", b"tEXt", b"zTXt", b"iTXt")
 
@@ -40,7 +41,7 @@ def _measure(request: tuple[bytes, bool]) -> str:
     try:
         with PIL.Image.open(_File(file), formats=FORMATS) as image:
             try:
-                check_size(*image.size)
+                check_size(*image.size, max_pixels=_MAX_WEBP_PIXELS if image.format == "WEBP" else MAX_PIXELS)
             except ValueError as error:
                 return f"-{error}"
             # Pillow finds an orientation that follows a PNG's pixels only by decoding them.

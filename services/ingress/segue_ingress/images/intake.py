@@ -6,6 +6,7 @@ Clients send every earlier screenshot again with each step. Such an image costs 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -80,9 +81,7 @@ class RequestImages:
             for part in self.parts:
                 leave_out(part, reason, text_only=True)
         else:
-            cut = max(0, len(self.parts) - MAX_IMAGES + _CUT_STEP - 1) // _CUT_STEP * _CUT_STEP
-            for part in self.parts[:cut]:
-                part.shown = image_note(_TOO_OLD)
+            cut = self._leave_out_oldest()
             try:
                 async with asyncio.timeout(_TIMEOUT_S):
                     await exchange.run_while_connected(self._identify(exchange, self.parts[cut:], decode=counting))
@@ -120,6 +119,17 @@ class RequestImages:
             if image.digest in gone:
                 prompt = prompt[:start] + note[: end - start] + prompt[end:]  # A longer prompt might not fit.
         return prompt
+
+    def _leave_out_oldest(self) -> int:
+        """Leave out the oldest images if there are too many, and return their number. Raises as `leave_out` does."""
+        excess = max(0, len(self.parts) - MAX_IMAGES)
+        new = sum(part.is_new for part in self.parts)
+        rounded_up = math.ceil(excess / _CUT_STEP) * _CUT_STEP
+        cut = max(excess, min(rounded_up, len(self.parts) - new))  # Rounding never takes images of the new message.
+        too_many = f"its message has {new} images, and the limit is {MAX_IMAGES}"
+        for part in self.parts[:cut]:
+            leave_out(part, too_many if part.is_new else _TOO_OLD)
+        return cut
 
     def _shown(self) -> dict[str, ImagePart]:
         """Return a part for each digest, and if possible one that came with its data."""

@@ -207,8 +207,6 @@ class TemplateFields(Body):
     chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
     documents: Items[dict[str, Any]] | None = None
     chat_template: Annotated[Any, unsupported("only the operator can replace the chat template")] = None
-    media_io_kwargs: Metadata = None
-    mm_processor_kwargs: Metadata = None
 
     @model_validator(mode="after")
     def _check_conflicts(self) -> Self:

@@ -162,8 +162,6 @@ class ResponsesBody(GenerationBody):
     # vLLM's extensions
     chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
     include_reasoning: bool = True
-    media_io_kwargs: Metadata = None
-    mm_processor_kwargs: Metadata = None
     enable_response_messages: Annotated[Any, unsupported(_NO_HARMONY)] = None
     previous_input_messages: Annotated[Any, unsupported(_NO_HARMONY)] = None
 

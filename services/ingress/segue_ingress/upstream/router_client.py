@@ -26,7 +26,6 @@ from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, Tok
 from segue.contracts.v1.router_pb2 import AttachMessage, Delivery, ErrorDelivery, TokensDelivery
 from segue.controller.protocol import FORGIVING_TOKENS
 from segue.counters import counter
-from segue.images import lost_images
 from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue.token_ids import TokenIds
@@ -402,8 +401,8 @@ def _end_submission(progress: Progress, delivery: Delivery) -> None:
         raise errors.cancelled_by_operator()
     elif error.refused:
         raise _RouterRefusedError(error.message)
-    elif digests := lost_images(error.message):
-        raise _ImagesLostError(*digests)
+    elif error.lost_images:
+        raise _ImagesLostError(*error.lost_images)
     else:
         progress.shed = _is_shed(error)
         raise _to_api_error(error, progress.request)

@@ -267,7 +267,7 @@ class Interpreter:
         if event.error:
             if not event.invalid:
                 log.warning("the engine failed a request", request_id=assignment.request_id, error=event.error)
-            self._inbox.feed(RunFailed(assignment, event.error, event.invalid))
+            self._inbox.feed(RunFailed(assignment, event.error, event.invalid, event.lost_images))
         elif not event.cancelled:
             self._inbox.feed(Finished(assignment, event.finish_reason, event.cached_tokens))
         elif self.machine.phase(assignment) is not Phase.FENCED:  # The machine did not ask for this cancellation.

@@ -262,6 +262,7 @@ class JobEnded:
     cancelled: bool = False
     invalid: bool = False
     cached_tokens: int | None = None
+    lost_images: tuple[str, ...] = ()  # With `invalid`, the digests of the images that the ingress must store again.
 
     @classmethod
     def from_error(cls, assignment: AssignmentId, error: Exception) -> JobEnded:

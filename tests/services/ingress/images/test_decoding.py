@@ -17,7 +17,7 @@ import PIL.Image
 import pytest
 from PIL.ExifTags import Base
 
-from segue.images import FORMATS, MAX_IMAGE_BYTES
+from segue.images import FORMATS, MAX_IMAGE_BYTES, MAX_PIXELS
 from segue_ingress.errors import ApiError
 from segue_ingress.images.decoding import BadImageError, ImageDecoder, read_file
 
@@ -57,7 +57,7 @@ PNG = saved()
 BOMBS = {
     "pixels": (png_of_size(9_000, 9_000), "9000 by 9000"),
     "more pixels": (png_of_size(90_000, 90_000), "too many pixels"),
-    "aspect ratio": (png_of_size(1_000, 1), "aspect ratio"),
+    "aspect ratio": (png_of_size(201, 1), "aspect ratio"),
     "long text": (png_with(chunk(b"zTXt", b"a\0\0" + zlib.compress(bytes(2 << 20)))), "damaged"),
     "profiles": (png_with(chunk(b"iCCP", b"a\0\0" + zlib.compress(bytes(1_000_000))) * 18_000), "too much time"),
     "tiny blocks": (b"\xff\xd8" + b"\xff" * 200_000 + saved("JPEG")[2:], "too much time"),
@@ -90,6 +90,32 @@ async def test_the_size_is_taken_after_exif_rotation(decoder: ImageDecoder, deco
         assert await decoder.measure(saved(kind, exif=orientation(3)), "", decode=decode) == (40, 30)
     after_the_pixels = PNG[:-12] + chunk(b"eXIf", orientation(8).tobytes()[6:]) + PNG[-12:]
     assert await decoder.measure(after_the_pixels, "", decode=decode) == (30, 40)
+
+
+@pytest.mark.parametrize("kind", ["PNG", "JPEG", "WEBP"])
+@pytest.mark.parametrize("exif", [b"not a header", b"II*\0", b"II+\0\x08\0\0\0"])
+async def test_an_image_with_unreadable_exif_data_is_upright(decoder: ImageDecoder, kind: str, exif: bytes) -> None:
+    file = saved(kind, exif=b"Exif\0\0" + exif, dpi=(72, 72))
+    assert await decoder.measure(file, "", decode=False) == (40, 30)
+    assert await decoder.measure(file, "", decode=True) == (40, 30)
+
+
+@pytest.mark.slow
+async def test_the_jpeg_that_needs_the_most_memory_is_decoded_within_the_limit(decoder: ImageDecoder) -> None:
+    size = (8_256, MAX_PIXELS // 8_256)
+    assert size[1] >= 6_192  # The largest of the sensors that are sold as 50 megapixels.
+    file = io.BytesIO()
+    PIL.Image.new("CMYK", size).save(file, "JPEG", progressive=True, subsampling=0)
+    padded = file.getvalue().ljust(MAX_IMAGE_BYTES, b"\0")
+    for _ in range(3):  # Memory that one image leaves behind must not count against the next.
+        assert await decoder.measure(padded, "", decode=True) == size
+
+
+async def test_a_webp_that_would_exceed_the_memory_is_refused_by_its_size(decoder: ImageDecoder) -> None:
+    file = bytearray(saved("WEBP"))
+    struct.pack_into("<HH", file, 26, 7_000, 5_000)
+    with pytest.raises(BadImageError, match=r"7000 by 5000 pixels.*33,554,432"):
+        await decoder.measure(bytes(file), "", decode=False)
 
 
 @pytest.mark.parametrize("name", BOMBS)

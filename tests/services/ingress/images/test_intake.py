@@ -20,7 +20,7 @@ from openai.types.responses import ResponseItemList
 
 from segue.backoff import Backoff
 from segue.continuation import tenancy
-from segue.images import KEEP_IMAGES_INTERVAL_S, MAX_IMAGES, Image, ImageRule, find_runs, image_key, lost_images_message
+from segue.images import KEEP_IMAGES_INTERVAL_S, MAX_IMAGES, Image, ImageRule, find_runs, image_key
 from segue.models.bundle import read_bundle
 from segue.token_ids import TokenIds
 from segue_catalog.errors import CatalogUnavailableError
@@ -53,7 +53,7 @@ TEMPLATE = (
     "{% for p in m.content %}{{ p.text if p.type == 'text' else '<unk>' }}{% endfor %}{% endif %}<end_of_turn>"
     "{% endfor %}{% if add_generation_prompt %}<start_of_turn>assistant:{% endif %}"
 )
-RULE = ImageRule("qwen", {"cell": 4, "min_pixels": 64, "max_pixels": 1 << 20}, "<unk>")
+RULE = ImageRule("qwen", {"cell": 4, "min_pixels": 64, "max_pixels": 1 << 12}, "<unk>")
 SALT = tenancy.salt(tenancy.DEFAULT_TENANT, bytes.fromhex(SECRET))
 TOKENIZER = byte_level()
 _COLOURS = count()
@@ -93,7 +93,7 @@ class Served:
             if not stored or tenancy.image_digest(request.tenant_salt, stored.body) != run.image.digest:
                 lost.append(run.image.digest)
         if lost:
-            call.fail(grpc.StatusCode.INVALID_ARGUMENT, f"worker w: {lost_images_message(lost)}")
+            call.report_lost(*lost)
         else:
             await generates([50, 51, END])(call)
 
@@ -223,7 +223,7 @@ async def test_tenants_share_nothing(served: Served, tmp_path: Path) -> None:
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("reason", ["damaged", "aspect ratio", "fetches nothing", "only text (why)"])
 async def test_a_bad_image_never_ends_a_conversation(served: Served, api: str, reason: str) -> None:
-    picture = Picture(400, 4) if reason == "aspect ratio" else Picture(cut_bytes=100 * (reason == "damaged"))
+    picture = Picture(804, 4) if reason == "aspect ratio" else Picture(cut_bytes=100 * (reason == "damaged"))
     part, model = picture.part(api), "blind" if "only text" in reason else "m"
     if reason == "fetches nothing":
         url = f"{served.api.harness.base_url}/version"
@@ -257,11 +257,75 @@ async def test_beyond_the_limit_the_oldest_images_become_notes_in_steps(
     await served.post(CHAT, user(CHAT, *pictures[:MAX_IMAGES]))
     assert len(served.images) == MAX_IMAGES
     for total in (MAX_IMAGES + 1, MAX_IMAGES + 50):
-        response = await served.post(CHAT, user(CHAT, *pictures[:total]))
+        response = await served.post(CHAT, user(CHAT, *pictures[:total]), ANSWER, USER)
         assert served.images == [picture.image for picture in pictures[50:total]]
         assert response.headers[IGNORED_FIELDS_HEADER] == "messages[].content[].image_url"
     shared_ids = find_runs(TokenIds(served.calls[-2].prompt))[-1].end
     assert served.calls[-1].prompt[:shared_ids] == served.calls[-2].prompt[:shared_ids]
+
+
+@pytest.mark.parametrize("api", APIS)
+async def test_too_many_images_in_the_new_message_are_refused_like_other_media(served: Served, api: str) -> None:
+    new = user(api, *[Picture(8, 8)] * (MAX_IMAGES + 1))
+    reason = "its message has 101 images, and the limit is 100"
+    if api == MESSAGES:
+        response = await served.post(api, new)
+        assert reason in served.text and len(served.images) == MAX_IMAGES
+        assert IGNORED_FIELDS_HEADER in response.headers
+    else:
+        for path in (api, COUNTERS[api]):
+            error = (await served.post(path, new, status=400)).json()["error"]
+            assert reason in error["message"] and "[0].content[0]" in error["param"]
+
+
+@pytest.mark.parametrize("api", APIS)
+async def test_older_images_never_cost_the_new_message_any_of_its_own(served: Served, api: str) -> None:
+    new = Picture(8, 8)
+    await served.post(api, user(api, Picture()), ANSWER, user(api, *[new] * MAX_IMAGES))
+    assert served.images == [new.image] * MAX_IMAGES
+
+
+@pytest.mark.parametrize(
+    ("size", "mode", "options"),
+    [
+        pytest.param((192, 48), "L", {"format": "JPEG", "exif": b"Exif\0\0JUNKJUNK", "dpi": (72, 72)}, id="JPEG EXIF"),
+        pytest.param((192, 48), "L", {"format": "PNG", "exif": b"not a header"}, id="PNG EXIF"),
+        pytest.param((8_160, 6_144), "1", {"format": "PNG"}, id="50 megapixels"),
+        pytest.param((1_920, 30), "L", {"format": "PNG"}, id="one line of a screen"),
+        pytest.param((1, 200), "L", {"format": "GIF"}, id="the largest ratio"),
+    ],
+)
+async def test_large_and_thin_images_and_those_with_bad_exif_data_are_shown(
+    served: Served, size: tuple[int, int], mode: str, options: Json
+) -> None:
+    file = io.BytesIO()
+    PIL.Image.new(mode, size).save(file, **options)
+    data = base64.b64encode(file.getvalue()).decode()
+    for api in APIS:
+        response = await served.post(api, {"role": "user", "content": [image(api, data)]})
+        assert IGNORED_FIELDS_HEADER not in response.headers
+        assert [(shown.width, shown.height) for shown in served.images] == [size]
+
+
+@pytest.mark.parametrize("api", APIS)
+async def test_options_for_the_processor_are_named_as_ignored(served: Served, api: str) -> None:
+    options: Json = {"mm_processor_kwargs": {"do_resize": False}, "media_io_kwargs": {"image": {"image_mode": "L"}}}
+    message = {"role": "user", "content": [Picture().part(api) | {"max_pixels": 1_000}]}
+    for path in (api, COUNTERS[api]):
+        response = await served.post(path, message, **options)
+        named = response.headers[IGNORED_FIELDS_HEADER].split(", ")
+        assert {name.rpartition(".")[2] for name in named} == {*options, "max_pixels"}
+
+
+async def test_an_error_that_quotes_a_digest_is_not_taken_for_a_lost_image(served: Served) -> None:
+    picture = Picture()
+
+    async def fail(call: RouterCall) -> None:
+        call.fail(grpc.StatusCode.INVALID_ARGUMENT, f"the bucket has lost these images: {picture.image.digest}")
+
+    served.api.harness.router.script = fail
+    await served.post(CHAT, user(CHAT, picture), status=400)
+    assert len(served.calls) == 1
 
 
 async def test_an_outage_refuses_only_new_images(served: Served) -> None:
@@ -310,7 +374,7 @@ async def test_an_image_that_stays_unreadable_ends_the_request(served: Served) -
     picture = Picture()
 
     async def fail(call: RouterCall) -> None:
-        call.fail(grpc.StatusCode.INVALID_ARGUMENT, lost_images_message([picture.image.digest]))
+        call.report_lost(picture.image.digest)
 
     served.api.harness.router.script = fail
     await served.post(CHAT, user(CHAT, picture), status=503)
@@ -337,7 +401,7 @@ async def test_a_loss_in_mid_stream_is_repaired_unless_a_busy_ingress_has_freed_
     reserved, (lost,) = memory.reserved, served.images
     del served.objects[key := image_key(tenancy.owner(SALT), lost.digest)]
     harness.router.script = served.work
-    served.calls[-1].fail(grpc.StatusCode.INVALID_ARGUMENT, lost_images_message([lost.digest]))
+    served.calls[-1].report_lost(lost.digest)
     assert (b"service_unavailable" if busy else b"[DONE]") in await stream.aread()
     assert (reserved < 600_000) == busy
     if busy:
@@ -459,9 +523,17 @@ async def test_a_background_response_does_not_trust_what_was_known_before_a_purg
 
 async def test_images_count_towards_the_quota_of_stored_responses(served: Served) -> None:
     other = await served.another(stored_response_bytes=1 << 20, tenant_secret="7a" * 32)
-    response = await other.post(RESPONSES, user(RESPONSES, *(Picture() for _ in range(20))), status=429)
+    response = await other.post(RESPONSES, user(RESPONSES, *(Picture() for _ in range(20))), status=429, store=True)
     assert response.json()["error"]["code"] == "insufficient_quota"
     await other.post(RESPONSES, user(RESPONSES, Picture()), store=False)
+
+
+async def test_images_that_fill_the_quota_are_shown_if_store_is_unset(served: Served) -> None:
+    other = await served.another(stored_response_bytes=1 << 20, tenant_secret="7b" * 32)
+    pictures = [Picture() for _ in range(20)]
+    response = (await other.post(RESPONSES, user(RESPONSES, *pictures))).json()
+    assert not response["store"] and "quota" in response["segue"]["not_stored"]
+    assert len(set(other.images)) == len(pictures)
 
 
 async def test_truncation_weighs_images_by_their_tokens(served: Served) -> None:

@@ -128,7 +128,7 @@ CHAT = {
         **alone(metadata={"a": "b"}, store=True, service_tier="flex", safety_identifier="s", prompt_cache_key="k"),
         **alone(prompt_cache_options={"ttl": "30m"}, prompt_cache_retention="24h", prediction={"content": "x"}),
         **alone(modalities=["text"], tools=[], functions=[], tool_choice="none", top_logprobs=0),
-        **alone(media_io_kwargs={}, mm_processor_kwargs={}, audio={"voice": "v"}, chat_template="", moderation={}),
+        **alone(audio={"voice": "v"}, chat_template="", moderation={}),
         **alone(thinking_token_budget=-1),
         **within("messages", "annotations parsed", messages=assistant(content="x", annotations=[], parsed={})),
         "messages.content.prompt_cache_breakpoint": {"messages": part("text", "x", prompt_cache_breakpoint={})},

@@ -110,6 +110,10 @@ class RouterCall:
         self.send(error=error)
         self.route.close(CloseReason.DONE)
 
+    def report_lost(self, *digests: str) -> None:
+        self.send(error=ErrorDelivery(code=grpc.StatusCode.INVALID_ARGUMENT.value[0], lost_images=digests))
+        self.route.close(CloseReason.DONE)
+
     def refuse(self, message: str) -> None:
         self.send(error=ErrorDelivery(code=grpc.StatusCode.UNAVAILABLE.value[0], message=message, refused=True))
         self.route.close(CloseReason.DONE)

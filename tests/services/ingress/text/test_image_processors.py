@@ -33,7 +33,8 @@ async def test_prompt_ids_equal_those_of_the_processor(name: str, tmp_path: Path
         rule = ImageRule("smolvlm", {"longest_edge": 2_048, "tile": 512, "tile_tokens": 64}, "<image>")
     else:
         folder, rule = write_vision_model_without_weights(tmp_path / name, name), VISION_FAMILIES[name].rule
-    chats = {key: chat(*IMAGES) for key, chat in (CHATS if rule.family == "smolvlm" else CHATS | TOOL_CHATS).items()}
+    template_has_tools = name not in ("smolvlm", SMOLVLM, "qwen2_5_vl")
+    chats = {key: chat(*IMAGES) for key, chat in (CHATS | TOOL_CHATS if template_has_tools else CHATS).items()}
     given = [as_transformers(messages, all_parts=name == "smolvlm") for messages in chats.values()]
     (file := tmp_path / "chats.json").write_text(
         json.dumps({"folder": str(folder), "marker": rule.marker, "chats": given})

@@ -36,7 +36,7 @@ A, B, C = Image("a1" * 17, 640, 480), Image("b2" * 17, 300, 900), Image("c3" * 1
 CALL = Message("assistant", tool_calls=(ToolCall("1", "look", "{}"),))
 TOOLS = [Tool("look", "Take a screenshot.", {"type": "object", "properties": {}})]
 QWEN, GEMMA, SMOL = (VISION_FAMILIES[name].rule for name in ("qwen", "gemma4", "smolvlm"))
-CURRENT = ["qwen3_5_think", "qwen3_8", "gemma4_v5", "gemma4_v10", "smolvlm", "smolvlm_v2"]
+CURRENT = ["qwen3_vl", "qwen3_5_think", "qwen3_8", "gemma4_v5", "gemma4_v10", "smolvlm", "smolvlm_v2"]
 
 
 @cache
@@ -97,7 +97,7 @@ async def test_the_prompt_is_that_of_transformers_with_a_run_for_each_marker(tem
         assert prompt.ids == first, name
 
 
-@pytest.mark.parametrize("template", [*CURRENT, "gemma4", "gemma4_v2"])
+@pytest.mark.parametrize("template", [*CURRENT, "qwen2_5_vl", "gemma4", "gemma4_v2"])
 async def test_images_follow_their_results_into_the_order_of_the_calls(template: str) -> None:
     calls = Message("assistant", tool_calls=(ToolCall("1", "look", "{}"), ToolCall("2", "look", "{}")))
     messages = [user("Rules.", C, role="system"), user("Go."), calls, result("two", B, call_id="2"), result(A, "one")]

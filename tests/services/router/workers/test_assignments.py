@@ -21,6 +21,7 @@ from segue.controller.protocol import (
     FinishReason,
     Offer,
     PrefillCost,
+    Result,
     ResultStatus,
     StatusCode,
     Tier,
@@ -202,6 +203,17 @@ async def test_a_crash_is_logged_with_its_owner_even_if_the_request_is_never_ref
             if "owner" in call.kwargs
         }
         assert owners == {crashing.request_id: tenancy.owner(crashing.tenant_salt or requests.DEFAULT_TENANT_SALT)}
+
+
+async def test_the_ingress_learns_which_images_a_worker_found_lost() -> None:
+    def fail(job: Job) -> None:
+        job.accept()
+        job.send(Result(job.offer.assignment, job.worker.epoch, ResultStatus.INVALID, lost_images=("ab", "cd")))
+
+    async with running(fail) as harness:
+        stream = await harness.ingress.submit()
+        end = await stream.end()
+        assert isinstance(end, ErrorDelivery) and end.lost_images == ("ab", "cd")
 
 
 async def test_a_worker_whose_requests_succeed_elsewhere_is_listed_as_suspended() -> None:

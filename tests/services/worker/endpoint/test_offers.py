@@ -221,6 +221,18 @@ async def test_an_engine_failure_is_logged_unless_the_request_is_invalid(
         await worker.wait_idle()
 
 
+async def test_a_result_names_the_images_that_the_engine_found_lost() -> None:
+    async with running(paused=True) as worker, connect(worker) as router:
+        failure = {"error": "lost", "invalid": True, "lost_images": ("ab", "cd")}
+        worker.engine._sink = lambda events: worker.interpreter.on_engine_events(
+            [replace(event, **failure) for event in events if isinstance(event, JobEnded)]
+        )
+        exchange = await router.offer(PROMPT)
+        worker.engine.resume()
+        assert (await exchange.finish()).lost_images == ("ab", "cd")
+        await worker.wait_idle()
+
+
 async def test_an_internal_error_during_an_offer_stops_the_worker() -> None:
     error = RuntimeError("injected")
     with recorded_crashes() as crashes:

@@ -50,7 +50,6 @@ from segue_worker.engines.base import (
     EngineInfo,
     EngineStats,
     EventSink,
-    InvalidJobError,
     JobEnded,
     JobStarted,
     PendingCall,
@@ -66,7 +65,7 @@ from segue_worker.engines.vllm.connection import EngineFailedError, HostConnecti
 from segue_worker.engines.vllm.copies import Copier
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.retention import answer_interval
-from segue_worker.engines.vllm.images import ImageFetcher
+from segue_worker.engines.vllm.images import ImageFetcher, ImagesLostError
 from segue_worker.engines.vllm.job import Job, JobStage
 from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.prefixes import PrefixTree
@@ -316,8 +315,8 @@ class VllmEngine(Engine):
             async with images.fetch(job.request.tenant_salt, digests, partial(self._send_image, job)):
                 self._send_submit(job)
                 await self._event_loop.create_future()  # `Job.advance` cancels this when the host needs no more files.
-        except InvalidJobError as error:
-            result = JobEnded.from_error(job.assignment, error)
+        except ImagesLostError as error:
+            result = JobEnded(job.assignment, error=str(error), invalid=True, lost_images=error.digests)
         except (StoreError, TimeoutError) as error:
             log.warning("cannot read a prompt's images", error=str(error) or "the object store is too slow")
             result = JobEnded(job.assignment, error="the prompt's images are unavailable on this worker; retry")

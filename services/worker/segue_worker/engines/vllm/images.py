@@ -2,29 +2,48 @@
 
 A job first learns the sizes of its images, and then takes all its bytes from the budget at once. No job therefore waits
 for room while it holds some. The budget also covers the host, which keeps the files until the job's prefill is over.
+A tenant's jobs first queue for that tenant's share of the budget and of the reads, so other tenants can pass them.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 from segue.chunks.gate import ByteGate
 from segue.continuation.tenancy import image_digest, owner
-from segue.images import MAX_IMAGE_BYTES, image_key, lost_images_message
+from segue.images import MAX_IMAGE_BYTES, image_key
 from segue.s3.async_client import AsyncS3Client
-from segue_worker.engines.base import InvalidJobError
 
 T = TypeVar("T")
 
 BUDGET_BYTES = 512 << 20
-"""For the image files of all jobs. A job with more than this runs its prefill while no other job holds any."""
+"""For the image files of all jobs."""
+# A job with more than a tenant's share counts as the share. That is over half, so only one such job runs at a time.
+_TENANT_SHARE = 0.75
 CONCURRENT_READS = 8  # The worker itself holds only this many files.
 _BUDGET_TIMEOUT_S = 120.0  # Room comes back only as the prefills of earlier jobs end.
 _TIMEOUT_S = 10.0
 _MIN_BYTES_PER_S = 8 << 20
+
+
+class ImagesLostError(Exception):
+    """The images with these `digests` are missing or corrupt in the bucket."""
+
+    def __init__(self, digests: Collection[str]) -> None:
+        super().__init__(f"the bucket has lost {len(digests)} of the prompt's images; send them again")
+        self.digests = tuple(digests)
+
+
+class _TenantLimits:
+    """The bytes and the reads that one tenant's jobs may hold or wait for."""
+
+    def __init__(self) -> None:
+        self.budget = ByteGate(int(BUDGET_BYTES * _TENANT_SHARE))
+        self.reads = asyncio.Semaphore(CONCURRENT_READS)
 
 
 class ImageFetcher:
@@ -39,6 +58,7 @@ class ImageFetcher:
         self.fetched = 0
         self._budget = ByteGate(BUDGET_BYTES)
         self._reads = asyncio.Semaphore(CONCURRENT_READS)
+        self._tenants: WeakValueDictionary[str, _TenantLimits] = WeakValueDictionary()  # By salt, while in use.
 
     @asynccontextmanager
     async def fetch(
@@ -47,7 +67,7 @@ class ImageFetcher:
         """Pass each of a tenant's images to `deliver`, and count their bytes against the budget until the block ends.
 
         Raises:
-            InvalidJobError: With a `lost_images_message` of all images that are missing or corrupt.
+            ImagesLostError: With all images that are missing or corrupt.
             StoreError: If the bucket is unavailable.
             TimeoutError: If it is too slow, or if the budget stays full.
         """
@@ -65,26 +85,37 @@ class ImageFetcher:
             await deliver(digest, data)
             return True
 
-        sizes = await self._read_each(digests, read_size)
-        try:
-            async with asyncio.timeout(_BUDGET_TIMEOUT_S):
-                await self._budget.acquire(sum(sizes.values()))
-        except TimeoutError:
-            raise TimeoutError(f"the images of earlier prompts have left no room for {_BUDGET_TIMEOUT_S:g} s") from None
-        try:
-            if lost := [digest for digest, found in (await self._read_each(digests, read_file)).items() if not found]:
-                raise InvalidJobError(lost_images_message(lost))
+        tenant = self._tenants.setdefault(salt, _TenantLimits())
+        sizes = await self._read_each(tenant, digests, read_size)
+        counted_bytes = min(sum(sizes.values()), tenant.budget.limit)
+        async with AsyncExitStack() as held:
+            try:
+                async with asyncio.timeout(_BUDGET_TIMEOUT_S):
+                    for budget in (tenant.budget, self._budget):
+                        await budget.acquire(counted_bytes)
+                        held.callback(budget.release, counted_bytes)
+            except TimeoutError:
+                message = f"the images of earlier prompts have left no room for {_BUDGET_TIMEOUT_S:g} s"
+                raise TimeoutError(message) from None
+            found = await self._read_each(tenant, digests, read_file)
+            if lost := [digest for digest in digests if not found[digest]]:
+                raise ImagesLostError(lost)
             yield
-        finally:
-            self._budget.release(sum(sizes.values()))
 
-    async def _read_each(self, digests: Collection[str], read: Callable[[str], Awaitable[T]]) -> dict[str, T]:
+    async def _read_each(
+        self, tenant: _TenantLimits, digests: Collection[str], read: Callable[[str], Awaitable[T]]
+    ) -> dict[str, T]:
         """Run one job's reads in parallel. The first failure stops them, and is raised."""
         own_turns = asyncio.Semaphore(CONCURRENT_READS)  # Other jobs must not queue behind all of this one's reads.
 
         async def read_in_turn(digest: str) -> T:
             # The reads of other jobs may come first, so the timeout allows for all bytes in the budget.
-            async with own_turns, asyncio.timeout(_TIMEOUT_S + self._budget.used / _MIN_BYTES_PER_S), self._reads:
+            async with (
+                own_turns,
+                asyncio.timeout(_TIMEOUT_S + self._budget.used / _MIN_BYTES_PER_S),
+                tenant.reads,
+                self._reads,
+            ):
                 return await read(digest)
 
         try:

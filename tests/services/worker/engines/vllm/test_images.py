@@ -14,7 +14,7 @@ import pytest
 
 from segue.continuation.tenancy import image_digest, owner
 from segue.controller.protocol import FinishReason
-from segue.images import MAX_IMAGE_BYTES, Image, image_key, lost_images
+from segue.images import MAX_IMAGE_BYTES, Image, image_key
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.client import ObjectStat
 from segue.s3.errors import StoreDeniedError, StoreUnavailableError
@@ -29,6 +29,7 @@ from tests.services.worker.engines.vllm.scripted_host import PAGE, ScriptedHost,
 from tests.services.worker.harness import SALT, assert_no_pages_in_use, stored_chain, until
 
 FILE_BYTES = 100
+OTHER_SALT = "cd" * 32
 
 
 class Bucket(AsyncS3Client):
@@ -48,12 +49,13 @@ class Bucket(AsyncS3Client):
             close=self._client.close,
         )
 
-    def upload(self, *numbers: int, length: int = PAGE) -> tuple[int, ...]:
+    def upload(self, *numbers: int, length: int = PAGE, salt: str = SALT) -> tuple[int, ...]:
         """Store an image for each number, and return their runs."""
         tokens: list[int] = []
         for number in numbers:
-            self.objects[key_of(number)] = file_of(number)
-            tokens += Image(digest_of(number), 64, 64).run(length)
+            digest = image_digest(salt, file_of(number))
+            self.objects[image_key(owner(salt), digest)] = file_of(number)
+            tokens += Image(digest, 64, 64).run(length)
         return tuple(tokens)
 
     async def _attempt(self, operation, request, timeout_s):
@@ -182,7 +184,7 @@ async def test_all_lost_images_are_reported_at_once_as_the_requests_fault() -> N
         del bucket.objects[key_of(1)]
         bucket.objects |= {key_of(2): file_of(9), key_of(4): b"", key_of(5): bytes(MAX_IMAGE_BYTES + 1)}
         ended = await released(driver, host, driver.submit(driver.reserve(tokens)))
-        assert ended.invalid and lost_images(ended.error) == list(files_of(1, 2, 4, 5))
+        assert ended.invalid and ended.lost_images == tuple(files_of(1, 2, 4, 5))
         assert host.commands == [protocol.ImageFile(1, digest_of(3), file_of(3))] and bucket.calls["read"] == 2
         assert_no_pages_in_use(driver.engine)
 
@@ -191,7 +193,7 @@ async def test_another_tenant_cannot_name_an_image() -> None:
     async with with_bucket() as (driver, _, bucket):
         tokens, salt = bucket.upload(1), "cd" * 32
         bucket.objects[image_key(owner(salt), digest_of(1))] = file_of(1)
-        assert lost_images((await driver.generate(tokens, tenant_salt=salt)).events[-1].error) == [digest_of(1)]
+        assert (await driver.generate(tokens, tenant_salt=salt)).events[-1].lost_images == (digest_of(1),)
 
 
 async def test_a_hundred_images_are_read_in_parallel_from_a_store_that_fails_one_call_in_twenty() -> None:
@@ -319,7 +321,7 @@ async def test_jobs_share_a_budget_until_their_prefill_is_over_and_a_larger_one_
 
 
 async def test_a_job_that_gets_no_room_in_the_budget_fails_as_retryable_and_lets_the_next_one_pass() -> None:
-    with patch.object(images, "BUDGET_BYTES", 3 * FILE_BYTES):
+    with patch.object(images, "BUDGET_BYTES", 4 * FILE_BYTES):
         async with with_bucket() as (driver, host, bucket):
             driver.submit(driver.reserve(bucket.upload(1, 2)))
             await submitted(host)
@@ -328,6 +330,43 @@ async def test_a_job_that_gets_no_room_in_the_budget_fails_as_retryable_and_lets
             assert "unavailable" in ended.error and not ended.invalid
             driver.submit(driver.reserve(bucket.upload(5)))
             assert (await submitted(host))[1] == files_of(5) and bucket.calls["read"] == 3
+
+
+@pytest.mark.parametrize("counts", [(9,), (2, 2, 2)], ids=["one large job", "many jobs"])
+async def test_one_tenant_cannot_take_the_whole_budget(counts: tuple[int, ...]) -> None:
+    with patch.object(images, "BUDGET_BYTES", 4 * FILE_BYTES):
+        async with with_bucket() as (driver, host, bucket):
+            for count in counts:
+                driver.submit(driver.reserve(bucket.upload(*range(count))))
+            await submitted(host)
+            tokens = bucket.upload(1, salt=OTHER_SALT)
+            driver.submit(driver.reserve(tokens, tenant_salt=OTHER_SALT))
+            submit, _ = await submitted(host)
+            assert tuple(submit.tokens) == tokens
+
+
+async def test_two_tenants_cannot_exceed_the_budget_at_once() -> None:
+    with patch.object(images, "BUDGET_BYTES", 4 * FILE_BYTES):
+        async with with_bucket() as (driver, host, bucket):
+            driver.submit(driver.reserve(bucket.upload(*range(5))))
+            await submitted(host)
+            with patch.object(images, "_BUDGET_TIMEOUT_S", 0):
+                run = await driver.generate(bucket.upload(*range(5), salt=OTHER_SALT), tenant_salt=OTHER_SALT)
+            assert "unavailable" in run.events[-1].error and bucket.calls["read"] == 5
+
+
+async def test_a_tenant_does_not_wait_for_the_reads_of_all_jobs_of_another() -> None:
+    async with with_bucket() as (driver, _, bucket):
+        bucket.open.clear()
+        for _ in range(3):
+            driver.submit(driver.reserve(bucket.upload(*range(8), length=8)))
+        driver.submit(driver.reserve(bucket.upload(1, salt=OTHER_SALT), tenant_salt=OTHER_SALT))
+        await until(lambda: bucket.waiting)
+        with patch.object(bucket._client, "stat", wraps=bucket._client.stat) as stat:
+            bucket.open.set()
+            await until(lambda: stat.call_count == 25)
+        is_other = [owner(OTHER_SALT) in call.args[0] for call in stat.call_args_list]
+        assert is_other.index(True) <= images.CONCURRENT_READS
 
 
 async def test_a_chunk_with_runs_is_captured_with_its_ids() -> None:

@@ -3,6 +3,9 @@
 A preprocessed image takes 2 to 90 MB, however small its file is. So all jobs together hold only a few at a time, and a
 job's prefill waits before an image that is not ready. Each job's images are preprocessed in order, so a job that holds
 some can always use them up.
+
+While several tenants have images, each gets one at a time. They then alternate on the thread, and also in vLLM's steps,
+because a job that waits for its next image leaves the rest of a step to the others.
 """
 
 from __future__ import annotations
@@ -21,7 +24,8 @@ from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.vllm.host.protocol import Ended
 
 MAX_PREPROCESSED = 8
-_OLDEST_JOBS_SHARE = 2  # It may exceed the limit, which could be taken up by jobs that wait for its blocks.
+_MAX_FOR_SOLE_TENANT = 6  # The rest stays free for tenants that arrive later.
+_MAX_PER_JOB = 2  # A step encodes all images that are ready and fit, and every other job waits for that step.
 
 
 def decode(file: bytes, image: Image) -> PIL.Image.Image:
@@ -51,12 +55,16 @@ class JobImages:
     Attributes:
         runs: Each image, with the positions from its first embedding to its last.
         files: By digest. They are dropped when the prefill has passed the last image.
+        tenant: The root of the job's page keys, which all jobs of a tenant share.
         first: The index of the first image that is not completely in the KV cache.
         inputs: The encoder's inputs for the next images, starting at `first`.
     """
 
-    def __init__(self, runs: Sequence[Run], files: Mapping[str, bytes], position: int) -> None:
-        self.runs, self.files, self.first = runs, files, 0
+    def __init__(self, runs: Sequence[Run], files: Mapping[str, bytes], position: int, tenant: bytes) -> None:
+        self.runs = runs
+        self.files = files
+        self.tenant = tenant
+        self.first = 0
         self.inputs: list[Future[Any]] = []
         self.move_to(position)
 
@@ -73,6 +81,11 @@ class JobImages:
         self.first = first
         if not self.remaining:
             self.files = {}
+
+    def cancel_queued(self, *, keep: int) -> None:
+        """Take back the inputs after the first `keep`, unless the thread has already begun them."""
+        while len(self.inputs) > keep and self.inputs[-1].cancel():
+            self.inputs.pop()
 
     def waits_for(self) -> Run | None:
         """Return the first image that the job has yet to compute and whose input is not ready."""
@@ -100,18 +113,39 @@ class Preprocessor:
     def __init__(self, process: Callable[[PIL.Image.Image], Any]) -> None:
         self._process = process
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="images")  # A processor is not safe for more.
+        self._tenants: list[bytes] = []  # Those with images, starting with the one that has waited longest.
 
     def start_next(self, jobs: Sequence[JobImages]) -> None:
-        """Start as many images as the limit allows. `jobs` has no failed job, and has the running ones first."""
-        held = sum(len(job.inputs) for job in jobs)
+        """Start as many images as the limits allow. `jobs` has no failed job, and has the running ones first."""
         jobs = [job for job in jobs if job.remaining]
-        for turn in range(MAX_PREPROCESSED):  # The jobs take turns, so that one image does not wait for a hundred.
+        first_jobs: dict[bytes, JobImages] = {}
+        for job in jobs:
+            first_jobs.setdefault(job.tenant, job)
+        known = [tenant for tenant in self._tenants if tenant in first_jobs]
+        self._tenants = list(dict.fromkeys([*known, *first_jobs]))
+        if len(first_jobs) > 1:
             for job in jobs:
-                has_room = held < MAX_PREPROCESSED or (job is jobs[0] and turn < _OLDEST_JOBS_SHARE)
+                job.cancel_queued(keep=1 if job is first_jobs[job.tenant] else 0)
+            in_turn = [first_jobs[tenant] for tenant in self._tenants]
+            self._start_in_turn(jobs, in_turn, per_job=1, limit=MAX_PREPROCESSED)
+        else:
+            self._start_in_turn(jobs, jobs, per_job=_MAX_PER_JOB, limit=_MAX_FOR_SOLE_TENANT)
+
+    def _start_in_turn(
+        self, jobs: Sequence[JobImages], in_turn: Sequence[JobImages], *, per_job: int, limit: int
+    ) -> None:
+        """Start images until each job of `in_turn` holds `per_job`, or all `jobs` together hold `limit`."""
+        held = sum(len(job.inputs) for job in jobs)
+        for turn in range(per_job):
+            for job in in_turn:
+                # The oldest job may exceed the limit, which could be taken up by jobs that wait for its blocks.
+                has_room = held < limit or (job is jobs[0] and not job.inputs)
                 if has_room and len(job.inputs) == turn < job.remaining:
                     image = job.runs[job.first + turn].image
                     job.inputs.append(self._thread.submit(self._preprocess, job.files[image.digest], image))
                     held += 1
+                    self._tenants.remove(job.tenant)
+                    self._tenants.append(job.tenant)
 
     def _preprocess(self, file: bytes, image: Image) -> Any:
         return self._process(decode(file, image))

@@ -44,14 +44,18 @@ class OldVersionTest(unittest.TestCase):
 @unittest.skipIf(VERSION == VLLM_CPU_VERSION, "its environment lacks torchvision")
 class ImagesTest(unittest.TestCase):
     def test_the_real_processors_agree_on_extreme_sizes_and_make_few_pixels(self) -> None:
-        for family in FAMILIES:
-            images = load(family)
-            for size in ((1, 1), (3, 3), (50, 1), (3, 150), (MAX_SIDE, 328), (4096, 4096)):
-                assert images.process(PIL.Image.new("RGB", size))["pixel_values"].data.nbytes <= 13e6
+        models = [(folder.name,) for folder in MODELS.iterdir()]
+        sizes = ((1, 1), (3, 3), (200, 1), (1, 200), (3, 600), (600, 3), (1920, 30), (MAX_SIDE, 82), (4096, 4096))
+        for arguments in (*models, ("gemma4", "--mm-processor-kwargs.max_soft_tokens=70")):
+            images = load(*arguments)
+            for size in sizes:
+                with self.subTest(arguments=arguments, size=size):
+                    assert images.process(PIL.Image.new("RGB", size))["pixel_values"].data.nbytes <= 13e6
 
     def test_the_operators_settings_reach_the_rule_and_the_fingerprint(self) -> None:
         for family, setting, changed in (
             ("qwen", "max_pixels=4000000", {"max_pixels": 4_000_000}),
+            ("qwen2_5_vl", "max_pixels=4000000", {"max_pixels": 4_000_000}),
             ("qwen", "min_pixels=100000", {"min_pixels": 100_000}),
             ("qwen", "images_kwargs.size.longest_edge=500000", {"max_pixels": 500_000}),
             ("gemma4", "max_soft_tokens=70", {"max_cells": 70}),

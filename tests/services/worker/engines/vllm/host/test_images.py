@@ -1,6 +1,7 @@
 """Decoding, and the limit on preprocessed images."""
 
 import io
+import itertools
 import threading
 from concurrent.futures import wait
 from typing import Any
@@ -23,8 +24,9 @@ def saved(pixels: PIL.Image.Image, file_format: str = "PNG", **options: Any) -> 
     return file.getvalue()
 
 
-def job(count: int, position: int = 0, file: bytes = FILE) -> JobImages:
-    return JobImages([Run(10 * n + 1, 10 * n + 9, IMAGE) for n in range(count)], {IMAGE.digest: file}, position)
+def job(count: int, position: int = 0, file: bytes = FILE, tenant: bytes = b"") -> JobImages:
+    runs = [Run(10 * n + 1, 10 * n + 9, IMAGE) for n in range(count)]
+    return JobImages(runs, {IMAGE.digest: file}, position, tenant)
 
 
 @pytest.mark.parametrize("orientation", range(10))
@@ -55,11 +57,60 @@ def test_any_mode_gives_the_first_frame_on_white(mode: str, color: Any, options:
     assert decode(saved(PIL.Image.new(mode, (3, 2), color), **options), IMAGE).getpixel((0, 0)) == (expected,) * 3
 
 
+@pytest.mark.parametrize("kind", ["PNG", "JPEG", "WEBP"])
+def test_an_image_with_unreadable_exif_data_is_decoded_as_it_is(kind: str) -> None:
+    pixels = PIL.Image.open(io.BytesIO(FILE))
+    file = saved(pixels, kind, exif=b"Exif\0\0not a header", dpi=(72, 72))
+    assert decode(file, IMAGE).tobytes() == decode(saved(pixels, kind), IMAGE).tobytes()
+
+
+@pytest.mark.parametrize(("job_count", "images_each"), [(1, 12), (12, 1), (12, 12)])
+def test_a_tenant_waits_only_for_the_image_of_another_that_is_in_progress(job_count: int, images_each: int) -> None:
+    started = threading.Event()
+    release = threading.Event()
+    places = itertools.count()
+
+    def process(_: object) -> int:
+        started.set()
+        release.wait(60)
+        return next(places)
+
+    preprocessor = Preprocessor(process)
+    earlier = [job(images_each) for _ in range(job_count)]
+    preprocessor.start_next(earlier)
+    assert started.wait(60)
+    later = job(1, tenant=b"other")
+    preprocessor.start_next([*earlier, later])
+    release.set()
+    assert [future.result(60) for future in later.inputs] == [1]
+
+
+def test_a_tenant_whose_jobs_cannot_run_leaves_room_for_another() -> None:
+    preprocessor = Preprocessor(lambda pixels: pixels)
+    waiting = [job(12) for _ in range(12)]
+    preprocessor.start_next(waiting)
+    wait([future for each in waiting for future in each.inputs])
+    later = job(1, tenant=b"other")
+    preprocessor.start_next([*waiting, later])
+    assert later.inputs
+
+
+def test_more_tenants_than_there_is_room_for_all_get_their_turn() -> None:
+    preprocessor = Preprocessor(lambda pixels: pixels)
+    jobs = [job(100, tenant=bytes([number])) for number in range(2 * MAX_PREPROCESSED)]
+    for _ in range(3):
+        preprocessor.start_next(jobs)
+        assert sum(len(each.inputs) for each in jobs) <= MAX_PREPROCESSED + 1
+        for each in jobs:
+            each.move_to(10 * (each.first + len(each.inputs)))
+    assert all(each.first for each in jobs)
+
+
 def test_many_jobs_with_a_hundred_images_hold_only_a_few_and_all_finish() -> None:
     preprocessor, jobs, steps = Preprocessor(lambda pixels: pixels), [job(100) for _ in range(20)], 0
     while jobs:  # Only the first job runs, as if the others waited for its blocks.
         preprocessor.start_next(jobs)
-        assert sum(len(each.inputs) for each in jobs) <= MAX_PREPROCESSED + 2
+        assert sum(len(each.inputs) for each in jobs) <= MAX_PREPROCESSED + 1
         wait(jobs[0].inputs)
         assert not jobs[0].is_blocked()
         missing, steps = jobs[0].waits_for(), steps + 1
@@ -72,8 +123,8 @@ def test_many_jobs_with_a_hundred_images_hold_only_a_few_and_all_finish() -> Non
 def test_one_image_does_not_wait_for_a_hundred_and_cached_ones_are_not_read() -> None:
     release = threading.Event()
     many, cached, one = job(100), job(100, position=999), job(3, position=25)
-    Preprocessor(lambda _: release.wait()).start_next([many, cached, one])
-    assert [len(each.inputs) for each in (many, cached, one)] == [MAX_PREPROCESSED - 1, 0, 1]
+    Preprocessor(lambda _: release.wait(60)).start_next([many, cached, one])
+    assert [len(each.inputs) for each in (many, cached, one)] == [2, 0, 1]
     assert one.is_blocked() and not cached.is_blocked()
     queued = list(many.inputs[1:])
     many.move_to(1000)

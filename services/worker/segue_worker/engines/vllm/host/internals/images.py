@@ -144,7 +144,8 @@ class ImageProcessor:
             place = PlaceholderRange(start + first, last - first, mask)
             features.append(MultiModalFeatureSpec(grid, "image", submit.root.hex() + image.digest, place))
             spans.append(Run(start + first, start + last, image))
-        return TokenIds.from_bytes(expanded.tobytes()), features, JobImages(spans, files, submit.pinned_tokens)
+        images = JobImages(spans, files, submit.pinned_tokens, tenant=submit.root)
+        return TokenIds.from_bytes(expanded.tobytes()), features, images
 
     def _predict(self, width: int, height: int) -> tuple[Any, Any]:
         """Return an image's token ids, and the part of the encoder's input from which M-RoPE takes its positions."""
