@@ -10,10 +10,12 @@ import sys
 from datetime import datetime
 from importlib import metadata
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import typer
+from typer.core import TyperGroup
 
+from segue.redaction import redact, redact_input
 from segue.service.errors import StartError
 from segue.service.settings import SettingsError
 from segue_cli import up as up_command
@@ -32,7 +34,22 @@ from segue_cli.sim.app import app as sim_commands
 from segue_cli.top.command import top as top_command
 from segue_ingress.tenants import keys_file
 
+
+class _Commands(TyperGroup):
+    """The root command, which keeps secrets out of the usage errors of all others."""
+
+    def invoke(self, ctx: Any) -> Any:
+        try:
+            return super().invoke(ctx)
+        except typer.TyperException as error:
+            if error.message.startswith("Got unexpected extra argument"):
+                error.message = "Got unexpected extra arguments. They are not shown, because one may be a key."
+            error.message = redact(error.message)
+            raise
+
+
 app = typer.Typer(
+    cls=_Commands,
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -110,7 +127,7 @@ def _choose_engine(
     try:
         shlex.split(arguments)
     except ValueError as error:
-        raise typer.BadParameter(f"{arguments!r}: {error}", param_hint="--vllm-args") from None
+        raise typer.BadParameter(f"{redact_input(arguments)!r}: {error}", param_hint="--vllm-args") from None
     if problem := interpreter_problem(os.path.expanduser(python)):  # noqa: PTH111 - keeps a "./" prefix
         raise typer.BadParameter(problem, param_hint="--vllm-python")
     return engine, {"vllm_python": python, "vllm_args": arguments}
@@ -296,11 +313,9 @@ app.add_typer(sim_commands, name="sim", rich_help_panel=_DEVELOP)
 
 def _bypass_proxy_for_loopback() -> None:
     """Keep the local cluster's traffic away from the user's HTTP proxy, which gRPC and HTTP clients would use."""
+    os.environ["no_grpc_proxy"] = "127.0.0.1"  # noqa: SIM112 - gRPC's own spelling
     exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
-    if exempt == "*":
-        # HTTP clients accept the wildcard only on its own, and gRPC not at all.
-        os.environ.setdefault("no_grpc_proxy", "127.0.0.1")
-    else:
+    if exempt != "*":  # HTTP clients accept the wildcard only on its own.
         exempt = f"{exempt},127.0.0.1" if exempt else "127.0.0.1"
         os.environ.update(no_proxy=exempt, NO_PROXY=exempt)
 

@@ -50,14 +50,37 @@ class Target:
         return open_channel(self.address, transport, server)
 
 
+def _check_address(address: str | None) -> str | None:
+    if address and "@" in address:  # Errors quote addresses.
+        raise typer.BadParameter("give it without a user or password")
+    return address
+
+
+def _check_api_key(key: str) -> str:
+    key = key.strip()
+    if not key.isprintable():  # The HTTP client would quote the invalid header.
+        raise typer.BadParameter("give it without line breaks or control characters")
+    return key
+
+
 Router = Annotated[
     str | None,
-    typer.Option(metavar="HOST:PORT", envvar="SEGUE_ROUTER", help="Address of the router.", show_default=LOCAL_DEFAULT),
+    typer.Option(
+        metavar="HOST:PORT",
+        envvar="SEGUE_ROUTER",
+        callback=_check_address,
+        help="Address of the router.",
+        show_default=LOCAL_DEFAULT,
+    ),
 ]
 Catalog = Annotated[
     str | None,
     typer.Option(
-        metavar="HOST:PORT", envvar="SEGUE_CATALOG", help="Address of the catalog.", show_default=LOCAL_DEFAULT
+        metavar="HOST:PORT",
+        envvar="SEGUE_CATALOG",
+        callback=_check_address,
+        help="Address of the catalog.",
+        show_default=LOCAL_DEFAULT,
     ),
 ]
 CaFile = Annotated[
@@ -73,10 +96,19 @@ KeyFile = Annotated[
 ]
 ApiUrl = Annotated[
     str | None,
-    typer.Option("--url", metavar="URL", help="Base URL of the API, ending in /v1.", show_default=LOCAL_DEFAULT),
+    typer.Option(
+        "--url",
+        metavar="URL",
+        callback=_check_address,
+        help="Base URL of the API, ending in /v1.",
+        show_default=LOCAL_DEFAULT,
+    ),
 ]
 ApiKey = Annotated[
-    str, typer.Option(metavar="KEY", envvar="SEGUE_API_KEY", help="The API key, if the ingress requires one.")
+    str,
+    typer.Option(
+        metavar="KEY", envvar="SEGUE_API_KEY", callback=_check_api_key, help="The API key, if the ingress requires one."
+    ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document instead of tables.")]
 

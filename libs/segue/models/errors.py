@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from segue.redaction import redact
+
 
 class ModelError(Exception):
     """A model cannot be served. `problem` says why, and `remedy` tells the operator what to do."""
 
     def __init__(self, problem: str, remedy: str) -> None:
+        problem = redact(problem)  # It may quote the URL of a model, a mirror or a proxy.
         super().__init__(f"{problem}. {remedy}")
         self.problem = problem
         self.remedy = remedy

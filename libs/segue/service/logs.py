@@ -3,7 +3,7 @@
 Keep the message constant and pass variable data as fields: `log.info("worker lost", worker=name, epoch=7)`.
 
 Logs must not reveal user data. Fields whose names indicate a tenant, credential, prompt or tokens are redacted, and
-bearer tokens and API keys are removed from all text.
+bearer tokens, API keys and the credentials in URLs are removed from all text.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from __future__ import annotations
 import datetime
 import json
 import logging
-import re
 import sys
 import traceback
 from collections.abc import Mapping
@@ -19,12 +18,13 @@ from typing import Literal, TextIO
 
 from opentelemetry import trace
 
+from segue.redaction import redact
+
 _IDENTITY_FIELDS = {"tenant", "user"}
 _SECRET_FIELDS = {"authorization", "api_key", "access_key", "secret", "secret_key", "password", "credentials"}
 _TOKEN_FIELDS = {"token", "tokens", "token_id", "token_ids"}
 _TEXT_FIELDS = {"prompt", "prompts", "text", "message_text", "content", "messages", "completion"}
 _REDACTED_FIELDS = _IDENTITY_FIELDS | _SECRET_FIELDS | _TOKEN_FIELDS | _TEXT_FIELDS
-_CREDENTIAL = re.compile(r"(?i)\b(bearer\s+|sk-)[\w.~+/=-]{6,}")
 _RESERVED = frozenset({"time", "level", "logger", "event", "trace_id", "span_id", "exception"})
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
@@ -79,11 +79,7 @@ def _redacted_fields(record: logging.LogRecord) -> dict[str, object]:
 
 
 def _to_scalar(value: object) -> object:
-    return value if value is None or isinstance(value, bool | int | float) else _redact(str(value))
-
-
-def _redact(text: str) -> str:
-    return _CREDENTIAL.sub(lambda match: f"{match[1]}[withheld]", text)
+    return value if value is None or isinstance(value, bool | int | float) else redact(str(value))
 
 
 def _trace_ids() -> dict[str, object]:
@@ -96,7 +92,7 @@ def _trace_ids() -> dict[str, object]:
 def _format_exception(record: logging.LogRecord) -> str | None:
     if not record.exc_info or record.exc_info[1] is None:
         return None
-    return _redact("".join(traceback.format_exception(record.exc_info[1])).rstrip())
+    return redact("".join(traceback.format_exception(record.exc_info[1])).rstrip())
 
 
 class _JsonFormatter(logging.Formatter):
@@ -111,7 +107,7 @@ class _JsonFormatter(logging.Formatter):
             "level": record.levelname.lower(),
             "service": self._service,
             "logger": record.name,
-            "event": _redact(record.getMessage()),
+            "event": redact(record.getMessage()),
             **_trace_ids(),
             **_redacted_fields(record),
         }
@@ -128,5 +124,5 @@ class _ConsoleFormatter(logging.Formatter):
             f" {key}={json.dumps(value, ensure_ascii=False) if isinstance(value, str) and ' ' in value else value}"
             for key, value in pairs.items()
         )
-        line = f"{timestamp} {record.levelname.lower():<7} {_redact(record.getMessage())}{suffix}"
+        line = f"{timestamp} {record.levelname.lower():<7} {redact(record.getMessage())}{suffix}"
         return f"{line}\n{error}" if (error := _format_exception(record)) is not None else line

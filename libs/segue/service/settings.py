@@ -43,6 +43,8 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 from pydantic_settings import BaseSettings, CliSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
+from segue.redaction import redact_input
+
 S = TypeVar("S", bound="ServiceSettings")
 
 SERVICES = ("router", "worker", "catalog", "ingress")
@@ -90,7 +92,18 @@ LIFECYCLE = Group("Startup and shutdown")
 TEST_ONLY = Group("Testing", hidden=True)
 
 
+def refuse_login(address: str) -> str:
+    """Return an address or URL, or raise `ValueError` if it has a login, which errors and logs would repeat.
+
+    Call this before parsing the address, because a parser's own errors quote parts of it.
+    """
+    if "@" in address:
+        raise ValueError("expected an address without a user or password; give credentials in their own settings")
+    return address
+
+
 def _check_address(value: str) -> str:
+    refuse_login(value)
     host, _, port = value.rpartition(":")
     if not host or not port.isascii() or not port.isdigit() or int(port) > 65_535:
         raise ValueError("expected HOST:PORT, such as 127.0.0.1:7000 or [::1]:7000")
@@ -98,6 +111,7 @@ def _check_address(value: str) -> str:
 
 
 def _check_http_endpoint(value: str) -> str:
+    refuse_login(value)
     parts = urlsplit(value)
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/") or parts.query:
         raise ValueError("expected http://HOST:PORT or https://HOST:PORT, without a path")
@@ -113,6 +127,9 @@ def is_loopback(address: str) -> bool:
         return host.lower() == "localhost"
 
 
+AnyAddress = Annotated[str, AfterValidator(refuse_login)]
+"""An address in any form that its client accepts."""
+
 Address = Annotated[str, AfterValidator(_check_address)]
 """HOST:PORT."""
 
@@ -124,7 +141,7 @@ class ServiceSettings(BaseSettings):
     """Settings common to all services. A subclass sets `service` and adds fields, each with a description."""
 
     # JSON decoding is off because lists are comma-separated, and an IPv6 address also starts with a bracket.
-    model_config = SettingsConfigDict(extra="forbid", frozen=True, enable_decoding=False)
+    model_config = SettingsConfigDict(extra="forbid", frozen=True, enable_decoding=False, hide_input_in_errors=True)
 
     service: ClassVar[str] = ""
 
@@ -132,7 +149,7 @@ class ServiceSettings(BaseSettings):
     metrics_listen: Annotated[Address, OBSERVABILITY] = Field(
         "127.0.0.1:0", description="HTTP address of /metrics, /healthz and /readyz; port 0 picks a free port"
     )
-    otlp_endpoint: Annotated[str | None, OBSERVABILITY] = Field(
+    otlp_endpoint: Annotated[AnyAddress | None, OBSERVABILITY] = Field(
         None, description="OTLP/gRPC trace collector, as http://HOST:PORT or https://HOST:PORT; enables tracing"
     )
     log_level: Annotated[Literal["debug", "info", "warning", "error"], OBSERVABILITY] = Field(
@@ -325,6 +342,7 @@ def _help_text(settings: type[ServiceSettings], name: str) -> str:
 
 def _read_flags(settings: type[ServiceSettings], argv: Sequence[str]) -> tuple[dict[str, _Input], str | None]:
     """Parse the command line with pydantic-settings. Return the settings given and the value of `--config`."""
+    _refuse_secret_flags(settings, argv)
     parser = argparse.ArgumentParser(
         prog=f"python -m segue_{settings.service}",
         usage="%(prog)s [--config FILE] [settings]",
@@ -365,11 +383,35 @@ def _read_flags(settings: type[ServiceSettings], argv: Sequence[str]) -> tuple[d
     try:
         parsed, unknown = parser.parse_known_args(argv)
     except argparse.ArgumentError as error:
-        raise SettingsError(settings.service, [f"{error}; see --help"]) from None
+        problem = re.sub(r"ignored explicit argument .*", "takes no value", str(error))
+        raise SettingsError(settings.service, [f"{problem}; see --help"]) from None
     if unknown:
-        raise SettingsError(settings.service, [f"unrecognized arguments: {' '.join(unknown)}; see --help"])
+        raise SettingsError(settings.service, [f"unrecognized arguments: {_flag_names(unknown)}; see --help"])
     values = source(parsed_args=parsed)()
     return {name: _Input(value, settings.flag(name)) for name, value in values.items()}, parsed.config
+
+
+def _refuse_secret_flags(settings: type[ServiceSettings], argv: Sequence[str]) -> None:
+    given = {word.partition("=")[0] for word in argv}
+    problems = [
+        f"{settings.flag(name)}: a secret cannot be a flag; set {settings.variable(name)}, or {name} in the config file"
+        for name, field in settings.model_fields.items()
+        if is_secret(field) and settings.flag(name) in given
+    ]
+    if problems:
+        raise SettingsError(settings.service, problems)
+
+
+def _flag_names(words: Sequence[str]) -> str:
+    """Name the flags among unknown arguments. Any value may be a secret, and a value may itself begin with a dash."""
+    names = []
+    may_be_value = False
+    for word in words:
+        flag = re.match(r"--[\w.-]+|-\w", word)
+        if flag and not may_be_value:
+            names.append(flag[0])
+        may_be_value = flag is not None and flag[0] == word
+    return " ".join(names) or "a value without a flag"
 
 
 def _read_environment(settings: type[ServiceSettings], environ: Mapping[str, str]) -> dict[str, _Input]:
@@ -458,12 +500,11 @@ def _format_problem(settings: type[ServiceSettings], problem: ErrorDetails, inpu
         origin = ".".join([given.origin, *nested_keys])
         if problem["type"] in ("extra_forbidden", "unexpected_keyword_argument"):
             return f"{origin}: unknown setting; {_suggest(nested_keys[-1], table_keys(field))}"
-        return f"{origin}={problem['input']!r}: {message}" if nested_keys else f"{origin}: {message}"
+        return f"{origin}={redact_input(repr(problem['input']))}: {message}" if nested_keys else f"{origin}: {message}"
     if problem["type"] == "missing" and is_secret(field):
         return f"{settings.variable(name)}: required; set it, or set {name} in the config file"
     if problem["type"] == "missing":
         return f"{settings.flag(name)}: required; give it, or set {settings.variable(name)}"
-    shown = "(not shown)" if is_secret(field) else " ".join(str(given.value).split())
-    shown = re.sub(r"://[^/]*@", "://(not shown)@", shown)[:120]  # A URL may hold a password.
+    shown = "[withheld]" if is_secret(field) else redact_input(given.value)[:120]
     description = str(field.description).removesuffix(".")
     return f"{given.origin}={shown}: {message} ({description}; {describe_default(field)})"

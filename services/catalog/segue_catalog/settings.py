@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar, Self
 from pydantic import ByteSize, Field, SecretStr, field_validator, model_validator
 
 from segue.s3.settings import Encryption, S3Config, check_s3_settings, to_s3_config
-from segue.service.settings import Group, HttpEndpoint, ServiceSettings
+from segue.service.settings import AnyAddress, Group, HttpEndpoint, ServiceSettings
 
 ETCD = Group("etcd")
 STORE = Group("Object store")
@@ -27,7 +27,7 @@ class CatalogSettings(ServiceSettings):
         5, ge=2, le=3_600, description="Seconds after an ingress's last renewal until others take its background work."
     )
 
-    etcd_endpoint: Annotated[str, ETCD] = Field(
+    etcd_endpoint: Annotated[AnyAddress, ETCD] = Field(
         "127.0.0.1:2379", description="Address of etcd, as HOST:PORT or a gRPC name such as dns:///etcd:2379."
     )
     etcd_prefix: Annotated[str, ETCD] = Field(

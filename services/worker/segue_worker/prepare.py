@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import json
 import os
+import re
 import sys
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -37,7 +38,8 @@ def _report(stage: str, fraction: float) -> None:
 def _store_of_the_aws_cli() -> S3Config:
     """A local cluster's own store is private to it, so a model's bucket is found as `aws s3` would find it."""
     region = os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or "us-east-1"
-    url = urlsplit(os.environ.get("AWS_ENDPOINT_URL") or f"https://s3.{region}.amazonaws.com")
+    endpoint = os.environ.get("AWS_ENDPOINT_URL") or f"https://s3.{region}.amazonaws.com"
+    url = urlsplit(re.sub("://.*@", "://", endpoint))  # S3 uses no login from a URL, and errors would quote it.
     return S3Config(url.netloc, "", "", "", url.scheme == "https", region, os.environ.get("AWS_CA_BUNDLE"))
 
 

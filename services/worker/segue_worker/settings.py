@@ -17,7 +17,7 @@ from segue.models.reference import BucketModel
 from segue.models.template_variables import check_defaults
 from segue.s3.settings import Encryption, check_s3_settings
 from segue.service import machine
-from segue.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings
+from segue.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings, refuse_login
 
 MODEL = Group("Model")
 VLLM = Group("vLLM engine")
@@ -115,7 +115,7 @@ class WorkerSettings(ServiceSettings):
         le=3_600,
         description="Seconds that the engine may make no progress before the worker exits, or a single stream "
         "before it moves to another worker; unset: 30, or 120 with vLLM, which compiles some "
-        "kernels at their first use",
+        "kernels at their first use, and longer if steps are measured to be slow",
     )
 
     vllm_python: Annotated[str, VLLM] = Field(
@@ -277,6 +277,13 @@ class WorkerSettings(ServiceSettings):
         """Flags and variables arrive as text, which pydantic does not convert for a Literal of integers."""
         return int(value) if isinstance(value, str) and value.isdecimal() else value
 
+    @field_validator("model")
+    @classmethod
+    def _check_model_url(cls, value: str) -> str:
+        if "://" in value and BucketModel.parse(value) is None:  # A valid prefix may contain "@".
+            refuse_login(value)
+        return value
+
     @field_validator("aliases")
     @classmethod
     def _check_aliases(cls, aliases: tuple[str, ...]) -> tuple[str, ...]:
@@ -303,8 +310,10 @@ class WorkerSettings(ServiceSettings):
     @classmethod
     def _check_engine_url(cls, value: str) -> str:
         """Return the server's root. Clients are usually given its /v1 path, so that is accepted too."""
+        if "@" in value:  # The parser's errors would quote parts of a password.
+            raise ValueError("expected a URL without a user or password; an API key belongs in engine_api_key")
         url = urlsplit(value)
-        is_plain = not (url.username or url.password or url.query or url.fragment)
+        is_plain = not (url.query or url.fragment)
         if value and not (url.scheme in ("http", "https") and url.hostname and url.port != 0 and is_plain):
             raise ValueError("expected http://HOST:PORT or https://HOST:PORT; an API key belongs in engine_api_key")
         return value.rstrip("/").removesuffix("/v1")
@@ -320,6 +329,7 @@ class WorkerSettings(ServiceSettings):
     @field_validator("advertise")
     @classmethod
     def _check_advertise(cls, value: str) -> str:
+        refuse_login(value)
         host, _, port = value.rpartition(":")
         if value and (not host or not port.isdigit() or not 0 < int(port) < 65_536):
             raise ValueError("expected HOST:PORT, such as worker-0.segue:7001")

@@ -59,6 +59,7 @@ def test_sensitive_data_is_redacted(style: str) -> None:
     except ValueError as error:
         log.error("failed", exc_info=error)
     logging.getLogger("other.library").warning("authorization: Bearer abcdef123456")
+    log.warning("unreachable", url="https://user:abcdef123456@hub/file?signature=zyxwvu98765")
     text = stream.getvalue()
     for private in ("acme", "[1, 2]", "diary", "k-123", "abcdef123456", "zyxwvu98765"):
         assert private not in text

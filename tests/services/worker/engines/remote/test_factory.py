@@ -77,6 +77,6 @@ def test_an_unusable_url_is_refused(url: str) -> None:
 
 
 def test_a_password_in_the_url_is_not_repeated() -> None:
-    with pytest.raises(SettingsError, match=r"http://\(not shown\)@host: .*engine_api_key") as refusal:
+    with pytest.raises(SettingsError, match=r"http://\[withheld\]@host: .*engine_api_key") as refusal:
         load(WorkerSettings, ["--engine=remote", "--engine-url=http://user:hunter2@host"], {})
     assert "hunter2" not in str(refusal.value)

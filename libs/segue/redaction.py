@@ -1,0 +1,37 @@
+"""Remove credentials from text that is about to be logged or printed."""
+
+from __future__ import annotations
+
+import re
+
+# Each pattern's first group stays, and the rest of its match is withheld.
+_REPLACEMENT = r"\1[withheld]"
+_API_KEY = re.compile(r"(?i)\b(bearer\s+|sk-)[\w.~+/=-]{6,}")
+# A password may contain "/" and "@". The bounds keep the cost linear in the length of the text.
+_URL_LOGIN = re.compile(r"(://)[^\s/:]{0,256}(?::\S{0,512})?(?=@)")
+_URL_QUERY = re.compile(r"""(://[^\s?]{1,512}\?)[^\s'"]+""")
+_BEFORE_LAST_AT = re.compile(r"^(\w+://|).*(?=@)")
+_AFTER_SECRET_NAME = re.compile(r"""(?i)((?:key|token|secret|password)['"]?[ =:,]).*""")
+
+
+def redact(text: str) -> str:
+    """Withhold bearer tokens, API keys, and the logins and queries of URLs."""
+    for pattern in (_API_KEY, _URL_LOGIN, _URL_QUERY):
+        text = pattern.sub(_REPLACEMENT, text)
+    return text
+
+
+def redact_input(value: object) -> str:
+    """Return an operator's invalid value as one line for an error.
+
+    A malformed value does not show where a secret begins or ends, so this withholds more than `redact`:
+
+        user:pass word@etcd:2379        becomes    [withheld]@etcd:2379
+        --seed 1 --hf-token 'a b        becomes    --seed 1 --hf-token [withheld]
+    """
+    text = " ".join(str(value).split())
+    if "@" in text and _AFTER_SECRET_NAME.search(text):  # Either rule could remove the other's marker.
+        return "[withheld]"
+    for pattern in (_BEFORE_LAST_AT, _AFTER_SECRET_NAME):
+        text = pattern.sub(_REPLACEMENT, text)
+    return redact(text)
