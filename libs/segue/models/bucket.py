@@ -3,14 +3,18 @@
 Objects can be replaced, so every start lists them. Their names and ETags name the local folder,
 `cache_dir/s3/SOURCE/VERSION`, and each read demands the listed ETag. A folder therefore matches one listing.
 A process holds a shared lock on its version until it exits, so that no other deletes the files that it is loading.
+
+A finished download is recorded in `SOURCE/complete.json`. If the store is down, a start uses that version.
 """
 
 from __future__ import annotations
 
 import fcntl
 import hashlib
+import json
 import os
 import shutil
+import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
@@ -18,19 +22,38 @@ from functools import partial
 from pathlib import Path
 
 from segue.chunks.daemon_executor import DaemonExecutor
+from segue.disk import sync_to_disk
 from segue.models.atomic import build_once, partial_path
 from segue.models.errors import ModelFilesError, ModelMissingError, SourceOutageError
 from segue.models.reference import BucketModel
-from segue.models.repository import METADATA_FILES, Repository, is_shard, retry
+from segue.models.repository import METADATA_FILES, LocalRepository, Repository, is_shard, retry
 from segue.s3.client import LIST_PAGE_SIZE, ListedObject, S3Client
 from segue.s3.errors import StoreError
 from segue.s3.settings import S3Config
+from segue.service.logs import get_logger
+
+log = get_logger(__name__)
 
 _CONNECTIONS = 32  # S3 delivers under 100 MB/s on each.
 _RANGE_BYTES = 64 << 20
 _BLOCK_BYTES = 1 << 20
 _IDLE_TIMEOUT_S = 30.0
 _MAX_LISTED_OBJECTS = 100_000
+_PROBE_TIMEOUT_S = 3.0
+_COMPLETE_FILE = "complete.json"
+
+
+def open_bucket(model: BucketModel, store: S3Config, cache_dir: Path, wait_s: float, needs_weights: bool) -> Repository:
+    """Return the model as the bucket has it now or, if the store is down, its last complete download.
+
+    Only a start without such a download waits `wait_s` for the store. See `BucketRepository` for the errors.
+    """
+    local = _last_complete_download(model, cache_dir, needs_weights)
+    if local is not None and _is_down(model, store):
+        _lease(local.folder)
+        log.warning("the store is down; using the model's last complete download", folder=local.folder)
+        return local
+    return BucketRepository(model, store, cache_dir, wait_s)
 
 
 class BucketRepository(Repository):
@@ -55,11 +78,8 @@ class BucketRepository(Repository):
         self._objects = self._list(model.prefix)
         version = _digest([(name, item.size, item.etag) for name, item in self._objects.items()])
         sizes = {name: item.size for name, item in self._objects.items()}
-        super().__init__(self.name, cache_dir / "s3" / _digest(self.name) / version, sizes)
-        with suppress(OSError):  # The first download explains a folder that cannot be written.
-            self.folder.parent.mkdir(parents=True, exist_ok=True)
-            self._lease = os.open(self.folder.with_suffix(".lease"), os.O_RDONLY | os.O_CREAT, 0o666)
-            fcntl.flock(self._lease, fcntl.LOCK_SH)  # This waits only while another process deletes the version.
+        super().__init__(self.name, _versions_folder(model, cache_dir) / version, sizes)
+        self._lease = _lease(self.folder)
 
     def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
         def download(file: Path) -> None:
@@ -85,6 +105,13 @@ class BucketRepository(Repository):
     def finish(self) -> None:
         self._readers.shutdown()
         self._client.close()
+        fetched = {name: size for name, size in self.sizes.items() if (self.folder / name).exists()}
+        record = json.dumps({"version": self.folder.name, "sizes": fetched})
+        staged = self.folder / f".{uuid.uuid4().hex}"  # Workers that share the folder may finish together.
+        with suppress(OSError):  # The volume may be read-only.
+            staged.write_text(record, encoding="utf-8")
+            sync_to_disk(staged)
+            staged.replace(self.folder.with_name(_COMPLETE_FILE))
 
     def _other_copies(self, name: str) -> Iterable[Path]:
         return [partial_path(self.folder / name)]
@@ -94,7 +121,7 @@ class BucketRepository(Repository):
         listed: list[ListedObject] = []
 
         def next_page() -> tuple[ListedObject, ...]:
-            with self._explained_errors():
+            with _explained_errors(self.name):
                 return self._client.list_objects(prefix, listed[-1].key if listed else None)
 
         while len(listed) < _MAX_LISTED_OBJECTS:
@@ -113,7 +140,7 @@ class BucketRepository(Repository):
         end, block = min(start + _RANGE_BYTES, item.size), memoryview(bytearray(_BLOCK_BYTES))
 
         def copy_rest() -> None:
-            with self._explained_errors():
+            with _explained_errors(self.name):
                 body = self._client.download(item.key, target.tell(), end - target.tell(), etag=item.etag)
                 if body is None:
                     raise ModelFilesError(
@@ -132,16 +159,62 @@ class BucketRepository(Repository):
             target.seek(start)
             retry(copy_rest, self._wait_s)
 
-    @contextmanager
-    def _explained_errors(self) -> Iterator[None]:
+
+@contextmanager
+def _explained_errors(model: str) -> Iterator[None]:
+    try:
+        yield
+    except StoreError as error:
+        problem = f"model '{model}' cannot be read: {error.message}"
+        if error.is_outage:
+            raise SourceOutageError(problem, f"Please {error.remedy}") from error
+        remedy = "Check the bucket's name, the credentials, and that they may list and read it (docs/models.md)"
+        raise ModelMissingError(problem, remedy) from error
+
+
+def _versions_folder(model: BucketModel, cache_dir: Path) -> Path:
+    return cache_dir / "s3" / _digest(str(model))
+
+
+def _lease(folder: Path) -> int | None:
+    """Keep other processes from deleting a version, and return the descriptor that holds the lock."""
+    try:
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(folder.with_suffix(".lease"), os.O_RDONLY | os.O_CREAT, 0o666)
+        fcntl.flock(descriptor, fcntl.LOCK_SH)  # This waits only while another process deletes the version.
+    except OSError:  # The first download explains a folder that cannot be written.
+        return None
+    return descriptor
+
+
+def _last_complete_download(model: BucketModel, cache_dir: Path, needs_weights: bool) -> Repository | None:
+    """Return the version that was finished last, if all of its files are still there."""
+    versions = _versions_folder(model, cache_dir)
+    try:
+        record = json.loads((versions / _COMPLETE_FILE).read_bytes())
+        local = LocalRepository(str(model), versions / record["version"])
+        if any((local.folder / name).stat().st_size != size for name, size in record["sizes"].items()):
+            return None
+        if needs_weights:
+            local.shards()  # A download for the remote engine has none.
+    except (OSError, ValueError, ModelFilesError):
+        return None
+    return local
+
+
+def _is_down(model: BucketModel, store: S3Config) -> bool:
+    """Return whether several short attempts to list the model all meet an outage. A refusal is raised."""
+    with closing(S3Client(replace(store, bucket=model.bucket), connections=1, timeout_s=_PROBE_TIMEOUT_S)) as client:
+
+        def probe() -> None:
+            with _explained_errors(str(model)):
+                client.list_objects(model.prefix)
+
         try:
-            yield
-        except StoreError as error:
-            problem = f"model '{self.name}' cannot be read: {error.message}"
-            if error.is_outage:
-                raise SourceOutageError(problem, f"Please {error.remedy}") from error
-            remedy = "Check the bucket's name, the credentials, and that they may list and read it (docs/models.md)"
-            raise ModelMissingError(problem, remedy) from error
+            retry(probe, wait_s=0)
+        except SourceOutageError:
+            return True
+    return False
 
 
 def _digest(value: object) -> str:

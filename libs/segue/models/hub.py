@@ -27,11 +27,25 @@ from huggingface_hub.errors import (
 )
 from tqdm import tqdm
 
+from segue.disk import sync_to_disk
 from segue.models.errors import ModelFilesError, ModelMissingError, SourceOutageError, SourceUnreachableError
 from segue.models.reference import HubModel
-from segue.models.repository import CONFIG, STALL_TIMEOUT_S, WEIGHTS, WEIGHTS_INDEX, LocalRepository, Repository, retry
+from segue.models.repository import (
+    CONFIG,
+    METADATA_FILES,
+    STALL_TIMEOUT_S,
+    WEIGHTS,
+    WEIGHTS_INDEX,
+    LocalRepository,
+    Repository,
+    is_shard,
+    retry,
+)
+from segue.service.logs import get_logger
 
 T = TypeVar("T")
+
+log = get_logger(__name__)
 
 _LOOKUP_TIMEOUT_S = 30.0
 
@@ -53,13 +67,13 @@ def open_hub(model: HubModel, cache_dir: Path, wait_s: float, required: set[str]
     link = cache_dir / str(model).replace("/", "--")
     # The link is published last, so it never leads to only some of the small files.
     linked = LocalRepository(str(model), link.resolve())
-    if required <= linked.sizes.keys() and (not needs_weights or _has_weights(linked)):
+    if _is_intact(linked, required) and (not needs_weights or _has_weights(linked)):
         return linked
     with _explained_errors(model):
         # Another program, such as `hf download`, may have left a copy. If it has the weights, it has the small files.
         if isinstance(config := try_to_load_from_cache(model.repository, CONFIG, revision=model.revision), str):
             cached = LocalRepository(str(model), Path(config).parent)
-            if required <= cached.sizes.keys() and _has_weights(cached):
+            if _is_intact(cached, required) and _has_weights(cached):
                 _publish(link, cached.folder)
                 return cached
     return _HubRepository(model, link, wait_s)
@@ -84,18 +98,26 @@ class _HubRepository(Repository):
             with suppress(OSError):
                 if file.stat().st_mtime < time.time() - STALL_TIMEOUT_S:
                     file.unlink()
+        # The client also trusts any file that exists, although a power loss may have cut it short.
+        for name in (*METADATA_FILES, *filter(is_shard, sizes)):
+            file = self.folder / name
+            with suppress(OSError):
+                if file.stat().st_size < sizes.get(name, 0):
+                    blob = file.resolve()
+                    blob.unlink()
+                    file.unlink(missing_ok=True)
 
     def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
         def download() -> None:
             if _resume_after_server_errors not in (hooks := get_session().event_hooks["response"]):
                 hooks.append(_resume_after_server_errors)
             hf_hub_download(self._model.repository, name, revision=self.folder.name, tqdm_class=_bar(on_bytes))
+            sync_to_disk(self.folder / name)
 
         self._call(download)
 
     def finish(self) -> None:
-        with _explained_errors(self._model):
-            _publish(self._link, self.folder)
+        _publish(self._link, self.folder)
 
     def _other_copies(self, name: str) -> Iterable[Path]:
         """Commits share the blob of a file that they do not change."""
@@ -103,6 +125,12 @@ class _HubRepository(Repository):
 
     def _call(self, request: Callable[[], T]) -> T:
         return retry(_explained_errors(self._model)(request), self._wait_s)
+
+
+def _is_intact(copy: Repository, required: set[str]) -> bool:
+    """Return whether a copy has the required files, and no file that a power loss has left empty."""
+    used = [name for name in copy.sizes if name in METADATA_FILES or is_shard(name)]
+    return required <= copy.sizes.keys() and all(copy.sizes[name] > 0 for name in used)
 
 
 def _has_weights(copy: Repository) -> bool:
@@ -113,11 +141,14 @@ def _has_weights(copy: Repository) -> bool:
 
 
 def _publish(link: Path, snapshot: Path) -> None:
-    link.parent.mkdir(parents=True, exist_ok=True)
     # Processes that start together all publish the link, so it is replaced atomically.
     staged = link.with_name(f".{uuid.uuid4().hex}")
-    staged.symlink_to(snapshot.absolute())
-    staged.replace(link)
+    try:
+        link.parent.mkdir(parents=True, exist_ok=True)
+        staged.symlink_to(snapshot.absolute())
+        staged.replace(link)
+    except OSError as error:  # The model is usable without the link, for example from a read-only volume.
+        log.warning("cannot pin the model's commit; give it as OWNER/NAME@COMMIT", link=link, error=error.strerror)
 
 
 def _resume_after_server_errors(response: httpx2.Response) -> None:

@@ -10,6 +10,7 @@ import json
 import mmap
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from segue.chunks.daemon_executor import DaemonExecutor
@@ -113,4 +114,5 @@ def _write_cached_hash(cache: Path, content: dict[str, object]) -> None:
         temporary.write_text(json.dumps(content, indent=1), encoding="utf-8")
         temporary.replace(cache)
     except OSError:
-        temporary.unlink(missing_ok=True)
+        with suppress(OSError):  # A read-only file system refuses this even if the file does not exist.
+            temporary.unlink()

@@ -110,9 +110,9 @@ def open_model(
             "Pass the hub id or the folder of the original model, with config.json and safetensors weights",
         )
     elif store and (bucket_model := BucketModel.parse(model)):
-        from segue.models.bucket import BucketRepository
+        from segue.models.bucket import open_bucket
 
-        repository = BucketRepository(bucket_model, store, cache_dir, wait_s)
+        repository = open_bucket(bucket_model, store, cache_dir, wait_s, needs_weights)
     elif not looks_local and (hub_model := HubModel.parse(model)):
         from segue.models.hub import open_hub
 

@@ -235,3 +235,31 @@ async def test_sigterm_ends_a_download_and_the_next_start_completes_it(source: S
     assert not list(source.cache_dir.rglob("0.safetensors"))
     assert contents(await source.fetch()) == FILES | {"0.safetensors": large}
     assert not list(source.cache_dir.rglob("*.partial"))
+
+
+async def test_an_outage_starts_the_last_complete_version_without_the_startup_wait(source: Source) -> None:
+    await source.fetch()
+    source.put({"1.safetensors": shard("tensorX", 200_000)})
+    latest = await source.fetch_and_exit()
+    assert await source.fetch(s3_endpoint="http://127.0.0.1:9", startup_wait_s=86_400) == latest
+    source.put({"1.safetensors": shard("tensorY", 200_000)})
+    await source.open()  # This begins another version, and would delete one that is not in use.
+    assert await source.fetch(s3_endpoint="http://127.0.0.1:9") == latest
+    with pytest.raises(ModelMissingError, match="denies access"):
+        await source.open(s3_secret_key="wrong-key")
+
+
+@pytest.mark.parametrize("lost", ["1.safetensors", "chat_template.jinja"])
+async def test_an_outage_starts_no_incomplete_version(source: Source, lost: str) -> None:
+    source.put({"chat_template.jinja": b"{{ messages }}"})
+    (await source.fetch() / lost).unlink()
+    with pytest.raises(SourceOutageError):
+        await source.open(s3_endpoint="http://127.0.0.1:9", startup_wait_s=0.001)
+
+
+async def test_an_outage_starts_only_the_remote_engine_without_weights(source: Source) -> None:
+    remote = {"engine": "remote", "engine_url": "http://server"}
+    outage = {"s3_endpoint": "http://127.0.0.1:9", "startup_wait_s": 0.001}
+    assert await source.fetch(**remote) == await source.fetch(**remote, **outage)
+    with pytest.raises(SourceOutageError):
+        await source.open(**outage)
