@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
+import httpx2
 import openai
 from openai.types.chat import ChatCompletionMessageParam
 
@@ -78,7 +79,9 @@ def run(
     url: str, api_key: str, model: str | None, system: str | None, temperature: float, max_tokens: int | None
 ) -> int:
     """Chat until the input ends. Return the exit code, which is 1 if the last turn failed."""
-    with openai.OpenAI(base_url=url, api_key=api_key) as client:
+    # A client that is given its transport ignores the proxy variables, but still obeys SSL_CERT_FILE.
+    http = openai.DefaultHttpxClient(transport=httpx2.HTTPTransport())
+    with openai.OpenAI(base_url=url, api_key=api_key, http_client=http) as client:
         model = _choose_model(client, model)
         conversation = Conversation(client, model, system, temperature, max_tokens)
         _note(f"Chatting with {model}. /new starts over, Ctrl-C stops an answer, Ctrl-D quits.")

@@ -62,13 +62,13 @@ async def serve_dashboard(
         StartError: If the port is in use or the TLS files cannot be used.
     """
     token = secrets.token_hex(16)
-    # The proxy settings in the environment do not apply to loopback, and httpx2 fails on some of them.
-    is_remote = api_url is not None and not _LOOPBACK_HOST.fullmatch(httpx2.URL(api_url).host)
     # Reusing an idle connection would race with the ingress's keep-alive timeout.
     limits = httpx2.Limits(max_keepalive_connections=0)
+    # A client that is given its transport ignores the proxy variables, but still obeys SSL_CERT_FILE.
+    transport = httpx2.AsyncHTTPTransport(limits=limits)
     async with (
         open_reader(router, catalog) as reader,
-        aclosing(httpx2.AsyncClient(timeout=_API_TIMEOUT, limits=limits, trust_env=is_remote)) as http,
+        aclosing(httpx2.AsyncClient(timeout=_API_TIMEOUT, transport=transport)) as http,
     ):
         app = _guard(_Api(reader, http, api_url, api_key).application(), token)
         server = HttpServer(app, f"127.0.0.1:{port}", _MAX_REQUESTS, idle_timeout_s=75)

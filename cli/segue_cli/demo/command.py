@@ -124,7 +124,7 @@ def _worker_settings(engine: EngineName, given: Mapping[str, str]) -> Mapping[st
 async def _run_scenario(spec: ClusterSpec, timeline: _Timeline) -> Report:
     async with run_cluster(spec, timeline.log, timeline.show_progress) as cluster:
         (model,) = cluster.model_folders
-        async with httpx2.AsyncClient() as http, aclosing(AdminClient(cluster, model)) as admin:
+        async with httpx2.AsyncClient(trust_env=False) as http, aclosing(AdminClient(cluster, model)) as admin:
             api = ApiClient(cluster.base_url, model, http)
             if spec.engine == "echo":
                 return await run_echo_scenario(cluster, api, admin, timeline.narrate)

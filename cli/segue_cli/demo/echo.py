@@ -70,5 +70,5 @@ def _check_exactness(report: Report, turn: Turn, undisturbed: Answer) -> None:
 
 
 async def _count_declines(cluster: Cluster) -> float:
-    async with httpx2.AsyncClient() as http:
+    async with httpx2.AsyncClient(trust_env=False) as http:
         return await read_metric(http, cluster.metrics_urls["router"], "segue_router_declines_total")

@@ -81,6 +81,7 @@ def _find_source(region: str) -> Any:
     """Return botocore's self-renewing credentials from the first configured source, or None."""
     # The import is slow, and a process with static keys does not need it.
     from botocore.config import Config
+    from botocore.httpsession import URLLib3Session
     from botocore.session import Session
 
     session = Session()
@@ -88,4 +89,7 @@ def _find_source(region: str) -> Any:
     session.set_default_client_config(
         Config(connect_timeout=_STS_TIMEOUT_S, read_timeout=_STS_TIMEOUT_S, retries={"total_max_attempts": 2})
     )
+    # botocore would ask `http_proxy` for the instance's credentials, and has no public way to prevent that.
+    instance = session.get_component("credential_provider").get_provider("iam-role")
+    instance._role_fetcher._session = URLLib3Session(timeout=session.get_config_variable("metadata_service_timeout"))
     return session.get_credentials()

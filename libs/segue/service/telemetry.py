@@ -24,6 +24,7 @@ from opentelemetry.trace import Link, NoOpTracer, Span, SpanKind, Status, Status
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from segue.service.errors import StartError
+from segue.service.transport import IGNORE_PROXY
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
@@ -80,7 +81,12 @@ def configure(service: str, endpoint: str | None, *, instance: str | None = None
             "service.instance.id": instance or platform.node(),
         }
     )
-    exporter = OTLPSpanExporter(endpoint=f"{scheme}://{address}", insecure=scheme == "http", timeout=_EXPORT_TIMEOUT_S)
+    exporter = OTLPSpanExporter(
+        endpoint=f"{scheme}://{address}",
+        insecure=scheme == "http",
+        timeout=_EXPORT_TIMEOUT_S,
+        channel_options=(IGNORE_PROXY,),  # type: ignore[arg-type]  # gRPC also takes integers.
+    )
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
     provider.add_span_processor(BatchSpanProcessor(exporter, schedule_delay_millis=_EXPORT_INTERVAL_MS))
     _State.provider, _State.tracer = provider, provider.get_tracer("segue")

@@ -17,6 +17,9 @@ from segue.service.settings import ServiceSettings
 
 Options = list[tuple[str, int | str]]
 
+IGNORE_PROXY = ("grpc.enable_http_proxy", 0)
+"""An option for every channel. gRPC would otherwise obey `https_proxy`, which is set for downloads from the hub."""
+
 # How long a ping may stay unanswered before the connection counts as dead.
 _KEEPALIVE_TIMEOUT_MS = 10_000
 
@@ -101,4 +104,5 @@ class Transport:
             ("grpc.dns_min_time_between_resolutions_ms", 1_000),
             # Only the caller knows whether a call is safe to retry.
             ("grpc.enable_retries", 0),
+            IGNORE_PROXY,
         ]

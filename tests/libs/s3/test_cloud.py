@@ -15,6 +15,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import urllib3
@@ -252,3 +253,15 @@ def test_settings_reach_the_client_or_are_refused(settings: type, required: dict
         settings(**required, s3_sse_kms_key_id="chunks")
     with pytest.raises(ValueError, match="set both"):
         settings(**required, s3_access_key="key")
+
+
+def test_the_instances_credentials_are_not_asked_of_a_proxy(keyless: S3Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("AWS_EC2_METADATA_DISABLED")
+    monkeypatch.setenv("http_proxy", "http://proxy.invalid:3128")
+    monkeypatch.setenv("no_proxy", "example.com")
+    with (
+        patch("urllib3.util.connection.create_connection", side_effect=ConnectionRefusedError) as dial,
+        pytest.raises(StoreError),
+    ):
+        keyless.stat("key")
+    assert {call.args[0] for call in dial.call_args_list} == {("169.254.169.254", 80)}
