@@ -229,7 +229,7 @@ class Collector:
                 )
         await _notify_workers(run)
         run.raise_failure()
-        yield maintenance_pb2.RepairResponse(totals=run.totals, done=True)
+        yield maintenance_pb2.RepairResponse(collected=run.take_reported(), totals=run.totals, done=True)
 
     async def rebuild(self, request: maintenance_pb2.RebuildRequest) -> AsyncGenerator[maintenance_pb2.RebuildResponse]:
         """Recreate the records from the bucket."""

@@ -26,9 +26,10 @@ async def remove_expired_decisions(run: Run) -> Phase:
     async with aclosing(run.store.list(DECISIONS_PREFIX)) as pages:
         async for page in pages:
             expired = [listed.key for listed in page if listed.key < first_kept_object]
-            await run.delete(expired)
-            run.totals.decisions_removed += len(expired)
-            for key in expired:
+            refused = await run.delete(expired)
+            deleted = [key for key in expired if key not in refused]
+            run.totals.decisions_removed += len(deleted)
+            for key in deleted:
                 run.report(maintenance_pb2.Collected(reason=maintenance_pb2.COLLECT_REASON_OLD_DECISIONS, key=key))
             yield
             if len(expired) < len(page):

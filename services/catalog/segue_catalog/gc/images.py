@@ -68,15 +68,18 @@ async def evict_images(run: Run) -> Phase:
                 yield
 
 
-async def purge_images(run: Run, owner: str) -> Phase:
-    """Delete everything in a tenant's folder of images."""
-    before = (await read_counts(run, key := run.keys.image_counts + owner.encode())).get(owner)
+async def purge_images(run: Run, owner: str, held_bytes: Counter[str]) -> Phase:
+    """Delete everything in a tenant's folder of images. `held_bytes` is as for `remove_images`."""
+    key = run.keys.image_counts + owner.encode()
+    before = (await read_counts(run, key)).get(owner)
+    sweep = _Sweep(run, owner, cutoff_ms=run.now_ms)
     async for page in run.store.list(image_key(owner, "")):
         run.totals.objects_examined += len(page)
-        await _delete(run, owner, list(page), maintenance_pb2.COLLECT_REASON_PURGED)
+        await sweep.delete(list(page), maintenance_pb2.COLLECT_REASON_PURGED)
         yield
-    if before:
-        await recount(run, key, 0, before)
+    held_bytes[owner] += sweep.held_bytes
+    if before or sweep.unstored_bytes:
+        await recount(run, key, sweep.unstored_bytes.total(), before or Count())
 
 
 @dataclass
@@ -99,13 +102,25 @@ class _Sweep:
 
     async def remove(self) -> Phase:
         run, key = self.run, self.run.keys.image_counts + self.owner.encode()
-        before, refused = Count.decode(await run.etcd.get(key)), False
+        before = Count.decode(await run.etcd.get(key))
         async for page in self._list():
             due = [listed for _, group in groupby(page, _image_of) for listed in self._judge(list(group))]
-            refused |= await _delete(run, self.owner, due, maintenance_pb2.COLLECT_REASON_OLD_IMAGE)
+            await self.delete(due, maintenance_pb2.COLLECT_REASON_OLD_IMAGE)
             yield
-        if not refused:  # Images that the store does not delete must go on counting.
-            await recount(run, key, self.unstored_bytes.total(), before)
+        await recount(run, key, self.unstored_bytes.total(), before)
+
+    async def delete(self, objects: list[ListedObject], reason: maintenance_pb2.CollectReason) -> None:
+        """Delete objects and report the images among them. An image that the store keeps is counted as remaining."""
+        refused = await self.run.delete([listed.key for listed in objects])
+        still_held = {_image_of(listed) for listed in objects if HOLDS in listed.key and listed.key in refused}
+        for image in (listed for listed in objects if HOLDS not in listed.key):
+            if image.key not in refused:
+                item = maintenance_pb2.Collected(reason=reason, owner=self.owner, key=image.key, bytes=image.size)
+                self.run.report(item)
+            elif image.key in still_held:
+                self.held_bytes += max(image.size, MIN_COUNTED_BYTES)
+            else:
+                self.unstored_bytes[image.modified_ms] += max(image.size, MIN_COUNTED_BYTES)
 
     async def _list(self) -> AsyncIterator[list[ListedObject]]:
         """Yield the tenant's objects in pages that never separate an image from its holds."""
@@ -143,12 +158,3 @@ class _Sweep:
 
 def _image_of(listed: ListedObject) -> str:
     return listed.key.partition(HOLDS)[0]
-
-
-async def _delete(run: Run, owner: str, objects: list[ListedObject], reason: maintenance_pb2.CollectReason) -> bool:
-    """Delete objects and report the images among them. Return whether the store has refused any."""
-    refused = await run.delete([listed.key for listed in objects])
-    for listed in objects:
-        if HOLDS not in listed.key and listed.key not in refused:
-            run.report(maintenance_pb2.Collected(reason=reason, owner=owner, key=listed.key, bytes=listed.size))
-    return bool(refused)

@@ -44,9 +44,11 @@ async def remove_unused_bundles(run: Run) -> Phase:
             await run.write(unchanged, [Delete(key)])
         elif int(mark.value) + UNUSED_BUNDLE_MS <= run.now_ms:
             lease, _ = await run.etcd.grant_lease(_DELETION_TTL_S)
-            if (await run.write(unchanged, [Put(key, DELETING, lease)])).succeeded:
-                await run.delete([BUNDLES_PREFIX + digest])
-                await run.write([], [Delete(key)])
+            claim = await run.write(unchanged, [Put(key, DELETING, lease)])
+            if claim.succeeded:
+                refused = await run.delete([BUNDLES_PREFIX + digest])
+                # With its old mark, a bundle that remains is due again in the next run.
+                await run.write([Unchanged(key, claim.revision)], [Put(key, mark.value) if refused else Delete(key)])
         yield
 
 

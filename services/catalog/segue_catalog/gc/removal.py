@@ -52,6 +52,8 @@ class Remover:
         self._run = run
         self._records = run.records
         self._condemned: dict[bytes, None] = {}  # The keys of the records that need erasing.
+        # By record key, the items to report once their objects are deleted.
+        self._unreported: defaultdict[bytes, list[maintenance_pb2.Collected]] = defaultdict(list)
 
     async def scan(self, owner: str, decide: Callable[[ChunkForest], T]) -> tuple[int, T]:
         """Begin a round and read a tenant's chunks. Return the round's revision, and what `decide` makes of them."""
@@ -152,6 +154,10 @@ class Remover:
                 if record.needs_erasing:
                     condemned[record.key] = {record.object_key(stored): stored for stored in record.chunk.condemned}
         undeleted = await self._run.delete([key for objects in condemned.values() for key in objects])
+        for record_key in keys:
+            objects = condemned.get(record_key, {})
+            deleted = [stored for key, stored in objects.items() if key not in undeleted]
+            self._report(record_key, deleted, refused=undeleted.intersection(objects))
 
         def erase(record: Record) -> bool | None:
             if not record.needs_erasing:
@@ -161,6 +167,18 @@ class Remover:
             return True
 
         await self._records.update(list(condemned), erase)
+
+    def _report(self, record_key: bytes, deleted: Sequence[chunks_pb2.StoredObject], refused: frozenset[str]) -> None:
+        """Count a record's deleted objects, and report its items except those of which an object remains."""
+        totals = self._run.totals
+        totals.objects_removed += len(deleted)
+        totals.bytes_removed += sum(stored.size for stored in deleted)
+        for item in self._unreported.pop(record_key, []):
+            is_chunk = not item.key
+            remains = bool(refused) if is_chunk else item.key in refused
+            if not remains:
+                totals.chunks_removed += is_chunk
+                self._run.report(item)
 
     def _condemn(self, plan: Plan, record: Record) -> list[chunks_pb2.StoredObject] | None:
         if not record.published:
@@ -189,12 +207,11 @@ class Remover:
         *,
         whole_chunks: bool = True,
     ) -> Usage:
-        """Report what was condemned, delete it once there is enough, and return the usage that it frees."""
-        run, freed = self._run, Usage()
+        """Note what was condemned, delete it once there is enough, and return the usage that it frees."""
+        freed = Usage()
         for record, objects in written:
             size, is_chunk = sum(stored.size for stored in objects), whole_chunks and not record.published
             freed += Usage(size, is_chunk)
-            run.totals.objects_removed += len(objects)
             item = partial(
                 maintenance_pb2.Collected,
                 reason=reason,
@@ -203,11 +220,11 @@ class Remover:
                 hash=record.hash,
             )
             if is_chunk:
-                run.report(item(bytes=size))
+                self._unreported[record.key].append(item(bytes=size))
             for stored in () if is_chunk else objects:
-                run.report(item(key=record.object_key(stored), bytes=stored.size))
-        run.totals.chunks_removed += freed.chunks
-        run.totals.bytes_removed += freed.bytes
+                self._unreported[record.key].append(item(key=record.object_key(stored), bytes=stored.size))
+            if self._run.dry_run:
+                self._report(record.key, objects, refused=frozenset())
         if len(self._condemned) >= _CONCURRENT_DELETIONS * _RECORDS_PER_DELETION:
             await self.flush()
         return freed

@@ -58,13 +58,18 @@ async def remove_responses(run: Run, purged_owner: str = "") -> Phase:
                 due.append(maintenance_pb2.Collected(reason=reason, owner=owner, key=listed.key, bytes=listed.size))
             elif not match["spill"]:
                 kept_bytes[owner] += listed.size
-        await run.delete([item.key for item in due])
+        refused = await run.delete([item.key for item in due])
         for item in due:
-            if "." not in item.key:  # A spill is part of its response.
+            if "." in item.key:  # A spill is part of its response.
+                continue
+            if item.key in refused:
+                kept_bytes[item.owner] += item.bytes
+            else:
                 run.totals.responses_removed += 1
                 run.report(item)
         yield
-    async for _ in purge_images(run, purged_owner) if purged_owner else remove_images(run, periods, kept_bytes):
+    images = purge_images(run, purged_owner, kept_bytes) if purged_owner else remove_images(run, periods, kept_bytes)
+    async for _ in images:
         yield
     for owner in counts_before.keys() | (+kept_bytes).keys():
         await recount(run, run.keys.response_count(owner), kept_bytes[owner], counts_before.get(owner, Count()))

@@ -7,14 +7,20 @@ from unittest.mock import patch
 
 import pytest
 
-from segue.contracts.v1 import decisions_pb2
+from segue.contracts.v1 import decisions_pb2, maintenance_pb2
+from segue.images import DIGEST_BYTES, image_key
 from segue.s3.errors import StoreDeniedError
+from segue_catalog.bundles import BUNDLES_PREFIX
 from segue_catalog.etcd.transaction import Put
+from segue_catalog.facts.tenant_bytes import Count
+from segue_catalog.gc.models import UNUSED_BUNDLE_MS
 from segue_catalog.gc.orphans import OrphanSearch
-from tests.services.catalog.support.background import Calls
+from segue_catalog.images import HOLDS, MIN_COUNTED_BYTES
+from segue_catalog.responses.store import response_key
+from tests.services.catalog.support.background import Calls, response_id
 from tests.services.catalog.support.factories import DAY_MS, HOUR_MS, hashes, object_keys
 from tests.services.catalog.support.memory_catalog import TENANTS, MemoryCatalog, chain_of
-from tests.services.catalog.support.memory_stores import MemoryStore
+from tests.services.catalog.support.memory_stores import MemoryObject, MemoryStore
 
 MAIN = chain_of("main")
 
@@ -166,3 +172,54 @@ async def test_unreadable_record_counts_as_absent_and_is_removed(job: str) -> No
     cluster.now_ms += HOUR_MS
     await cluster.collect()
     cluster.assert_clean()
+
+
+@pytest.mark.parametrize("job", ["collect", "purge"])
+async def test_refused_deletions_are_not_reported_and_stay_in_the_quotas(undeletable: set[str], job: str) -> None:
+    cluster = MemoryCatalog()
+    owner = TENANTS[0].owner
+    await cluster.checkpoint(MAIN)
+    await cluster.process().decisions.append([decisions_pb2.DecisionRecord(request_id="r", decided_ms=cluster.now_ms)])
+    held_image = image_key(owner, "aa" * DIGEST_BYTES)
+    sizes = {
+        response_key(owner, response_id(1)): 100,
+        held_image: MIN_COUNTED_BYTES,
+        f"{held_image}{HOLDS}{cluster.now_ms + 1}": 0,
+        image_key(owner, "bb" * DIGEST_BYTES): 2 * MIN_COUNTED_BYTES,
+    }
+    cluster.objects.update({key: MemoryObject(bytes(size), cluster.now_ms) for key, size in sizes.items()})
+    undeletable.update(cluster.objects)
+    cluster.now_ms += 400 * DAY_MS
+
+    collector = cluster.process().collector
+    if job == "purge":
+        messages = collector.purge(maintenance_pb2.PurgeRequest(owner=owner))
+    else:
+        messages = collector.collect(maintenance_pb2.CollectGarbageRequest())
+    with pytest.raises(StoreDeniedError):
+        async for message in messages:
+            assert not message.collected
+            assert not [field.name for field, _ in message.totals.ListFields() if field.name.endswith("_removed")]
+    stored = Count.decode(cluster.etcd.keys.get(cluster.keys.response_count(owner)))
+    unstored = Count.decode(cluster.etcd.keys.get(cluster.keys.image_counts + owner.encode()))
+    assert stored.used == 100 + MIN_COUNTED_BYTES
+    assert unstored.used == 2 * MIN_COUNTED_BYTES
+
+    undeletable.clear()
+    totals = (await cluster.collect()).totals
+    assert totals.responses_removed == totals.decisions_removed == 1
+    assert totals.objects_removed == len(object_keys(MAIN))
+
+
+async def test_refused_deletion_of_a_bundle_is_repeated_by_the_next_collection(undeletable: set[str]) -> None:
+    cluster = MemoryCatalog()
+    key = BUNDLES_PREFIX + "ab" * 32
+    cluster.objects[key] = MemoryObject(b"bundle", cluster.now_ms)
+    await cluster.collect()
+    cluster.now_ms += UNUSED_BUNDLE_MS
+    undeletable.add(key)
+    with pytest.raises(StoreDeniedError):
+        await cluster.collect()
+    undeletable.clear()
+    await cluster.collect()
+    assert key not in cluster.objects
