@@ -158,7 +158,8 @@ async def build(settings: CatalogSettings, service: Service) -> None:
     log.info("cache budget", bytes=settings.cache_budget_bytes.human_readable(), chunks=max_chunks)
 
     deadline = time.monotonic() + settings.startup_wait_s
-    await _wait_for_dependency("etcd", etcd.revision, deadline, _ETCD_SETTINGS)
+    # The probe reads one key, which works on a full etcd too.
+    await _wait_for_dependency("etcd", catalog.upkeep.ownership.was_claimed, deadline, _ETCD_SETTINGS)
 
     async def claim_bucket() -> None:
         try:

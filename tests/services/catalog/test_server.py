@@ -8,6 +8,8 @@ import re
 import signal
 from collections.abc import Awaitable, Callable
 from functools import partial
+from pathlib import Path
+from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import grpc
@@ -24,6 +26,7 @@ from segue.service.lifecycle import Service
 from segue.service.settings import SettingsError, load
 from segue.service.transport import Transport
 from segue_catalog.etcd.errors import EtcdUnavailableError
+from segue_catalog.etcd.transaction import Put, build_request
 from segue_catalog.gc.ownership import MARKER_KEY, REGISTRY_KEY, BucketOwnership
 from segue_catalog.gc.upkeep import Upkeep
 from segue_catalog.server import build
@@ -32,7 +35,8 @@ from segue_cli.embedded.children import Supervisor
 from segue_cli.embedded.etcd import EtcdServer
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.services import ServiceAddress, service_spec
-from tests.services.catalog.support.factories import hex_id, registration
+from tests.services.catalog.support.etcd_servers import disposable_etcd
+from tests.services.catalog.support.factories import hex_id, make_model, registration
 from tests.services.catalog.support.server import TIMEOUT_S, expect_error, until
 from tests.support.processes import run_command
 
@@ -187,3 +191,36 @@ async def test_failed_start_explains_its_cause(
 def test_invalid_setting_is_named_in_the_error(variable: str, value: str) -> None:
     with pytest.raises(SettingsError, match=f"(?i){variable}"):
         load(CatalogSettings, [], {f"SEGUE_CATALOG_{variable}": value})
+
+
+@pytest.mark.slow
+async def test_start_on_a_full_etcd_serves_the_endpoints_and_reports_the_ratio(
+    base_settings: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def build_costly_request(compare: Any, success: Any, failure: Any) -> Any:
+        """etcd 3.4.16 refuses every transaction when it is full. Later releases do so if either branch has a write."""
+        return build_request(compare, success, [*failure, Put(b"unused", b"")])
+
+    address = ServiceAddress.allocate()
+    async with disposable_etcd(tmp_path) as server, open_channel(address.target, Transport()) as channel:
+        own = {"etcd_endpoint": server.endpoint, "s3_bucket": f"new-{hex_id(4)}", "lease_ttl_s": "300"}
+        stub = catalog_pb2_grpc.CatalogStub(channel)
+        async with Supervisor() as supervisor:
+            await supervisor.start(service_spec("catalog", address, base_settings | own, restart=False))
+            await stub.Register(registration("w", make_model()))
+            models = await stub.ListModels(registration_pb2.ListModelsRequest())
+        await server.set_quota(1)
+        monkeypatch.setattr("segue_catalog.etcd.client.build_request", build_costly_request)
+
+        settings = CatalogSettings(**base_settings | own, listen=address.target)
+        async with asyncio.TaskGroup() as tasks:
+            service = Service(settings, tasks)
+            tasks.create_task(service._run(partial(build, settings)))
+            stream = stub.WatchEndpoints(
+                registration_pb2.WatchEndpointsRequest(), wait_for_ready=True, timeout=TIMEOUT_S
+            )
+            assert [endpoint.worker for endpoint in (await stream.read()).endpoints] == ["w"]
+            assert models.names and (await stub.ListModels(registration_pb2.ListModelsRequest())).names == models.names
+            await expect_error(stub.Register(registration("late")), "RESOURCE_EXHAUSTED")
+            await until(lambda: service.metrics.registry.get_sample_value("segue_catalog_etcd_ratio") == 1)
+            service.stop("the test is over")

@@ -20,7 +20,14 @@ import grpc
 from aetcd import rpc
 
 from segue.backoff import Backoff
-from segue_catalog.etcd.errors import EtcdCompactedError, EtcdUnavailableError, from_rpc_error, token_is_stale
+from segue.service.transport import IGNORE_PROXY
+from segue_catalog.etcd.errors import (
+    EtcdCompactedError,
+    EtcdFullError,
+    EtcdUnavailableError,
+    from_rpc_error,
+    token_is_stale,
+)
 from segue_catalog.etcd.transaction import (
     MAX_OPERATIONS,
     Comparison,
@@ -31,6 +38,7 @@ from segue_catalog.etcd.transaction import (
     Read,
     TxnResult,
     build_request,
+    parse_key_value,
     parse_response,
     prefix_end,
 )
@@ -38,6 +46,9 @@ from segue_catalog.parallel import batched, gather
 
 # Parsing a page blocks the event loop for a few milliseconds.
 SCAN_PAGE_SIZE = 250
+
+# On a full etcd, each read takes a request of its own. Lookups of long prompts fail rather than send hundreds.
+_MAX_SEPARATE_READS = 16
 
 # The retries together outlast the election of a new leader.
 _RETRIES = 6
@@ -62,6 +73,7 @@ _CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", 64 << 20),
     # Each client gets its own connection, so that clients in one process fail independently.
     ("grpc.use_local_subchannel_pool", 1),
+    IGNORE_PROXY,
 )
 
 
@@ -155,11 +167,19 @@ class EtcdClient:
     ) -> TxnResult:
         """Atomically run `success` if every comparison holds, and `failure` otherwise.
 
+        A few unconditional reads succeed even on a full etcd.
+
         Raises:
             ValueError: If a list is longer than `MAX_OPERATIONS`.
         """
         request = build_request(compare, success, failure)
-        return parse_response(await self._call("transaction", self._kv.Txn, request))
+        try:
+            return parse_response(await self._call("transaction", self._kv.Txn, request))
+        except EtcdFullError:
+            only_reads = not compare and all(isinstance(operation, Read) for operation in success)
+            if not (only_reads and 0 < len(success) <= _MAX_SEPARATE_READS):
+                raise
+        return await self._read_separately([operation.request_range for operation in request.success])
 
     async def revision(self) -> int:
         """Return etcd's current revision."""
@@ -236,6 +256,17 @@ class EtcdClient:
     def forget_token(self) -> None:
         """Make the next request log in again."""
         self._token = None
+
+    async def _read_separately(self, requests: Sequence[Any]) -> TxnResult:
+        """Send plain `RangeRequest`s, which a full etcd still answers. All see the revision of the first."""
+        revision = 0  # The latest.
+        reads = []
+        for request in requests:
+            request.revision = revision
+            response = await self._call("range", self._kv.Range, request)
+            revision = revision or response.header.revision
+            reads.append(tuple(map(parse_key_value, response.kvs)))
+        return TxnResult(succeeded=True, revision=revision, reads=tuple(reads))
 
     async def _keep_alive_once(self, request: Any, *, timeout: float, metadata: Any) -> Any:
         """Use etcd's streaming LeaseKeepAlive method like a unary call."""

@@ -38,7 +38,7 @@ class EtcdDeniedError(EtcdError):
 
 
 class EtcdFullError(EtcdError):
-    """etcd has reached its space quota and rejects transactions, even those that only read."""
+    """etcd has reached its space quota and rejects writes. Older releases also reject transactions that only read."""
 
     def __init__(self, endpoint: str, reason: str) -> None:
         super().__init__(f"etcd at {endpoint} is full ({reason})")
