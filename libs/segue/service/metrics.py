@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 _REQUEST_TIMEOUT_S = 5.0
 _MAX_REQUEST_BYTES = 16_384
+_MAX_CONNECTIONS = 32  # Idle connections must not use up the file descriptors of the service.
 _TEXT = "text/plain; charset=utf-8"
 
 CounterReader = Callable[[], Iterable[tuple[Sequence[str], "DataclassInstance"]]]
@@ -84,6 +85,7 @@ class Metrics:
         PlatformCollector(registry=self.registry)
         GCCollector(registry=self.registry)
         self._server: asyncio.Server | None = None
+        self._connections: list[asyncio.StreamWriter] = []  # Oldest first.
         self._unready_reason: str | None = "starting"
         self.port = 0
 
@@ -135,9 +137,15 @@ class Metrics:
             self._server = None
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._connections = [other for other in self._connections if not other.is_closing()]
+        if len(self._connections) >= _MAX_CONNECTIONS:
+            self._connections.pop(0).transport.abort()
+        self._connections.append(writer)
         with suppress(TimeoutError, ConnectionError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             async with silence_timeout(_REQUEST_TIMEOUT_S):
                 head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
+                if writer.is_closing():  # A newer connection has displaced this one, and writing would raise.
+                    return
                 status, content_type, body = self._respond(head[0], _parse_headers(head[1:]))
                 reply = f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {content_type}\r\n"
                 reply += f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"

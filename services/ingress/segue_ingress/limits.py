@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TypeVar
 
-from segue.supervision import shield
+from segue.supervision import run_to_completion
 from segue_ingress.errors import ApiError, bad_request, overloaded
 from segue_ingress.sharing import Budget, FairSemaphore
 
@@ -46,12 +46,8 @@ async def offload(step: Callable[[], T], *, inline: bool = False) -> T:
         return step()
     async with _PROMPT_TURNS.turn(CURRENT_TENANT.get()):
         running = asyncio.get_running_loop().run_in_executor(_PROMPT_THREAD, step)
-        try:
-            return await shield(running)
-        except asyncio.CancelledError:
-            # A thread cannot be interrupted. A client that disconnects still holds its slot and pays for the step.
-            await asyncio.wait([running])
-            raise
+        # A client that disconnects still holds its slot and pays for the step.
+        return await run_to_completion(running)
 
 
 class Reservation:

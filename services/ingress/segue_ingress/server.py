@@ -13,7 +13,7 @@ from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
 from segue.tunnel import Registry
 from segue_ingress.app import build_app
-from segue_ingress.http.server import HttpServer
+from segue_ingress.http.server import HttpServer, descriptors_for_connections
 from segue_ingress.images.decoding import ImageDecoder
 from segue_ingress.images.store import ImageStore
 from segue_ingress.inference.demand import DemandCounters, ModelDemand
@@ -92,6 +92,7 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
     Raises:
         StartError: If the keys file is unusable, the port is taken or the catalog is unavailable.
     """
+    settings = _fit_to_descriptors(settings)
     tenants = _load_tenants(settings)
     registry = await service.enter(Registry())
     tunnels = RouterTunnels(settings.routers, service.transport, registry)
@@ -144,6 +145,19 @@ async def build(settings: IngressSettings, service: Service) -> Ingress:
     service.spawn(ingress.report_status(service), "readiness")
     log.info("listening", listen=server.target, models=",".join(model.name for model in api.directory.list_models()))
     return ingress
+
+
+def _fit_to_descriptors(settings: IngressSettings) -> IngressSettings:
+    """Lower `max_requests` so that a quarter of the connections remains for probes, uploads and refusals."""
+    max_requests = descriptors_for_connections() * 3 // 4
+    if settings.max_requests <= max_requests:
+        return settings
+    log.warning(
+        "too few file descriptors for max_requests; raise the hard limit (ulimit -n) to twice that setting",
+        configured=settings.max_requests,
+        effective=max_requests,
+    )
+    return settings.model_copy(update={"max_requests": max_requests})
 
 
 def _load_tenants(settings: IngressSettings) -> Tenants:

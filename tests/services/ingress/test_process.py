@@ -6,6 +6,7 @@ import asyncio
 import re
 import signal
 import socket
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import httpx2
@@ -13,6 +14,7 @@ import pytest
 
 from segue.contracts.v1.common_pb2 import FinishReason
 from segue.service.settings import SettingsError, load
+from segue_cli.embedded.polling import poll
 from segue_ingress.settings import IngressSettings
 from tests.services.ingress.support.fakes import fake_catalog, fake_router, stalls_after
 from tests.services.ingress.support.harness import SECRET, parse_events, streamed_text
@@ -140,3 +142,34 @@ def test_settings_errors_do_not_reveal_the_secret(flags: list[str], environ: dic
     with pytest.raises(SettingsError) as error:
         load(IngressSettings, [*valid_flags, *flags], valid_environ | environ)
     assert environ.get("SEGUE_TENANT_SECRET", "never") not in str(error.value)
+
+
+@pytest.mark.slow
+async def test_connections_leave_descriptors_for_requests_and_probes(folder: Path) -> None:
+    limit = 256
+    async with (
+        fake_catalog(folder) as catalog,
+        fake_router(stalls_after(TOKENS[:1])) as router,
+        start_ingress("--routers", router.address, "--catalog", catalog.address, max_descriptors=limit) as ingress,
+        httpx2.AsyncClient(timeout=60, limits=httpx2.Limits(max_keepalive_connections=0)) as http,
+        AsyncExitStack() as connections,
+    ):
+        api = (await ingress.wait_for_log(r"listening.* listen=(\S+)"))[1]
+        metrics = (await ingress.wait_for_log(r"metrics=(\S+)"))[1]
+        async for _ in poll("the ingress is ready", timeout_s=60):
+            if (await http.get(f"http://{api}/readyz")).is_success:
+                break
+        for address in (api, metrics):
+            for _ in range(limit + 20):
+                _, idle = await asyncio.open_connection(*address.split(":"))
+                connections.callback(idle.close)
+
+        body = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "stream": True}
+        statuses: list[int] = []
+        while 429 not in statuses:
+            stream = http.stream("POST", f"http://{api}/v1/chat/completions", json=body)
+            statuses.append((await connections.enter_async_context(stream)).status_code)
+        assert statuses == [200] * 96 + [429]
+        for address in (api, metrics):
+            assert (await http.get(f"http://{address}/readyz")).status_code == 200
+        assert "ulimit -n" in "".join(ingress.log)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import threading
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -79,3 +80,15 @@ async def test_an_unresolvable_router_does_not_hide_the_next(
     ):
         assert (await harness.chat()).status_code == 200
         assert "router name cannot be resolved" in caplog.text
+
+
+async def test_an_offloaded_step_outlasts_repeated_cancellations() -> None:
+    release = threading.Event()
+    caller = asyncio.create_task(offload(lambda: release.wait(60)))
+    for _ in range(10):
+        await asyncio.sleep(0)
+        caller.cancel()
+    ended_early = caller.done()
+    release.set()
+    await asyncio.wait([caller])
+    assert caller.cancelled() and not ended_early

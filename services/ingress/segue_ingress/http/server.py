@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import resource
 import socket
 from collections.abc import Iterator
 from functools import partial
@@ -22,6 +23,14 @@ _RECEIVE_BUFFER_BYTES = 64 << 10
 _UNSENT_BYTES = 32 << 10
 _SPARE_CONNECTIONS = 2_048  # Allowed on top of max_requests, for uploads, keep-alive connections and probes.
 _START_TIMEOUT_S = 10.0
+_MIN_OTHER_DESCRIPTORS = 128  # For routers, the catalog, child processes, the metrics port and files.
+
+
+def descriptors_for_connections() -> int:
+    """Return how many file descriptors clients may take. The process keeps a quarter of its limit for itself."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    reserved = max(limit // 4, min(_MIN_OTHER_DESCRIPTORS, limit // 2))
+    return limit - reserved
 
 
 class _Server(uvicorn.Server):
@@ -69,7 +78,8 @@ class HttpServer:
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
         self.port = int(self._socket.getsockname()[1])
         self.target = f"{listen.rpartition(':')[0]}:{self.port}"
-        protocol = partial(BoundedProtocol, table=ConnectionTable(max_requests + _SPARE_CONNECTIONS))
+        max_connections = min(max_requests + _SPARE_CONNECTIONS, descriptors_for_connections())
+        protocol = partial(BoundedProtocol, table=ConnectionTable(max_connections))
         self._server = _Server(
             uvicorn.Config(
                 app,

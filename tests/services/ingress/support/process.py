@@ -36,9 +36,11 @@ class IngressProcess:
 
 
 @asynccontextmanager
-async def start_ingress(*flags: str) -> AsyncIterator[IngressProcess]:
+async def start_ingress(*flags: str, max_descriptors: int | None = None) -> AsyncIterator[IngressProcess]:
     environ = {name: value for name, value in os.environ.items() if not name.startswith("SEGUE_")}
+    limited = ["sh", "-c", f'ulimit -n {max_descriptors} && exec "$@"', "-"] if max_descriptors else []
     process = await asyncio.create_subprocess_exec(
+        *limited,
         sys.executable, "-m", "segue_ingress", "--listen", "127.0.0.1:0", "--stream-keep-alive-s", "86400", *flags,
         cwd=REPO_ROOT, env=environ | {"SEGUE_TENANT_SECRET": SECRET}, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
