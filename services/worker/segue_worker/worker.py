@@ -53,10 +53,13 @@ class Worker:
         self.machine = WorkerMachine(
             0, {model.fingerprint: model.max_context}, knobs, Fence(), bundle.tokenizer if bundle else ""
         )
-        self.observer = Observer(registration.worker_id, settings.zone, self.machine, engine, storage, bundle)
+        timeout_s = settings.effective_engine_timeout_s
+        self.observer = Observer(
+            registration.worker_id, settings.zone, self.machine, engine, storage, bundle, timeout_s
+        )
         self.heartbeats = HeartbeatSender(self.observer)
         self.restores = RestoreManager(engine, storage.restorer, info.layout.sparse_groups)
-        self.watchdog = EngineWatchdog(engine, settings.effective_engine_timeout_s)
+        self.watchdog = EngineWatchdog(engine, timeout_s, allow_slow_steps=settings.engine_timeout_s is None)
         self.interpreter = Interpreter(
             self.machine, engine, self.restores, storage.checkpointer, self.heartbeats, self.watchdog, settings.crash_on
         )

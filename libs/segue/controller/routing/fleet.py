@@ -135,7 +135,7 @@ class Fleet:
         self, knobs: RoutingKnobs = ROUTING_KNOBS, on_suspension: Callable[[str, bool], None] = lambda *_: None
     ) -> None:
         self.knobs = knobs
-        self.suspensions = Suspensions(self._ready_models, on_suspension)
+        self.suspensions = Suspensions(self._ready_models, self._engine_timeout_ms, on_suspension)
         self.index = PrefixIndex()
         self.held = TierIndex()
         self.overhead = OverheadEstimator()
@@ -315,6 +315,9 @@ class Fleet:
     def _is_settled(self, assumed: AssumedLoad, now_ms: float) -> bool:
         """Return whether counts that arrive now must include the assignment."""
         return assumed.accepted_ms is not None and now_ms >= assumed.accepted_ms + self.knobs.settle_ms
+
+    def _engine_timeout_ms(self, worker: str) -> int:
+        return self._views[worker].heartbeat.engine_timeout_ms
 
     def _ready_models(self) -> dict[str, Sequence[str]]:
         return {worker: view.heartbeat.models for worker, view in self._views.items() if not view.draining}

@@ -24,11 +24,12 @@ FIRST_BACKOFF_MS = 5_000.0
 MAX_BACKOFF_MS = 60_000.0
 SHARED_MS = 60_000.0
 """For this long after a worker has served one tenant, another tenant's failures alone cannot suspend it."""
-PROBE_DEADLINE_MS = 300_000
-"""A probe needs the time to stall until its worker times it out, and then to run elsewhere."""
+PROBE_DEADLINE_FACTOR = 1.5
+"""A probe's deadline should be this multiple of the engine's timeout: it may stall that long, then run elsewhere."""
 PROBE_FALLBACK_MS = 300_000.0
-"""If no resumable request with such a deadline has come for this long, any request may be the probe."""
+"""If no better probe has come for this long, any request may be one."""
 
+_UNREPORTED_ENGINE_TIMEOUT_MS = 120_000
 _MAX_FAILED_REQUESTS = 4_096
 
 
@@ -49,14 +50,19 @@ class Suspensions:
 
     Args:
         ready_models: Returns the model fingerprints of each worker that is not draining.
+        engine_timeout_ms: Returns the engine's timeout from a worker's heartbeat.
         on_change: Called with a worker and whether it is now suspended.
     """
 
     def __init__(
-        self, ready_models: Callable[[], Mapping[str, Collection[str]]], on_change: Callable[[str, bool], None]
+        self,
+        ready_models: Callable[[], Mapping[str, Collection[str]]],
+        engine_timeout_ms: Callable[[str], int],
+        on_change: Callable[[str, bool], None],
     ) -> None:
         self.suspended: list[str] = []
         self._ready_models = ready_models
+        self._engine_timeout_ms = engine_timeout_ms
         self._on_change = on_change
         self._records: dict[str, _Record] = {}
         self._faulty: dict[str, _Record] = {}  # Earliest first.
@@ -69,11 +75,11 @@ class Suspensions:
 
     def closed_workers(self, request: GenerationRequest, now_ms: float) -> Collection[str]:
         """Return the suspended workers, except those that this request may probe now."""
-        if not self.suspended:
-            return ()
-        is_safe = not (request.unresumable or self.failed_workers(request)) and request.deadline_ms >= PROBE_DEADLINE_MS
-        due_ms = now_ms if is_safe else now_ms - PROBE_FALLBACK_MS
-        return {worker for worker in self.suspended if self._faulty[worker].probe_at_ms > due_ms}
+        return {
+            worker
+            for worker in self.suspended
+            if now_ms < self._faulty[worker].probe_at_ms + self._probe_delay_ms(worker, request)
+        }
 
     def offered(self, worker: str, now_ms: float) -> None:
         """Record an offer. If the worker is suspended, this is its probe, and the next one waits for a backoff."""
@@ -117,6 +123,16 @@ class Suspensions:
                 self.suspended.append(worker)
         for worker in sorted(set(before) ^ set(self.suspended)):
             self._on_change(worker, worker in self.suspended)
+
+    def _probe_delay_ms(self, worker: str, request: GenerationRequest) -> float:
+        """Return how long a due probe waits for a request that is likelier than this one to survive a failure."""
+        if request.unresumable or self.failed_workers(request):
+            return PROBE_FALLBACK_MS
+        timeout_ms = self._engine_timeout_ms(worker) or _UNREPORTED_ENGINE_TIMEOUT_MS
+        if request.deadline_ms < PROBE_DEADLINE_FACTOR * timeout_ms:
+            # Only a stall would fail this request, so one such request is risked per timeout.
+            return min(timeout_ms, PROBE_FALLBACK_MS)
+        return 0.0
 
     def _blame(self, worker: str, record: _Record, tenant: str, failed_ms: float, now_ms: float) -> None:
         if worker in self._faulty:

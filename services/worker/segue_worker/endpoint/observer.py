@@ -50,6 +50,7 @@ class Observer:
         engine: Engine,
         storage: KVStorage,
         bundle: Bundle | None,
+        engine_timeout_s: float,
     ) -> None:
         self.worker_id = worker_id
         self.address = ""
@@ -59,6 +60,7 @@ class Observer:
         self._machine = machine
         self._engine = engine
         self._storage = storage
+        self._engine_timeout_ms = round(engine_timeout_s * 1_000)
 
     def endpoint(self) -> Endpoint:
         """Return this worker's entry for the catalog's endpoint map."""
@@ -124,6 +126,7 @@ class Observer:
             tokenizer=self._machine.tokenizer,
             held=tiers.held,
             held_reset=tiers.reset,
+            engine_timeout_ms=self._engine_timeout_ms,
         )
         return heartbeat, ResidencyCursor(device.version, tiers.cursor, inflight_hashes)
 

@@ -34,7 +34,7 @@ from segue_worker.engines.base import (
 )
 
 _SLOW_STEP_FACTOR = 5
-"""The timeout is at least this multiple of a full step's predicted time, which on a CPU can be minutes."""
+"""The default timeout is at least this multiple of a full step's predicted time, which on a CPU can be minutes."""
 
 
 @dataclass(slots=True)
@@ -59,14 +59,17 @@ class _Job:
 class EngineWatchdog:
     """Watches one engine. `timeout_s` is how long a step, a call or a stream's next token may take.
 
+    With `allow_slow_steps`, the timeout grows with the measured cost of a step.
+
     Attributes:
         on_stall: Called once with a job whose stream has stalled, and a description. It must cancel the job.
     """
 
-    def __init__(self, engine: Engine, timeout_s: float) -> None:
+    def __init__(self, engine: Engine, timeout_s: float, *, allow_slow_steps: bool = False) -> None:
         self.on_stall: Callable[[AssignmentId, str], None] = lambda assignment, problem: None
         self._engine = engine
         self._timeout_s = timeout_s
+        self._allow_slow_steps = allow_slow_steps
         self._jobs: dict[AssignmentId, _Job] = {}
         self._submitted = 0
         self._stepped = False
@@ -136,6 +139,8 @@ class EngineWatchdog:
         """Return the time limit if a wait has reached it."""
         if waited_s < self._timeout_s:
             return None
+        if not self._allow_slow_steps:
+            return self._timeout_s
         engine = self._engine
         token_ms = max((cost.ms_per_token for cost in engine.prefill_costs()), default=0.0)
         decode_ms = max((cost.step_ms for cost in engine.decode_costs()), default=0.0)

@@ -153,3 +153,15 @@ def test_a_request_waits_for_a_full_worker_rather_than_return_to_one_that_failed
     assert obstacle is not None and obstacle.kind is ObstacleKind.NO_CAPACITY
     site.attempt("w0", REQUEST.request_id, completed=False)
     assert site.ranked() == {"w1"}
+
+
+@pytest.mark.parametrize(("deadline_ms", "extra_wait_ms"), [(60_000, 0), (20_000, 30_000)])
+def test_the_engines_timeout_decides_when_a_short_deadline_may_probe(deadline_ms: int, extra_wait_ms: int) -> None:
+    site = Site(2)
+    observe(site.fleet, heartbeat("w1", engine_timeout_ms=30_000))
+    site.fail("w1")
+    request = replace(REQUEST, deadline_ms=deadline_ms)
+    site.now += FIRST_BACKOFF_MS + extra_wait_ms - 1
+    assert site.ranked(request) == {"w0"}
+    site.now += 1
+    assert site.ranked(request) == {"w0", "w1"}

@@ -55,6 +55,16 @@ async def test_steps_that_are_known_to_be_slow_get_more_time() -> None:
         assert "within 300 s" in worker.watchdog.check(301)
 
 
+async def test_an_explicit_timeout_holds_for_slow_steps_and_reaches_the_routers() -> None:
+    async with running(paused=True, echo_decode_ms=60_000, engine_timeout_s=10) as worker, connect(worker) as router:
+        await router.offer(PROMPT[:10])
+        assert worker.watchdog.check(0) is None
+        assert "within 10 s" in worker.watchdog.check(10)
+        router.elect()
+        await until(lambda: router.heartbeats)
+        assert router.heartbeats[-1].engine_timeout_ms == 10_000
+
+
 async def test_a_step_is_healthy_while_its_layers_advance() -> None:
     async with running(paused=True) as worker, connect(worker) as router:
         await router.offer(PROMPT[:10])
