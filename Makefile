@@ -5,7 +5,10 @@ ENGINE =
 VENV := .venv
 BIN := $(VENV)/bin
 SERVICES := router worker catalog ingress
-CREATE_VENV := $(PYTHON) cli/create_venv.py
+# PYTHON is either a path, which may contain spaces, or a command.
+CREATE_VENV := $(if $(shell test -f "$(PYTHON)" && echo file),"$(PYTHON)",$(PYTHON)) cli/create_venv.py
+# pip does not sync, so after a power loss a stamp could otherwise stand for empty files.
+MARK_INSTALLED = sync -f $(@D) && touch $@
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # A virtual environment refuses pip's setting `user`.
 export PIP_USER := 0
@@ -26,17 +29,18 @@ help:  ## List the targets.
 	@echo "               or one folder of tests, such as test-pool, test-cache or test-e2e."
 	@echo "The benchmarks are: $(sort $(BENCHMARKS))" | fold -s -w 110
 
+# A first installation that did not finish starts over, because pip takes a half-written package for a complete one.
 $(VENV)/.runtime: pyproject.toml requirements.lock
 	@echo "setting up $(VENV) (once; a few minutes)"
-	@$(CREATE_VENV) --torch requirements.lock $(VENV)
+	@$(CREATE_VENV) $(if $(wildcard $@),,--clear) --torch requirements.lock $(VENV)
 	@$(BIN)/python -m pip install --constraint requirements.lock --editable '.[embedded]'
-	@touch $@
+	@$(MARK_INSTALLED)
 
 $(VENV)/.installed: $(VENV)/.runtime
 	@echo "adding the linters and test tools to $(VENV)"
 	@$(BIN)/python -m pip install --constraint requirements.lock --editable '.[dev]'
 	@$(BIN)/python -m pip install $(REFERENCES)
-	@touch $@
+	@$(MARK_INSTALLED)
 
 setup: $(VENV)/.installed  ## Install everything into .venv, including the linters and test tools.
 
@@ -86,7 +90,7 @@ test-release: setup  ## Run every suite that has not passed yet, or the named on
 	@echo "setting up $(@D) (once; a few minutes)"
 	@$(CREATE_VENV) --clear $(if $(filter .venv-clients,$(@D)),--torch $<) $(@D)
 	@$(@D)/bin/python -m pip install --requirement $<
-	@touch $@
+	@$(MARK_INSTALLED)
 
 test-clients: $(VENV)/.runtime .venv-clients/.installed  ## Run third-party SDKs and benchmark tools against a live cluster.
 	@.venv-clients/bin/python -m pytest tests/clients --segue=$(BIN)/segue $(ARGS)
@@ -94,7 +98,7 @@ test-clients: $(VENV)/.runtime .venv-clients/.installed  ## Run third-party SDKs
 .venv-agents/.installed: tests/agents/package.json | setup
 	@echo "installing the coding agents from npm into $(@D) (once; about 1 GB)"
 	@$(BIN)/python -m tests.agents.install
-	@touch $@
+	@$(MARK_INSTALLED)
 
 test-agents: setup .venv-aider/.installed .venv-agents/.installed  ## Run Codex, Claude Code, opencode, aider, the AI SDK and the tutorial against a live cluster.
 	@$(BIN)/python -m pytest tests/agents $(ARGS)
@@ -103,7 +107,7 @@ $(addprefix .venv-,$(SERVICES)): .venv-%: pyproject.toml requirements.lock
 	@$(CREATE_VENV) $(if $(filter worker,$*),--torch requirements.lock) $@
 	@$@/bin/python -m pip install --constraint requirements.lock --editable '.[$*,test$(MORE_EXTRAS)]'
 	@$(if $(filter ingress,$*),$@/bin/python -m pip install $(REFERENCES))
-	@touch $@
+	@$(MARK_INSTALLED)
 
 # The tests of the worker's KV transfer and of the ingress's background responses use a real catalog.
 .venv-worker .venv-ingress: MORE_EXTRAS := ,catalog
@@ -146,7 +150,7 @@ docs: setup  ## Regenerate docs/settings.md from the settings classes.
 .venv-site/.installed: requirements.lock
 	@$(CREATE_VENV) $(@D)
 	@$(@D)/bin/python -m pip install --quiet --constraint requirements.lock zensical
-	@touch $@
+	@$(MARK_INSTALLED)
 
 site: .venv-site/.installed  ## Build the documentation site into build/site/html. A broken link or anchor fails it.
 	@.venv-site/bin/python -m docs.stage_site

@@ -5,29 +5,29 @@ BENCHMARKS := $(filter-out __init__,$(basename $(notdir $(wildcard benchmarks/*.
 	@echo "installing vllm-router into $(@D)"
 	@$(CREATE_VENV) --clear $(@D)
 	@$(@D)/bin/python -m pip install vllm-router==0.1.17
-	@touch $@
+	@$(MARK_INSTALLED)
 
 # LMCache runs inside vLLM, so this environment also sees vLLM's packages, without changing them.
 .venv-vllm-lmcache/.installed: benchmarks/support/vllm-lmcache.lock | $(VLLM_CPU)
 	@echo "installing LMCache for vLLM into $(@D)"
 	@$(CREATE_VENV) --clear $(@D)
 	@$(@D)/bin/python -m pip install --no-deps --requirement $<
-	@$(or $(SEGUE_TEST_VLLM_PYTHON),.venv-vllm-cpu/bin/python) -c 'import site; print(*site.getsitepackages(), sep="\n")' \
+	@"$(or $(SEGUE_TEST_VLLM_PYTHON),.venv-vllm-cpu/bin/python)" -c 'import site; print(*site.getsitepackages(), sep="\n")' \
 		> $$(echo $(@D)/lib/python*/site-packages)/vllm.pth
-	@touch $@
+	@$(MARK_INSTALLED)
 
 .venv-lmcache/.installed: benchmarks/support/lmcache.lock
 	@echo "installing LMCache into $(@D)"
 	@$(CREATE_VENV) --clear --torch $< $(@D)
 	@$(@D)/bin/python -m pip install $$(grep '^torch==' $<)
 	@$(@D)/bin/python -m pip install --no-deps --requirement $<
-	@touch $@
+	@$(MARK_INSTALLED)
 
 .venv-dynamo/.installed: benchmarks/support/dynamo.lock
 	@echo "installing Dynamo into $(@D)"
 	@$(CREATE_VENV) --clear $(@D)
 	@$(@D)/bin/python -m pip install --no-deps --requirement $<
-	@touch $@
+	@$(MARK_INSTALLED)
 
 # What each benchmark compares Segue with. `engines` installs llama.cpp itself, from conda-forge.
 PEERS_headline := $(VLLM_CPU) .venv-vllm-router/.installed .venv-vllm-lmcache/.installed

@@ -8,6 +8,7 @@ import argparse
 import importlib.util
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -15,6 +16,7 @@ from pathlib import Path
 OLDEST_PYTHON, NEWEST_PYTHON = (3, 11), (3, 14)
 TORCH_CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PROBE_TIMEOUT_S = 10.0
+_MARKER = ".made-by-segue"  # Only a folder with this file is ever erased.
 _PIP = "pip>=25.1"  # Earlier versions show no progress while they unpack, which takes minutes.
 
 
@@ -32,6 +34,28 @@ def check_python() -> None:
             f"{sys.executable} cannot create virtual environments. "
             f"On Debian and Ubuntu, run `sudo apt install python{this}-venv`. Otherwise, {other}."
         )
+
+
+def may_erase(folder: Path) -> bool:
+    """Return whether this script made the folder, or there is nothing in it to lose."""
+    return not folder.exists() or (folder / _MARKER).exists() or not any(folder.iterdir())
+
+
+def create(folder: Path) -> None:
+    """Replace the folder's contents with a new environment."""
+    # The marker comes first and is never deleted, so that the next run can replace whatever an interruption leaves.
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / _MARKER).touch()
+    # Files sort first, so that the Makefile's stamps are gone before any package is.
+    for entry in sorted(folder.iterdir(), key=Path.is_dir):
+        if entry.is_dir() and not entry.is_symlink():
+            shutil.rmtree(entry)
+        elif entry.name != _MARKER:
+            entry.unlink()
+    if subprocess.call([sys.executable, "-m", "venv", folder]):
+        sys.exit(1)
+    # The user's sources may have no newer pip, and the bundled one works too.
+    subprocess.call([folder / "bin/python", "-m", "pip", "install", "--quiet", "--retries", "0", _PIP])
 
 
 def install_cpu_torch(python: Path, version: str) -> None:
@@ -77,23 +101,29 @@ def _report(message: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path)
-    parser.add_argument("--clear", action="store_true", help="Replace an existing environment.")
+    parser.add_argument("--clear", action="store_true", help="Replace even a working environment, if this made it.")
     parser.add_argument("--torch", type=Path, metavar="LOCK", help="The lock file that gives the version of torch.")
     options = parser.parse_args()
     python = options.folder / "bin/python"
-    # A working environment keeps its own Python, which the user may have named only for the first command.
-    if options.clear or not _output([str(python), "-m", "pip", "--version"]):
+    has_pip = bool(_output([str(python), "-m", "pip", "--version"]))
+    if may_erase(options.folder) and (options.clear or not has_pip):
         check_python()
-        if subprocess.call([sys.executable, "-m", "venv", "--clear", options.folder]):
-            sys.exit(1)
-        # The user's sources may have no newer pip, and the bundled one works too.
-        subprocess.call([str(python), "-m", "pip", "install", "--quiet", "--retries", "0", _PIP])
-    else:
+        create(options.folder)
+    elif has_pip:
+        # A working environment keeps its own Python, which the user may have named only for the first command.
         _report(f"Keeping the Python of {options.folder}. Delete that folder to change it.")
+    else:
+        sys.exit(
+            f"{options.folder} has no working pip, and was left as it is because Segue did not create it. "
+            f"Move or delete it, or run `{python} -m ensurepip` to have Segue installed into it."
+        )
     if options.torch:
         (version,) = re.findall(r"^torch==(\S+)", options.torch.read_text(), re.MULTILINE)
         install_cpu_torch(python, version)
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except OSError as error:
+        sys.exit(f"{error}: check that this is a writable folder, and that its disk has space.")

@@ -92,16 +92,41 @@ def test_a_silent_index_is_given_up_whatever_the_users_timeout(
     assert "did not supply it" in capsys.readouterr().out
 
 
+def create(folder: Path, *flags: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, create_venv.__file__, *flags, folder]
+    return subprocess.run(command, capture_output=True, text=True, timeout=100)
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("indexes")
-def test_a_broken_environment_is_replaced_and_a_working_one_is_kept(tmp_path: Path) -> None:
+def test_its_own_half_made_environment_is_replaced_and_a_working_one_is_kept(tmp_path: Path) -> None:
     folder = tmp_path / "venv"
-    (folder / "bin").mkdir(parents=True)
-    (folder / "bin/python").symlink_to(tmp_path / "deleted/python")
+    # As on a full disk, files can be created but not written.
+    without_space = ["/bin/sh", "-c", 'ulimit -f 0; exec "$@"', "-", sys.executable, "-B", create_venv.__file__, folder]
+    assert subprocess.run(without_space, capture_output=True, timeout=100).returncode == 1
     for is_kept in (False, True):
-        (folder / "marker").touch()
-        subprocess.run([sys.executable, create_venv.__file__, folder], check=True, timeout=100)
-        assert (folder / "bin/python").exists() and (folder / "marker").exists() == is_kept
+        (folder / "bin/leftover").touch()
+        assert create(folder).returncode == 0
+        assert (folder / "bin/pip").exists()
+        assert (folder / "bin/leftover").exists() == is_kept
+
+
+@pytest.mark.parametrize("flags", [(), ("--clear",)], ids=str)
+@pytest.mark.parametrize("has_pip", [False, True])
+@pytest.mark.usefixtures("indexes")
+def test_the_users_environment_is_never_erased(tmp_path: Path, has_pip: bool, flags: tuple[str, ...]) -> None:
+    folder = tmp_path / "venv"
+    venv.create(folder, symlinks=True)
+    (packages,) = folder.glob("lib/*/site-packages")
+    (packages / "thesis.py").touch()
+    if has_pip:
+        (packages / "pip.py").write_text("print('pip 25.1')")
+    entries = set(folder.iterdir())
+    result = create(folder, *flags)
+    assert (packages / "thesis.py").exists()
+    assert set(folder.iterdir()) == entries
+    assert result.returncode == (0 if has_pip else 1)
+    assert has_pip or "-m ensurepip" in result.stderr
 
 
 @pytest.mark.parametrize(

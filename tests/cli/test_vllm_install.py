@@ -67,6 +67,19 @@ def test_make_up_installs_the_makers_package_if_there_is_a_gpu() -> None:
     assert "segue up --engine vllm --vllm-python .venv-vllm-cuda/bin/python" in commands
 
 
+def test_make_up_starts_over_only_if_the_first_installation_did_not_finish() -> None:
+    assert "--clear" in make("--dry-run", "up").stdout
+    Path(".venv").mkdir()
+    Path(".venv/.runtime").touch()
+    upgrade = make("--dry-run", "--always-make", "up").stdout
+    assert "create_venv.py" in upgrade and "--clear" not in upgrade
+
+
+def test_make_runs_a_python_whose_path_has_a_space() -> None:
+    write_script("my python", "echo started; exit 1")
+    assert "started" in make("up", "PYTHON=./my python").stdout
+
+
 @pytest.mark.parametrize("choice", ["ARGS=--vllm-python mine", "SEGUE_WORKER_VLLM_PYTHON=mine"])
 def test_make_up_uses_the_users_own_vllm(choice: str) -> None:
     commands = make("--dry-run", "up", "ENGINE=vllm", choice).stdout
