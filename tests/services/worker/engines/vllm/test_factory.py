@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import sys
 from pathlib import Path
 from unittest.mock import Mock
@@ -49,7 +50,7 @@ def test_the_host_gets_its_gpu_but_not_the_workers_secrets_or_packages() -> None
         (None, "cannot run .*--vllm-python"),
         ("exit 3", "exited with status 3 during startup"),
         ("kill -9 $$", "killed by signal 9 during startup"),
-        (f'exec {sys.executable} -S "$@"', "vLLM is not installed .*--vllm-python"),
+        (f'exec {shlex.quote(sys.executable)} -S "$@"', "vLLM is not installed .*--vllm-python"),
     ],
     ids=["missing", "exits", "killed", "no vLLM"],
 )
