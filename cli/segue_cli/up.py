@@ -63,13 +63,11 @@ def run(spec: ClusterSpec, *, fresh: bool, verbose: bool) -> int:
         _report(str(error))
         return 1
     except OSError as error:
-        _report(f"{error}: check that the --state folder and the user's cache folder are writable")
+        _report(f"{error}: check that the --state folder and the user's cache folder are writable and have space")
         return 1
     except (KeyboardInterrupt, asyncio.CancelledError):
         _report("interrupted; all processes are stopped")
         return 130
-    finally:
-        logs.close()
     return 0
 
 

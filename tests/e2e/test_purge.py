@@ -47,23 +47,6 @@ async def worker_without_ssd(deployment: Deployment) -> AsyncIterator[WorkerHand
         await supervisor.stop(child)
 
 
-@asynccontextmanager
-async def killed(deployment: Deployment, worker: WorkerHandle) -> AsyncIterator[None]:
-    """Kill a worker, and start it again only when the block ends. Later tests need it, even if this one fails."""
-    cluster, epoch = deployment.cluster, (await describe(worker.target)).endpoint.epoch
-    stopping = asyncio.create_task(cluster._supervisor.stop(worker.child))
-    await asyncio.sleep(0)
-    worker.child.kill()
-    try:
-        await stopping
-        await deployment.admin.catalog.Deregister(
-            registration_pb2.DeregisterRequest(worker=worker.name, epoch=epoch), timeout=TIMEOUT_S
-        )  # This saves the wait for the lease to expire.
-        yield
-    finally:
-        cluster.workers[worker.name] = replace(worker, child=await cluster._supervisor.start(worker.child.spec))
-
-
 async def run_on(
     deployment: Deployment, worker: WorkerHandle, tenant: Tenant, prompt: Prompt, age_ms: int = 0
 ) -> common_pb2.Usage:
@@ -154,7 +137,11 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
                 if await ram_bytes(deployment, ram_only):
                     break
             assert (await run_on(deployment, ram_only, tenant, unsaved[2])).cached_tokens
-            await outage.enter_async_context(killed(deployment, down))
+            down.child.kill()
+            await outage.enter_async_context(cluster.without_worker(down))
+            # This saves the wait for the lease to expire.
+            deregistration = registration_pb2.DeregisterRequest(worker=down.name, epoch=endpoint.epoch)
+            await admin.catalog.Deregister(deregistration, timeout=TIMEOUT_S)
 
             # The bucket cannot be purged now, but the workers drop their uploads and delete their copies.
             first_purge = asyncio.create_task(purge(deployment, owner))
@@ -174,6 +161,7 @@ async def test_purge_reaches_every_tier_of_every_worker(deployment: Deployment) 
         assert on_disk(down, unsaved[1])
 
         await outage.aclose()
+        await down.child.wait_started()
         assert not on_disk(down, *prompts) and on_disk(down, others)
         async for _ in poll("the restarted worker has confirmed"):
             request = maintenance_pb2.PurgeRequest(owner=owner, dry_run=True)

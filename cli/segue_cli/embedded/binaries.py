@@ -69,14 +69,15 @@ async def ensure(program: Program, progress: Callable[[str, float], None] | None
             return path
     prefix = cache_dir() / program.name
     path = prefix / "bin" / program.name
-    if not _is_executable(path):
+    if not is_executable(path):
         if progress:
             progress(f"installing {program.name} from {program.channel} (first start only)", 0.0)
         reason = await _run_installer(program, prefix)
-        if not _is_executable(path):
+        if not is_executable(path):
             raise BinaryNotFoundError(
                 f"cannot install {program.package} from {program.channel} into {prefix} ({reason}); "
-                f"check the network connection and that the folder is writable, or put `{program.name}` on PATH"
+                "check the network connection and that the folder is writable and has space, "
+                f"or put `{program.name}` on PATH"
             )
     return path
 
@@ -112,12 +113,13 @@ def _on_path(name: str) -> Iterator[Path]:
     # A script in an activated virtual environment is a wheel's wrapper, and would hide the system's program.
     venv = Path(sys.prefix, "bin").resolve() if sys.prefix != sys.base_prefix else None
     for folder in map(Path, os.get_exec_path()):
-        if _is_executable(folder / name) and folder.resolve() != venv:
+        if is_executable(folder / name) and folder.resolve() != venv:
             yield folder.absolute() / name
 
 
-def _is_executable(path: Path) -> bool:
-    return os.access(path, os.X_OK) and path.is_file()
+def is_executable(path: Path) -> bool:
+    """An empty file, as a power loss can leave it, does not count."""
+    return os.access(path, os.X_OK) and path.is_file() and path.stat().st_size > 0
 
 
 def main() -> None:

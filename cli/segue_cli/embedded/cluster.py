@@ -40,7 +40,13 @@ from segue_cli.embedded.polling import WaitTimeoutError, poll
 from segue_cli.embedded.ports import NoFreePortError, PortTakenError, port_is_free
 from segue_cli.embedded.remote import RemoteServer
 from segue_cli.embedded.services import ServiceAddress, service_spec
-from segue_cli.embedded.state import StateFolderError, cache_budget_bytes, load_tenant_secret, lock_state
+from segue_cli.embedded.state import (
+    StateFolderError,
+    cache_budget_bytes,
+    empty_unused_ssd_tiers,
+    load_tenant_secret,
+    lock_state,
+)
 
 EngineName = Literal["native", "vllm", "remote", "echo"]
 
@@ -59,6 +65,10 @@ _GPU_SHARE = 0.8
 """Fraction of the GPU's memory that several workers split equally. One alone keeps its engine's default."""
 _RAM_SHARE = 0.1
 """Fraction of the memory that the workers' RAM tiers split equally."""
+_SSD_SHARE = 0.35
+"""Fraction of the disk budget that the workers' SSD tiers split equally."""
+_BUCKET_SHARES = {"cache_budget_bytes": 0.45, "unstored_image_bytes": 0.1, "decision_bytes": 0.02}
+"""Fractions of the disk budget, by catalog setting. The rest allows for metadata, and for eviction lagging behind."""
 _CALL_TIMEOUT_S = 30.0
 # Services restart at the same address, and gRPC's default backoff would delay reconnecting by many seconds.
 _CHANNEL_OPTIONS = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 200)]
@@ -151,6 +161,9 @@ class Cluster:
         memory = machine.memory_below_limit() or machine.physical_memory()
         workers = len(spec.servers) or spec.workers * len(self._models)
         self._ram_bytes = int(_RAM_SHARE * memory / max(1, workers))
+        self._disk_bytes = cache_budget_bytes(spec.state)
+        self._ssd_bytes = int(_SSD_SHARE * self._disk_bytes / max(1, workers))
+        self._worker_names = [f"worker-{index}" for index in range(workers)]
         self._supervisor = supervisor
         self._progress = progress
         self._catalog_address = ServiceAddress.allocate()
@@ -221,16 +234,14 @@ class Cluster:
 
     async def start(self) -> None:
         """Start all processes in dependency order, and wait until requests can reach every worker."""
-        if not (budget := os.environ.get("SEGUE_CATALOG_CACHE_BUDGET_BYTES")):
-            budget = str(await asyncio.to_thread(cache_budget_bytes, self.spec.state))
+        workers_with_ssd = self._worker_names if self.spec.engine in ("native", "vllm") else []
+        await asyncio.to_thread(empty_unused_ssd_tiers, self.spec.state, workers_with_ssd)
         await self._start_stores_and_fetch_models()
 
         self._progress("starting the catalog and the router", 0.4)
-        settings = {
-            "etcd_endpoint": self.etcd_server.endpoint,
-            "cache_budget_bytes": budget,
-            **self.s3_server.service_settings,
-        }
+        settings = {"etcd_endpoint": self.etcd_server.endpoint, **self.s3_server.service_settings}
+        for setting, share in _BUCKET_SHARES.items():
+            settings[setting] = os.environ.get(f"SEGUE_CATALOG_{setting.upper()}") or str(int(share * self._disk_bytes))
         self.catalog = self._spawn("catalog", self._catalog_address, settings)
         await self.catalog.wait_started()
         await self._remove_earlier_names()
@@ -240,7 +251,7 @@ class Cluster:
 
         self._progress("starting the ingress, loading the workers", 0.5)
         for model, settings in self._planned_workers():
-            name = f"worker-{len(self.workers)}"
+            name = self._worker_names[len(self.workers)]
             self._spawn_worker(name, model, settings)
             if self.workers_start_in_turn:
                 self._progress(f"{name} is starting vLLM, which can take minutes", 0.5)
@@ -279,8 +290,10 @@ class Cluster:
     async def without_worker(self, worker: WorkerHandle) -> AsyncIterator[None]:
         """Stop a worker gracefully. After the block, start it again with the same address and SSD, without waiting."""
         await self._supervisor.stop(worker.child)
-        yield
-        worker.child = self._supervisor.spawn(worker.child.spec)
+        try:
+            yield
+        finally:
+            worker.child = self._supervisor.spawn(worker.child.spec)
 
     async def _start_stores_and_fetch_models(self) -> None:
         spec = self.spec
@@ -334,6 +347,7 @@ class Cluster:
             "cache_dir": str(spec.model_cache),
             "catalog": self.catalog_target,
             "chunk_dir": str(chunk_dir),
+            "chunk_dir_cap": os.environ.get("SEGUE_WORKER_CHUNK_DIR_CAP") or str(self._ssd_bytes),
             "min_tail_prefill_ms": os.environ.get("SEGUE_WORKER_MIN_TAIL_PREFILL_MS") or "0",  # MinIO bills no PUT.
             "ram_bytes": os.environ.get("SEGUE_WORKER_RAM_BYTES") or str(self._ram_bytes),
             **self.s3_server.service_settings,

@@ -2,20 +2,22 @@
 
 Usage: conda_install.py CHANNEL PACKAGE PROGRAM PREFIX
 
-The package is unpacked beside PREFIX and renamed into place, so an interrupted installation is never mistaken for
-a complete one. A file lock, which the kernel releases when its holder dies, serializes installers of one prefix.
+The package is unpacked beside PREFIX, synced and renamed into place, so an interrupted installation is never mistaken
+for a complete one. A file lock, which the kernel releases when its holder dies, serializes installers of one prefix.
 """
 
 from __future__ import annotations
 
 import asyncio
 import fcntl
-import os
 import shutil
 import sys
 from pathlib import Path
 
 import rattler
+
+from segue.disk import sync_to_disk
+from segue_cli.embedded.binaries import is_executable
 
 
 def install(channel: str, package: str, program: str, prefix: Path) -> None:
@@ -28,7 +30,7 @@ def install(channel: str, package: str, program: str, prefix: Path) -> None:
     prefix.parent.mkdir(parents=True, exist_ok=True)
     with prefix.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if os.access(prefix / "bin" / program, os.X_OK):
+        if is_executable(prefix / "bin" / program):
             return
         staging = prefix.with_suffix(".partial")
         for leftover in (staging, prefix):
@@ -37,6 +39,8 @@ def install(channel: str, package: str, program: str, prefix: Path) -> None:
             asyncio.run(_download(channel, package, staging, prefix))
             if not (staging / "env" / "bin" / program).is_file():
                 raise FileNotFoundError(f"the package has no bin/{program}")
+            for path in (staging / "env").rglob("*"):
+                sync_to_disk(path)
             (staging / "env").rename(prefix)
         finally:
             shutil.rmtree(staging, ignore_errors=True)

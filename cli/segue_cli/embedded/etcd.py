@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
+from segue.disk import sync_to_disk
 from segue_cli.embedded.binaries import BinaryNotFoundError, Program, find
 from segue_cli.embedded.children import ChildSpec
 from segue_cli.embedded.ports import free_ports
@@ -91,6 +92,7 @@ class EtcdServer:
         # An etcd that was stopped during its first start has a log without members, and would never elect a leader.
         if (marker := data_dir / _NEVER_READY).exists() or not (data_dir / "member").exists():
             marker.touch()
+            sync_to_disk(data_dir)
             shutil.rmtree(data_dir / "member", ignore_errors=True)
         client_port, peer_port = free_ports(2)
         return cls(find_etcd(), data_dir, client_port, peer_port)
@@ -112,6 +114,8 @@ class EtcdServer:
         """Return whether the server has elected itself leader and can accept writes."""
         if has_leader := await asyncio.to_thread(self._status_has_leader):
             (self.data_dir / _NEVER_READY).unlink(missing_ok=True)
+            # If a power loss brought the marker back, the next start would delete the data.
+            await asyncio.to_thread(sync_to_disk, self.data_dir)
         return has_leader
 
     def _status_has_leader(self) -> bool:

@@ -15,11 +15,14 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import secrets
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+
+from segue.disk import sync_to_disk
 
 _KNOWN_ENTRIES = frozenset({"etcd", "s3", "workers", "logs", "tenant.secret", "lock"})
 _DISK_SHARE = 0.25
@@ -75,7 +78,7 @@ def clear_state(folder: Path) -> None:
 
 
 def cache_budget_bytes(folder: Path) -> int:
-    """Return a budget for the bucket that fits the folder's disk. No cluster may be running in the folder.
+    """Return the disk space for all of a cluster's caches together. No cluster may be running in the folder.
 
     The folder's contents count as free space, so that a full cache does not lower the next run's budget.
     """
@@ -84,15 +87,38 @@ def cache_budget_bytes(folder: Path) -> int:
     return min(max(share, _MIN_BUDGET_BYTES), _MAX_BUDGET_BYTES)
 
 
+def empty_unused_ssd_tiers(folder: Path, used: Collection[str]) -> None:
+    """Delete the chunks of all workers but those named in `used`, because only a running worker evicts its own.
+
+    The file with the volume's id stays, so that a worker that returns can confirm the purges that wait for it.
+    """
+    for path in list(folder.glob("workers/*/*")):
+        if path.is_dir() and path.parent.name not in used:
+            shutil.rmtree(path)
+
+
 def load_tenant_secret(folder: Path) -> str:
-    """Return the tenant secret in hex, generating it on first use."""
+    """Return the tenant secret in hex. It is generated on first use, and again if its write was cut short."""
     path = folder / "tenant.secret"
-    if not path.exists():
-        write_private_file(path, secrets.token_hex(32) + "\n")
-    return path.read_text().strip()
+    with suppress(FileNotFoundError):
+        stored = path.read_text(errors="replace").strip()
+        if re.fullmatch("[0-9a-fA-F]{64}", stored):
+            return stored
+        path.unlink()
+    secret = secrets.token_hex(32)
+    write_private_file(path, secret + "\n")
+    return secret
 
 
 def write_private_file(path: Path, text: str) -> None:
-    """Create a new file that only its owner can read."""
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-        file.write(text)
+    """Create a new file that only its owner can read, and wait until it is on the disk. A failed write leaves none."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        with os.fdopen(descriptor, "w") as file:
+            file.write(text)
+        sync_to_disk(path)
+    except OSError as error:
+        path.unlink()
+        error.filename = str(path)
+        raise
+    sync_to_disk(path.parent)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import fcntl
-import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from segue.disk import sync_to_disk
 from segue.models.errors import ModelFilesError
 from segue.models.repository import Progress
 
@@ -38,8 +38,7 @@ def build_once(final: Path, build: Callable[[Path], None], progress: Progress = 
                 build(partial)
                 # Without this, a power loss after the rename could leave the files empty.
                 for file in partial.iterdir() if partial.is_dir() else [partial]:
-                    with file.open("rb") as handle:
-                        os.fsync(handle.fileno())
+                    sync_to_disk(file)
                 partial.rename(final)
             finally:
                 _remove(partial)

@@ -111,6 +111,15 @@ async def test_concurrent_installs_download_once_and_the_next_start_is_offline(c
 
 
 @pytest.mark.slow
+async def test_an_install_that_a_power_loss_left_empty_is_redone(channel: Channel) -> None:
+    await ensure(channel.program)
+    for path in cache_dir().rglob("*"):
+        if path.is_file():
+            path.write_bytes(b"")
+    assert (await ensure(channel.program)).read_bytes() == SCRIPT
+
+
+@pytest.mark.slow
 async def test_install_killed_during_the_download_is_redone(channel: Channel) -> None:
     channel.resume.clear()
     installing = asyncio.create_task(ensure(channel.program))

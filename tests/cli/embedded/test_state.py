@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from segue_cli.embedded.state import StateFolderError, cache_budget_bytes, clear_state
+from segue_cli.embedded.state import StateFolderError, cache_budget_bytes, clear_state, load_tenant_secret
 
 
 def test_a_state_directory_is_emptied(tmp_path: Path) -> None:
@@ -42,3 +43,19 @@ def test_the_budget_follows_the_disk_but_not_the_caches_own_size(
     with (tmp_path / "s3" / "sparse").open("wb") as file:
         file.truncate(held_gib << 30)
     assert cache_budget_bytes(tmp_path) / 2**30 == pytest.approx(budget_gib, abs=0.001)
+
+
+@pytest.mark.parametrize("damaged", [b"", b"12ab", bytes(65), b"\xff" * 65], ids=["empty", "cut", "zeros", "garbage"])
+def test_a_damaged_tenant_secret_is_replaced_once(tmp_path: Path, damaged: bytes) -> None:
+    (tmp_path / "tenant.secret").write_bytes(damaged)
+    secret = load_tenant_secret(tmp_path)
+    assert len(bytes.fromhex(secret)) == 32
+    assert load_tenant_secret(tmp_path) == secret
+    assert (tmp_path / "tenant.secret").stat().st_mode & 0o777 == 0o600
+
+
+def test_a_secret_that_did_not_reach_the_disk_is_not_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    with pytest.raises(OSError, match="No space"):
+        load_tenant_secret(tmp_path)
+    assert not list(tmp_path.iterdir())

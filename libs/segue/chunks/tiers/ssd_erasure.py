@@ -12,8 +12,8 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from segue.chunks.tiers.ssd_files import sync_folder
 from segue.continuation.keys import KEY_VERSION
+from segue.disk import sync_to_disk
 
 _WRITE_WAIT_S = 10.0
 _POLL_S = 0.02
@@ -34,7 +34,7 @@ def write_applied_purges(root: Path, serials: Mapping[str, int]) -> None:
         file.flush()
         os.fsync(file.fileno())
     (root / "purges.new").replace(root / "purges")
-    sync_folder(root)
+    sync_to_disk(root)
 
 
 def erase_owners(root: Path, owners: Collection[str]) -> None:
@@ -52,10 +52,10 @@ def erase_owners(root: Path, owners: Collection[str]) -> None:
             if folder.name in owners:
                 for chunk in _entries(folder):
                     _delete_tree(chunk)
-                sync_folder(folder)
+                sync_to_disk(folder)
                 with suppress(OSError):  # A later request may have written to it already.
                     folder.rmdir()
-        sync_folder(model)
+        sync_to_disk(model)
     erase_corrupt_files(root, before=float("inf"))
 
 
@@ -65,7 +65,7 @@ def erase_corrupt_files(root: Path, before: float) -> None:
         with suppress(FileNotFoundError):
             if path.lstat().st_mtime < before:
                 _delete_tree(path)
-    sync_folder(root / "quarantine")
+    sync_to_disk(root / "quarantine")
 
 
 def _entries(folder: Path) -> list[Path]:

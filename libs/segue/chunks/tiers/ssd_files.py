@@ -31,6 +31,7 @@ from segue.chunks.tiers.direct_io import DirectFile
 from segue.chunks.tiers.stall_watch import StallWatch
 from segue.continuation.errors import IdentityError
 from segue.continuation.keys import KEY_VERSION, SUFFIX, ObjectKey
+from segue.disk import sync_to_disk
 
 _MAX_CORRUPT_FILES = 16
 _PUBLISH_ATTEMPTS = 8
@@ -132,10 +133,9 @@ class DirectoryFiles:
 
     def _write_volume_id(self, volume_id: str) -> None:
         temporary = self.write_temporary([memoryview(volume_id.encode())])
-        with temporary.open("rb") as file:
-            os.fsync(file.fileno())
+        sync_to_disk(temporary)
         temporary.replace(self.root / "node")
-        sync_folder(self.root)
+        sync_to_disk(self.root)
 
     def exists(self, key: ObjectKey) -> bool:
         """Whether the object's file is there and readable. Never raises."""
@@ -272,13 +272,3 @@ class DirectoryFiles:
         with self._watch.call():
             stat = os.statvfs(self.root)
         return stat.f_bavail * stat.f_frsize
-
-
-def sync_folder(folder: Path) -> None:
-    """Make a folder's entries durable. A folder that eviction has just deleted is ignored."""
-    with suppress(FileNotFoundError):
-        fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)

@@ -106,6 +106,19 @@ async def test_second_start_makes_no_request(hub: Hub) -> None:
     assert hub.requested == []
 
 
+@pytest.mark.parametrize("is_published", [False, True])
+async def test_files_that_a_power_loss_cut_short_are_downloaded_again(hub: Hub, is_published: bool) -> None:
+    folder = await download(hub)
+    os.truncate(folder / "chat_template.jinja", 0)
+    os.truncate(folder / "two.safetensors", 10)
+    if not is_published:
+        (hub.root / "segue" / "owner--model").unlink()
+    hub.requested.clear()
+    await download(hub)
+    assert {name: (folder / name).read_bytes() for name in NEEDED} == NEEDED
+    assert "one.safetensors" not in hub.requested
+
+
 async def test_uses_a_copy_that_another_program_downloaded(hub: Hub) -> None:
     repository = hub.root / "hub" / "models--owner--model"
     snapshot = repository / "snapshots" / COMMIT

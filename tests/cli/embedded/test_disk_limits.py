@@ -1,0 +1,61 @@
+"""All caches of a local cluster together stay within the README's figure."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from segue.service.settings import load
+from segue_catalog.settings import CatalogSettings
+from segue_cli.embedded.cluster import Cluster, ClusterSpec, EngineName
+from segue_worker.settings import WorkerSettings
+
+GIB = 1 << 30
+BUCKET_OVERSHOOT = 1.05
+
+
+async def settings_at_start(spec: ClusterSpec) -> tuple[CatalogSettings, list[WorkerSettings]]:
+    """Start a cluster without its processes, and return the settings that they would get."""
+    supervisor = Mock(spawn=Mock(return_value=AsyncMock()))
+    cluster = Cluster(spec, supervisor, lambda *_: None)
+    cluster.etcd_server = Mock(endpoint="127.0.0.1:1")
+    cluster.s3_server = Mock(service_settings={})
+    cluster.model_folders = dict.fromkeys(cluster._models, spec.state)
+    for step in ("_start_stores_and_fetch_models", "_remove_earlier_names", "_wait_for_discovery"):
+        setattr(cluster, step, AsyncMock())
+    await cluster.start()
+    environments = {call.args[0].name: call.args[0].env for call in supervisor.spawn.call_args_list}
+    catalog = load(CatalogSettings, [], environments["catalog"])
+    return catalog, [load(WorkerSettings, [], environments[name]) for name in cluster.workers]
+
+
+@pytest.mark.parametrize(("free_gib", "limit_gib"), [(1_000, 20), (8, 2)])
+@pytest.mark.parametrize(("models", "workers"), [(("a",), 1), (("a", "b"), 3)], ids=str)
+async def test_the_caches_share_one_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, limit_gib: int, models: tuple[str], workers: int
+) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda _path: Mock(free=free_gib * GIB))
+    catalog, started = await settings_at_start(ClusterSpec(tmp_path, models, workers))
+    bucket_bytes = BUCKET_OVERSHOOT * catalog.cache_budget_bytes + catalog.unstored_image_bytes + catalog.decision_bytes
+    ssd_bytes = sum(worker.chunk_dir_cap for worker in started)
+    assert 0.9 * limit_gib < (bucket_bytes + ssd_bytes) / GIB < limit_gib
+
+
+async def test_the_users_own_limits_apply(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SEGUE_CATALOG_CACHE_BUDGET_BYTES", "70GiB")
+    monkeypatch.setenv("SEGUE_WORKER_CHUNK_DIR_CAP", "50GiB")
+    catalog, (worker,) = await settings_at_start(ClusterSpec(tmp_path, workers=1))
+    assert catalog.cache_budget_bytes == 70 * GIB
+    assert worker.chunk_dir_cap == 50 * GIB
+
+
+@pytest.mark.parametrize(("engine", "kept"), [("native", ["worker-0"]), ("echo", [])])
+async def test_ssd_tiers_that_no_worker_opens_are_emptied(tmp_path: Path, engine: EngineName, kept: list[str]) -> None:
+    for name in ("worker-0", "worker-1"):
+        (tmp_path / "workers" / name / "v1/model").mkdir(parents=True)
+        (tmp_path / "workers" / name / "node").touch()
+    await settings_at_start(ClusterSpec(tmp_path, workers=1, engine=engine))
+    assert [chunks.parent.name for chunks in (tmp_path / "workers").glob("*/v1")] == kept
+    assert (tmp_path / "workers/worker-1/node").exists()
