@@ -22,6 +22,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from segue.continuation.keys import KEY_VERSION
 from segue.disk import sync_to_disk
 
 _KNOWN_ENTRIES = frozenset({"etcd", "s3", "workers", "logs", "tenant.secret", "lock"})
@@ -92,9 +93,12 @@ def empty_unused_ssd_tiers(folder: Path, used: Collection[str]) -> None:
 
     The file with the volume's id stays, so that a worker that returns can confirm the purges that wait for it.
     """
-    for path in list(folder.glob("workers/*/*")):
-        if path.is_dir() and path.parent.name not in used:
-            shutil.rmtree(path)
+    # Only a folder with that file is a tier. The state folder may also hold the user's own files.
+    for volume_id_file in list(folder.glob("workers/worker-*/node")):
+        tier = volume_id_file.parent
+        chunks = tier / KEY_VERSION
+        if tier.name not in used and chunks.is_dir():
+            shutil.rmtree(chunks)
 
 
 def load_tenant_secret(folder: Path) -> str:

@@ -59,3 +59,13 @@ async def test_ssd_tiers_that_no_worker_opens_are_emptied(tmp_path: Path, engine
     await settings_at_start(ClusterSpec(tmp_path, workers=1, engine=engine))
     assert [chunks.parent.name for chunks in (tmp_path / "workers").glob("*/v1")] == kept
     assert (tmp_path / "workers/worker-1/node").exists()
+
+
+async def test_folders_that_no_worker_made_are_kept(tmp_path: Path) -> None:
+    folders = [tmp_path / "workers" / name for name in ("email/v1", "worker-1/v1", "worker-2/src")]
+    for folder in folders:
+        folder.mkdir(parents=True)
+    for name in ("email", "worker-2"):
+        (tmp_path / "workers" / name / "node").touch()
+    await settings_at_start(ClusterSpec(tmp_path, workers=1))
+    assert all(folder.exists() for folder in folders)
