@@ -1,14 +1,28 @@
-"""Apply an image's EXIF orientation. The ingress measures an image and the vLLM host decodes it, so both use this."""
+"""Open an image and apply its EXIF orientation, in the same way for the ingress and for the vLLM host."""
 
 from __future__ import annotations
+
+import io
 
 import PIL.Image
 from PIL.ExifTags import Base
 from PIL.Image import Transpose
 
+from segue.images import FORMATS
+
 _UPRIGHT = 1
 _MIRRORS = {2: Transpose.FLIP_LEFT_RIGHT, 3: Transpose.ROTATE_180, 4: Transpose.FLIP_TOP_BOTTOM}
 _QUARTER_TURNS = {5: Transpose.TRANSPOSE, 6: Transpose.ROTATE_270, 7: Transpose.TRANSVERSE, 8: Transpose.ROTATE_90}
+
+
+def open_image(file: bytes, reader: type[io.BytesIO] = io.BytesIO) -> PIL.Image.Image:
+    """Read the header of a file in one of `FORMATS` through `reader`. It raises the errors of `PIL.Image.open`."""
+    try:
+        return PIL.Image.open(reader(file), formats=FORMATS)
+    except PIL.UnidentifiedImageError:
+        # Pillow gives up on a JPEG whose EXIF resolution has the wrong type. It skips a segment with another name.
+        without_exif = file.replace(b"Exif\0\0", b"None\0\0", 1)
+        return PIL.Image.open(reader(without_exif), formats=["JPEG"])
 
 
 def upright(image: PIL.Image.Image) -> PIL.Image.Image:

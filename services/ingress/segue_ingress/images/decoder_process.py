@@ -11,7 +11,7 @@ import sys
 
 import PIL.Image
 
-from segue.image_orientation import upright_size
+from segue.image_orientation import open_image, upright_size
 from segue.images import FORMATS, MAX_PIXELS, check_size
 from segue_ingress.child_process import limit_cpu, serve
 
@@ -39,7 +39,7 @@ def _measure(request: tuple[bytes, bool]) -> str:
     file, decode = request
     limit_cpu(_BASE_CPU_S)
     try:
-        with PIL.Image.open(_File(file), formats=FORMATS) as image:
+        with open_image(file, _File) as image:
             try:
                 check_size(*image.size, max_pixels=_MAX_WEBP_PIXELS if image.format == "WEBP" else MAX_PIXELS)
             except ValueError as error:

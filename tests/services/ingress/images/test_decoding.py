@@ -156,3 +156,11 @@ async def test_an_image_is_not_blamed_when_the_decoder_is_killed() -> None:
             await decoder.measure(PNG, "tenant", decode=True)
         assert error.value.status == 503
         assert await decoder.measure(PNG, "tenant", decode=True) == (40, 30)
+
+
+async def test_a_jpeg_is_read_although_its_exif_data_keeps_pillow_from_opening_it(decoder: ImageDecoder) -> None:
+    undefined_type = 7
+    tags = [struct.pack("<HHII", tag, undefined_type, 1, 2) for tag in (Base.XResolution, Base.ResolutionUnit)]
+    directory = struct.pack("<H", len(tags)) + b"".join(tags) + bytes(4)
+    file = saved("JPEG", exif=b"Exif\0\0II*\0\x08\0\0\0" + directory)
+    assert await decoder.measure(file, "", decode=True) == (40, 30)

@@ -11,15 +11,14 @@ because a job that waits for its next image leaves the rest of a step to the oth
 from __future__ import annotations
 
 import bisect
-import io
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import PIL.Image
 
-from segue.image_orientation import upright
-from segue.images import FORMATS, Image, Run
+from segue.image_orientation import open_image, upright
+from segue.images import Image, Run
 from segue_worker.engines.base import InvalidJobError
 from segue_worker.engines.vllm.host.protocol import Ended
 
@@ -31,7 +30,7 @@ _MAX_PER_JOB = 2  # A step encodes all images that are ready and fit, and every 
 def decode(file: bytes, image: Image) -> PIL.Image.Image:
     """Return the first frame in RGB, upright and on white. Raise `InvalidJobError` unless it has `image`'s size."""
     try:
-        pixels: PIL.Image.Image = PIL.Image.open(io.BytesIO(file), formats=FORMATS)
+        pixels = open_image(file)
         if sorted(pixels.size) == sorted((image.width, image.height)):  # Only that size is known to be safe to decode.
             pixels.load()
             pixels = upright(pixels)
@@ -118,15 +117,15 @@ class Preprocessor:
     def start_next(self, jobs: Sequence[JobImages]) -> None:
         """Start as many images as the limits allow. `jobs` has no failed job, and has the running ones first."""
         jobs = [job for job in jobs if job.remaining]
-        first_jobs: dict[bytes, JobImages] = {}
+        by_tenant: dict[bytes, list[JobImages]] = {}
         for job in jobs:
-            first_jobs.setdefault(job.tenant, job)
-        known = [tenant for tenant in self._tenants if tenant in first_jobs]
-        self._tenants = list(dict.fromkeys([*known, *first_jobs]))
-        if len(first_jobs) > 1:
+            by_tenant.setdefault(job.tenant, []).append(job)
+        known = [tenant for tenant in self._tenants if tenant in by_tenant]
+        self._tenants = list(dict.fromkeys([*known, *by_tenant]))
+        if len(by_tenant) > 1:
+            in_turn = [_job_to_serve(by_tenant[tenant]) for tenant in self._tenants]
             for job in jobs:
-                job.cancel_queued(keep=1 if job is first_jobs[job.tenant] else 0)
-            in_turn = [first_jobs[tenant] for tenant in self._tenants]
+                job.cancel_queued(keep=1 if job in in_turn else 0)
             self._start_in_turn(jobs, in_turn, per_job=1, limit=MAX_PREPROCESSED)
         else:
             self._start_in_turn(jobs, jobs, per_job=_MAX_PER_JOB, limit=_MAX_FOR_SOLE_TENANT)
@@ -149,3 +148,18 @@ class Preprocessor:
 
     def _preprocess(self, file: bytes, image: Image) -> Any:
         return self._process(decode(file, image))
+
+
+def _job_to_serve(jobs: Sequence[JobImages]) -> JobImages:
+    """Choose the one job of a tenant that may have an image on the thread.
+
+    The oldest job alternates with the shortest of the others, so that one image does not wait for a hundred.
+    """
+    for job in jobs:
+        if job.inputs and not job.inputs[0].done():
+            return job
+    oldest, *others = jobs
+    # The others may be waiting for blocks, so together they get only one input.
+    if oldest.inputs and others and not any(job.inputs for job in others):
+        return min(others, key=lambda job: job.remaining)
+    return oldest

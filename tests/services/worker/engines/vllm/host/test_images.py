@@ -85,6 +85,22 @@ def test_a_tenant_waits_only_for_the_image_of_another_that_is_in_progress(job_co
     assert [future.result(60) for future in later.inputs] == [1]
 
 
+def test_beside_another_tenant_one_image_does_not_wait_for_its_own_tenants_hundred() -> None:
+    preprocessor = Preprocessor(lambda pixels: pixels)
+    many = job(100)
+    one = job(1)
+    jobs = [many, job(100), one, job(100, tenant=b"other")]
+    preprocessor.start_next(jobs)
+    wait(many.inputs)
+    preprocessor.start_next(jobs)
+    assert [len(each.inputs) for each in jobs] == [1, 0, 1, 1]
+
+    wait(one.inputs)  # If that job cannot run yet, the first one must still go on.
+    many.move_to(10)
+    preprocessor.start_next(jobs)
+    assert many.inputs
+
+
 def test_a_tenant_whose_jobs_cannot_run_leaves_room_for_another() -> None:
     preprocessor = Preprocessor(lambda pixels: pixels)
     waiting = [job(12) for _ in range(12)]
