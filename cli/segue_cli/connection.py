@@ -51,15 +51,15 @@ class Target:
 
 
 def _check_address(address: str | None) -> str | None:
-    if address and "@" in address:  # Errors quote addresses.
-        raise typer.BadParameter("give it without a user or password")
+    if address and ("@" in address or "?" in address):  # Errors quote addresses.
+        raise typer.BadParameter("give it without a user, password or query")
     return address
 
 
 def _check_api_key(key: str) -> str:
     key = key.strip()
-    if not key.isprintable():  # The HTTP client would quote the invalid header.
-        raise typer.BadParameter("give it without line breaks or control characters")
+    if not (key.isascii() and key.isprintable()):  # The HTTP client would quote the invalid header.
+        raise typer.BadParameter("give it in ASCII, without line breaks or control characters")
     return key
 
 

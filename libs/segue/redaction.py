@@ -10,13 +10,15 @@ _API_KEY = re.compile(r"(?i)\b(bearer\s+|sk-)[\w.~+/=-]{6,}")
 # A password may contain "/" and "@". The bounds keep the cost linear in the length of the text.
 _URL_LOGIN = re.compile(r"(://)[^\s/:]{0,256}(?::\S{0,512})?(?=@)")
 _URL_QUERY = re.compile(r"""(://[^\s?]{1,512}\?)[^\s'"]+""")
+# HTTP clients quote a header that they refuse, such as a token that ends with a line break.
+_REFUSED_HEADER = re.compile(r"((?:Invalid|Illegal) header value ).*")
 _BEFORE_LAST_AT = re.compile(r"^(\w+://|).*(?=@)")
 _AFTER_SECRET_NAME = re.compile(r"""(?i)((?:key|token|secret|password)['"]?[ =:,]).*""")
 
 
 def redact(text: str) -> str:
-    """Withhold bearer tokens, API keys, and the logins and queries of URLs."""
-    for pattern in (_API_KEY, _URL_LOGIN, _URL_QUERY):
+    """Withhold bearer tokens, API keys, refused headers, and the logins and queries of URLs."""
+    for pattern in (_API_KEY, _URL_LOGIN, _URL_QUERY, _REFUSED_HEADER):
         text = pattern.sub(_REPLACEMENT, text)
     return text
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
 from segue.models.errors import ModelError
+from segue.redaction import redact
 from segue.service.settings import ServiceSettings, SettingsError, load
 from segue_catalog.settings import CatalogSettings
 from segue_cli.__main__ import app
@@ -84,6 +88,8 @@ def test_a_models_url_is_quoted_without_its_secret(tmp_path: Path, url: str) -> 
     [
         "keys revoke first SECRET",
         "chat --url http://user:SECRET/x@127.0.0.1:9/v1",
+        "chat --url http://127.0.0.1:9/v1?key=SECRET",
+        "chat --url http://127.0.0.1:9/v1 --api-key SECRETé",
         "dashboard --api-key 'a\nSECRET'",
         "cache --catalog user:SECRET@127.0.0.1:9 ls",
         """up --engine vllm --vllm-args "--hf-token SECRET 'unclosed" """,
@@ -94,3 +100,16 @@ def test_a_command_refuses_arguments_without_their_secret(command: str) -> None:
     result = CliRunner().invoke(app, shlex.split(command.replace("SECRET", SECRET)))
     assert result.exit_code == 2
     assert SECRET not in result.output
+
+
+@pytest.mark.parametrize("problem", ["Invalid header value b'SECRET\\n'", """Illegal header value b"a'SECRET " """])
+def test_a_header_that_an_http_client_refuses_is_not_quoted(problem: str) -> None:
+    assert SECRET not in redact(problem.replace("SECRET", SECRET))
+
+
+def test_a_malformed_proxy_is_reported_without_its_password(tmp_path: Path) -> None:
+    environment = {"https_proxy": f"http://user:{SECRET}#x@127.0.0.1:9", "HOME": str(tmp_path), "PATH": os.defpath}
+    program = "import pathlib, segue_worker.models.source as s; s.resolve('a/b', pathlib.Path.home(), print)"
+    result = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True)
+    assert "percent-encode" in result.stderr
+    assert SECRET not in result.stderr

@@ -184,6 +184,11 @@ def _explained_errors(model: HubModel) -> Iterator[None]:
     """Turn the hub client's multi-line errors into one line with a remedy."""
     try:
         yield
+    except httpx2.InvalidURL:  # Its message may quote a part of a password.
+        raise SourceUnreachableError(
+            f"model '{model}' cannot be downloaded, because HF_ENDPOINT or a proxy variable is malformed",
+            "Check https_proxy and no_proxy, and percent-encode any password",
+        ) from None
     # Xet transfers fail with a bare RuntimeError.
     except (httpx2.HTTPError, OSError, RuntimeError, HFValidationError) as error:
         cause = (error.__cause__ or error) if isinstance(error, LocalEntryNotFoundError) else error

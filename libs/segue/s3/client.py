@@ -20,6 +20,7 @@ from minio.deleteobjects import DeleteObject
 from minio.error import InvalidResponseError, S3Error, ServerError
 
 from segue.backoff import Backoff
+from segue.redaction import redact
 from segue.s3 import minio_private
 from segue.s3.connections import DeadlinePool
 from segue.s3.credentials import AwsCredentialChain
@@ -313,7 +314,7 @@ def _translate(error: Exception, endpoint: str) -> StoreError:
         if code in _DENIED_CODES or error.response.status == 403:
             return StoreDeniedError(endpoint, code)
         return StoreResponseError(endpoint, f"{code}: {error.message}", code, error.response.status)
-    reason = " ".join(f"{type(error).__name__}: {error}".split())[:300]
+    reason = redact(" ".join(f"{type(error).__name__}: {error}".split()))[:300]
     if isinstance(error, urllib3.exceptions.SSLError):
         remedy = "check that s3_endpoint matches the store's certificate, and that s3_ca_file is its CA's PEM file"
         failure = StoreUnavailableError(endpoint, reason, remedy=remedy)
