@@ -118,7 +118,10 @@ $(addprefix test-,$(SERVICES)): test-%: .venv-%
 test-%: setup
 	@$(BIN)/python -m pytest -m "not vllm" $(ARGS) $(or $(wildcard tests/$* tests/libs/$* tests/cli/$*),$(error There is no test folder named "$*"))
 
-.PHONY: chaos soak
+.PHONY: sim chaos soak
+sim: setup  ## Run the fault simulator (ARGS="run router-loss" or ARGS="fuzz --seeds 2000").
+	@$(BIN)/python -m tests.simulator $(or $(ARGS),--help)
+
 chaos: setup $(if $(filter vllm,$(ENGINE)),$(VLLM_CPU))  ## Inject faults into a loaded cluster for 15 minutes (ENGINE=vllm, ARGS="--seed 2 --rounds 1").
 	@$(BIN)/python -m tests.chaos $(if $(ENGINE),--engine $(ENGINE)) $(ARGS)
 

@@ -23,9 +23,9 @@ from segue.controller.routing import calibration, planner
 from segue.controller.routing.bursts import BurstPolicy
 from segue.controller.routing.calibration import OverheadEstimator
 from segue.controller.routing.plan import TieBreak
-from segue.simulation.metrics import collect_metrics
-from segue.simulation.world import World
-from segue_cli.sim.files import load
+from tests.simulator.commands.files import load
+from tests.simulator.metrics import collect_metrics
+from tests.simulator.world import World
 
 CALIBRATION: dict[str, AbstractContextManager[object]] = {
     "complete": nullcontext(),

@@ -18,7 +18,7 @@ from benchmarks.support.traces.hit_rate import UNTIMED_POLICIES, HitRate, untime
 from benchmarks.support.traces.replay import PolicyName, Summary
 from benchmarks.support.traces.trace_file import TraceError, TraceRequest, read_trace
 from segue_cli.output import bar, print_json
-from segue_cli.sim import outputs
+from tests.simulator.commands import outputs
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 

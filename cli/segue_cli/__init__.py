@@ -1,6 +1,6 @@
 """The `segue` command line.
 
-`__main__` declares the commands. `up`, `chat`, `demo`, `top`, `dashboard`, `keys`, `cache`, `decisions` and `sim` each
+`__main__` declares the commands. `up`, `chat`, `demo`, `top`, `dashboard`, `keys`, `cache` and `decisions` each
 implement one. `embedded` runs a local cluster and `discovery` finds it. `connection` and `output` are shared by the
 commands that call a service, and `overview` gathers the state that `top` and `dashboard` show. `exactness` and
 `reference` compare generated tokens with transformers. `secrets` creates the Kubernetes Secrets.

@@ -30,7 +30,6 @@ from segue_cli.embedded.remote import RemoteServer, find_server
 from segue_cli.embedded.vllm import interpreter_problem
 from segue_cli.keys.app import app as key_commands
 from segue_cli.secrets.command import secrets as secrets_command
-from segue_cli.sim.app import app as sim_commands
 from segue_cli.top.command import top as top_command
 from segue_ingress.tenants import keys_file
 
@@ -60,7 +59,6 @@ app = typer.Typer(
 _TRY = "Try Segue on this machine"
 _INSPECT = "Inspect a cluster"
 _MANAGE = "Manage a cluster"
-_DEVELOP = "Develop Segue"
 
 Models = Annotated[
     list[str] | None,
@@ -308,7 +306,6 @@ app.add_typer(decision_commands, name="decisions", rich_help_panel=_INSPECT)
 app.command("secrets", rich_help_panel=_MANAGE)(secrets_command)
 app.add_typer(key_commands, name="keys", rich_help_panel=_MANAGE)
 app.add_typer(cache_commands, name="cache", rich_help_panel=_MANAGE)
-app.add_typer(sim_commands, name="sim", rich_help_panel=_DEVELOP)
 
 
 def _bypass_proxy_for_loopback() -> None:

@@ -15,5 +15,4 @@ def test_up_comes_first_and_every_command_is_in_a_group() -> None:
         ("Try Segue on this machine", ["up", "chat", "demo"]),
         ("Inspect a cluster", ["top", "dashboard", "decisions"]),
         ("Manage a cluster", ["secrets", "keys", "cache"]),
-        ("Develop Segue", ["sim"]),
     ]

@@ -1,0 +1,28 @@
+"""Checks which heartbeats a router's discovery registry accepts."""
+
+from __future__ import annotations
+
+from segue.controller.discovery import DiscoveryEffect, HeartbeatAccepted
+from segue.controller.protocol import Heartbeat
+from tests.simulator.checks.invariants import Invariant
+
+
+class HeartbeatChecker:
+    """Tracks the newest (epoch, sequence) that one router process has seen of each worker."""
+
+    def __init__(self) -> None:
+        self._newest: dict[str, tuple[int, int]] = {}
+
+    def tunnel_opened(self, worker: str, epoch: int) -> None:
+        """Record that the router dialled this epoch, which makes heartbeats of earlier epochs stale."""
+        self._newest[worker] = max((epoch, 0), self._newest.get(worker, (0, 0)))
+
+    def check(self, worker: str, heartbeat: Heartbeat, effects: list[DiscoveryEffect]) -> None:
+        """Check the registry's `effects` for a heartbeat that arrived on a tunnel to `worker`."""
+        position, newest = (heartbeat.epoch, heartbeat.sequence), self._newest[worker]
+        if heartbeat.worker == worker and position > newest:
+            if not any(isinstance(effect, HeartbeatAccepted) for effect in effects):
+                raise Invariant.HEARTBEAT_ORDER.violated(f"{worker}: heartbeat {position} after {newest} was rejected")
+            self._newest[worker] = position
+        elif effects:
+            raise Invariant.HEARTBEAT_ORDER.violated(f"{worker}: invalid heartbeat after {newest} caused {effects}")

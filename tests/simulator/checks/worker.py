@@ -1,0 +1,368 @@
+"""Checks the worker machine against an independent model that is built only from its events and effects.
+
+Every offer must get one justified answer, and every cancel must stop its assignment. An assignment that has ended or
+been cancelled must not send or start anything. An attempt sends one delta and then token runs, and its result
+counts them. Lanes must be shared evenly, since simulated tenants have equal weights. A reservation must cover
+its output and grow before it runs out, and every pause needs a reason.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, replace
+
+from segue.controller.knobs import WORKER_KNOBS
+from segue.controller.protocol import (
+    FORGIVING_TOKENS,
+    AssignmentId,
+    DeclineReason,
+    GenerationRequest,
+    ResultStatus,
+    SavedRoom,
+    Tier,
+)
+from segue.controller.worker import events
+from segue.controller.worker.effects import (
+    EmitDelta,
+    EmitResult,
+    EmitRun,
+    Grow,
+    Release,
+    Reply,
+    Reserve,
+    SetGrowthTimer,
+    StartRestore,
+    StartRun,
+    Stop,
+    WorkerEffect,
+)
+from segue.controller.worker.saved_room import TICKET_MS
+from segue.controller.worker.shares import PREFILL_STEPS_AHEAD
+from segue.controller.worker.state import ACCOUNTING_TOKENS
+from tests.simulator.checks.invariants import Invariant, ViolationError
+from tests.simulator.core import workload
+from tests.simulator.core.schedule import WorkerSpec
+
+_QUEUE_MARGIN_RATIO = 0.5
+_SETTLE_MS = 200.0
+
+
+@dataclass(slots=True)
+class _TrackedAssignment:
+    tunnel: int
+    request: GenerationRequest
+    received_ms: float
+    suspect: int = 0  # Reset after `FORGIVING_TOKENS`.
+    overdue: bool = False
+    reserved: int = 0  # Output tokens, counting the last `Grow` unless it was refused.
+    reserved_before: int = 0
+    starved: bool = False  # Its last `Grow` was refused.
+    generated: int = 0
+    reserving: bool = False
+    accepted: bool = False
+    restoring: bool = False
+    submitted: bool = False
+    closed: bool = False  # Ended or cancelled, but not yet released.
+
+    @property
+    def tenant(self) -> str:
+        return self.request.tenant
+
+    @property
+    def input_tokens(self) -> int:
+        return len(self.request.tokens)
+
+    @property
+    def pausable(self) -> bool:
+        return not (self.request.unresumable and self.generated)
+
+
+class WorkerChecker:
+    """Checks every event that one worker handles. `assignments` has those that hold or are reserving pages."""
+
+    def __init__(self, spec: WorkerSpec) -> None:
+        self.assignments: dict[AssignmentId, _TrackedAssignment] = {}
+        self._spec = spec
+        self._epoch = 0
+        self._draining = False
+        self._handed_over: set[str] = set()
+        self._may_save_until_ms: dict[str, float] = {}  # By the id of a request that was declined with `save_room`.
+        self._asked_to_save: set[AssignmentId] = set()
+        self._asked_tokens: dict[str, int] = {}  # The input lengths of those requests.
+        self._saved: dict[str, tuple[SavedRoom, int]] = {}  # By request id: the last report, and the request's input.
+        self._has_growth_timer = False
+        self._now_ms = self._paused_ms = 0.0
+
+    def check(self, event: events.WorkerEvent, effects: list[WorkerEffect], now_ms: float) -> None:
+        """Check the machine's reaction to `event` and update the model. Raises `ViolationError`."""
+        self._now_ms = now_ms
+        self._record_saved_room(event, effects, now_ms)
+        cancelled = [key for key, state in self.assignments.items() if self._cancels(event, key, state)]
+        match event:
+            case events.OfferReceived():
+                effects = self._check_admission(event, effects)
+            case events.RestoreDone() | events.RestoreFailed() if not self.assignments[event.assignment].closed:
+                self.assignments[event.assignment].restoring = False
+            case events.ReservationMade() | events.ReservationRefused():
+                self.assignments[event.assignment].reserving = False
+            case events.CancelReceived() | events.HandOverReceived() | events.DrainExpired() if (
+                effects and not cancelled
+            ):
+                raise self._violation(f"{event} applies to no assignment but caused {effects}")
+            case events.HandOverReceived():
+                self._handed_over.update(key.request_id for key in cancelled)
+            case events.DrainExpired():
+                self._handed_over.clear()
+            case events.GrowthRefused():
+                state = self.assignments[event.assignment]
+                state.reserved, state.starved = state.reserved_before, True
+            case events.GrowthDue():
+                self._has_growth_timer = False
+            case events.DrainRequested():
+                self._draining = True
+            case events.Restarted():
+                self._epoch, self._draining, self._has_growth_timer = event.epoch, False, False
+                self.assignments.clear()
+                self._saved.clear()
+                self._handed_over.clear()
+        before = dict(self.assignments)
+        if isinstance(event, events.TunnelLost):
+            for key in cancelled:
+                before[key].closed = True
+        for effect in effects:
+            self._record_effect(effect)
+        if isinstance(event, events.ReservationRefused) and not _pauses(effects):
+            refused = self.assignments.pop(event.assignment)
+            if not refused.closed and not any(isinstance(effect, Reply) for effect in effects):
+                raise self._violation(f"{event} did not decline the offer")
+        for key in (*cancelled, *_pauses(effects)):
+            state = before[key]
+            if not state.closed:
+                raise self._violation(f"{event} sent no result for {key}")
+            if (state.restoring or state.submitted) and Stop(key) not in effects:
+                raise self._violation(f"{event} did not stop {key}")
+            if not state.accepted and not state.reserving:  # It was waiting for room, and had no pages.
+                del self.assignments[key]
+        if not all(before[key].pausable for key in _pauses(effects)):
+            raise Invariant.UNRESUMABLE.violated(f"{event} paused an unresumable answer among {_pauses(effects)}")
+        if _pauses(effects):
+            self._paused_ms = now_ms
+        self._check_shares()
+        self._check_growth(event, effects)
+        for key in _pauses(effects):
+            if key not in cancelled:
+                self._check_pause(event, before[key])
+
+    def _record_saved_room(self, event: events.WorkerEvent, effects: list[WorkerEffect], now_ms: float) -> None:
+        """Note for which requests the worker may be saving room, and check that its replies list no others."""
+        if isinstance(event, events.OfferReceived) and event.offer.save_room:
+            self._asked_to_save.add(event.offer.assignment)
+            self._asked_tokens.setdefault(event.offer.request.request_id, len(event.offer.request.tokens))
+        self._may_save_until_ms = {key: until for key, until in self._may_save_until_ms.items() if now_ms < until}
+        for reply in (effect.reply for effect in effects if isinstance(effect, Reply)):
+            if reply.accepted:
+                self._may_save_until_ms.pop(reply.assignment.request_id, None)
+            elif reply.assignment in self._asked_to_save:
+                self._may_save_until_ms[reply.assignment.request_id] = now_ms + TICKET_MS
+            self._saved = {
+                room.request_id: (replace(room, spare_tokens=0), self._asked_tokens[room.request_id])
+                for room in reply.load.saved
+                if room.request_id in self._asked_tokens
+            }
+            if any(room.request_id not in self._may_save_until_ms for room in reply.load.saved):
+                raise Invariant.FAIRNESS.violated(f"{self._spec.name} saves room that no router needs: {reply}")
+
+    def _live(self) -> list[_TrackedAssignment]:
+        return [state for state in self.assignments.values() if not state.closed]
+
+    def _check_shares(self) -> None:
+        live = self._live()
+        lanes = Counter(state.tenant for state in live if state.submitted)
+        if lanes.total() > self._spec.lanes:
+            raise Invariant.FAIRNESS.violated(f"{self._spec.name} submitted more requests than it has lanes: {lanes}")
+        most = max((lanes[state.tenant] for state in live if state.submitted and state.pausable), default=0)
+        for state in live:
+            waits = state.accepted and not (state.restoring or state.submitted or _may_await_prefills(state, live))
+            if waits and (lanes.total() < self._spec.lanes or lanes[state.tenant] + 1 < most):
+                raise Invariant.FAIRNESS.violated(f"{state.tenant} waits on {self._spec.name}, whose lanes are {lanes}")
+
+    def _check_growth(self, event: events.WorkerEvent, effects: list[WorkerEffect]) -> None:
+        violated, spec = Invariant.RESERVATION.violated, self._spec
+        for state in self._live():
+            name, whole = state.request.request_id, state.request.max_new_tokens
+            if state.accepted and state.generated == state.reserved < whole:
+                if not (state.starved and self._has_growth_timer):
+                    raise violated(f"{name} has used up its reservation, and nothing will extend it")
+            elif state.generated > state.reserved or (state.request.unresumable and 0 < state.reserved < whole):
+                raise violated(f"{name} has {state.generated} of {whole} tokens, but {state.reserved} are reserved")
+        if not isinstance(event, events.TokensSampled) or self._draining:
+            return
+        if not any(isinstance(effect, Grow) and effect.assignment == event.assignment for effect in effects):
+            return
+        # The machine also counts on the pages of recent pauses, so only a worker without any is checked.
+        state, available = self.assignments[event.assignment], event.pages.free + event.pages.evictable
+        if state.generated >= spec.turn_tokens and not state.closed and self._now_ms > self._paused_ms + _SETTLE_MS:
+            for room, tokens in self._saved.values() if len(self._live()) == len(self.assignments) else ():
+                is_unmet = room.request_id in self._may_save_until_ms and available * spec.page_tokens < tokens
+                if is_unmet and room.tenant == state.request.tenant_tag and room.holds_back(state.request, 1):
+                    raise Invariant.FAIRNESS.violated(f"{event.assignment} grew into {room}")
+
+    def _check_pause(self, event: events.WorkerEvent, victim: _TrackedAssignment) -> None:
+        request, live = victim.request, self._live()
+        own = [state for state in live if state.tenant == victim.tenant]
+        if isinstance(event, events.GrowthRefused) and (request.priority >= 0 or victim.suspect):
+            peers = (
+                one for one in own if one.request.priority == request.priority and not (one.overdue or one.suspect)
+            )
+            younger = (one for one in peers if one.received_ms > victim.received_ms and one.pausable and one.accepted)
+            if victim.submitted and len(own) == len(live) and any(younger):
+                raise Invariant.FAIRNESS.violated(f"{request.request_id} lost its room before a younger answer")
+        has_reason = (
+            len(own) < len(live)
+            or (request.is_background and not all(state.request.is_background for state in own))
+            or isinstance(event, events.GrowthRefused)
+            or victim.input_tokens + victim.generated >= self._spec.longest_sequence
+            or (victim.generated >= self._spec.turn_tokens and bool(own or self._may_save_until_ms))
+        )
+        if not has_reason:
+            raise Invariant.FAIRNESS.violated(f"{self._spec.name} paused {victim.tenant} although it is alone")
+
+    def _cancels(self, event: events.WorkerEvent, key: AssignmentId, state: _TrackedAssignment) -> bool:
+        """Return whether `event` must cancel the given assignment."""
+        if state.closed:
+            return False
+        match event:
+            case events.OfferReceived(offer):
+                same_request = offer.assignment.request_id == key.request_id
+                return offer.epoch == self._epoch and same_request and offer.assignment.attempt > key.attempt
+            case events.CancelReceived(cancel):
+                return cancel.epoch == self._epoch and cancel.assignment == key
+            case events.HandOverReceived(hand_over):
+                applies = self._draining and state.accepted and state.pausable
+                return applies and hand_over.epoch == self._epoch and hand_over.assignment == key
+            case events.TunnelLost():
+                return event.tunnel == state.tunnel
+            case events.DrainExpired():
+                return self._draining
+        return False
+
+    def _check_admission(self, event: events.OfferReceived, effects: list[WorkerEffect]) -> list[WorkerEffect]:
+        """Check that an offer is admitted if no decline reason applies, and otherwise declined for one that does.
+
+        Returns:
+            The effects without the decline, which concerns no assignment.
+        """
+        offer, spec = event.offer, self._spec
+        answers = [
+            one for one in effects if isinstance(one, Reply) or (isinstance(one, Reserve) and one.offer is offer)
+        ]
+        shortest = len(offer.request.tokens) + (offer.request.max_new_tokens if offer.request.unresumable else 1)
+        # Growing answers get headroom. An offer that would take it is declined or claims room, without a reservation.
+        may_grow = any(state.accepted and state.reserved < state.request.max_new_tokens for state in self._live())
+        margin_ms = max(_QUEUE_MARGIN_RATIO * offer.candidate.queue_ms, spec.queue_margin_ms)
+        if offer.candidate.tier in (Tier.GPU, Tier.INFLIGHT, Tier.RAM, Tier.SSD):
+            margin_ms = max(margin_ms, offer.candidate.cached_tokens * offer.candidate.prefill_ms_per_token)
+        is_new = len(offer.request.tokens) == offer.request.output_start and not (self._draining or offer.overdue_ms)
+        suspects = {state.suspect for state in self.assignments.values()}
+        has_other_suspect = bool(offer.suspect and suspects - {0, offer.suspect})
+        conditions = {
+            DeclineReason.WRONG_EPOCH: offer.epoch != self._epoch,
+            DeclineReason.MODEL_NOT_LOADED: offer.fingerprint != workload.FINGERPRINT,
+            DeclineReason.CONTEXT_EXCEEDED: shortest > spec.context,
+            DeclineReason.DEADLINE_PASSED: offer.request.deadline_ms < 1,
+            DeclineReason.DUPLICATE: offer.assignment in self.assignments,
+            DeclineReason.DRAINING: self._draining and offer.request.request_id not in self._handed_over,
+            DeclineReason.QUEUE_FULL: len(self.assignments) >= spec.max_requests or has_other_suspect,
+            DeclineReason.QUEUE_LONGER: is_new and event.queue_ms > offer.candidate.queue_ms + margin_ms,
+        }
+        reasons = [reason for reason, applies in conditions.items() if applies]
+        may_claim = reasons[0] is DeclineReason.QUEUE_FULL and not has_other_suspect if reasons else may_grow
+        claims = may_claim and bool(_pauses(effects))
+        match answers:
+            case [] | [Reserve()] if claims or (answers and not reasons):
+                received_ms = self._now_ms - offer.request.age_ms
+                self.assignments[offer.assignment] = _TrackedAssignment(
+                    event.tunnel, offer.request, received_ms, offer.suspect, bool(offer.overdue_ms)
+                )
+                return effects
+            case [Reply(reply=reply) as decline] if reply.assignment == offer.assignment and not reply.accepted:
+                # An attempt that has already ended is a duplicate too, but this model does not remember those.
+                reasons.append(DeclineReason.DUPLICATE)
+                is_claimed = any(not (other.accepted or other.reserving) for other in self.assignments.values())
+                if is_claimed or may_grow or self._may_save_until_ms.keys() - {offer.request.request_id}:
+                    reasons.append(DeclineReason.INSUFFICIENT_PAGES)  # Room is being made or saved for another offer.
+                if reply.reason in reasons:
+                    return [effect for effect in effects if effect is not decline]
+        raise self._violation(f"{event} has decline reasons {reasons} but was answered with {answers}")
+
+    def _record_effect(self, effect: WorkerEffect) -> None:
+        match effect:
+            case Reply(reply=reply):
+                state = self._open_assignment(reply.assignment, effect)
+                if state.accepted:
+                    raise self._violation(f"{reply.assignment} was answered twice")
+                state.accepted = reply.accepted
+            case Reserve():
+                state = self._open_assignment(effect.offer.assignment, effect)
+                state.reserving, state.reserved = True, effect.output_tokens
+            case Grow():
+                state = self._open_assignment(effect.assignment, effect)
+                most = min(state.request.max_new_tokens, self._spec.longest_sequence - state.input_tokens)
+                if not state.reserved < effect.output_tokens <= min(most, state.generated + self._spec.growth_tokens):
+                    raise Invariant.RESERVATION.violated(f"{effect} follows {state}")
+                state.reserved_before, state.reserved, state.starved = state.reserved, effect.output_tokens, False
+            case SetGrowthTimer():
+                self._has_growth_timer = True
+            case StartRestore():
+                self._open_assignment(effect.offer.assignment, effect).restoring = True
+            case StartRun():
+                self._open_assignment(effect.assignment, effect).submitted = True
+            case EmitDelta(delta=delta):
+                self._record_tokens(delta.assignment, effect, len(delta.tokens))
+            case EmitRun():
+                self._record_tokens(effect.assignment, effect, len(effect.run.tokens))
+            case EmitResult(result=result):
+                state = self._open_assignment(result.assignment, effect)
+                if not state.accepted and result.status is not ResultStatus.CANCELLED:
+                    raise self._violation(f"{result.assignment} sent a result before it was accepted")
+                if result.usage.generated_tokens != state.generated:
+                    raise self._violation(f"{result} follows {state.generated} tokens")
+                state.closed = True
+            case Release():
+                released = self.assignments.pop(effect.assignment, None)
+                if released is None or not released.closed:
+                    raise self._violation(f"{effect.assignment} was released twice or before it ended")
+
+    def _record_tokens(self, key: AssignmentId, effect: EmitDelta | EmitRun, count: int) -> None:
+        state = self._open_assignment(key, effect)
+        if not state.accepted:
+            raise self._violation(f"{key} sent tokens before it was accepted")
+        if isinstance(effect, EmitRun) != bool(state.generated):
+            raise self._violation(f"{effect} follows {state.generated} tokens")
+        state.generated += count
+        if state.generated >= FORGIVING_TOKENS:
+            state.suspect = 0
+
+    def _open_assignment(self, key: AssignmentId, effect: WorkerEffect) -> _TrackedAssignment:
+        state = self.assignments.get(key)
+        if state is None or state.closed:
+            raise self._violation(f"{effect} refers to an assignment that is unknown or has ended")
+        return state
+
+    def _violation(self, detail: str) -> ViolationError:
+        return Invariant.FENCING.violated(f"{self._spec.name}: {detail}")
+
+
+def _may_await_prefills(state: _TrackedAssignment, live: list[_TrackedAssignment]) -> bool:
+    """Return whether a long prompt may leave a lane idle, because the engine has enough of its tenant's prompts."""
+    prompts = [one.input_tokens for one in live if one.tenant == state.tenant and one.submitted and not one.generated]
+    ahead = sum(prompts) - max(prompts, default=0)
+    return state.input_tokens > ACCOUNTING_TOKENS and ahead >= PREFILL_STEPS_AHEAD * WORKER_KNOBS.step_tokens
+
+
+def is_pause(effect: WorkerEffect) -> bool:
+    return isinstance(effect, EmitResult) and effect.result.status is ResultStatus.PAUSED
+
+
+def _pauses(effects: list[WorkerEffect]) -> list[AssignmentId]:
+    return [effect.result.assignment for effect in effects if isinstance(effect, EmitResult) and is_pause(effect)]

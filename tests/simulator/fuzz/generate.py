@@ -1,0 +1,273 @@
+"""Generates a random schedule from a seed: a small cluster, requests that share prefixes, and faults of every kind.
+
+Capacities and timeouts are deliberately tight, so that a dozen requests are enough to reach the overload paths.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+from tests.simulator.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
+from tests.simulator.nodes.planner import PlanDefect
+
+_ARRIVAL_WINDOW_MS = 1_500.0
+
+# Relative frequencies of the disruptive faults.
+_WEIGHTS: dict[FaultKind, int] = {
+    FaultKind.PARTITION: 5,
+    FaultKind.JITTER: 7,
+    FaultKind.DUPLICATE: 5,
+    FaultKind.LOSE_TUNNEL: 6,
+    FaultKind.LOSE_ATTACH: 3,
+    FaultKind.RETIRE: 4,
+    FaultKind.CRASH: 6,
+    FaultKind.DRAIN: 4,
+    FaultKind.DROP_HEARTBEATS: 3,
+    FaultKind.DELAY_HEARTBEATS: 3,
+    FaultKind.SLOW: 4,
+    FaultKind.LOSE_CHUNK: 2,
+    FaultKind.CORRUPT: 2,
+    FaultKind.COLLECT: 5,
+    FaultKind.CATALOG_OUTAGE: 2,
+    FaultKind.CANCEL: 6,
+    FaultKind.CANCEL_BY_ID: 1,
+    FaultKind.RESUBMIT: 1,
+    FaultKind.DEVICE_ERROR: 5,
+    FaultKind.FAULTY: 2,
+    FaultKind.PRESSURE: 6,
+    FaultKind.CHANGE_EPOCH: 2,
+    FaultKind.BAD_PLAN: 5,
+    FaultKind.WAKE: 1,
+}
+_STRAY_KINDS = (
+    FaultKind.STRAY_TIMER,
+    FaultKind.STRAY_PLAN,
+    FaultKind.STRAY_PLAN,
+    FaultKind.STRAY_CANCEL,
+    FaultKind.BAD_ROUTER_MESSAGE,
+    FaultKind.BAD_ROUTER_MESSAGE,
+    FaultKind.BAD_ROUTER_MESSAGE,
+    FaultKind.BAD_WORKER_MESSAGE,
+)
+_KINDS = [kind for kind, weight in _WEIGHTS.items() for _ in range(weight)]
+
+
+def generate(seed: int) -> Schedule:
+    """Return the schedule for `seed`. One in five has a burst of requests with the same new prefix.
+
+    In a quarter of the others, long answers grow their reservations in small steps, and take short turns.
+    """
+    rng = random.Random(seed)
+    burst = rng.random() < 0.2
+    settings = _settings(rng, burst)
+    requests = _requests(rng, settings)
+    if burst:
+        requests = _add_prefix_burst(rng, requests)
+    unsorted = [_fault(rng, settings, requests) for _ in range(rng.randint(4, 10))]
+    # Stray events do not disrupt the cluster, so a schedule can have many of them.
+    unsorted += [
+        replace(_stray_event(rng, settings), at_ms=_busy_time(rng, requests)) for _ in range(rng.randint(6, 14))
+    ]
+    if burst and rng.random() < 0.3:
+        # Prefill takes longer than predicted, so requests that wait for it run into their deadlines.
+        unsorted += [Fault(0.0, FaultKind.SLOW, worker.name, "prefill", 1_000.0, n=4) for worker in settings.workers]
+    faults = tuple(sorted(unsorted, key=lambda fault: fault.at_ms))
+    if not burst and rng.random() < 0.25:
+        settings, requests = _add_long_answers(rng, settings, requests)
+    return Schedule(f"seed-{seed}", settings, requests, faults, seed=seed)
+
+
+def _settings(rng: random.Random, large_cache: bool) -> Settings:
+    page_tokens = rng.choice((16, 16, 32))
+    tight = rng.random() < 0.5
+    workers = []
+    for index in range(rng.randint(2, 4)):
+        pages = rng.randint(8, 14) if tight else rng.randint(16, 30)
+        context = rng.choice((128, 256, 512))
+        if large_cache:
+            pages, context = rng.randint(40, 80), 512
+        workers.append(
+            WorkerSpec(
+                name=f"w{index}",
+                lanes=rng.randint(1, 3),
+                pages=max(6, pages * 16 // page_tokens),
+                page_tokens=page_tokens,
+                context=context,
+                advertised_context=512 if rng.random() < 0.15 else 0,
+                max_requests=rng.choice((2, 3, 6)),
+                prefill_ms=rng.choice((0.3, 1.0, 2.0)),
+                decode_ms=rng.choice((5.0, 10.0, 20.0)),
+                ram_ms=rng.choice((0.02, 0.8)),
+                ssd_ms=rng.choice((0.1, 0.9)),
+                peer_ms=rng.choice((0.15, 0.5)),
+                object_ms=rng.choice((0.3, 1.2)),
+                reserve_ms=rng.choice((0.5, 1.0, 15.0, 30.0)),
+                queue_margin_ms=rng.choice((10.0, 50.0, 200.0)),
+                reports_lane=rng.random() < 0.9,
+            )
+        )
+    if rng.random() < 0.15:  # The model is scaled to zero at first.
+        workers = [replace(worker, start_ms=round(rng.uniform(100, 1_000))) for worker in workers]
+    return Settings(
+        workers=tuple(workers),
+        routers=rng.choice((1, 2, 2, 3)),
+        tunnels=rng.choice((1, 1, 2)),
+        tokens_per_delta=rng.choice((1, 1, 2, 3, 0)),
+        offer_timeout_ms=rng.choice((40.0, 100.0, 200.0)),
+        max_inflight_offers=rng.choice((1, 1, 2, 8)),
+        prefix_copies=rng.choice((1, 1, 2)),
+        coalesce_min_prefill_ms=rng.choice((20.0, 60.0, 300.0)),
+        max_queue_size=rng.choice((1, 2, 8, 64)),
+        max_attempts=rng.choice((3, 6)),
+        overdue_ms=rng.choice((10.0, 100.0, 2_000.0)),
+        no_coverage_wait_ms=rng.choice((0.0, 100.0, 3_000.0, 3_000.0)),
+        heartbeat_ms=300.0,
+        expiry_ms=900.0,
+        settle_ms=900.0,
+    )
+
+
+def _requests(rng: random.Random, settings: Settings) -> tuple[RequestSpec, ...]:
+    requests = []
+    for index in range(rng.randint(7, 13)):
+        max_new_tokens = rng.randint(1, 9)
+        long = rng.random() < 0.06
+        requests.append(
+            RequestSpec(
+                name=f"a{index}",
+                at_ms=round(rng.uniform(0, _ARRIVAL_WINDOW_MS), 1),
+                prefix=rng.choice(("p", "q")),
+                prefix_tokens=rng.choice((0, 16, 48, 64, 100)) if not long else rng.choice((256, 272)),
+                unique_tokens=rng.randint(1, rng.choice((6, 30))),  # Short suffixes leave restorable checkpoints.
+                max_new_tokens=max_new_tokens,
+                output_tokens=rng.choice(
+                    (-1, -1, -1, -1, -1, -1, 0, rng.randint(0, max_new_tokens), rng.randint(0, max_new_tokens))
+                ),
+                deadline_ms=round(rng.choice((60.0, 150.0, 400.0, 2_000.0, 4_000.0, 4_000.0)) * rng.uniform(0.8, 1.2)),
+                tenant=rng.choice(("t", "u")),
+                priority=rng.randint(0, 1),
+                model="m" if rng.random() > 0.01 else "unknown-model",
+                router=rng.randrange(settings.routers),
+                crashes_worker=(poison := rng.random()) < 0.03,
+                crashes_every=int(0.03 <= poison < 0.04),
+                crashes_at=2 * int(0.04 <= poison < 0.05),
+                unresumable=poison > 0.9,
+            )
+        )
+    return tuple(requests)
+
+
+def _add_prefix_burst(rng: random.Random, requests: tuple[RequestSpec, ...]) -> tuple[RequestSpec, ...]:
+    """Make the first few requests arrive together and share a chunk that is not cached anywhere."""
+    at_ms, prefix_tokens = rng.uniform(50, _ARRIVAL_WINDOW_MS / 2), rng.choice((256, 272))
+    burst = [
+        replace(
+            request,
+            at_ms=round(at_ms + rng.choice((0.0, 0.1, 1.0, 5.0, 40.0)), 1),
+            prefix="h",
+            prefix_tokens=prefix_tokens,
+            deadline_ms=rng.choice((400.0, 4_000.0, 4_000.0)),
+            crashes_worker=request.crashes_worker and rng.random() < 0.3,
+        )
+        for request in requests[: rng.randint(3, 6)]
+    ]
+    return (*burst, *requests[len(burst) :])
+
+
+def _add_long_answers(
+    rng: random.Random, settings: Settings, requests: tuple[RequestSpec, ...]
+) -> tuple[Settings, tuple[RequestSpec, ...]]:
+    """Lengthen most answers and shrink the KV caches, so that answers compete for room and some outgrow a worker."""
+    growth_tokens, turn_tokens = rng.choice((4, 8, 16)), rng.choice((8, 24, 1_024))
+    workers = tuple(
+        replace(
+            worker,
+            lanes=worker.lanes + 1,
+            pages=rng.randint(6, 9) * 16 // worker.page_tokens,
+            growth_tokens=growth_tokens,
+            turn_tokens=turn_tokens,
+            max_lane_wait_ms=200.0,
+        )
+        for worker in settings.workers
+    )
+
+    def lengthen(request: RequestSpec) -> RequestSpec:
+        if request.crashes_every or request.unresumable or rng.random() < 0.2:
+            return request
+        limit = rng.choice((40, 70, 1_000))
+        length = rng.randint(20, 140) if limit > 140 else -1
+        return replace(request, prefix_tokens=request.prefix_tokens % 32, max_new_tokens=limit, output_tokens=length)
+
+    return replace(settings, workers=workers, tokens_per_delta=rng.choice((2, 3, 0))), tuple(map(lengthen, requests))
+
+
+def _fault(rng: random.Random, settings: Settings, requests: tuple[RequestSpec, ...]) -> Fault:
+    kind = rng.choice(_KINDS)
+    at_ms = round(rng.uniform(0, _ARRIVAL_WINDOW_MS + 500), 1)
+    router = f"r{rng.randrange(settings.routers)}"
+    worker = rng.choice(settings.workers).name
+    request = rng.choice(requests)
+    pair = (router, worker) if rng.random() < 0.5 else (worker, router)
+    selector = rng.randrange(1_000)
+    match kind:
+        case FaultKind.PARTITION:
+            return Fault(at_ms, kind, *pair, duration_ms=round(rng.uniform(20, 1_500)))
+        case FaultKind.JITTER:
+            pattern = tuple(rng.choice((0.0, 0.0, 1.5, 4.0, 12.0, 60.0, 250.0)) for _ in range(rng.randint(2, 7)))
+            return Fault(at_ms, kind, *pair, duration_ms=round(rng.uniform(100, 1_500)), pattern=pattern)
+        case FaultKind.DUPLICATE:
+            return Fault(at_ms, kind, *pair, duration_ms=round(rng.uniform(100, 1_500)), n=rng.randint(1, 3))
+        case FaultKind.LOSE_TUNNEL:
+            return Fault(
+                _busy_time(rng, requests), kind, router, worker, duration_ms=rng.choice((0.0, 5.0, 200.0)), n=selector
+            )
+        case FaultKind.CRASH:
+            target = router if rng.random() < 0.3 else worker
+            return Fault(at_ms, kind, target, duration_ms=round(rng.uniform(10, 800)))
+        case FaultKind.RETIRE:
+            return Fault(_busy_time(rng, requests), kind, router, worker)
+        case FaultKind.DRAIN:
+            return Fault(_busy_time(rng, requests), kind, worker, duration_ms=rng.choice((0.0, 40.0, 1_000.0)))
+        case FaultKind.DROP_HEARTBEATS | FaultKind.DELAY_HEARTBEATS:
+            return Fault(at_ms, kind, worker, router, duration_ms=rng.choice((500.0, 1_300.0)))
+        case FaultKind.FAULTY:
+            return Fault(_busy_time(rng, requests), kind, worker, duration_ms=rng.uniform(100, 1_500))
+        case FaultKind.SLOW:
+            operation = rng.choice(("prefill", "decode", "ram", "ssd", "peer", "object"))
+            return Fault(at_ms, kind, worker, operation, duration_ms=800.0, n=rng.choice((3, 30)))
+        case FaultKind.LOSE_CHUNK | FaultKind.CORRUPT:
+            return Fault(at_ms, kind, rng.choice((worker, "object")), n=selector)
+        case FaultKind.CATALOG_OUTAGE:
+            return Fault(rng.choice((0.0, at_ms)), kind, duration_ms=round(rng.uniform(100, 1_000)))
+        case FaultKind.CANCEL:
+            return Fault(round(request.at_ms + rng.uniform(0, 150), 1), kind, request.name)
+        case FaultKind.CANCEL_BY_ID:
+            return Fault(round(request.at_ms + rng.uniform(0, 150), 1), kind, request.name, router)
+        case FaultKind.RESUBMIT:
+            return Fault(round(request.at_ms + rng.uniform(1, 100), 1), kind, request.name)
+        case FaultKind.DEVICE_ERROR | FaultKind.PRESSURE | FaultKind.CHANGE_EPOCH:
+            return Fault(
+                at_ms if kind is FaultKind.CHANGE_EPOCH else _busy_time(rng, requests), kind, worker, n=selector
+            )
+        case FaultKind.BAD_PLAN:
+            return Fault(at_ms, kind, router, n=rng.randrange(len(PlanDefect)))
+        case FaultKind.WAKE:
+            return Fault(at_ms, kind, router, n=rng.randint(1, 3))
+        case FaultKind.COLLECT:
+            return Fault(round(request.at_ms + 8, 1), kind, n=selector)  # Just after the request's catalog lookup.
+        case _:
+            return Fault(at_ms, kind, router, n=selector)
+
+
+def _busy_time(rng: random.Random, requests: tuple[RequestSpec, ...]) -> float:
+    """Return a time at which some request is probably being planned, offered or served."""
+    return round(rng.choice(requests).at_ms + rng.choice((12.0, 60.0, 200.0)) * rng.random(), 1)
+
+
+def _stray_event(rng: random.Random, settings: Settings) -> Fault:
+    """Return a fault that injects a stale event or an invalid message. The caller sets its time."""
+    kind = rng.choice(_STRAY_KINDS)
+    router = f"r{rng.randrange(settings.routers)}"
+    target = rng.choice(settings.workers).name if kind is FaultKind.BAD_WORKER_MESSAGE else router
+    return Fault(0.0, kind, target, n=rng.randrange(100_000))

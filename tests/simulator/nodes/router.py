@@ -1,0 +1,292 @@
+"""A simulated router. It interprets the production router machine, discovery registry and routing state."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+
+from segue.controller import discovery
+from segue.controller.catalog_facts import CrashReport
+from segue.controller.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue.controller.inbox import Inbox
+from segue.controller.knobs import DiscoveryKnobs, RouterKnobs
+from segue.controller.protocol import (
+    AssignmentId,
+    Candidate,
+    DeclineReason,
+    Delivery,
+    Delta,
+    ElectTunnel,
+    Heartbeat,
+    OfferReply,
+    Result,
+    ResultStatus,
+    SnapshotRequest,
+    TokenRun,
+    TunnelValue,
+)
+from segue.controller.router import events
+from segue.controller.router.effects import (
+    CancelTimer,
+    CloseRoute,
+    Deliver,
+    PlanRequested,
+    RouterEffect,
+    SendCancel,
+    SendHandOver,
+    SendOffer,
+    SetTimer,
+    ShareCrash,
+    TimerId,
+)
+from segue.controller.router.machine import RouterMachine
+from segue.controller.router.output import Output
+from segue.controller.routing.fleet import Fleet
+from segue.controller.routing.handover import fitting_elsewhere
+from segue.controller.routing.knobs import RoutingKnobs
+from segue.controller.routing.plan import Plan
+from segue.controller.wire.codec import read_run
+from segue.controller.wire.convert import from_proto
+from tests.simulator.checks.crashes import CrashChecker
+from tests.simulator.checks.heartbeats import HeartbeatChecker
+from tests.simulator.checks.invariants import Invariant
+from tests.simulator.checks.router import RouterChecker
+from tests.simulator.core import workload
+from tests.simulator.core.network import Tunnel
+from tests.simulator.nodes.planner import Planner
+from tests.simulator.nodes.process import SimulatedProcess
+
+
+class RouterNode(SimulatedProcess):
+    """Turns messages and timers into machine events, checks the effects and applies them. A restart loses all state."""
+
+    def start(self) -> None:
+        super().start()
+        settings, coverage = self.env.settings, self.env.coverage
+        knobs = RouterKnobs(
+            offer_timeout_ms=settings.offer_timeout_ms,
+            max_inflight_offers=settings.max_inflight_offers,
+            max_attempts=settings.max_attempts,
+            max_queue_size=settings.max_queue_size,
+            max_queue_wait_ms=settings.max_queue_wait_ms,
+            overdue_ms=settings.overdue_ms,
+            prompt_quarantine_ms=settings.prompt_quarantine_ms,
+        )
+        self.machine = RouterMachine(knobs, fence=coverage.fence)
+        self.machine.reached = coverage.router_transitions
+        self.registry = discovery.WorkerRegistry(DiscoveryKnobs(settings.expiry_ms))
+        self.registry.rejected = coverage.rejections
+        self.fleet = Fleet(
+            RoutingKnobs(prefix_copies=settings.prefix_copies, coalesce_min_prefill_ms=settings.coalesce_min_prefill_ms)
+        )
+        self.planner = Planner(self, self.fleet, self._deliver_plan)
+        self.checker = RouterChecker(self.machine, self.env.requests, settings.always_fits)
+        self._crash_checker = CrashChecker(knobs.prompt_quarantine_ms)
+        self._heartbeat_checker = HeartbeatChecker()
+        self._inbox = Inbox(self._handle)
+        self._covered = False  # Whether the only model has a ready worker.
+        self._timers: dict[TimerId, SetTimer] = {}
+        self._submitters: dict[int, Callable[[Delivery | TokenRun], None]] = {}  # By origin.
+        self._routes: dict[AssignmentId, tuple[int, Candidate]] = {}  # The tunnel id and candidate of each open route.
+        self._cancel_tunnels: dict[AssignmentId, int] = {}  # Outlives the route, until the worker's result arrives.
+        self._outputs: dict[tuple[int, AssignmentId], Output] = {}  # By tunnel id. Kept, so that late runs are fenced.
+
+        # Used by fault injection.
+        self.last_plan: events.Planned | None = None
+        self.cancelled_timers: deque[TimerId] = deque(maxlen=8)
+        self.understate_next_usage = False
+
+        self._id = f"{self.name}/{self.incarnation}"
+        self.env.watch_crashes(self.name, self._on_crash_report)
+        self._tick()
+        for worker in self.env.network.workers:
+            self.env.network.connect(self, worker)
+
+    def check_idle(self) -> None:
+        counts = {
+            "requests": len(self.machine),
+            "queued": self.machine.waiting,
+            "attempts": len(self.checker.active),
+            "timers": len(self._timers),
+            "routes": len(self._routes),
+            "assumed loads": sum(len(view.assumed_loads) for view in self.fleet.views().values()),
+        }
+        if any(counts.values()):
+            raise Invariant.TERMINATION.violated(f"idle router {self.name} still has {counts}")
+
+    # --- Messages ---
+
+    def submit(self, event: events.Submitted, on_delivery: Callable[[Delivery | TokenRun], None]) -> None:
+        """Accept a submission from ingress. `on_delivery` is called as each delivery arrives there."""
+        self._submitters[event.origin] = on_delivery
+        self.feed(event)
+
+    def receive(self, tunnel: Tunnel, data: bytes, route: AssignmentId | None = None) -> None:
+        if route is None or (run := read_run(data)) is None:
+            super().receive(tunnel, data)
+        elif tunnel.id in self.tunnels:
+            self._relay(self._outputs[tunnel.id, route], route, from_proto(TokenRun, run))
+
+    def inject_run(self, assignment: AssignmentId, run: TokenRun) -> None:
+        """Handle a run as if it had arrived on every route that the assignment has had."""
+        for (_, route), output in self._outputs.items():
+            if route == assignment:
+                self._relay(output, route, run)
+
+    def _relay(self, output: Output, assignment: AssignmentId, run: TokenRun) -> None:
+        relayed = output.relay(assignment.attempt, run)
+        self.env.log.append((self.env.queue.now, self.name, (assignment, run, "relayed" if relayed else "fenced"), ()))
+        self.checker.check_run(output.origin, assignment, run, relayed)
+        if relayed:
+            self.env.network.link(self.name, "ingress").send(self._submitters[output.origin], run)
+
+    def handle_message(self, tunnel: Tunnel, message: TunnelValue) -> None:
+        worker, now = tunnel.worker.name, self.env.queue.now
+        match message:
+            case Delta():
+                self.feed(events.DeltaReceived(worker, message))
+            case OfferReply():
+                self.fleet.observe_reply(worker, message, now)
+                if message.reason is DeclineReason.PREFIX_GONE and message.assignment in self._routes:
+                    _, candidate = self._routes[message.assignment]
+                    self.fleet.invalidate_prefix(message.assignment.request_id, candidate)
+                self.feed(events.ReplyReceived(worker, message))
+            case Result():
+                self._cancel_tunnels.pop(message.assignment, None)
+                if self.understate_next_usage and self._is_fully_delivered(message):
+                    self.understate_next_usage = False
+                    message = replace(message, usage=replace(message.usage, generated_tokens=0))
+                self.feed(events.ResultReceived(worker, message))
+            case Heartbeat():
+                effects = self.registry.heartbeat_received(tunnel.id, message, now)
+                self._heartbeat_checker.check(worker, message, effects)
+                self.apply_discovery(effects)
+            case _:
+                self.env.coverage.add("wire", "unexpected-type")
+
+    def _on_crash_report(self, report: CrashReport) -> None:
+        if self.alive and report.router != self._id:
+            self.feed(events.CrashReported(report))
+
+    def _is_fully_delivered(self, result: Result) -> bool:
+        # Understating usage while tokens are still missing would truncate the output, which no router could detect.
+        request = self.checker.requests.get(result.assignment.request_id)
+        completed = result.status is ResultStatus.COMPLETED
+        return completed and request is not None and request.delivered == workload.output_length(request.spec)
+
+    # --- Discovery ---
+
+    def tunnel_opened(self, tunnel: Tunnel) -> None:
+        self.tunnels[tunnel.id] = tunnel
+        worker = tunnel.worker.name
+        epoch = self.env.epochs[worker]
+        self._heartbeat_checker.tunnel_opened(worker, epoch)
+        self.apply_discovery(self.registry.tunnel_opened(tunnel.id, worker, self.env.queue.now, epoch))
+
+    def tunnel_closed(self, tunnel: Tunnel, orderly: bool = False) -> None:
+        if self.tunnels.pop(tunnel.id, None) is not None:
+            self.apply_discovery(self.registry.tunnel_closed(tunnel.id, self.env.queue.now, orderly))
+
+    def _tick(self) -> None:
+        self.apply_discovery(self.registry.tick(self.env.queue.now))
+        self.call_later(self.env.settings.expiry_ms / 10, self._tick)
+
+    def apply_discovery(self, effects: list[discovery.DiscoveryEffect]) -> None:
+        """Apply the effects of the discovery registry."""
+        for effect in effects:
+            self.env.coverage.add("discovery effect", type(effect).__name__)
+            match effect:
+                case discovery.Elect():
+                    self.send(effect.tunnel, ElectTunnel(effect.term, effect.sequence))
+                case discovery.AskSnapshot():
+                    self.send(effect.tunnel, SnapshotRequest())
+                case discovery.HeartbeatAccepted(heartbeat):
+                    self.fleet.observe(effect, self.env.queue.now)
+                    if heartbeat.snapshot:
+                        self.feed(events.WorkerConnected(heartbeat.worker, heartbeat.epoch))
+                    self._replan_if_coverage_changed()
+                    if heartbeat.handing_over:
+                        process = (heartbeat.worker, heartbeat.epoch)
+                        movable = self.machine.movable(process, self.env.queue.now)
+                        self.feed(events.RoomFound(*process, fitting_elsewhere(self.fleet, movable)))
+                    if self.machine.waiting and not heartbeat.draining:
+                        self.feed(events.CapacityFreed(max(1, heartbeat.lanes - heartbeat.load.active)))
+                case discovery.WorkerRemoved():
+                    self.fleet.forget(effect)
+                case discovery.RoutesEnded():
+                    for assignment, (tunnel_id, candidate) in tuple(self._routes.items()):
+                        if tunnel_id == effect.tunnel:
+                            self.feed(events.RouteDropped(assignment, candidate.worker, candidate.epoch, "tunnel lost"))
+                case discovery.WorkerUnavailable():
+                    self.feed(effect)
+                    self._replan_if_coverage_changed()
+
+    def _replan_if_coverage_changed(self) -> None:
+        """Plan all queued requests again if the model has gained its first ready worker or lost its last one."""
+        ready = (view for view in self.fleet.views().values() if not view.draining)
+        before, self._covered = self._covered, any(workload.FINGERPRINT in view.heartbeat.models for view in ready)
+        if before != self._covered and self.machine.waiting:
+            self.feed(events.CoverageChanged())
+
+    # --- State machine ---
+
+    def feed(self, event: events.RouterEvent) -> None:
+        """Pass an event to the machine and apply its effects."""
+        self._inbox.feed(event)
+
+    def _handle(self, event: events.RouterEvent) -> None:
+        phase_before = self.checker.phase_for(event)
+        effects = self.machine.handle(event, self.env.queue.now)
+        self.env.record("router", self.name, event, effects)
+        self._crash_checker.check(event, effects, self.checker.active, self.env.queue.now)
+        self.checker.check(event, effects, phase_before)
+        for effect in effects:
+            self._apply(effect)
+
+    def _apply(self, effect: RouterEffect) -> None:
+        match effect:
+            case Deliver():
+                self.env.network.link(self.name, "ingress").send(self._submitters[effect.origin], effect.delivery)
+            case LoadAssumed() | OfferAccepted() | LoadReleased() | AttemptJudged() | AttemptMeasured():
+                if isinstance(effect, OfferAccepted):
+                    self.env.accepted_at_ms[effect.assignment.request_id] = self.env.queue.now
+                self.fleet.account(effect, self.env.queue.now)
+            case SetTimer():
+                self._timers[effect.timer] = effect
+                self.call_later(effect.after_ms, self._on_timer_due, effect)
+            case CancelTimer():
+                if self._timers.pop(effect.timer, None) is not None:
+                    self.cancelled_timers.append(effect.timer)
+            case PlanRequested():
+                self.planner.plan(effect)
+            case ShareCrash():
+                self.env.share_crash(replace(effect.report, router=self._id))
+            case SendOffer():
+                self._send_offer(effect)
+            case SendCancel(cancel=cancel) if cancel.assignment in self._cancel_tunnels:
+                self.send(self._cancel_tunnels[cancel.assignment], cancel)
+            case SendHandOver(hand_over) if hand_over.assignment in self._routes:
+                self.send(self._routes[hand_over.assignment][0], hand_over)
+            case CloseRoute():
+                self._routes.pop(effect.assignment, None)
+
+    def _send_offer(self, effect: SendOffer) -> None:
+        offer = effect.offer
+        tunnel_id = self.registry.tunnel_to(effect.worker, offer.epoch)
+        if tunnel_id is None:
+            self.feed(events.RouteDropped(offer.assignment, effect.worker, offer.epoch, "no tunnel to this process"))
+            return
+        self._routes[offer.assignment] = (tunnel_id, offer.candidate)
+        self._cancel_tunnels[offer.assignment] = tunnel_id
+        self._outputs[tunnel_id, offer.assignment] = effect.output
+        self.send(tunnel_id, offer)
+
+    def _deliver_plan(self, effect: PlanRequested, plan: Plan) -> None:
+        self.last_plan = events.Planned(effect.request_id, effect.plan_id, plan)
+        self.feed(self.last_plan)
+
+    def _on_timer_due(self, effect: SetTimer) -> None:
+        if self._timers.get(effect.timer) is effect:
+            del self._timers[effect.timer]
+            self.feed(effect.timer.event())

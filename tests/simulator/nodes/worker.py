@@ -1,0 +1,323 @@
+"""A simulated worker. It interprets the production worker machine, sends heartbeats and checkpoints KV cache chunks."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+
+from segue.controller.catalog_facts import Chunk
+from segue.controller.inbox import Inbox
+from segue.controller.knobs import WorkerKnobs
+from segue.controller.protocol import (
+    AssignmentId,
+    Cancel,
+    DeclineReason,
+    ElectTunnel,
+    HandOver,
+    Offer,
+    SnapshotRequest,
+    Tier,
+    TunnelValue,
+)
+from segue.controller.worker import events
+from segue.controller.worker.effects import (
+    EmitDelta,
+    EmitResult,
+    EmitRun,
+    Grow,
+    Release,
+    Reply,
+    Reserve,
+    SetGrowthTimer,
+    StartRestore,
+    StartRun,
+    Stop,
+    WorkerEffect,
+)
+from segue.controller.worker.machine import WorkerMachine
+from segue.controller.worker.state import Phase
+from segue.paging.errors import InsufficientPagesError, PrefixGoneError
+from segue.paging.ranges import CheckpointRange
+from tests.simulator.checks.invariants import Invariant
+from tests.simulator.checks.worker import WorkerChecker, is_pause
+from tests.simulator.core import workload
+from tests.simulator.core.network import Tunnel
+from tests.simulator.core.schedule import OBJECT_STORE, WorkerSpec
+from tests.simulator.nodes.engine import Engine
+from tests.simulator.nodes.environment import Environment
+from tests.simulator.nodes.heartbeats import HeartbeatStream, Prefixes
+from tests.simulator.nodes.kv_cache import KVCache
+from tests.simulator.nodes.process import SimulatedProcess
+
+_EARLY_HEARTBEAT_MS = 20.0
+_CAPTURE_MS = 2.0
+_SSD_WRITE_MS = 3.0
+_UPLOAD_MS = 8.0
+_PUBLISH_RETRY_MS = 200.0
+_PUBLISH_ATTEMPTS = 3
+_HANDOVER_MS = 300.0
+_LINGER_MS = 50.0
+_DOWNTIME_AFTER_DRAIN_MS = 500.0
+
+
+class WorkerNode(SimulatedProcess):
+    """Connects the worker machine to a simulated engine. A restart keeps the SSD but loses the GPU and RAM tiers."""
+
+    def __init__(self, env: Environment, spec: WorkerSpec) -> None:
+        super().__init__(env, spec.name)
+        self.spec = spec
+        knobs = WorkerKnobs(
+            spec.max_requests,
+            spec.lanes,
+            page_tokens=spec.page_tokens,
+            queue_margin_ms=spec.queue_margin_ms,
+            growth_tokens=spec.growth_tokens,
+            turn_tokens=spec.turn_tokens,
+            max_lane_wait_ms=spec.max_lane_wait_ms,
+        )
+        self.machine = WorkerMachine(0, {workload.FINGERPRINT: spec.context}, knobs, env.coverage.fence)
+        self.machine.reached = env.coverage.worker_transitions
+        self.machine.declines = env.coverage.declines
+        self.interrupt_next_claim = False  # Set by fault injection.
+        self._checker = WorkerChecker(spec)
+        self._inbox = Inbox(self._handle)
+
+    def start(self) -> None:
+        super().start()
+        self.cache = KVCache(self.spec, self.env.queue)
+        self.engine = Engine(self.env, self.spec, self.cache, self)
+        self._ram: dict[str, int] = self.env.storage.ram.setdefault(self.name, {})
+        self._streams: dict[tuple[str, int], HeartbeatStream] = {}  # By router name and incarnation.
+        self._stream_by_tunnel: dict[int, HeartbeatStream] = {}
+        self._routes: dict[AssignmentId, int] = {}  # The tunnel id of each assignment that has sent tokens.
+        self._early_heartbeat_pending = False
+        self._checkpoint_queue: deque[CheckpointRange] = deque()
+        self._capturing = False
+        self.feed(events.Restarted(self.env.new_epoch(self.name)))
+        self._send_periodic_heartbeats()
+        for router in self.env.network.routers:
+            self.env.network.connect(router, self)
+
+    def crash(self, downtime_ms: float, orderly: bool = False) -> None:
+        super().crash(downtime_ms, orderly)
+        self.engine.shut_down()
+        del self.env.storage.ram[self.name]
+
+    def drain(self, grace_ms: float) -> None:
+        """Drain as the real worker does, on a shorter time scale, and then restart."""
+        self.feed(events.DrainRequested())
+        self.send_heartbeats_soon()
+        self.call_later(max(0.0, grace_ms - _HANDOVER_MS), self._begin_handover)
+        self.call_later(grace_ms, self.feed, events.DrainExpired())
+        self._exit_when_idle()
+
+    def _begin_handover(self) -> None:
+        self.feed(events.HandoverDue())
+        self.send_heartbeats_soon()
+
+    def _exit_when_idle(self, was_idle: bool = False) -> None:
+        if was_idle and not len(self.machine):
+            self.crash(_DOWNTIME_AFTER_DRAIN_MS, orderly=True)
+        else:
+            self.call_later(_LINGER_MS, self._exit_when_idle, not len(self.machine))
+
+    def change_epoch(self) -> bool:
+        """Take a new epoch without restarting or closing tunnels. Return False unless the worker is idle."""
+        if len(self.machine) or self.machine.draining:
+            return False
+        self.feed(events.Restarted(self.env.new_epoch(self.name)))
+        for stream in self._streams.values():
+            stream.sequence, stream.base, stream.reported = 0, 0, {}
+        return True
+
+    def check_idle(self) -> None:
+        if leaked := [*self.machine.assignments(), *self._checker.assignments]:
+            raise Invariant.FENCING.violated(f"idle worker {self.name} still has {leaked[0]}")
+        if self.alive:
+            self.cache.check_idle()
+
+    # --- Messages ---
+
+    def tunnel_opened(self, tunnel: Tunnel) -> None:
+        self.tunnels[tunnel.id] = tunnel
+        router = (tunnel.router.name, tunnel.router.incarnation)
+        self._stream_by_tunnel[tunnel.id] = self._streams.setdefault(router, HeartbeatStream(self.spec))
+
+    def tunnel_closed(self, tunnel: Tunnel, orderly: bool = False) -> None:
+        if self.tunnels.pop(tunnel.id, None) is not None:
+            self.feed(events.TunnelLost(tunnel.id))
+
+    def handle_message(self, tunnel: Tunnel, message: TunnelValue) -> None:
+        stream = self._stream_by_tunnel[tunnel.id]
+        match message:
+            case Offer():
+                self.feed(events.OfferReceived(message, tunnel.id, self.engine.queue_ms(), self.cache.pages()))
+            case Cancel():
+                self.feed(events.CancelReceived(message))
+            case HandOver():
+                self.feed(events.HandOverReceived(message))
+            case ElectTunnel():
+                if message.term > stream.term:
+                    stream.term, stream.tunnel_id = message.term, tunnel.id
+                    stream.rewind(message.sequence)
+                    self._send_heartbeats([stream])
+            case SnapshotRequest():
+                stream.rewind(0)
+                self._send_heartbeats([stream])
+            case _:
+                self.env.coverage.add("wire", "unexpected-type")
+
+    # --- State machine ---
+
+    def feed(self, event: events.WorkerEvent) -> None:
+        """Pass an event to the machine and apply its effects."""
+        self._inbox.feed(event)
+
+    def _handle(self, event: events.WorkerEvent) -> None:
+        effects: list[WorkerEffect]
+        if isinstance(event, events.TokensSampled) and (run := self.machine.next_run(event.assignment, event.tokens)):
+            effects = [EmitRun(self._routes[event.assignment], event.assignment, run)]
+        else:
+            effects = self.machine.handle(event, self.env.queue.now)
+        self.env.record("worker", self.name, event, effects)
+        self._checker.check(event, effects, self.env.queue.now)
+        if isinstance(event, events.TokensSampled | events.GrowthRefused) and any(map(is_pause, effects)):
+            self.env.coverage.add("pause", type(event).__name__)
+        for effect in effects:
+            self._apply(effect)
+        if self.interrupt_next_claim:
+            self._interrupt_claim()
+
+    def _interrupt_claim(self) -> None:
+        for key, state in self._checker.assignments.items():
+            tunnel = self.tunnels.get(state.tunnel)
+            if self.machine.phase(key) is Phase.CLAIMING and tunnel is not None and not tunnel.broken:
+                self.interrupt_next_claim = False
+                self.env.network.disconnect(tunnel, 0.0)
+                return
+
+    def _apply(self, effect: WorkerEffect) -> None:
+        match effect:
+            case EmitDelta():
+                self._routes[effect.delta.assignment] = effect.tunnel
+                self.send(effect.tunnel, effect.delta)
+            case EmitRun():
+                self.send(effect.tunnel, effect.run, effect.assignment)
+            case Reply():
+                self.send(effect.tunnel, effect.reply)
+            case EmitResult():
+                # The router must know the newly cached prefix before the client can send its next turn.
+                self._send_heartbeats([self._stream_by_tunnel[effect.tunnel]])
+                self.send(effect.tunnel, effect.result)
+            case Reserve():
+                self._reserve(effect.offer, effect.output_tokens)
+            case Grow():
+                try:
+                    self.engine.grow(effect.assignment, effect.output_tokens)
+                except InsufficientPagesError:
+                    self.feed(events.GrowthRefused(effect.assignment))
+            case SetGrowthTimer():
+                self.call_later(effect.after_ms, self.feed, events.GrowthDue())
+            case StartRestore():
+                self.engine.restore(effect.offer)
+            case StartRun():
+                self.engine.run(effect.assignment, effect.cached_tokens)
+            case Stop():
+                self.engine.stop(effect.assignment)
+            case Release():
+                self.engine.release(effect.assignment)
+                self.checkpoint(self.cache.release(effect.assignment))
+
+    def _reserve(self, offer: Offer, output_tokens: int) -> None:
+        """Reserve pages now but report the outcome later, so that a cancel can arrive in between."""
+        try:
+            cached_tokens = self.cache.reserve(offer, output_tokens)
+        except PrefixGoneError:
+            self.call_later(self.spec.reserve_ms, self._on_refused, offer.assignment, DeclineReason.PREFIX_GONE)
+        except InsufficientPagesError:
+            self.call_later(self.spec.reserve_ms, self._on_refused, offer.assignment, DeclineReason.INSUFFICIENT_PAGES)
+        else:
+            self.call_later(self.spec.reserve_ms, self._on_reserved, offer, output_tokens, cached_tokens)
+
+    def _on_reserved(self, offer: Offer, output_tokens: int, cached_tokens: int) -> None:
+        queue_ms = self.engine.queue_ms()
+        self.engine.admit(offer, output_tokens, cached_tokens)
+        self.feed(events.ReservationMade(offer.assignment, cached_tokens, queue_ms, self.cache.pages()))
+
+    def _on_refused(self, assignment: AssignmentId, reason: DeclineReason) -> None:
+        self.feed(events.ReservationRefused(assignment, reason, "", self.engine.queue_ms(), self.cache.pages()))
+
+    # --- Heartbeats ---
+
+    def send_heartbeats_soon(self) -> None:
+        """Report a change to the routers ahead of the next periodic heartbeat."""
+        if not self._early_heartbeat_pending:
+            self._early_heartbeat_pending = True
+            self.call_later(_EARLY_HEARTBEAT_MS, self._send_early_heartbeats)
+
+    def _send_early_heartbeats(self) -> None:
+        self._early_heartbeat_pending = False
+        self._send_heartbeats(self._streams.values())
+
+    def _send_periodic_heartbeats(self) -> None:
+        self._send_heartbeats(self._streams.values())
+        self.call_later(self.env.settings.heartbeat_ms, self._send_periodic_heartbeats)
+
+    def _send_heartbeats(self, streams: Iterable[HeartbeatStream]) -> None:
+        on_device = self.cache.prefixes()
+        prefixes: Prefixes = {(prefix_hash, Tier.GPU): (end, 0.0) for prefix_hash, end in on_device.items()}
+        held = {Tier.RAM: frozenset(self._ram), Tier.SSD: frozenset(self.env.storage.durable[self.name])}
+        for prefix_hash, progress in self.engine.inflight_prefixes().items():
+            if prefix_hash not in on_device:
+                prefixes[prefix_hash, Tier.INFLIGHT] = progress
+        load = self.machine.load(self.engine.queue_ms(), self.cache.pages(), self.env.queue.now)
+        routers = sum(stream.tunnel_id in self.tunnels for stream in self._streams.values())
+        for stream in streams:
+            if stream.tunnel_id in self.tunnels:
+                heartbeat = stream.next_heartbeat(self.machine.epoch, self.machine.draining, load, prefixes, held)
+                heartbeat = replace(heartbeat, handing_over=self.machine.handing_over, routers=routers)
+                self.env.network.send_heartbeat(self.tunnels[stream.tunnel_id], heartbeat)
+
+    # --- Checkpoints ---
+
+    def checkpoint(self, ranges: Sequence[CheckpointRange]) -> None:
+        """Queue computed ranges to be copied to RAM, SSD and the object store, and then published in the catalog."""
+        self._checkpoint_queue.extend(ranges)
+        self._capture_next()
+
+    def _capture_next(self) -> None:
+        while self._checkpoint_queue and not self._capturing:
+            token_range = self._checkpoint_queue.popleft()
+            already_stored = token_range.hash in self._ram
+            if already_stored or not self.env.settings.checkpoints:
+                self.cache.end_checkpoint(token_range, already_stored)
+            elif end_capture := self.cache.begin_capture(token_range):
+                self._capturing = True
+                self.call_later(_CAPTURE_MS, self._on_captured, token_range, end_capture)
+
+    def _on_captured(self, token_range: CheckpointRange, end_capture: Callable[[], None]) -> None:
+        end_capture()
+        self._ram[token_range.hash] = token_range.end
+        self.send_heartbeats_soon()
+        self.call_later(_SSD_WRITE_MS, self._on_stored, token_range, self.name)
+        self.call_later(_UPLOAD_MS, self._on_stored, token_range, OBJECT_STORE)
+        self._capturing = False
+        self._capture_next()
+
+    def _on_stored(self, token_range: CheckpointRange, location: str) -> None:
+        self.env.storage.durable[location][token_range.hash] = True
+        if location != OBJECT_STORE:
+            self.send_heartbeats_soon()
+            return
+        self.cache.end_checkpoint(token_range, durable=True)
+        chunk = Chunk(token_range.hash, token_range.parent, token_range.start, token_range.end, tail=token_range.tail)
+        self._publish(chunk, attempt=1)
+
+    def _publish(self, chunk: Chunk, attempt: int) -> None:
+        catalog = self.env.storage.catalog
+        if catalog.unavailable_until <= self.env.queue.now:
+            # The call reaches the catalog even if this process crashes in the meantime.
+            self.env.queue.after(self.env.settings.catalog_ms, catalog.publish, chunk)
+        elif attempt < _PUBLISH_ATTEMPTS:
+            self.call_later(_PUBLISH_RETRY_MS, self._publish, chunk, attempt + 1)

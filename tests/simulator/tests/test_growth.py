@@ -1,0 +1,81 @@
+"""Long answers share a KV cache that is too small for all of them, and take turns with waiting requests."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from segue.controller.worker.machine import WorkerMachine
+from segue.controller.worker.shares import TenantShares
+from tests.simulator.checks.invariants import Invariant
+from tests.simulator.core.schedule import RequestSpec, Schedule, Settings, WorkerSpec
+from tests.simulator.world import World
+
+WORKER = WorkerSpec(
+    "w0", lanes=8, pages=32, context=4_096, max_requests=16, prefill_ms=0.01, growth_tokens=16, turn_tokens=64
+)
+
+
+def answer(name: str, tokens: int, at_ms: float = 500.0, prompt: int = 16) -> RequestSpec:
+    return RequestSpec(name, at_ms, "", 0, prompt, 100_000, tokens, deadline_ms=20_000)
+
+
+def world(*requests: RequestSpec, workers: tuple[WorkerSpec, ...] = (WORKER,), **settings: float) -> World:
+    base = Settings(workers, tokens_per_delta=4, checkpoints=False, settle_ms=500.0)
+    return World(Schedule("growth", replace(base, **settings), requests))
+
+
+def outcomes(simulation: World) -> dict[str, tuple[str, int, int]]:
+    """Run it, and return each request's outcome, output length and number of attempts."""
+    failure = simulation.run()
+    assert failure is None, failure.detail
+    calls = simulation.cluster.ingress.calls
+    return {name: (call.outcome, len(call.delivered), call.served.attempts) for name, call in calls.items()}
+
+
+def crowd() -> World:
+    return world(*(answer(f"a{number}", 300, 500 + number) for number in range(4)), overdue_ms=60_000)
+
+
+def overdue() -> World:
+    running = (answer(f"a{number}", 1_200, 500 + number) for number in range(2))
+    return world(
+        *running,
+        answer("large", 8, 700, prompt=4_000),
+        workers=(replace(WORKER, pages=252),),
+        overdue_ms=200,
+        start_within_ms=2_500,
+    )
+
+
+def test_an_answer_that_outlasts_its_deadline_is_one_attempt() -> None:
+    assert outcomes(world(replace(answer("a", 400), deadline_ms=500))) == {"a": ("completed", 400, 1)}
+
+
+def test_a_small_cache_pauses_all_but_the_oldest_answer() -> None:
+    simulation = crowd()
+    results = outcomes(simulation)
+    assert {result[:2] for result in results.values()} == {("completed", 300)} and results["a0"][2] == 1
+    assert 3 <= simulation.env.coverage.counts()["pause/GrowthRefused"] <= 6
+
+
+def test_an_answer_moves_to_a_larger_worker_and_ends_when_it_fills_that() -> None:
+    workers = (replace(WORKER, pages=8), replace(WORKER, name="w1", context=300, start_ms=700.0))
+    assert outcomes(world(answer("a", 1_000), workers=workers)) == {"a": ("completed", 284, 2)}
+
+
+def test_an_overdue_request_does_not_wait_for_the_end_of_long_answers() -> None:
+    assert {result[0] for result in outcomes(overdue()).values()} == {"completed"}
+
+
+def test_the_checks_notice_growth_into_saved_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(WorkerMachine, "_yield_saved_room", lambda *_: None)
+    failure = overdue().run()
+    assert failure is not None and failure.invariant is Invariant.FAIRNESS and "grew into" in failure.detail
+
+
+def test_the_checks_notice_if_the_oldest_answer_is_paused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TenantShares, "growth_victim", lambda shares, _: shares._tenants["t"].assignments[0])
+    failure = crowd().run()
+    assert failure is not None and failure.invariant is Invariant.FAIRNESS and "younger" in failure.detail

@@ -1,0 +1,42 @@
+"""Bursts with a shared new prefix in the fault simulator, including the loss of the workers that prefill it."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulator.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
+from tests.simulator.metrics import Metrics, collect_metrics
+from tests.simulator.world import World
+
+
+def burst(size: int, *faults: Fault) -> Schedule:
+    workers = tuple(WorkerSpec(f"w{index}", lanes=8, pages=600, context=1_024, max_requests=64) for index in range(4))
+    requests = tuple(
+        RequestSpec(f"q{index}", 600 + index / 10, "system", 768, 32, 4, deadline_ms=30_000) for index in range(size)
+    )
+    return Schedule("burst", Settings(workers, settle_ms=1_500), requests, faults)
+
+
+def simulate(schedule: Schedule) -> Metrics:
+    world = World(schedule)
+    assert world.run() is None
+    return collect_metrics(world, None)
+
+
+def leaders() -> list[str]:
+    """Return the workers that prefill the prefix when nothing fails."""
+    metrics = simulate(burst(2))
+    return [str(metrics[f"request.q{index}.workers"]) for index in range(2)]
+
+
+@pytest.mark.parametrize("kind", [FaultKind.CRASH, FaultKind.DEVICE_ERROR, FaultKind.CANCEL, FaultKind.DRAIN])
+def test_losing_one_leader_costs_at_most_one_more_prefill(kind: FaultKind) -> None:
+    cancelled = kind is FaultKind.CANCEL
+    metrics = simulate(burst(12, Fault(900.0, kind, "q0" if cancelled else leaders()[0], duration_ms=2_000.0)))
+    assert {metrics[f"request.q{index}.outcome"] for index in range(int(cancelled), 12)} == {"completed"}
+    assert float(metrics["computed.system"]) <= float(simulate(burst(12))["computed.system"]) + 1
+
+
+def test_a_burst_survives_the_loss_of_all_leaders() -> None:
+    metrics = simulate(burst(8, *(Fault(900.0, FaultKind.CRASH, name, duration_ms=100.0) for name in leaders())))
+    assert {metrics[f"request.q{index}.outcome"] for index in range(8)} == {"completed"}
