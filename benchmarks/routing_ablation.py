@@ -19,10 +19,10 @@ from benchmarks.support.traces.costs import ReportError, TierSet
 from benchmarks.support.traces.generator import CHAT, generate_trace
 from benchmarks.support.traces.replay import PolicyName, replay, scale_to_load, summarize
 from benchmarks.support.traces.trace_file import TraceRequest
-from segue.controller.routing import calibration, planner
-from segue.controller.routing.bursts import BurstPolicy
-from segue.controller.routing.calibration import OverheadEstimator
-from segue.controller.routing.plan import TieBreak
+from segue_router.routing import calibration, planner
+from segue_router.routing.bursts import BurstPolicy
+from segue_router.routing.calibration import OverheadEstimator
+from segue_router.routing.plan import TieBreak
 from tests.simulator.commands.files import load
 from tests.simulator.metrics import collect_metrics
 from tests.simulator.world import World

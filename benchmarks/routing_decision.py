@@ -17,7 +17,6 @@ from benchmarks.support.report import spread, write_report
 from segue.continuation import chain as chains
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
-from segue.controller.discovery import HeartbeatAccepted
 from segue.controller.protocol import (
     DecodeCost,
     GenerationRequest,
@@ -31,11 +30,12 @@ from segue.controller.protocol import (
     TierCost,
     short_hash,
 )
-from segue.controller.routing.fast_path import device_prefix, plan_on_device, rest_is_new
-from segue.controller.routing.fleet import Fleet
-from segue.controller.routing.match import make_variant
-from segue.controller.routing.planner import plan_request
 from segue.token_ids import TokenIds
+from segue_router.routing.discovery import HeartbeatAccepted
+from segue_router.routing.fast_path import device_prefix, plan_on_device, rest_is_new
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.match import make_variant
+from segue_router.routing.planner import plan_request
 
 CHUNKS, SHARED_CHUNKS, NEW_CHUNKS = 370, 80, 3
 GROUP = LayerGroup("full-kv8-d128-bfloat16", tuple(range(32)), 0, 8, 128, "bfloat16")

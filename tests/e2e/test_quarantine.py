@@ -14,9 +14,9 @@ import pytest
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import catalog_pb2_grpc, crashes_pb2, router_pb2_grpc
 from segue.controller.protocol import GenerationRequest
-from segue.controller.router.quarantine import prompt_key
 from segue.service.access import Role
 from segue_cli.embedded.polling import poll
+from segue_router.controller.quarantine import prompt_key
 from tests.e2e.support import print_log
 from tests.support.deployment import RELAXED_ROUTER_SETTINGS, Deployment, deploy
 from tests.support.processes import frozen

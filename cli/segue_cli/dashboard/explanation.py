@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from segue.contracts.v1 import common_pb2, decisions_pb2
-from segue.controller.routing.pick import tie_limit_ms
 from segue_cli.decisions.records import decline_name, outcome_name, tier_name
+from segue_router.routing.pick import tie_limit_ms
 
 _PLACES = {
     "gpu": "in its device memory",

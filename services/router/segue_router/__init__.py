@@ -1,6 +1,6 @@
 """The router service, which assigns each request to the worker with the lowest predicted time to first token.
 
-The decisions are made by the I/O-free state machine in `segue.controller.router`. This package provides its I/O.
+The decisions are made by the I/O-free state machine in `segue_router.controller`. This package provides its I/O.
 
 - `api` receives requests from ingresses and operators.
 - `interpreter` feeds events to the state machine and applies the effects that it returns.

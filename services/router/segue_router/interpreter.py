@@ -11,9 +11,12 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from segue.controller.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.inbox import Inbox
-from segue.controller.router.effects import (
+from segue.silence import SilenceTimer
+from segue_router.api.requests import ActiveRequests
+from segue_router.catalog.crash_reports import CrashReports
+from segue_router.clock import now_ms
+from segue_router.controller.effects import (
     CancelTimer,
     CloseRoute,
     Deliver,
@@ -28,16 +31,13 @@ from segue.controller.router.effects import (
     TimerId,
     TimerKind,
 )
-from segue.controller.router.events import RouterEvent
-from segue.controller.router.machine import RouterMachine
-from segue.controller.routing.fleet import Fleet
-from segue.silence import SilenceTimer
-from segue_router.api.requests import ActiveRequests
-from segue_router.catalog.crash_reports import CrashReports
-from segue_router.clock import now_ms
+from segue_router.controller.events import RouterEvent
+from segue_router.controller.machine import RouterMachine
 from segue_router.decisions.recorder import DecisionRecorder
 from segue_router.metrics import RouterMetrics
 from segue_router.planner import Planner
+from segue_router.routing.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue_router.routing.fleet import Fleet
 from segue_router.workers.assignments import Assignments
 
 

@@ -13,21 +13,21 @@ from dataclasses import dataclass, replace
 from segue.continuation.errors import IdentityError
 from segue.controller.catalog_facts import Model
 from segue.controller.protocol import GenerationRequest
-from segue.controller.router.effects import PlanRequested
-from segue.controller.router.events import Planned, RouterEvent
-from segue.controller.router.fair_queue import WaitReason
-from segue.controller.routing.coverage import Coverage
-from segue.controller.routing.fleet import Fleet
-from segue.controller.routing.match import Variant, make_variant
-from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
-from segue.controller.routing.planner import no_worker, plan_request
-from segue.controller.routing.steps import LookUp, plan_steps
 from segue.service.logs import get_logger
 from segue_router.catalog.chunk_lookup import ChunkLookup
 from segue_router.catalog.endpoint_map import EndpointMap
 from segue_router.catalog.model_resolver import ModelResolver, ModelUnresolvedError
 from segue_router.clock import Spawn, now_ms
+from segue_router.controller.effects import PlanRequested
+from segue_router.controller.events import Planned, RouterEvent
+from segue_router.controller.fair_queue import WaitReason
 from segue_router.metrics import RouterMetrics
+from segue_router.routing.coverage import Coverage
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.match import Variant, make_variant
+from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
+from segue_router.routing.planner import no_worker, plan_request
+from segue_router.routing.steps import LookUp, plan_steps
 from segue_router.tracing import RequestSpans
 
 _LONG_LOOKUP_BUDGET_S = 2.0  # For `Explain`, a resumed stream, and a request that has waited for a worker to start.

@@ -15,12 +15,6 @@ from functools import partial
 
 from segue.contracts.v1 import router_pb2_grpc
 from segue.controller.catalog_facts import Endpoint
-from segue.controller.router.events import CoverageChanged, RouterEvent
-from segue.controller.router.machine import RouterMachine
-from segue.controller.router.state import Phase
-from segue.controller.routing.coverage import Coverage
-from segue.controller.routing.fact_cache import FactCache
-from segue.controller.routing.fleet import Fleet
 from segue.controller.wire.codec import TunnelCodec
 from segue.service.access import Role
 from segue.service.channel import open_channel
@@ -38,6 +32,9 @@ from segue_router.catalog.chunk_lookup import ChunkLookup
 from segue_router.catalog.crash_reports import CrashReports
 from segue_router.catalog.endpoint_map import EndpointMap
 from segue_router.catalog.model_resolver import ModelResolver
+from segue_router.controller.events import CoverageChanged, RouterEvent
+from segue_router.controller.machine import RouterMachine
+from segue_router.controller.state import Phase
 from segue_router.decisions.recorder import DecisionRecorder
 from segue_router.decisions.writer import DecisionWriter
 from segue_router.interpreter import Interpreter
@@ -47,6 +44,9 @@ from segue_router.pool.admin import PoolAdmin
 from segue_router.pool.metrics import export_pool_metrics
 from segue_router.pool.worker_pool import WorkerPool
 from segue_router.readiness import ReadinessReporter
+from segue_router.routing.coverage import Coverage
+from segue_router.routing.fact_cache import FactCache
+from segue_router.routing.fleet import Fleet
 from segue_router.settings import RouterSettings
 from segue_router.tracing import RequestSpans
 from segue_router.workers.assignments import Assignments

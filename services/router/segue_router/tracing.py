@@ -23,8 +23,8 @@ from segue.controller.protocol import (
     GenerationRequest,
     Offer,
 )
-from segue.controller.router.effects import CloseRoute, Outcome
 from segue.service import telemetry
+from segue_router.controller.effects import CloseRoute, Outcome
 
 _FAILURES = {Outcome.TIMED_OUT, Outcome.WORKER_LOST, Outcome.ROUTE_DROPPED, Outcome.FAILED, Outcome.DEADLINE}
 

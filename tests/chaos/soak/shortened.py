@@ -48,8 +48,8 @@ CONSTANTS: dict[str, dict[str, dict[str, float]]] = {
         "segue_catalog.gc.upkeep": {"_COMPACTION_INTERVAL_S": 10},
     },
     "router": {
-        "segue.controller.router.quarantine": {"MAX_QUARANTINE_MS": _DAY_MS, "REMEMBERED_MS": _DAY_MS},
-        "segue.controller.routing.prefix_index": {"_MAX_OFFERED_PROMPTS": 256},
+        "segue_router.controller.quarantine": {"MAX_QUARANTINE_MS": _DAY_MS, "REMEMBERED_MS": _DAY_MS},
+        "segue_router.routing.prefix_index": {"_MAX_OFFERED_PROMPTS": 256},
     },
     "worker": {
         "segue_worker.kv_transfer.checkpoint.queue": {"_MAX_REMEMBERED_HASHES": 512},

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from segue.contracts.v1 import decisions_pb2
 from segue.controller.protocol import DeclineReason, Timings, Usage
-from segue.controller.router.effects import AttemptRecord, Decision, Outcome
+from segue_router.controller.effects import AttemptRecord, Decision, Outcome
 from segue_router.decisions.records import to_record
-from tests.libs.controller.routing.support import random_case
+from tests.services.router.routing.support import random_case
 
 
 def random_record(seed: int, workers: int = 20, avoid: tuple[str, ...] = ()) -> decisions_pb2.DecisionRecord:

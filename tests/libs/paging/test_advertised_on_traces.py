@@ -15,14 +15,14 @@ from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest
 from segue.continuation.chain import root
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.controller.protocol import AssignmentId, Gone, Tier
-from segue.controller.routing.fleet import Fleet
-from segue.controller.routing.match import PrefixMatch, make_variant
 from segue.paging.admission import AllocationRequest
 from segue.paging.pool import PagePool
 from segue.paging.sequence import Namespace
 from segue.paging.sizing import GroupSpec, PageSizes
 from segue.token_ids import TokenIds
-from tests.libs.controller.routing.support import MODEL, SALT, heartbeat, make_request, observe
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.match import PrefixMatch, make_variant
+from tests.services.router.routing.support import MODEL, SALT, heartbeat, make_request, observe
 
 NAMESPACE = Namespace(MODEL.fingerprint, root(MODEL.fingerprint, SALT, NATIVE_CHUNKING), "")
 

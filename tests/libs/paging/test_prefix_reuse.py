@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from segue.continuation.chain import root
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.controller.protocol import Candidate, PrefillCost, Tier
-from segue.controller.routing.fast_path import device_prefix
-from segue.controller.routing.fleet import Fleet
-from segue.controller.routing.match import make_variant
-from segue.controller.routing.planner import plan_request
 from segue.paging import advertised
 from segue.paging.sequence import Namespace
-from tests.libs.controller.routing.support import MODEL, SALT, heartbeat, make_request, observe
+from segue_router.routing.fast_path import device_prefix
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.match import make_variant
+from segue_router.routing.planner import plan_request
 from tests.libs.paging.fake_engine import FakeEngine, ids
+from tests.services.router.routing.support import MODEL, SALT, heartbeat, make_request, observe
 
 
 def namespace(salt: str) -> Namespace:

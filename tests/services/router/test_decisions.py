@@ -15,14 +15,14 @@ from hypothesis import strategies as st
 
 from segue.contracts.v1 import decisions_pb2
 from segue.controller.protocol import Candidate, DeclineReason, RankedCandidate, Tier, Timings, Usage
-from segue.controller.router.effects import AttemptRecord, Decision, Outcome
-from segue.controller.routing.plan import TieBreak
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
 from segue_router.clock import now_ms
+from segue_router.controller.effects import AttemptRecord, Decision, Outcome
 from segue_router.decisions.records import to_record
 from segue_router.decisions.writer import DecisionWriter
-from tests.libs.controller.routing.support import random_case
+from segue_router.routing.plan import TieBreak
+from tests.services.router.routing.support import random_case
 from tests.services.router.support.fake_catalog import FakeCatalog, fake_catalog
 from tests.services.router.support.fake_worker import Job, ScriptedWorker
 from tests.services.router.support.harness import eventually, request, running

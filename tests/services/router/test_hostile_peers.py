@@ -53,7 +53,7 @@ MAX_TOKENS = 50
 @pytest.mark.slow
 async def test_invalid_input_is_counted_and_changes_nothing(soak: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     # This timer changes the request's state, and would fire during an attack on a slow machine.
-    monkeypatch.setattr("segue.controller.router.machine.PROGRESS_CHECK_MS", math.inf)
+    monkeypatch.setattr("segue_router.controller.machine.PROGRESS_CHECK_MS", math.inf)
     rng = random.Random(55)
     pool = {"writers_per_endpoint": 1, "reinit_interval_s": 0}
     async with (

@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from segue.controller.router.effects import TimerKind
-from segue.controller.router.events import Planned
-from segue.controller.routing.plan import Plan
+from segue_router.controller.effects import TimerKind
+from segue_router.controller.events import Planned
+from segue_router.routing.plan import Plan
 from tests.services.router.support.fake_worker import TIMEOUT_S
 from tests.services.router.support.harness import eventually, request, running
 

@@ -9,10 +9,10 @@ from unittest.mock import patch
 import pytest
 
 from segue.controller.protocol import Tier
-from segue.controller.routing import steps
 from segue.tunnel import CloseReason
 from segue_router import planner
 from segue_router.catalog import chunk_lookup
+from segue_router.routing import steps
 from tests.services.router.catalog.test_chunk_lookup import PROMPT, TIER_COSTS
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, scripted_worker

@@ -12,9 +12,9 @@ import pytest
 
 from segue.contracts.v1 import router_pb2
 from segue.controller.protocol import DeclineReason, ErrorDelivery, Load, Pages, ResultStatus, StatusCode, Submission
-from segue.controller.routing import coverage
 from segue.service import version
 from segue.tunnel.grpc_carrier import dial
+from segue_router.routing import coverage
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker
 from tests.services.router.support.harness import Harness, Stream, eventually, request, running

@@ -8,17 +8,17 @@ from __future__ import annotations
 import typing
 from collections import Counter
 
-from segue.controller.discovery import DiscoveryEffect, Rejection
 from segue.controller.fences import Fence, RouterFence, WorkerFence
 from segue.controller.protocol import DeclineReason
-from segue.controller.router import machine as router
-from segue.controller.router.effects import RouterEffect
-from segue.controller.router.events import RouterEvent
-from segue.controller.router.state import Phase
 from segue.controller.worker import machine as worker
 from segue.controller.worker.effects import WorkerEffect
 from segue.controller.worker.events import WorkerEvent
 from segue.controller.worker.state import Phase as WorkerPhase
+from segue_router.controller import machine as router
+from segue_router.controller.effects import RouterEffect
+from segue_router.controller.events import RouterEvent
+from segue_router.controller.state import Phase
+from segue_router.routing.discovery import DiscoveryEffect, Rejection
 
 
 class Coverage:

@@ -6,11 +6,11 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from segue.controller.discovery import Loss, WorkerUnavailable
 from segue.controller.protocol import FORGIVING_TOKENS, ErrorDelivery, Process, StatusCode, TokensDelivery
-from segue.controller.router import events
-from segue.controller.router.effects import Deliver, RouterEffect, SendOffer, ShareCrash
-from segue.controller.router.quarantine import prompt_key
+from segue_router.controller import events
+from segue_router.controller.effects import Deliver, RouterEffect, SendOffer, ShareCrash
+from segue_router.controller.quarantine import prompt_key
+from segue_router.routing.discovery import Loss, WorkerUnavailable
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.checks.router import ActiveAttempt
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from segue.controller.discovery import DiscoveryEffect, HeartbeatAccepted
 from segue.controller.protocol import Heartbeat
+from segue_router.routing.discovery import DiscoveryEffect, HeartbeatAccepted
 from tests.simulator.checks.invariants import Invariant
 
 

@@ -10,8 +10,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from segue.controller.discovery import WorkerUnavailable
-from segue.controller.feedback import LoadReleased, OfferAccepted
 from segue.controller.protocol import (
     AssignmentId,
     Delta,
@@ -21,8 +19,8 @@ from segue.controller.protocol import (
     TokenRun,
     TokensDelivery,
 )
-from segue.controller.router import events
-from segue.controller.router.effects import (
+from segue_router.controller import events
+from segue_router.controller.effects import (
     CancelTimer,
     Deliver,
     PlanRequested,
@@ -33,9 +31,11 @@ from segue.controller.router.effects import (
     TimerId,
     TimerKind,
 )
-from segue.controller.router.fair_queue import WaitReason
-from segue.controller.router.machine import RouterMachine
-from segue.controller.router.state import Phase
+from segue_router.controller.fair_queue import WaitReason
+from segue_router.controller.machine import RouterMachine
+from segue_router.controller.state import Phase
+from segue_router.routing.discovery import WorkerUnavailable
+from segue_router.routing.feedback import LoadReleased, OfferAccepted
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.checks.tokens import check_delivery
 from tests.simulator.core.schedule import RequestSpec

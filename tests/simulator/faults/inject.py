@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from segue.controller.router.events import CapacityFreed, CoverageChanged, DeadlineReached, RequestCancelled
+from segue_router.controller.events import CapacityFreed, CoverageChanged, DeadlineReached, RequestCancelled
 from tests.simulator.core.schedule import OBJECT_STORE, Fault, FaultKind
 from tests.simulator.faults import bad_messages
 from tests.simulator.nodes.cluster import Cluster

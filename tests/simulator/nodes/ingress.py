@@ -20,8 +20,8 @@ from segue.controller.protocol import (
     TokenRun,
     TokensDelivery,
 )
-from segue.controller.router.events import RequestCancelled, Submitted
-from segue.controller.router.machine import PROGRESS_CHECK_MS
+from segue_router.controller.events import RequestCancelled, Submitted
+from segue_router.controller.machine import PROGRESS_CHECK_MS
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.checks.tokens import check_delivery
 from tests.simulator.core import workload

@@ -10,15 +10,15 @@ from dataclasses import replace
 from enum import IntEnum
 
 from segue.controller.protocol import RankedCandidate, Tier
-from segue.controller.router.effects import PlanRequested
-from segue.controller.routing.coverage import Coverage
-from segue.controller.routing.fact_cache import FactCache
-from segue.controller.routing.fleet import Fleet
-from segue.controller.routing.knobs import FactKnobs
-from segue.controller.routing.match import Variant
-from segue.controller.routing.plan import Obstacle, ObstacleKind, Plan
-from segue.controller.routing.steps import HasMore, LookUp, plan_steps
 from segue.pool.policy import PoolPolicy
+from segue_router.controller.effects import PlanRequested
+from segue_router.routing.coverage import Coverage
+from segue_router.routing.fact_cache import FactCache
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.knobs import FactKnobs
+from segue_router.routing.match import Variant
+from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
+from segue_router.routing.steps import HasMore, LookUp, plan_steps
 from tests.simulator.core import workload
 from tests.simulator.nodes.process import SimulatedProcess
 

@@ -6,9 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
-from segue.controller import discovery
 from segue.controller.catalog_facts import CrashReport
-from segue.controller.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.inbox import Inbox
 from segue.controller.knobs import DiscoveryKnobs, RouterKnobs
 from segue.controller.protocol import (
@@ -26,8 +24,10 @@ from segue.controller.protocol import (
     TokenRun,
     TunnelValue,
 )
-from segue.controller.router import events
-from segue.controller.router.effects import (
+from segue.controller.wire.codec import read_run
+from segue.controller.wire.convert import from_proto
+from segue_router.controller import events
+from segue_router.controller.effects import (
     CancelTimer,
     CloseRoute,
     Deliver,
@@ -40,14 +40,14 @@ from segue.controller.router.effects import (
     ShareCrash,
     TimerId,
 )
-from segue.controller.router.machine import RouterMachine
-from segue.controller.router.output import Output
-from segue.controller.routing.fleet import Fleet
-from segue.controller.routing.handover import fitting_elsewhere
-from segue.controller.routing.knobs import RoutingKnobs
-from segue.controller.routing.plan import Plan
-from segue.controller.wire.codec import read_run
-from segue.controller.wire.convert import from_proto
+from segue_router.controller.machine import RouterMachine
+from segue_router.controller.output import Output
+from segue_router.routing import discovery
+from segue_router.routing.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.handover import fitting_elsewhere
+from segue_router.routing.knobs import RoutingKnobs
+from segue_router.routing.plan import Plan
 from tests.simulator.checks.crashes import CrashChecker
 from tests.simulator.checks.heartbeats import HeartbeatChecker
 from tests.simulator.checks.invariants import Invariant

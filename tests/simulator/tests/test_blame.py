@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from segue.controller.router import quarantine
-from segue.controller.router.effects import SendOffer
-from segue.controller.router.quarantine import prompt_key
-from segue.controller.routing.suspension import FIRST_BACKOFF_MS
+from segue_router.controller import quarantine
+from segue_router.controller.effects import SendOffer
+from segue_router.controller.quarantine import prompt_key
+from segue_router.routing.suspension import FIRST_BACKOFF_MS
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.core.schedule import Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
 from tests.simulator.world import World

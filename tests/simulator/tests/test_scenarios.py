@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from segue.controller.router.events import CoverageChanged, Planned
+from segue_router.controller.events import CoverageChanged, Planned
 from tests.simulator.commands.files import load, scenarios
 from tests.simulator.core.schedule import Expectation, Fault, FaultKind, RequestSpec, Schedule, Settings, WorkerSpec
 from tests.simulator.metrics import collect_metrics, unmet_expectations

@@ -18,8 +18,6 @@ from benchmarks.support.traces.worker import Job
 from segue.continuation import chain as chains
 from segue.continuation.chunking import Chunking
 from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
-from segue.controller.discovery import HeartbeatAccepted
-from segue.controller.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from segue.controller.protocol import (
     AssignmentId,
     Candidate,
@@ -35,13 +33,15 @@ from segue.controller.protocol import (
     TierCost,
     Timings,
 )
-from segue.controller.routing.fleet import Fleet
-from segue.controller.routing.knobs import RoutingKnobs
-from segue.controller.routing.match import Variant
-from segue.controller.routing.plan import Plan
-from segue.controller.routing.steps import LookUp, plan_steps
 from segue.paging.advertised import AdvertisedPrefixes, ResidencyUpdate
 from segue.token_ids import TOKEN_BYTES, TokenIds
+from segue_router.routing.discovery import HeartbeatAccepted
+from segue_router.routing.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.knobs import RoutingKnobs
+from segue_router.routing.match import Variant
+from segue_router.routing.plan import Plan
+from segue_router.routing.steps import LookUp, plan_steps
 
 _ROOT_HASH = "f" * 64
 _GROUP = LayerGroup("full", layers=(0,), window=0, kv_heads=1, head_dim=1, dtype="float32")

@@ -24,9 +24,9 @@ from segue.controller.protocol import (
     Submission,
     TokensDelivery,
 )
-from segue.controller.router.effects import Deliver
-from segue.controller.router.events import RequestCancelled, RouterEvent, Submitted
 from segue.service.logs import get_logger
+from segue_router.controller.effects import Deliver
+from segue_router.controller.events import RequestCancelled, RouterEvent, Submitted
 from segue_router.metrics import RouterMetrics
 from segue_router.tracing import RequestSpans
 

@@ -19,9 +19,6 @@ import grpc
 from segue.continuation.errors import IdentityError
 from segue.contracts.v1 import router_pb2, router_pb2_grpc
 from segue.controller.protocol import Delivery, GenerationRequest, Submission
-from segue.controller.router.events import RequestCancelled, RouterEvent
-from segue.controller.router.machine import RouterMachine
-from segue.controller.router.state import Phase
 from segue.controller.wire.codec import delivery_to_proto
 from segue.controller.wire.convert import from_proto, unknown_field
 from segue.controller.wire.merging import extend_run
@@ -30,6 +27,9 @@ from segue.token_ids import TokenIds
 from segue_router.api import views
 from segue_router.api.requests import DEFAULT_TENANT_SALT, ActiveRequests
 from segue_router.catalog.model_resolver import ModelUnresolvedError
+from segue_router.controller.events import RequestCancelled, RouterEvent
+from segue_router.controller.machine import RouterMachine
+from segue_router.controller.state import Phase
 from segue_router.planner import Planner
 from segue_router.pool.admin import PoolAdmin
 

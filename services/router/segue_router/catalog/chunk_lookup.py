@@ -22,13 +22,13 @@ from segue.continuation.chain import tails_after
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import GenerationRequest
-from segue.controller.routing.fact_cache import FactCache, KnownPrefix
-from segue.controller.routing.match import Variant
 from segue.controller.wire.convert import from_proto
 from segue.controller.wire.packed import append_tokens
 from segue.service.logs import get_logger
 from segue_router.clock import Spawn, now_ms
 from segue_router.metrics import RouterMetrics
+from segue_router.routing.fact_cache import FactCache, KnownPrefix
+from segue_router.routing.match import Variant
 
 _RPC_TIMEOUT_S = 2.0  # Or the request's budget, if that is longer.
 _HANG_MS = 500.0

@@ -17,12 +17,12 @@ from segue.backoff import Backoff
 from segue.contracts.v1 import catalog_pb2_grpc, crashes_pb2
 from segue.controller.catalog_facts import MAX_CRASH_REPORTS, CrashReport
 from segue.controller.protocol import Process
-from segue.controller.router.events import CrashReported, RouterEvent
 from segue.controller.wire.convert import fill_proto, from_proto
 from segue.service.logs import get_logger
 from segue.service.watch import watch_forever
 from segue.supervision import wait_until_set
 from segue_router.clock import now_ms
+from segue_router.controller.events import CrashReported, RouterEvent
 
 _RECONNECT_BACKOFF = Backoff(initial_s=0.1, max_s=0.5)
 _TIMEOUT_S = 3.0

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from segue.continuation import tenancy
-from segue.controller.router.effects import Outcome, RecordDecision
 from segue.service.logs import get_logger
+from segue_router.controller.effects import Outcome, RecordDecision
 from segue_router.decisions.writer import DecisionWriter
 from segue_router.metrics import RouterMetrics
 

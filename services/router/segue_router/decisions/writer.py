@@ -17,11 +17,11 @@ import grpc
 
 from segue.backoff import Backoff
 from segue.contracts.v1 import catalog_pb2_grpc, decisions_pb2
-from segue.controller.router.effects import Decision
 from segue.counters import counter_by
 from segue.service.logs import get_logger
 from segue.supervision import wait_until_set
 from segue_router.clock import now_ms
+from segue_router.controller.effects import Decision
 from segue_router.decisions.records import to_record
 
 _MAX_DELAY_S = 5.0  # How long a decision may be buffered. Each batch becomes an object in the bucket.

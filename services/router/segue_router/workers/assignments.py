@@ -25,10 +25,6 @@ from segue.controller.protocol import (
     TraceContext,
     TunnelValue,
 )
-from segue.controller.router.effects import CloseRoute, SendCancel, SendHandOver, SendOffer
-from segue.controller.router.events import DeltaReceived, ReplyReceived, ResultReceived, RouteDropped, RouterEvent
-from segue.controller.router.output import Output
-from segue.controller.routing.fleet import Fleet
 from segue.controller.wire.codec import TunnelCodec, read_run
 from segue.pool.model import WorkerTarget
 from segue.pool.policy import NoCoverage
@@ -44,6 +40,10 @@ from segue.tunnel import (
     TooManyRoutesError,
 )
 from segue_router.clock import Spawn, now_ms
+from segue_router.controller.effects import CloseRoute, SendCancel, SendHandOver, SendOffer
+from segue_router.controller.events import DeltaReceived, ReplyReceived, ResultReceived, RouteDropped, RouterEvent
+from segue_router.controller.output import Output
+from segue_router.routing.fleet import Fleet
 from segue_router.tracing import RequestSpans
 from segue_router.workers.direct_calls import DirectCallError, DirectCalls
 from segue_router.workers.heartbeat_order import HeartbeatOrder

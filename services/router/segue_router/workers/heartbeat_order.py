@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from segue.controller.discovery import WorkerRegistry
+from segue_router.routing.discovery import WorkerRegistry
 
 _TIMEOUT_S = 0.05
 

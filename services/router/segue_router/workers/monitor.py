@@ -13,8 +13,20 @@ from dataclasses import dataclass
 
 from cachetools import LRUCache
 
-from segue.controller import discovery
-from segue.controller.discovery import (
+from segue.controller.errors import WireError
+from segue.controller.knobs import DiscoveryKnobs
+from segue.controller.protocol import ElectTunnel, Heartbeat, SnapshotRequest
+from segue.controller.wire.codec import TunnelCodec
+from segue.pool.model import WorkerTarget
+from segue.pool.pool import TunnelPool
+from segue.service.logs import get_logger
+from segue.silence import STEPS, ListeningClock
+from segue.tunnel import ChannelFullError, Tunnel, TunnelClosedError
+from segue_router.clock import now_ms
+from segue_router.controller.events import CapacityFreed, CoverageChanged, RoomFound, RouterEvent, WorkerConnected
+from segue_router.controller.machine import RouterMachine
+from segue_router.routing import discovery
+from segue_router.routing.discovery import (
     AskSnapshot,
     DiscoveryEffect,
     Elect,
@@ -25,20 +37,8 @@ from segue.controller.discovery import (
     WorkerRemoved,
     WorkerUnavailable,
 )
-from segue.controller.errors import WireError
-from segue.controller.knobs import DiscoveryKnobs
-from segue.controller.protocol import ElectTunnel, Heartbeat, SnapshotRequest
-from segue.controller.router.events import CapacityFreed, CoverageChanged, RoomFound, RouterEvent, WorkerConnected
-from segue.controller.router.machine import RouterMachine
-from segue.controller.routing.fleet import Fleet
-from segue.controller.routing.handover import fitting_elsewhere
-from segue.controller.wire.codec import TunnelCodec
-from segue.pool.model import WorkerTarget
-from segue.pool.pool import TunnelPool
-from segue.service.logs import get_logger
-from segue.silence import STEPS, ListeningClock
-from segue.tunnel import ChannelFullError, Tunnel, TunnelClosedError
-from segue_router.clock import now_ms
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.handover import fitting_elsewhere
 from segue_router.workers.heartbeat_order import HeartbeatOrder
 
 _CONTROL_RETRY_S = 0.1

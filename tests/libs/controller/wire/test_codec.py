@@ -18,10 +18,10 @@ from segue.controller import protocol
 from segue.controller.catalog_facts import Chunk, ChunkEntry
 from segue.controller.errors import EncodingError, LocalOnlyError, UnknownFieldError, WireError
 from segue.controller.protocol import AssignmentId, Delta, Heartbeat, Offer, Tier, TierCost, UnknownMessage
-from segue.controller.router.effects import TimerId, TimerKind
 from segue.controller.wire.codec import AttachCodec, TunnelCodec
 from segue.controller.wire.convert import PROTOS, from_proto, to_proto
 from segue.token_ids import TokenIds
+from segue_router.controller.effects import TimerId, TimerKind
 from tests.libs.controller.builders import make_offer
 
 TEXT = st.text(alphabet=st.characters(codec="utf-8", exclude_categories=["Cs"]), max_size=8)

@@ -109,7 +109,7 @@ async def test_resubmission_continues_after_the_delivered_tokens() -> None:
 
 
 async def test_resubmission_requires_its_model_variant(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("segue.controller.routing.coverage.REPLACED_WAIT_S", TIMEOUT_S)
+    monkeypatch.setattr("segue_router.routing.coverage.REPLACED_WAIT_S", TIMEOUT_S)
     async with running(Job.run) as harness:
         submitted = request(8, 3, tokens=(*range(1, 9), 100, 101), output_start=8)
         other = await harness.ingress.submit(submitted, delivered=2, fingerprint="cd" * 32)

@@ -9,12 +9,12 @@ import grpc
 import pytest
 
 from segue.contracts.v1 import chunks_pb2
-from segue.controller.routing.fact_cache import FactCache
-from segue.controller.routing.knobs import FactKnobs
 from segue.controller.wire.convert import to_proto
 from segue_router.catalog import chunk_lookup
 from segue_router.catalog.chunk_lookup import ChunkLookup
-from tests.libs.controller.routing.test_match import REQUEST, UNSTORED, stored
+from segue_router.routing.fact_cache import FactCache
+from segue_router.routing.knobs import FactKnobs
+from tests.services.router.routing.test_match import REQUEST, UNSTORED, stored
 
 
 async def test_chunks_after_the_last_known_state_are_looked_up_again() -> None:

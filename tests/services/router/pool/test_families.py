@@ -10,9 +10,9 @@ import grpc
 import pytest
 
 from segue.contracts.v1 import registration_pb2, router_pb2
-from segue.controller.discovery import Rejection
 from segue.pool.inventory import Contour
 from segue.tunnel import Registry
+from segue_router.routing.discovery import Rejection
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import TIMEOUT_S, ScriptedWorker
 from tests.services.router.support.harness import Harness, eventually, request, running

@@ -13,13 +13,13 @@ import grpc
 import pytest
 
 from segue.contracts.v1 import registration_pb2, router_pb2
-from segue.controller.discovery import Rejection
 from segue.controller.protocol import ErrorDelivery, StatusCode
-from segue.controller.router.effects import Outcome
 from segue.pool.policy import PoolPolicy
 from segue.service.errors import read_error
 from segue.service.settings import SettingsError, load
 from segue.tunnel import CloseReason
+from segue_router.controller.effects import Outcome
+from segue_router.routing.discovery import Rejection
 from segue_router.settings import RouterSettings
 from tests.services.router.support.direct_worker import direct_only_worker
 from tests.services.router.support.fake_catalog import FINGERPRINT

@@ -24,7 +24,6 @@ from segue.controller.protocol import (
     TokenRun,
     TokensDelivery,
 )
-from segue.controller.router.effects import Decision, TimerKind
 from segue.controller.wire.codec import AttachCodec
 from segue.service.access import Role
 from segue.service.channel import open_channel
@@ -33,6 +32,7 @@ from segue.service.transport import Transport
 from segue.tunnel import ChannelLimits, Handlers, Registry, Route, RouteClosedError, Side, Tunnel, TunnelConfig
 from segue.tunnel.grpc_carrier import dial
 from segue_router.catalog import model_resolver
+from segue_router.controller.effects import Decision, TimerKind
 from segue_router.server import Router
 from segue_router.settings import RouterSettings
 from tests.services.router.support.fake_catalog import FINGERPRINT, FakeCatalog, fake_catalog

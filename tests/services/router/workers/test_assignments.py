@@ -26,10 +26,10 @@ from segue.controller.protocol import (
     StatusCode,
     Tier,
 )
-from segue.controller.router.effects import CloseRoute, Outcome, SendOffer
-from segue.controller.router.output import Output
 from segue.tunnel import CloseReason
 from segue_router.api import requests
+from segue_router.controller.effects import CloseRoute, Outcome, SendOffer
+from segue_router.controller.output import Output
 from segue_router.decisions import recorder
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job, ScriptedWorker, scripted_worker

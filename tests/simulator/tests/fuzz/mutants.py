@@ -9,11 +9,11 @@ from itertools import product
 from typing import Any
 from unittest.mock import patch
 
-from segue.controller.discovery import Rejection, WorkerRegistry
 from segue.controller.fences import Fence, FenceName, RouterFence, WorkerFence
 from segue.controller.protocol import DeclineReason
-from segue.controller.router import machine as router
 from segue.controller.worker import machine as worker
+from segue_router.controller import machine as router
+from segue_router.routing.discovery import Rejection, WorkerRegistry
 from tests.simulator.fuzz.runner import run_seed
 
 _MACHINES = {"router": router, "worker": worker}

@@ -10,7 +10,7 @@ from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import LayerGroup, Layout
 from segue.continuation.tenancy import OWNER_BYTES
 from segue.controller.protocol import Heartbeat, Tier
-from segue.controller.routing.tier_index import TierIndex
+from segue_router.routing.tier_index import TierIndex
 from segue_worker.kv_transfer.tiers.journal import TierJournal
 
 LAYOUT = Layout((LayerGroup(None, 1, 16, "float32", (0,)), LayerGroup(512, 1, 16, "float32", (1,))))

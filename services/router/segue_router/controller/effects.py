@@ -1,0 +1,228 @@
+"""Outputs of `RouterMachine`, with their decision records. `segue_router.interpreter` applies them in order."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import Enum
+
+from segue.controller.catalog_facts import CrashReport
+from segue.controller.protocol import (
+    AssignmentId,
+    Cancel,
+    DeclineReason,
+    Delivery,
+    GenerationRequest,
+    HandOver,
+    Offer,
+    Pruned,
+    RankedCandidate,
+    Timings,
+    Usage,
+)
+from segue_router.controller.events import DeadlineReached, OfferTimedOut, RequestOverdue, RouterEvent, WaitExpired
+from segue_router.controller.fair_queue import WaitReason
+from segue_router.controller.output import Output
+from segue_router.routing.feedback import AttemptJudged, AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
+from segue_router.routing.plan import DEFAULT_TIEBREAK, TieBreak
+
+
+class TimerKind(Enum):
+    """Selects the event that the interpreter feeds when a timer fires."""
+
+    OFFER = "offer"
+    DEADLINE = "deadline"
+    WAIT = "wait"
+    OVERDUE = "overdue"
+
+
+@dataclass(frozen=True, slots=True)
+class TimerId:
+    """Identifies a timer. `number` is the attempt (OFFER), the plan id (WAIT) or else the origin."""
+
+    kind: TimerKind
+    request_id: str
+    number: int
+
+    def event(self) -> RouterEvent:
+        """Return the event to feed when the timer fires."""
+        match self.kind:
+            case TimerKind.OFFER:
+                return OfferTimedOut(AssignmentId(self.request_id, self.number))
+            case TimerKind.DEADLINE:
+                return DeadlineReached(self.request_id, self.number)
+            case TimerKind.WAIT:
+                return WaitExpired(self.request_id, self.number)
+            case TimerKind.OVERDUE:
+                return RequestOverdue(self.request_id, self.number)
+
+
+class Outcome(Enum):
+    """How one attempt ended, in a decision record."""
+
+    COMPLETED = "completed"
+    DECLINED = "declined"
+    TIMED_OUT = "timed-out"
+    WORKER_LOST = "worker-lost"
+    WORKER_RETIRED = "worker-retired"
+    PAUSED = "paused"
+    ROUTE_DROPPED = "route-dropped"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+    DEADLINE = "deadline"
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptRecord:
+    """The outcome of one attempt in a `Decision`.
+
+    Attributes:
+        choice: Index of the offered candidate in `Decision.ranked`.
+        measured_ttft_ms: Time from the offer to the first token at the router, or None if no token arrived.
+    """
+
+    attempt: int
+    choice: int
+    outcome: Outcome
+    decline: DeclineReason
+    detail: str
+    predicted_ttft_ms: float
+    measured_ttft_ms: float | None
+    usage: Usage
+    timings: Timings
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """One routing plan and the attempts made from it, as shown by `segue decisions`. It contains no tokens."""
+
+    request_id: str
+    plan_id: int
+    tenant: str
+    model: str
+    prompt_tokens: int
+    resumed_at: int  # Output tokens delivered before this plan.
+    decided_ms: float  # On the router's monotonic clock.
+    ranked: tuple[RankedCandidate, ...]
+    pruned: tuple[Pruned, ...]
+    attempts: tuple[AttemptRecord, ...]
+    avoid: tuple[str, ...] = ()  # Workers ranked last because they recently failed this request.
+    revision: int = 0  # Catalog revision of the chunk lookup, or 0 if cached facts were used.
+    tiebreak: TieBreak = DEFAULT_TIEBREAK
+
+
+@dataclass(frozen=True, slots=True)
+class PlanRequested:
+    """Rank the workers for a request. The interpreter must always answer with `Planned`.
+
+    Attributes:
+        request: The request as the next attempt would run it, including the tokens already delivered.
+        fingerprint: The required model variant, or empty for any variant of the model.
+        avoid: Workers to rank last because they recently failed this request.
+        query_catalog: Whether to query the catalog for unknown chunks. False if an earlier plan already did.
+        skip_fast_path: Do not reduce the plan to GPU hits, because all candidates of a fast-path plan have failed.
+        waited_for: Why the request was last queued.
+        save_room: The request is overdue, so the plan should name a worker that saves room for it.
+    """
+
+    request_id: str
+    plan_id: int
+    request: GenerationRequest
+    fingerprint: str
+    avoid: tuple[str, ...]
+    query_catalog: bool
+    skip_fast_path: bool = False
+    waited_for: WaitReason | None = None
+    save_room: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class SendOffer:
+    """Open a route to the worker and send the offer. If that cannot be done, feed `RouteDropped`.
+
+    Token runs that arrive on the route go to `output.relay` and from there to the submitter, bypassing the machine.
+    """
+
+    worker: str
+    offer: Offer
+    output: Output = field(repr=False, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class SendHandOver:
+    """Send the message on the assignment's route. Drop it if that is not possible; the attempt then runs on."""
+
+    hand_over: HandOver
+
+
+@dataclass(frozen=True, slots=True)
+class SendCancel:
+    """Send a cancel on the assignment's route or any tunnel to that process. Drop it if there is none."""
+
+    worker: str
+    cancel: Cancel
+
+
+@dataclass(frozen=True, slots=True)
+class CloseRoute:
+    """Close the route (the stream within a tunnel) of an assignment that has ended."""
+
+    worker: str
+    assignment: AssignmentId
+    outcome: Outcome
+    detail: str
+
+
+@dataclass(frozen=True, slots=True)
+class SetTimer:
+    """Fire the timer's event after `after_ms`; setting it again replaces it."""
+
+    timer: TimerId
+    after_ms: float
+
+
+@dataclass(frozen=True, slots=True)
+class CancelTimer:
+    """Drop the timer if it has not fired."""
+
+    timer: TimerId
+
+
+@dataclass(frozen=True, slots=True)
+class Deliver:
+    """Send a delivery to the submitter. Each `Submitted` gets exactly one final delivery."""
+
+    origin: int
+    delivery: Delivery
+
+
+@dataclass(frozen=True, slots=True)
+class RecordDecision:
+    """Append a decision to the decision log."""
+
+    decision: Decision
+
+
+@dataclass(frozen=True, slots=True)
+class ShareCrash:
+    """Fill in this router's id and pass the report to the other routers, where it becomes `CrashReported`."""
+
+    report: CrashReport
+
+
+RouterEffect = (
+    PlanRequested
+    | SendOffer
+    | SendCancel
+    | SendHandOver
+    | CloseRoute
+    | SetTimer
+    | CancelTimer
+    | Deliver
+    | RecordDecision
+    | ShareCrash
+    | LoadAssumed
+    | OfferAccepted
+    | LoadReleased
+    | AttemptJudged
+    | AttemptMeasured
+)

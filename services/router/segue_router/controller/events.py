@@ -1,0 +1,166 @@
+"""Inputs of `RouterMachine`. The interpreter creates them from messages, timers, plans and lost connections.
+
+Any event may be late or duplicated. Each carries the ids that the machine needs to detect this and ignore it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from segue.controller.catalog_facts import CrashReport
+from segue.controller.protocol import (
+    AssignmentId,
+    Delta,
+    OfferReply,
+    Result,
+    Submission,
+)
+from segue_router.routing.discovery import WorkerUnavailable
+from segue_router.routing.plan import Plan
+
+
+@dataclass(frozen=True, slots=True)
+class Submitted:
+    """A request arrived. `origin` is the interpreter's id for this submission and is echoed in each `Deliver`."""
+
+    submission: Submission
+    origin: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Planned:
+    """The planner answered the `PlanRequested` effect with the same `request_id` and `plan_id`."""
+
+    request_id: str
+    plan_id: int
+    plan: Plan
+
+
+@dataclass(frozen=True, slots=True)
+class ReplyReceived:
+    """A worker accepted or declined an offer."""
+
+    worker: str
+    reply: OfferReply
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaReceived:
+    """A worker sent an attempt's first tokens."""
+
+    worker: str
+    delta: Delta
+
+
+@dataclass(frozen=True, slots=True)
+class ResultReceived:
+    """A worker reported the end of an assignment."""
+
+    worker: str
+    result: Result
+
+
+@dataclass(frozen=True, slots=True)
+class RouteDropped:
+    """The assignment's route (its stream within a tunnel) closed without a result. The worker may be healthy."""
+
+    assignment: AssignmentId
+    worker: str
+    epoch: int
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class OfferTimedOut:
+    """A worker did not answer an offer in time."""
+
+    assignment: AssignmentId
+
+
+@dataclass(frozen=True, slots=True)
+class WaitExpired:
+    """The time is up for which a request was queued after plan `plan_id`."""
+
+    request_id: str
+    plan_id: int
+
+
+@dataclass(frozen=True, slots=True)
+class RequestOverdue:
+    """The submission `origin` has been its tenant's oldest blocked request for too long. This event repeats."""
+
+    request_id: str
+    origin: int
+
+
+@dataclass(frozen=True, slots=True)
+class DeadlineReached:
+    """The deadline timer of the submission identified by `origin` fired. Tokens may have renewed the deadline."""
+
+    request_id: str
+    origin: int
+
+
+@dataclass(frozen=True, slots=True)
+class RequestCancelled:
+    """The client cancelled or disconnected. An `origin` of None, from the Cancel RPC, matches any submission."""
+
+    request_id: str
+    origin: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class CapacityFreed:
+    """A worker may have room for `slots` more assignments. This is sent for every heartbeat while requests wait."""
+
+    slots: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class CoverageChanged:
+    """A model has gained its first ready worker or lost its last one, or the rules for such a model have changed."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoomFound:
+    """A worker process is handing over, and other workers have room for these of `RouterMachine.movable`'s requests."""
+
+    worker: str
+    epoch: int
+    request_ids: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerConnected:
+    """A worker process sent a heartbeat with a full snapshot, as it does after the router had lost it."""
+
+    worker: str
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class CrashReported:
+    """Another router reported a worker crash, or changed its report."""
+
+    report: CrashReport
+
+
+RouterEvent = (
+    Submitted
+    | Planned
+    | ReplyReceived
+    | DeltaReceived
+    | ResultReceived
+    | WorkerUnavailable
+    | WorkerConnected
+    | CrashReported
+    | RouteDropped
+    | OfferTimedOut
+    | WaitExpired
+    | RequestOverdue
+    | DeadlineReached
+    | RequestCancelled
+    | CapacityFreed
+    | CoverageChanged
+    | RoomFound
+)

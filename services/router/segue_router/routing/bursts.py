@@ -1,0 +1,133 @@
+"""Prefix bursts: many requests that share a long prefix which is not cached yet, such as a new system prompt.
+
+Routing by TTFT alone handles a burst badly twice. At first every idle worker looks equally good, so each router
+chooses another one. Later the worker that has the prefix looks best, so it decodes for everyone while the rest idle.
+Two rules prevent this (docs/routing.md, "Prefix bursts"):
+
+1. Agree: ties for a new prefix are broken by its hash, so that independent routers choose the same *leaders*.
+2. Spread: after the first few, each request goes to the worker that has received the fewest requests of the burst.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from segue.controller.protocol import Candidate, Tier
+from segue_router.routing.feedback import Burst
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.match import PrefixMatch
+from segue_router.routing.pick import tie_limit_ms
+from segue_router.routing.plan import DEFAULT_TIEBREAK, TieBreak
+from segue_router.routing.score import predict_ttft_ms
+
+_ABANDONED_MS = 250.0  # A prefill that is this late has probably been abandoned.
+_MIN_FETCH_SPEEDUP = 4.0  # If fetching a prefix is this much faster than prefilling it, one leader is enough.
+_SPREAD_SLACK = 0.5  # Spreading may delay a request by this share of the prefill time that the cache saves it.
+
+
+def initial_tiebreak(match: PrefixMatch, prefill_ms_per_token: float, min_prefill_ms: float) -> TieBreak:
+    """Break ties by the first uncached chunk if the uncached chunks take at least `min_prefill_ms` to prefill."""
+    chain = match.variant.chain
+    cached = max([match.stored_tokens, *match.local_tokens.values()])
+    new_tokens = chain.full_end - cached
+    if new_tokens <= 0 or new_tokens * prefill_ms_per_token < min_prefill_ms:
+        return DEFAULT_TIEBREAK
+    return TieBreak(next(chunk.hash for chunk in chain.chunks if chunk.end > cached))
+
+
+def burst_tokens(match: PrefixMatch, fleet: Fleet, now_ms: float) -> int:
+    """Return the length of the prefix that a prompt shares with the first request of an active burst, or 0."""
+    chunks = match.variant.chain.chunks
+    if (burst := fleet.active_burst(chunks, now_ms)) is None:
+        return 0
+    return max((chunk.end for chunk in chunks if chunk.hash in burst.chunk_hashes), default=0)
+
+
+@dataclass(frozen=True)
+class BurstPolicy:
+    """Decides whether one request is spread.
+
+    Attributes:
+        match: The request and its cached prefixes.
+        ranked: Its candidates for that model variant, best first.
+        fleet: The router's view of the workers.
+        now_ms: The router's clock.
+    """
+
+    match: PrefixMatch
+    ranked: Sequence[Candidate]
+    fleet: Fleet
+    now_ms: float
+
+    def burst(self, tiebreak: TieBreak) -> Burst | None:
+        """Return the burst that the request belongs to, or the one that it starts if it is offered."""
+        chunks = self.match.variant.chain.chunks
+        burst = self.fleet.active_burst(chunks, self.now_ms)
+        if burst is None and tiebreak.key:
+            hashes = frozenset(chunk.hash for chunk in chunks)
+            return Burst(tiebreak.key, hashes, self.now_ms + self.fleet.knobs.burst_window_ms)
+        return burst
+
+    def spread(self, burst: Burst) -> TieBreak | None:
+        """Return a tie wide enough to include the workers that should share the burst, or None to route normally."""
+        best = self.ranked[0]
+        tokens = best.cached_tokens - best.cached_tokens % self.match.variant.chain.chunking.chunk_tokens
+        if len(burst.workers) <= self.fleet.knobs.burst_min_requests or not self._is_long(tokens):
+            return None
+        window_ms = _SPREAD_SLACK * tokens * best.prefill_ms_per_token
+        if extra := self._extra_leader(tokens, window_ms):
+            return TieBreak(burst.key, window_ms=tie_limit_ms(extra.score_ms) - best.score_ms)
+        return TieBreak(burst.key, window_ms=window_ms, min_cached_tokens=tokens)
+
+    def _extra_leader(self, tokens: int, window_ms: float) -> Candidate | None:
+        """Return an idle worker that should prefill the prefix again because too few have it and fetching is slow."""
+        best = self.ranked[0]
+        if tokens > burst_tokens(self.match, self.fleet, self.now_ms):
+            return None  # The request continues its own conversation, which the rest of the burst does not share.
+        if self._is_worth_fetching(tokens):
+            return None
+        serving = {
+            candidate.worker
+            for candidate in self.ranked
+            if candidate.cached_tokens >= tokens and candidate.score_ms <= best.score_ms + window_ms
+        }
+        if len(serving | self._leaders(tokens)) >= self._max_copies():
+            return None
+        for candidate in self.ranked:
+            limit_ms = min(self._unqueued_ms(candidate, 0), self._unqueued_ms(best, 0) + window_ms)
+            if candidate.worker not in serving and candidate.ttft_ms <= tie_limit_ms(limit_ms):
+                return candidate
+        return None
+
+    def _leaders(self, tokens: int) -> set[str]:
+        """Return the workers that have the prefix in GPU pages, or are prefilling it on time."""
+        return {worker for worker, prefix in self.match.gpu.items() if prefix.tokens >= tokens} | {
+            worker
+            for worker, prefixes in self.match.inflight.items()
+            if any(prefix.tokens >= tokens and prefix.ready_ms >= self.now_ms - _ABANDONED_MS for prefix in prefixes)
+        }
+
+    def _is_worth_fetching(self, tokens: int) -> bool:
+        """Return whether a worker like the best one can fetch this many tokens much faster than prefill them."""
+        best = self.ranked[0]
+        view = self.fleet.views()[best.worker]
+        costs = view.costs
+        if Tier.PEER not in costs.source_tiers or tokens < costs.break_even_tokens[Tier.PEER]:
+            return False
+        if not any(cost.tier in (Tier.RAM, Tier.SSD) for cost in view.heartbeat.tiers):
+            return False
+        size = self.match.restore_bytes(tokens)
+        fetch_ms = costs.transfer_ms(Tier.PEER, size) + costs.device_copy_ms(size)
+        return tokens * best.prefill_ms_per_token >= _MIN_FETCH_SPEEDUP * fetch_ms
+
+    def _is_long(self, tokens: int) -> bool:
+        return tokens * self.ranked[0].prefill_ms_per_token >= self.fleet.knobs.coalesce_min_prefill_ms
+
+    def _max_copies(self) -> int:
+        return min(self.fleet.knobs.prefix_copies, len({candidate.worker for candidate in self.ranked}))
+
+    def _unqueued_ms(self, candidate: Candidate, cached_tokens: int) -> float:
+        """Return the TTFT on the candidate's worker if it were idle and prefilled everything after `cached_tokens`."""
+        uncached = self.match.prompt_tokens - cached_tokens
+        return predict_ttft_ms(0.0, 0.0, 0.0, uncached, candidate.prefill_ms_per_token, candidate.first_token_ms)

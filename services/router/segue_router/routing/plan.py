@@ -1,0 +1,107 @@
+"""The result of routing one request: the values that the planner hands to the router state machine."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from enum import Enum
+
+from segue.controller.protocol import Pruned, RankedCandidate, StatusCode
+from segue_router.routing.feedback import NO_PROMPT, PlannedPrompt
+
+
+class ObstacleKind(Enum):
+    """The reason why a plan has no candidate."""
+
+    UNKNOWN_MODEL = "unknown-model"
+    TOO_LONG = "too-long"
+    NO_WORKER = "no-worker"  # No worker of the model is reachable, or all of them are draining.
+    REPLACED = "replaced"  # Like NO_WORKER, but the weights or tokenizer that the request needs seem to be replaced.
+    NO_CAPACITY = "no-capacity"
+    REFUSED = "refused"  # This router cannot serve the request, but another one may.
+
+    @property
+    def code(self) -> StatusCode | None:
+        """The status with which the request fails, or None if it should wait and be planned again."""
+        return _FATAL_STATUS.get(self)
+
+
+_FATAL_STATUS = {
+    ObstacleKind.UNKNOWN_MODEL: StatusCode.NOT_FOUND,
+    ObstacleKind.TOO_LONG: StatusCode.OUT_OF_RANGE,
+    ObstacleKind.REFUSED: StatusCode.UNAVAILABLE,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Obstacle:
+    """Why no worker can run a request. `detail` reaches the client and must not contain tenant data."""
+
+    kind: ObstacleKind
+    detail: str
+    max_wait_ms: float = math.inf  # How long the request may be without a worker; see `coverage`.
+
+
+@dataclass(frozen=True, slots=True)
+class TieBreak:
+    """How candidates with nearly equal scores are ordered.
+
+    Attributes:
+        key: Hashed with each worker id to order the tied workers. Empty means the request id.
+        offset: Number of places by which that order is rotated.
+        window_ms: Widens the tie to candidates up to this much slower than the best.
+        min_cached_tokens: Excludes candidates with a shorter cached prefix from the tie.
+    """
+
+    key: str = ""
+    offset: int = 0
+    window_ms: float = 0.0
+    min_cached_tokens: int = 0
+
+
+DEFAULT_TIEBREAK = TieBreak()
+
+
+@dataclass(frozen=True, slots=True)
+class Demand:
+    """The device time that a request needs, and the capacity that this router has for it (`router.backlog`).
+
+    Attributes:
+        prefill_ms: Time to restore and prefill its input.
+        decode_ms: Its part of the decode steps of a full batch, if it generates its `predicted_tokens`.
+        workers: The workers that serve the model, times the fraction of their assignments that came from this router.
+            It is at least an equal part among the routers.
+        free_lanes: The same part of the lanes that are not decoding and that the KV cache has room for.
+    """
+
+    prefill_ms: float
+    decode_ms: float
+    workers: float = 1.0
+    free_lanes: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Either ranked candidates or an obstacle, never both.
+
+    Attributes:
+        ranked: Candidates in the order in which they should be offered the request.
+        pruned: Counts of rejected workers and candidates, by reason.
+        obstacle: Why there is no candidate.
+        is_fast_path: Only GPU hits or only the preferred worker are ranked. If they all decline, a full plan is made.
+        revision: The etcd revision of the catalog lookup; 0 if only cached entries were used.
+        tiebreak: How near ties were ordered.
+        demand: Set if any worker serves the model, even if none has room now.
+        save_room_on: The worker that is asked to save room if it declines, or empty.
+        prompt: Passed to the fleet with each offer, until one is accepted.
+    """
+
+    ranked: tuple[RankedCandidate, ...] = ()
+    pruned: tuple[Pruned, ...] = ()
+    obstacle: Obstacle | None = None
+    is_fast_path: bool = False
+    revision: int = 0
+    tiebreak: TieBreak = DEFAULT_TIEBREAK
+    demand: Demand | None = None
+    save_room_on: str = ""
+    prompt: PlannedPrompt = field(default=NO_PROMPT, repr=False)

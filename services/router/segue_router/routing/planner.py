@@ -1,0 +1,208 @@
+"""The routing pipeline: match the prompt, filter the workers, score a shortlist, and pick an order.
+
+`plan_request` runs it. A continuing conversation reaches it through `fast_path`.
+
+Planning only reads the fleet. A plan affects later ones once it leads to an offer (`feedback.LoadAssumed`).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+
+from segue.controller.protocol import Candidate, GenerationRequest, Pruned
+from segue_router.routing.bursts import BurstPolicy, burst_tokens, initial_tiebreak
+from segue_router.routing.demand import estimate_demand
+from segue_router.routing.feedback import PlannedPrompt
+from segue_router.routing.filters import FILTERS, filter_workers
+from segue_router.routing.fleet import Fleet, WorkerView
+from segue_router.routing.match import PrefixMatch, Variant
+from segue_router.routing.pick import favor_least_used, rank, rendezvous_hash
+from segue_router.routing.plan import DEFAULT_TIEBREAK, Obstacle, ObstacleKind, Plan
+from segue_router.routing.score import Scorer, penalize_recomputation, shortlist, worker_terms
+
+
+def plan_request(
+    request: GenerationRequest,
+    variants: Sequence[Variant],
+    fleet: Fleet,
+    now_ms: float,
+    avoid: Collection[str] = (),
+) -> Plan:
+    """Rank the ways to run a request, or explain why there is none.
+
+    Args:
+        request: The request, including any tokens generated before a resume.
+        variants: The prompt hashed for each variant of the requested model; empty if the model is unknown.
+        fleet: The router's view of the workers.
+        now_ms: The router's clock.
+        avoid: Workers that recently failed this request. They rank last.
+    """
+    if preferred := _plan_on_preferred_worker(request, variants, fleet, now_ms, avoid):
+        return preferred
+    plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, claimable=())
+    if plan.obstacle is None or plan.obstacle.kind is not ObstacleKind.NO_CAPACITY:
+        return plan
+    # Every worker is full, but one may make room by pausing background work or a tenant that is above its share.
+    if claimable := fleet.claimable_workers(request, now_ms):
+        plan = _plan_on_all_workers(request, variants, fleet, now_ms, avoid, claimable)
+    return plan
+
+
+def with_saved_room(
+    plan: Plan, request: GenerationRequest, variants: Sequence[Variant], fleet: Fleet, now_ms: float
+) -> Plan:
+    """Choose one worker to save room for an overdue request, and add it as the last candidate if it is not in `plan`.
+
+    A worker that is saving room for the request goes on. Otherwise the choice is the least contended one.
+    """
+    suspended = fleet.suspensions.closed_workers(request, now_ms)
+    matches = [PrefixMatch(request, variant, fleet, fleet.views(), suspended) for variant in variants]
+    views = [view for match in matches for view in filter_workers(fleet.views().values(), match)[0]]
+
+    def preference(view: WorkerView) -> tuple[bool, int, int, int]:
+        is_saving = any(room.request_id == request.request_id for room in view.load.saved)
+        available = view.free_pages + view.load.pages.evictable
+        return is_saving, -len(view.load.saved), available, rendezvous_hash(request.request_id, view.worker)
+
+    if (view := max(views, key=preference, default=None)) is None:
+        return plan
+    if all(option.candidate.worker != view.worker for option in plan.ranked):
+        forced = _plan_on_worker(view, matches, fleet, now_ms, Counter())
+        if forced is None:
+            return plan
+        ranked = (*plan.ranked[: fleet.knobs.max_ranked - 1], forced.ranked[0])
+        plan = replace(plan if plan.ranked else forced, ranked=ranked, pruned=plan.pruned)
+    return replace(plan, save_room_on=view.worker)
+
+
+def _plan_on_all_workers(
+    request: GenerationRequest,
+    variants: Sequence[Variant],
+    fleet: Fleet,
+    now_ms: float,
+    avoid: Collection[str],
+    claimable: Collection[str],
+) -> Plan:
+    knobs = fleet.knobs
+    pruned: Counter[str] = Counter()
+    scorers: dict[str, Scorer] = {}
+    candidates: list[Candidate] = []
+    tiebreak = DEFAULT_TIEBREAK
+    suspended = fleet.suspensions.closed_workers(request, now_ms)
+    matches = [PrefixMatch(request, variant, fleet, claimable, suspended) for variant in variants]
+    for match in matches:
+        # Filter.
+        views, rejected = filter_workers(fleet.views().values(), match)
+        pruned.update(rejected)
+        if not views:
+            continue
+
+        # Score.
+        workers = worker_terms(views, match.prompt_tokens, now_ms)
+        if not scorers:
+            fastest = min([terms.prefill_ms_per_token for terms in workers])
+            tiebreak = initial_tiebreak(match, fastest, knobs.coalesce_min_prefill_ms)
+        shortlisted = shortlist(workers, match, knobs.shortlist_size, avoid, tiebreak.key or request.request_id)
+        pruned["shortlist"] += len(workers) - len(shortlisted)
+        scorer = scorers[match.fingerprint] = Scorer(match, fleet, now_ms, pruned)
+        for terms in shortlisted:
+            candidates += scorer.candidates(terms)
+    if not candidates:
+        demand = next(filter(None, (estimate_demand(match, fleet, None) for match in matches)), None)
+        return Plan(pruned=_pruned_counts(pruned), obstacle=_obstacle(request, variants, pruned), demand=demand)
+    shared_tokens = max(burst_tokens(match, fleet, now_ms) for match in matches)
+    candidates = penalize_recomputation(candidates, fleet, avoid, shared_tokens)
+
+    # Pick.
+    ranked = rank(request.request_id, candidates, avoid, tiebreak)
+    kept = ranked[: knobs.max_ranked]
+    pruned["rank"] += len(ranked) - len(kept)
+
+    # In a prefix burst, the request may go to a less used worker.
+    fingerprint = ranked[0].fingerprint
+    same_variant = [candidate for candidate in ranked if candidate.fingerprint == fingerprint]
+    policy = BurstPolicy(scorers[fingerprint].match, same_variant, fleet, now_ms)
+    burst = policy.burst(tiebreak)
+    if burst is not None and (spread := policy.spread(burst)):
+        kept = _distinct_workers_first(ranked)[: knobs.max_ranked]
+        tiebreak = favor_least_used(kept, avoid, spread, burst.counts)
+
+    # Only the kept candidates are recorded, so the final order must follow from them alone.
+    kept = rank(request.request_id, kept, avoid, tiebreak)
+    offers = tuple(scorers[candidate.fingerprint].with_chain(candidate) for candidate in kept)
+    chunks = {variant.model.fingerprint: variant.chain.chunks for variant in variants}
+    return Plan(
+        offers,
+        _pruned_counts(pruned),
+        tiebreak=tiebreak,
+        demand=estimate_demand(scorers[kept[0].fingerprint].match, fleet, kept[0]),
+        prompt=PlannedPrompt(chunks, burst, claimant=request.tenant_tag if claimable else None),
+    )
+
+
+def _plan_on_preferred_worker(
+    request: GenerationRequest, variants: Sequence[Variant], fleet: Fleet, now_ms: float, avoid: Collection[str]
+) -> Plan | None:
+    """Return a plan for the worker that has just computed the input, if there is one and it passes the filters."""
+    view = fleet.views().get(request.preferred_worker)
+    if view is None or view.worker in avoid or not fleet.takes_requests(view):
+        return None
+    matches = [PrefixMatch(request, variant, fleet) for variant in variants]
+    plan = _plan_on_worker(view, matches, fleet, now_ms, Counter({"not-preferred": len(fleet.views()) - 1}))
+    return plan and replace(plan, is_fast_path=True)
+
+
+def _plan_on_worker(
+    view: WorkerView, matches: Sequence[PrefixMatch], fleet: Fleet, now_ms: float, pruned: Counter[str]
+) -> Plan | None:
+    """Rank one worker's candidates for the first variant with which it passes the filters."""
+    for match in matches:
+        views, _ = filter_workers([view], match)
+        if not views:
+            continue
+        scorer = Scorer(match, fleet, now_ms, pruned)
+        (terms,) = worker_terms(views, match.prompt_tokens, now_ms)
+        if ranked := rank(match.request.request_id, list(scorer.candidates(terms))):
+            prompt = PlannedPrompt({match.fingerprint: match.variant.chain.chunks})
+            offers, demand = tuple(map(scorer.with_chain, ranked)), estimate_demand(match, fleet, ranked[0])
+            return Plan(offers, _pruned_counts(pruned), demand=demand, prompt=prompt)
+    return None
+
+
+def _distinct_workers_first(ranked: Sequence[Candidate]) -> list[Candidate]:
+    """Move each worker's best candidate to the front, so that truncation keeps as many workers as possible."""
+    best: dict[str, Candidate] = {}
+    for candidate in ranked:
+        best.setdefault(candidate.worker, candidate)
+    return [*best.values(), *(candidate for candidate in ranked if best[candidate.worker] is not candidate)]
+
+
+def _pruned_counts(pruned: Counter[str]) -> tuple[Pruned, ...]:
+    return tuple(Pruned(reason, count) for reason, count in sorted(pruned.items()) if count)
+
+
+def no_worker(request: GenerationRequest) -> Obstacle:
+    """Return the obstacle of a request whose model has no ready worker."""
+    return Obstacle(ObstacleKind.NO_WORKER, f"no worker serves model {request.model!r} now")
+
+
+def _obstacle(request: GenerationRequest, variants: Sequence[Variant], rejected: Counter[str]) -> Obstacle:
+    """Explain an empty plan from the number of workers that each filter rejected."""
+    if not variants:
+        detail = f"model {request.model!r} is not known: list the served names with ListModels"
+        return Obstacle(ObstacleKind.UNKNOWN_MODEL, detail)
+    tokens = request.shortest_sequence
+    max_context = max(variant.model.max_context for variant in variants)
+    if max_context and tokens > max_context:
+        detail = f"{tokens} tokens (prompt plus output) exceed the model's context of {max_context}: shorten either"
+        return Obstacle(ObstacleKind.TOO_LONG, detail)
+    workers = rejected.total()
+    if workers == rejected["draining"]:
+        return no_worker(request)
+    if workers == sum(rejected[constraint.name] for constraint in FILTERS if constraint.is_length_limit):
+        detail = f"{tokens} tokens (prompt plus output) exceed what any of {workers} workers can hold: shorten either"
+        return Obstacle(ObstacleKind.TOO_LONG, detail)
+    reasons = ", ".join(f"{count} {reason}" for reason, count in sorted(rejected.items()) if count)
+    return Obstacle(ObstacleKind.NO_CAPACITY, f"none of the model's {workers} workers has room now ({reasons})")

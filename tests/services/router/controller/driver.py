@@ -1,0 +1,154 @@
+"""A scripted interpreter for tests of the router machine."""
+
+from __future__ import annotations
+
+import math
+from typing import TypeVar
+
+from segue.controller.knobs import RouterKnobs
+from segue.controller.protocol import (
+    Candidate,
+    DeclineReason,
+    Delta,
+    FinishReason,
+    GenerationRequest,
+    Offer,
+    OfferReply,
+    RankedCandidate,
+    Result,
+    ResultStatus,
+    Submission,
+    Tier,
+    Timings,
+    TokenRun,
+    TokensDelivery,
+    Usage,
+)
+from segue_router.controller import effects, events
+from segue_router.controller.fair_queue import WaitReason
+from segue_router.controller.machine import RouterMachine
+from segue_router.routing.discovery import Loss, WorkerUnavailable
+from segue_router.routing.plan import Demand, Obstacle, ObstacleKind, Plan
+
+E = TypeVar("E")
+
+
+class Driver:
+    """Feeds events to a `RouterMachine` and logs its effects. Worker messages refer to the most recent offer."""
+
+    def __init__(self, knobs: RouterKnobs | None = None) -> None:
+        self.machine = RouterMachine(knobs or RouterKnobs())
+        self.now = 0.0
+        self._due_ms: dict[str, float] = {}  # The end of each request's latest timed wait.
+        self.log: list[effects.RouterEffect] = []
+
+    def feed(self, event: events.RouterEvent) -> list[effects.RouterEffect]:
+        emitted = self.machine.handle(event, self.now)
+        self.log += emitted
+        for effect in emitted:
+            if isinstance(effect, effects.SetTimer) and effect.timer.kind is effects.TimerKind.WAIT:
+                self._due_ms[effect.timer.request_id] = self.now + effect.after_ms
+        return emitted
+
+    def last(self, kind: type[E]) -> E:
+        return next(effect for effect in reversed(self.log) if isinstance(effect, kind))
+
+    def all(self, kind: type[E]) -> list[E]:
+        return [effect for effect in self.log if isinstance(effect, kind)]
+
+    def submit(self, value: GenerationRequest, origin: int = 1, delivered: int = 0, fingerprint: str = "") -> None:
+        self.feed(events.Submitted(Submission(value, delivered, fingerprint), origin))
+
+    def plan(
+        self,
+        *candidates: Candidate,
+        obstacle: ObstacleKind | None = None,
+        request_id: str = "",
+        demand: Demand | None = None,
+        max_wait_ms: float = math.inf,
+    ) -> None:
+        """Answer the latest plan request, optionally the latest one for `request_id`. A quarantine ends first."""
+        request_id = request_id or self._latest_to_plan()
+        if self.quarantine_ms(request_id):
+            self.now = max(self.now, self._due_ms[request_id])
+            self.feed(self.wait_timer(request_id).timer.event())
+        plan_request = next(
+            planned for planned in reversed(self.all(effects.PlanRequested)) if planned.request_id == request_id
+        )
+        ranked = tuple(RankedCandidate(candidate) for candidate in candidates)
+        plan_obstacle = Obstacle(obstacle, "obstacle detail", max_wait_ms) if obstacle else None
+        self.feed(
+            events.Planned(
+                plan_request.request_id, plan_request.plan_id, Plan(ranked, (), plan_obstacle, demand=demand)
+            )
+        )
+
+    def wait_timer(self, request_id: str = "r") -> effects.SetTimer:
+        """Return the latest timer that was set for the request's wait in the queue."""
+        timers = (each for each in reversed(self.all(effects.SetTimer)) if each.timer.kind is effects.TimerKind.WAIT)
+        return next(each for each in timers if each.timer.request_id == request_id)
+
+    def quarantine_ms(self, request_id: str = "r") -> float:
+        """Return the time for which the request is quarantined before its next plan, or 0."""
+        is_quarantined = self.machine.wait_reason(request_id) is WaitReason.QUARANTINE
+        return self.wait_timer(request_id).after_ms if is_quarantined else 0.0
+
+    def _latest_to_plan(self) -> str:
+        for effect in reversed(self.log):
+            if isinstance(effect, effects.PlanRequested):
+                return effect.request_id
+            if isinstance(effect, effects.SetTimer) and self.quarantine_ms(effect.timer.request_id):
+                return effect.timer.request_id
+        raise AssertionError("no request needs a plan")
+
+    @property
+    def offer(self) -> Offer:
+        return self.last(effects.SendOffer).offer
+
+    def worker_of(self, offer: Offer) -> str:
+        return offer.candidate.worker
+
+    def reply(self, accepted: bool = True, reason: DeclineReason = DeclineReason.UNSPECIFIED) -> None:
+        offer = self.offer
+        self.feed(
+            events.ReplyReceived(offer.candidate.worker, OfferReply(offer.assignment, offer.epoch, accepted, reason))
+        )
+
+    def delta(
+        self, *tokens: int, index: int | None = None, usage: Usage | None = None, timings: Timings | None = None
+    ) -> None:
+        """Send the latest attempt's delta, or a token run if it has had one."""
+        offer, output = self.offer, self.last(effects.SendOffer).output
+        if output.bound_attempt == offer.assignment.attempt:
+            output.relay(offer.assignment.attempt, TokenRun(output.next_index if index is None else index, tokens))
+            return
+        start = len(offer.request.tokens) - offer.request.output_start if index is None else index
+        reported = usage or Usage(offer.request.output_start, 0, 0, offer.request.output_start, len(tokens))
+        value = Delta(offer.assignment, offer.epoch, start, tokens, (), reported, timings or Timings())
+        self.feed(events.DeltaReceived(offer.candidate.worker, value))
+
+    def result(self, generated: int, reason: FinishReason = FinishReason.LENGTH, **kwargs: object) -> None:
+        offer = self.offer
+        usage = Usage(offer.request.output_start, 0, 0, offer.request.output_start, generated)
+        value = Result(offer.assignment, offer.epoch, ResultStatus.COMPLETED, reason, usage=usage, **kwargs)  # type: ignore[arg-type]
+        self.feed(events.ResultReceived(offer.candidate.worker, value))
+
+    def lose(self, loss: Loss = Loss.PROCESS) -> None:
+        """Report the worker of the most recent offer as unavailable."""
+        offer = self.offer
+        self.feed(WorkerUnavailable(offer.candidate.worker, offer.epoch, loss))
+
+    @property
+    def terminal(self) -> object:
+        """The only final delivery in the log."""
+        finals = [
+            effect.delivery for effect in self.all(effects.Deliver) if not isinstance(effect.delivery, TokensDelivery)
+        ]
+        assert len(finals) == 1
+        return finals[0]
+
+
+def candidate_on(
+    worker: str, tier: Tier = Tier.NONE, cached: int = 0, epoch: int = 1, fingerprint: str = "f"
+) -> Candidate:
+    return Candidate(worker, epoch, fingerprint, tier, cached, ttft_ms=10.0)

@@ -1,0 +1,126 @@
+"""The router sheds a new request whose predicted wait is too long, starting with the heaviest tenant."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from segue.controller.knobs import RouterKnobs
+from segue.controller.protocol import ErrorDelivery, StatusCode, Submission
+from segue_router.controller import effects, events
+from segue_router.controller.backlog import Backlog
+from segue_router.controller.machine import MIN_REQUESTS_AHEAD
+from segue_router.controller.state import Phase
+from segue_router.routing.plan import Demand, ObstacleKind
+from tests.libs.controller.builders import request
+from tests.services.router.controller.driver import Driver, candidate_on
+
+QUARTER_SECOND = Demand(prefill_ms=50.0, decode_ms=200.0)
+KNOBS = RouterKnobs(max_queue_wait_ms=10_000.0)
+
+
+def arrive(driver: Driver, demand: Demand | None = QUARTER_SECOND, admitted: bool = False, **fields: Any) -> bool:
+    """Submit a request that finds no room, and return whether it stays."""
+    name = f"r{len(driver.log)}"
+    driver.feed(events.Submitted(Submission(request(name, **fields), admitted=admitted), len(driver.log)))
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY if demand else ObstacleKind.NO_WORKER, demand=demand)
+    return driver.machine.phase(name) is not Phase.DONE
+
+
+def test_the_excess_is_refused_at_once_with_the_predicted_wait() -> None:
+    driver = Driver(KNOBS)
+    assert [arrive(driver) for _ in range(43)] == [True] * 41 + [False] * 2
+    refusal = driver.last(effects.Deliver).delivery
+    assert isinstance(refusal, ErrorDelivery)
+    assert (refusal.code, refusal.retry_after_ms) == (StatusCode.RESOURCE_EXHAUSTED, 10_250)
+
+
+def test_requests_in_the_queues_of_workers_count_until_their_first_token() -> None:
+    driver = Driver(KNOBS)
+    for number in range(41):
+        driver.submit(request(f"accepted{number}"), origin=number)
+        driver.plan(candidate_on("w"), demand=QUARTER_SECOND)
+        driver.reply()
+    assert driver.machine.waiting == 0 and not arrive(driver)
+    driver.delta(7)
+    assert arrive(driver)
+
+
+def test_the_heaviest_tenant_is_refused_first() -> None:
+    driver = Driver(KNOBS)
+    while arrive(driver, tenant="heavy"):
+        pass
+    assert [arrive(driver, tenant="light") for _ in range(21)] == [True] * 20 + [False]
+    assert not arrive(driver, tenant="heavy") and arrive(driver, tenant="third")
+
+
+def test_many_light_tenants_are_shed_too() -> None:
+    driver = Driver(KNOBS)
+    assert sum(arrive(driver, tenant=f"t{number}") for number in range(60)) == 41
+
+
+def test_a_high_priority_is_not_shed_for_its_own_tenants_backlog() -> None:
+    driver = Driver(KNOBS)
+    while arrive(driver):
+        pass
+    assert arrive(driver, priority=1)
+
+
+def test_its_own_prefill_does_not_count() -> None:
+    driver = Driver(KNOBS)
+    assert all(arrive(driver) for _ in range(30)) and arrive(driver, Demand(prefill_ms=600_000.0, decode_ms=0.0))
+
+
+def test_a_few_slow_parallel_requests_are_never_shed() -> None:
+    driver, slow = Driver(KNOBS), Demand(prefill_ms=60_000.0, decode_ms=10_000.0)
+    assert sum(arrive(driver, slow) for _ in range(30)) == MIN_REQUESTS_AHEAD
+    assert driver.last(effects.Deliver).delivery.retry_after_ms == 60_000  # type: ignore[union-attr]
+
+
+def test_later_choices_begun_streams_and_models_without_a_worker_are_not_shed() -> None:
+    driver = Driver(KNOBS)
+    while arrive(driver):
+        pass
+    assert arrive(driver, admitted=True) and arrive(driver, demand=None)
+    driver.submit(replace(request("stream"), output_start=3), origin=0, delivered=2)
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY, demand=QUARTER_SECOND)
+    assert driver.machine.phase("stream") is Phase.WAITING
+
+
+def test_a_request_that_has_waited_is_not_shed_later() -> None:
+    driver = Driver(KNOBS)
+    assert all(arrive(driver, demand=None) for _ in range(100))
+    driver.feed(events.CapacityFreed(100))
+    for planned in driver.all(effects.PlanRequested)[100:]:
+        driver.plan(candidate_on("w"), request_id=planned.request_id, demand=QUARTER_SECOND)
+    assert len(driver.machine) == 100
+
+
+def filled(count: int, weights: dict[str, float] | None = None, **fields: Any) -> Backlog:
+    backlog = Backlog(weights or {})
+    for number in range(count):
+        backlog.put(request(f"r{number}", **fields), number, QUARTER_SECOND)
+    return backlog
+
+
+@pytest.mark.parametrize(
+    ("capacity", "wait_ms"),
+    [({}, 25_000), ({"workers": 10.0}, 2_500), ({"free_lanes": 50.0}, 15_000), ({"free_lanes": 256.0}, 5_000)],
+)
+def test_the_wait_shrinks_with_workers_and_free_lanes(capacity: dict[str, float], wait_ms: float) -> None:
+    assert filled(100).wait(request("new"), 100, replace(QUARTER_SECOND, **capacity)).ms == pytest.approx(wait_ms)
+
+
+def test_answers_that_stop_early_shorten_the_prediction() -> None:
+    backlog = filled(100)
+    backlog.learn(request("ended", budget=1_000), generated_tokens=100)
+    assert backlog.wait(request("new"), 100, QUARTER_SECOND).ms == pytest.approx(100 * (50 + 20))
+
+
+def test_a_larger_weight_has_fewer_requests_ahead() -> None:
+    backlog = filled(100, {"gold": 4.0}, tenant="other")
+    for number in range(20):
+        backlog.put(request(f"gold{number}", tenant="gold"), 100 + number, QUARTER_SECOND)
+    assert backlog.wait(request("new", tenant="gold"), 200, QUARTER_SECOND).requests_ahead == pytest.approx(20 + 5 + 1)

@@ -1,0 +1,161 @@
+"""The router continues a long answer across pauses and slices, for as long as its tokens flow."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from segue.controller.knobs import RouterKnobs
+from segue.controller.protocol import (
+    TURN_TOKENS,
+    DeclineReason,
+    FinishReason,
+    Result,
+    ResultStatus,
+    StatusCode,
+    Submission,
+    TokenRun,
+)
+from segue_router.controller import effects, events
+from segue_router.controller.state import Phase
+from segue_router.routing.feedback import AttemptJudged
+from segue_router.routing.plan import ObstacleKind
+from tests.libs.controller.builders import request
+from tests.services.router.controller.driver import Driver, candidate_on
+
+LATER = Submission(replace(request("r"), output_start=3), 2, "f", last_attempt=9)
+
+
+def test_a_later_slice_queues_behind_waiting_requests_but_is_never_refused() -> None:
+    driver = Driver(RouterKnobs(max_queue_size=1))
+    driver.submit(request("queued"))
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY)
+    driver.feed(events.Submitted(LATER, 2))
+    driver.plan(candidate_on("w"), request_id="r")
+    assert driver.machine.phase("r") is Phase.WAITING
+    driver.plan(candidate_on("w"), request_id="queued")
+    assert driver.offer.assignment.request_id == "queued"
+    driver.reply()
+    for attempt in range(10, 30):
+        driver.feed(events.CapacityFreed())
+        driver.plan(candidate_on("w"), request_id="r")
+        assert driver.offer.assignment.attempt == attempt and not driver.offer.request.interrupted
+        driver.reply(False, DeclineReason.INSUFFICIENT_PAGES)
+    assert not driver.all(effects.Deliver)
+
+
+def test_a_queue_for_another_model_does_not_delay_a_later_slice() -> None:
+    driver = Driver()
+    driver.submit(replace(request("queued"), model="other"))
+    driver.plan(obstacle=ObstacleKind.NO_WORKER)
+    driver.feed(events.Submitted(LATER, 2))
+    driver.plan(candidate_on("w"), request_id="r")
+    assert driver.machine.phase("r") is Phase.OFFERED
+
+
+def test_a_paused_answer_continues_however_often_it_is_paused() -> None:
+    driver = Driver(RouterKnobs(max_attempts=2, tenant_weights=(("default", 3.0),)))
+    driver.submit(request("r", budget=20))
+    for pause in range(20):
+        driver.plan(candidate_on("w"), candidate_on("v"))
+        offer = driver.offer
+        assert offer.tenant_weight == 3.0 and offer.request.interrupted == (pause > 10)
+        assert offer.request.tokens[5:] == tuple(range(10, pause))
+        driver.reply()
+        if pause >= 10:
+            driver.delta(pause)
+        driver.feed(events.ResultReceived("w", Result(offer.assignment, offer.epoch, ResultStatus.PAUSED)))
+        assert driver.machine.phase("r") is Phase.PLANNING and not driver.last(effects.PlanRequested).avoid
+
+
+def test_a_later_slice_that_fits_no_worker_ends_with_length() -> None:
+    driver = Driver()
+    driver.feed(events.Submitted(LATER, 1))
+    driver.plan(obstacle=ObstacleKind.TOO_LONG)
+    assert driver.terminal.finish_reason is FinishReason.LENGTH
+
+
+def streaming(**fields: int) -> Driver:
+    driver = Driver()
+    driver.submit(request("r", budget=100_000, **fields))
+    driver.plan(candidate_on("w"))
+    driver.delta(7)
+    return driver
+
+
+def pause(driver: Driver) -> None:
+    driver.feed(events.ResultReceived("w", Result(driver.offer.assignment, driver.offer.epoch, ResultStatus.PAUSED)))
+
+
+def test_an_answer_that_outgrows_every_worker_ends_with_length() -> None:
+    driver = streaming()
+    pause(driver)
+    driver.plan(obstacle=ObstacleKind.TOO_LONG)
+    assert driver.terminal.finish_reason is FinishReason.LENGTH and driver.terminal.usage.generated_tokens == 1
+
+
+def test_an_answer_that_lost_the_only_large_worker_waits_for_it() -> None:
+    driver = streaming()
+    driver.lose()
+    driver.plan(obstacle=ObstacleKind.TOO_LONG)
+    assert driver.machine.phase("r") is Phase.WAITING
+
+
+def await_deadline_timer(driver: Driver) -> None:
+    timer = next(one for one in reversed(driver.all(effects.SetTimer)) if one.timer.kind is effects.TimerKind.DEADLINE)
+    driver.now += timer.after_ms
+    driver.feed(timer.timer.event())
+
+
+def relay(driver: Driver, count: int) -> None:
+    output = driver.last(effects.SendOffer).output
+    assert output.relay(driver.offer.assignment.attempt, TokenRun(output.next_index, (7,) * count))
+
+
+@pytest.mark.parametrize("paused", [False, True])
+def test_the_deadline_bounds_the_wait_for_the_next_token(paused: bool) -> None:
+    driver = streaming(deadline_ms=25_000)
+    for _ in range(10):
+        relay(driver, 1)
+        await_deadline_timer(driver)
+    if paused:
+        relay(driver, 1)
+        pause(driver)
+        assert driver.last(effects.PlanRequested).request.deadline_ms == 25_000
+    last_token_ms = driver.now
+    while driver.machine.phase("r") is not Phase.DONE:
+        await_deadline_timer(driver)
+    assert driver.terminal.code is StatusCode.DEADLINE_EXCEEDED and driver.now == last_token_ms + 25_000
+
+
+def test_a_whole_turn_counts_in_favour_of_its_worker_once() -> None:
+    driver = streaming()
+    for count, judgements in [(TURN_TOKENS - 2, 0), (1, 1), (TURN_TOKENS, 1)]:
+        relay(driver, count)
+        await_deadline_timer(driver)
+        assert len(driver.all(AttemptJudged)) == judgements
+
+
+def test_an_answer_that_has_had_its_turn_lets_a_waiting_request_become_overdue() -> None:
+    driver = streaming()
+    driver.submit(request("waiting"), origin=2)
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="waiting")
+    pause(driver)
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="r")
+    driver.submit(request("urgent", priority=1), origin=3)
+    driver.plan(obstacle=ObstacleKind.NO_CAPACITY, request_id="urgent")
+    driver.feed(events.RequestCancelled("urgent"))
+    assert driver.last(effects.SetTimer).timer == effects.TimerId(effects.TimerKind.OVERDUE, "waiting", 2)
+
+
+def test_a_handover_needs_room_for_the_output_so_far() -> None:
+    driver = streaming()
+    relay(driver, 999)
+    assert [one.generated for one in driver.machine.movable(("w", driver.offer.epoch), 0.0)] == [1_000]
+
+
+def test_an_attempt_number_that_would_overflow_is_invalid() -> None:
+    driver = Driver()
+    driver.feed(events.Submitted(replace(LATER, last_attempt=2**32 - 1), 1))
+    assert driver.terminal.code is StatusCode.INVALID_ARGUMENT

@@ -1,0 +1,143 @@
+"""Requests that are queued because their best worker has too many unanswered offers."""
+
+from __future__ import annotations
+
+import pytest
+
+from segue.controller.knobs import RouterKnobs
+from segue.controller.protocol import (
+    AssignmentId,
+    DeclineReason,
+    ErrorDelivery,
+    OfferReply,
+    RankedCandidate,
+    StatusCode,
+)
+from segue_router.controller import effects, events
+from segue_router.controller.fair_queue import WaitReason
+from segue_router.controller.state import Phase
+from segue_router.routing.plan import Plan
+from tests.libs.controller.builders import request
+from tests.services.router.controller.driver import Driver, candidate_on
+
+
+def submit_all(driver: Driver, *names: str) -> None:
+    for name in names:
+        driver.submit(request(name), origin=len(driver.log))
+
+
+def deliver_plan(driver: Driver, name: str, *workers: str) -> None:
+    plan_request = next(
+        planned for planned in reversed(driver.all(effects.PlanRequested)) if planned.request_id == name
+    )
+    ranked = tuple(RankedCandidate(candidate_on(worker)) for worker in workers)
+    driver.feed(events.Planned(name, plan_request.plan_id, Plan(ranked)))
+
+
+def offered_ids(driver: Driver) -> list[str]:
+    return [effect.offer.request.request_id for effect in driver.all(effects.SendOffer)]
+
+
+def answer_offer(
+    driver: Driver, name: str, accepted: bool = True, reason: DeclineReason = DeclineReason.UNSPECIFIED
+) -> None:
+    sent = next(effect for effect in reversed(driver.all(effects.SendOffer)) if effect.offer.request.request_id == name)
+    driver.feed(events.ReplyReceived(sent.worker, OfferReply(sent.offer.assignment, 1, accepted, reason)))
+
+
+def test_requests_beyond_the_offer_limit_are_held_and_replanned() -> None:
+    driver = Driver(RouterKnobs(max_inflight_offers=2))
+    submit_all(driver, "r1", "r2", "r3", "r4")
+    for name in ("r1", "r2", "r3", "r4"):
+        deliver_plan(driver, name, "a", "b")
+    assert offered_ids(driver) == ["r1", "r2"] and driver.machine.waiting == 2
+    assert driver.machine.wait_reason("r3") is driver.machine.wait_reason("r4") is WaitReason.OFFER_SLOT
+    answer_offer(driver, "r1")
+    assert driver.last(effects.PlanRequested).request_id == "r3" and driver.machine.phase("r3") is Phase.PLANNING
+    deliver_plan(driver, "r3", "b", "a")  # "b" is better by now, so the slot on "a" passes to r4.
+    assert driver.last(effects.SendOffer).worker == "b" and driver.last(effects.PlanRequested).request_id == "r4"
+    deliver_plan(driver, "r4", "a")
+    assert offered_ids(driver) == ["r1", "r2", "r3", "r4"] and driver.machine.waiting == 0
+
+
+@pytest.mark.parametrize("cause", ["declined", "timed out", "dropped", "lost", "cancelled", "first delta"])
+def test_every_end_of_an_offer_frees_its_slot(cause: str) -> None:
+    driver = Driver(RouterKnobs(max_inflight_offers=1))
+    submit_all(driver, "r1", "r2")
+    deliver_plan(driver, "r1", "a")
+    deliver_plan(driver, "r2", "a")
+    offer = driver.offer
+    assert driver.machine.wait_reason("r2") is WaitReason.OFFER_SLOT
+    match cause:
+        case "declined":
+            answer_offer(driver, "r1", False, DeclineReason.QUEUE_LONGER)
+        case "timed out":
+            driver.feed(events.OfferTimedOut(offer.assignment))
+        case "dropped":
+            driver.feed(events.RouteDropped(offer.assignment, "a", 1, "gone"))
+        case "lost":
+            driver.lose()
+        case "cancelled":
+            driver.feed(events.RequestCancelled("r1"))
+        case _:
+            driver.delta(7)
+    assert driver.machine.phase("r2") is Phase.PLANNING
+
+
+@pytest.mark.parametrize("cause", ["cancelled", "deadline"])
+def test_request_that_ends_while_held_passes_its_turn_on(cause: str) -> None:
+    driver = Driver(RouterKnobs(max_inflight_offers=1))
+    submit_all(driver, "r1", "r2", "r3")
+    for name in ("r1", "r2", "r3"):
+        deliver_plan(driver, name, "a")
+    origin = driver.machine._requests["r2"].origin
+    driver.feed(events.RequestCancelled("r2") if cause == "cancelled" else events.DeadlineReached("r2", origin))
+    assert driver.machine.phase("r2") is Phase.DONE and driver.machine.waiting == 1
+    answer_offer(driver, "r1")
+    assert driver.machine.phase("r3") is Phase.PLANNING
+    # A request that ends while being planned must release its reserved slot.
+    driver.feed(events.RequestCancelled("r3"))
+    assert driver.machine.waiting == 0 and len(driver.machine._windows._reserved_count) == 0
+
+
+def test_offer_timeouts_are_limited_only_by_the_deadline() -> None:
+    driver = Driver()
+    submit_all(driver, "r")
+    for _ in range(20):
+        deliver_plan(driver, "r", "a", "b")
+        for _ in ("a", "b"):
+            driver.feed(events.OfferTimedOut(driver.offer.assignment))
+        assert driver.machine.phase("r") is Phase.WAITING
+        driver.feed(events.CapacityFreed(1))
+        assert driver.last(effects.PlanRequested).avoid == ("a", "b")
+    origin = driver.machine._requests["r"].origin
+    driver.feed(events.DeadlineReached("r", origin))
+    final = driver.terminal
+    assert isinstance(final, ErrorDelivery) and final.code is StatusCode.DEADLINE_EXCEEDED
+    assert len({cancel.cancel.assignment for cancel in driver.all(effects.SendCancel)}) == 40
+    # Every late acceptance is answered with a cancel.
+    for number in range(1, 41):
+        reply = OfferReply(AssignmentId("r", number), 1, True)
+        assert [type(effect) for effect in driver.feed(events.ReplyReceived("a", reply))] == [effects.SendCancel]
+
+
+def test_offer_timeout_backs_off_so_that_a_slow_worker_can_answer() -> None:
+    driver = Driver()
+    submit_all(driver, "r")
+    timeouts_ms = []
+    for _ in range(6):
+        deliver_plan(driver, "r", "a")
+        timeouts_ms.append(driver.last(effects.SetTimer).after_ms)
+        driver.feed(events.OfferTimedOut(driver.offer.assignment))
+        driver.feed(events.CapacityFreed(1))
+    assert [timeout / driver.machine.knobs.offer_timeout_ms for timeout in timeouts_ms] == [1, 2, 4, 8, 8, 8]
+
+
+def test_request_fails_when_too_many_wait_for_an_offer_slot() -> None:
+    driver = Driver(RouterKnobs(max_inflight_offers=1, max_queue_size=1))
+    for name in ("offered", "held", "rejected"):
+        submit_all(driver, name)
+        deliver_plan(driver, name, "a")
+    final = driver.terminal
+    assert isinstance(final, ErrorDelivery)
+    assert (final.request_id, final.code) == ("rejected", StatusCode.RESOURCE_EXHAUSTED)

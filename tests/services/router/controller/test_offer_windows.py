@@ -1,0 +1,99 @@
+"""The limit on unanswered offers per worker, and the order in which held requests proceed."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from segue.controller.protocol import Process
+from segue_router.controller.fair_queue import FairQueue, Waiter, WaitReason
+from segue_router.controller.offer_windows import OfferWindows
+
+A, B = ("a", 1), ("b", 1)
+
+
+def waiter(key: str, arrival: int, tenant: str = "t", process: Process = A) -> Waiter:
+    return Waiter(True, 0, arrival, key, "m", tenant, 1.0, reason=WaitReason.OFFER_SLOT, process=process)
+
+
+def wake_next(windows: OfferWindows, queue: FairQueue) -> str | None:
+    if (woken := windows.wake_next()) is None:
+        return None
+    queue.commit(woken)
+    return woken.key
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_limit_holds_and_every_held_request_eventually_proceeds(seed: int) -> None:
+    rng = random.Random(seed)
+    limit = rng.randint(1, 3)
+    windows = OfferWindows(limit, queue := FairQueue(1_000))
+    sent: dict[str, Process] = {}
+    woken: list[str] = []
+    done: set[str] = set()
+
+    def place(key: str) -> None:
+        """Offer the request to a random worker, or hold it if that worker's window is full."""
+        process = rng.choice((A, B))
+        if windows.can_offer(key, process):
+            windows.release_slot(key)
+            windows.sent(process)
+            sent[key] = process
+        else:
+            windows.release_slot(key)
+            assert queue.add(waiter(key, int(key), process=process))
+
+    for number in range(60):
+        place(str(number))
+        for _ in range(rng.randint(0, 2)):
+            action = rng.choice(("answer", "plan", "end"))
+            if action == "answer" and sent:
+                key = rng.choice(sorted(sent))
+                windows.answered(sent.pop(key))
+                done.add(key)
+            elif action == "plan" and woken:
+                place(woken.pop(0))
+            elif action == "end" and woken:
+                windows.release_slot(key := woken.pop())
+                done.add(key)
+        while (key := wake_next(windows, queue)) is not None:
+            woken.append(key)
+        for process in (A, B):
+            assert sum(target == process for target in sent.values()) == windows._unanswered[process] <= limit
+    while len(done) < 60:
+        while woken:
+            place(woken.pop(0))
+        if sent:
+            key, process = sent.popitem()
+            windows.answered(process)
+            done.add(key)
+        while (key := wake_next(windows, queue)) is not None:
+            woken.append(key)
+        assert sent or woken or len(done) == 60, "a held request can never be woken"
+    assert len(queue) == 0
+
+
+def test_busy_tenant_does_not_starve_another() -> None:
+    windows = OfferWindows(1, queue := FairQueue(100))
+    windows.sent(A)
+    for number in range(20):
+        queue.add(waiter(f"many{number}", number, "greedy"))
+    queue.add(waiter("one", 20, "modest"))
+    order = []
+    windows.answered(A)
+    while (key := wake_next(windows, queue)) is not None:
+        order.append(key)
+        windows.release_slot(key)
+    assert order.index("one") <= 1 and len(order) == 21
+
+
+def test_new_request_does_not_overtake_and_overflow_is_refused() -> None:
+    windows = OfferWindows(1, queue := FairQueue(2))
+    windows.sent(A)
+    assert queue.add(waiter("x", 1)) and queue.add(waiter("y", 2))
+    assert not queue.add(waiter("z", 3))
+    windows.answered(A)
+    assert wake_next(windows, queue) == "x" and windows.can_offer("x", A) and not windows.can_offer("w", A)
+    windows.release_slot("x")
+    assert not windows.can_offer("w", A) and wake_next(windows, queue) == "y"

@@ -1,0 +1,62 @@
+"""An answer that the engine cannot resume is retried until its first token, and fails if it is interrupted later."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from segue.controller.protocol import FinishReason, Result, ResultStatus, StatusCode, Usage
+from segue_router.controller import effects, events
+from tests.libs.controller.builders import request
+from tests.services.router.controller.driver import Driver, candidate_on
+
+REQUEST = replace(request("r", budget=3), unresumable=True)
+
+
+@pytest.mark.parametrize("status", [None, ResultStatus.FAILED, ResultStatus.CANCELLED])
+def test_only_an_attempt_without_tokens_is_retried(status: ResultStatus | None) -> None:
+    def interrupt() -> None:
+        offer = driver.offer
+        if status is None:
+            driver.lose()
+        else:
+            driver.feed(events.ResultReceived(offer.candidate.worker, Result(offer.assignment, offer.epoch, status)))
+
+    driver = Driver()
+    driver.submit(REQUEST)
+    driver.plan(candidate_on("w"))
+    driver.reply()
+    interrupt()
+    driver.plan(candidate_on("v"), candidate_on("u"))
+    driver.delta(7)
+    interrupt()
+    assert [sent.worker for sent in driver.all(effects.SendOffer)] == ["w", "v"]
+    assert driver.terminal.code is StatusCode.UNAVAILABLE and "cannot resume" in driver.terminal.message
+    assert status is not None or "worker v became unavailable" in driver.terminal.message
+
+
+def test_it_does_not_move_to_another_router() -> None:
+    driver = Driver()
+    driver.submit(replace(REQUEST, output_start=3), delivered=2)
+    assert driver.terminal.code is StatusCode.UNAVAILABLE and not driver.all(effects.PlanRequested)
+
+
+def test_it_completes_if_only_the_result_is_lost() -> None:
+    driver = Driver()
+    driver.submit(REQUEST)
+    driver.plan(candidate_on("w"))
+    driver.delta(7, 8, 9)
+    driver.lose()
+    assert driver.terminal.finish_reason is FinishReason.LENGTH
+
+
+def test_cache_hits_may_arrive_with_the_result() -> None:
+    driver = Driver()
+    driver.submit(REQUEST)
+    driver.plan(candidate_on("w"))
+    driver.delta(7, 8, 9)
+    offer, usage = driver.offer, Usage(5, cached_tokens=4, computed_tokens=1, generated_tokens=3)
+    result = Result(offer.assignment, offer.epoch, ResultStatus.COMPLETED, FinishReason.LENGTH, usage=usage)
+    driver.feed(events.ResultReceived("w", result))
+    assert driver.terminal.usage == usage

@@ -1,0 +1,136 @@
+"""Calibration: smoothing of reports, the prefill correction, equal workers, and fixed overhead."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from segue.controller.protocol import AssignmentId, Candidate, Load, PrefillCost, Tier, TierCost, Timings
+from segue_router.routing import calibration
+from segue_router.routing.calibration import CostModel, OverheadEstimator, snap_to_median
+from segue_router.routing.feedback import AttemptMeasured, LoadAssumed, LoadReleased
+from segue_router.routing.fleet import Fleet
+from tests.services.router.routing.support import MODEL, best_of, fleet_of, heartbeat, make_request, observe, plan_for
+
+HIT = Candidate("w", 1, "f", Tier.GPU, compute_tokens=40, prefill_ms_per_token=0.1)
+
+
+def complete(fleet: Fleet, candidate: Candidate, timings: Timings) -> None:
+    assignment = AssignmentId("measured", 1)
+    fleet.account(LoadAssumed(assignment, candidate), 0)
+    fleet.account(AttemptMeasured(assignment, candidate, timings), 0)
+    fleet.account(LoadReleased(assignment), 0)
+
+
+def train(estimator: OverheadEstimator, candidate: Candidate, timings: Timings, samples: int = 20) -> float:
+    """Feed identical samples with a predicted first step of 5 ms, and return the overhead of the candidate's tier."""
+    for _ in range(samples):
+        estimator.learn(candidate, timings, first_step_ms=5.0)
+    return estimator.overhead_ms("f", candidate.tier)
+
+
+def test_reports_are_averaged_until_their_buckets_change() -> None:
+    costs = CostModel()
+    assert costs.prefill_ms_per_token(1) == calibration.DEFAULT_PREFILL_MS_PER_TOKEN
+    for value in (1.0, 2.0):
+        prefill = (PrefillCost(512, value), PrefillCost(4_096, 3.0))
+        costs.update(heartbeat("w", prefill=prefill, tiers=(TierCost(Tier.RAM, value, 100 / value),)))
+    assert [costs.prefill_ms_per_token(length) for length in (1, 512, 513, 9_999)] == [1.5, 1.5, 3.0, 3.0]
+    assert costs.transfer_ms(Tier.RAM, 1_000) == pytest.approx(1.5 + 15)
+    costs.update(heartbeat("w", prefill=(PrefillCost(9, 5.0),)))
+    assert costs.prefill_ms_per_token(1) == 5.0
+
+
+@pytest.mark.parametrize(
+    ("true_rate", "queue_ms", "learned"), [(1.3, 0, 1.3), (50, 0, 1.6), (0.1, 0, 0.6), (1.3, 6_000, 1.0)]
+)
+def test_a_persistent_error_is_learned_within_bounds_and_not_in_overload(
+    true_rate: float, queue_ms: float, learned: float
+) -> None:
+    fleet = fleet_of(heartbeat("w", load=Load(queue_ms)))
+    for _ in range(100):
+        best = best_of(plan_for(fleet, make_request(500)))
+        complete(fleet, best, Timings(prefill_ms=500 * true_rate))
+    assert best.prefill_ms_per_token == pytest.approx(learned, rel=0.01)
+
+
+def test_a_worker_may_report_zero_costs() -> None:
+    fleet = fleet_of(heartbeat("w", prefill=(PrefillCost(8_192, 0.0),)))
+    complete(fleet, best_of(plan_for(fleet, make_request(500))), Timings(prefill_ms=600))
+    assert fleet.views()["w"].costs.prefill_correction == 1.0
+
+
+def test_only_rates_near_the_median_are_snapped() -> None:
+    assert snap_to_median([0.8, 0.95, 1.0, 1.05, 1.25]) == [0.8, 1.0, 1.0, 1.0, 1.25]
+    assert snap_to_median([1.0, 1.0, 2.0, 2.0]) == [1.0, 1.0, 2.0, 2.0]
+
+
+def test_equal_workers_share_new_prompts_despite_wrong_reports_and_a_slow_one_gets_none() -> None:
+    rng, fleet = random.Random(1), Fleet()
+    for worker in ["slow", *(f"w{index}" for index in range(39))]:
+        reported, actual = 0.15 * rng.uniform(0.7, 1.3), 0.15 * (1.5 if worker == "slow" else 1.0)
+        observe(fleet, heartbeat(worker, prefill=(PrefillCost(8_192, reported),)))
+        for _ in range(40):
+            tokens = rng.randint(500, 12_000)
+            candidate = Candidate(worker, 1, "f", Tier.NONE, compute_tokens=tokens, prefill_ms_per_token=reported)
+            complete(fleet, candidate, Timings(prefill_ms=tokens * actual * rng.uniform(0.85, 1.25)))
+    wins = Counter(best_of(plan_for(fleet, make_request(7_000, first_token=index))).worker for index in range(80))
+    assert "slow" not in wins
+    assert len(wins) > 28 and max(wins.values()) <= 8  # A uniform random choice reaches about 34 workers.
+
+
+def test_overhead_makes_predictions_converge_despite_outliers() -> None:
+    fleet = fleet_of(heartbeat("w"))
+    for index in range(60):
+        best = best_of(plan_for(fleet, make_request(10)))
+        complete(fleet, best, Timings(queue_ms=2, prefill_ms=10, first_token_ms=27 if index % 10 else 500))
+    assert best.ttft_ms == pytest.approx(2 + 10 + 27)
+
+
+def test_overhead_needs_three_samples_and_is_kept_per_model() -> None:
+    estimator = OverheadEstimator()
+    assert [train(estimator, HIT, Timings(0, 0, 4, 25), samples=1) for _ in range(3)] == [0, 0, 20]
+    assert estimator.overhead_ms("other", Tier.GPU) == 0
+
+
+def test_overhead_is_bounded_and_ignores_a_mispredicted_queue() -> None:
+    assert train(OverheadEstimator(), HIT, Timings(0, 0, 4, 9_000)) == calibration.MAX_OVERHEAD_MS
+    assert train(OverheadEstimator(), replace(HIT, queue_ms=50), Timings(900, 0, 4, 11)) == 6
+
+
+def test_a_negative_overhead_leaves_part_of_the_first_step() -> None:
+    fleet = fleet_of(heartbeat("w"))
+    train(fleet.overhead, replace(HIT, fingerprint=MODEL.fingerprint, compute_tokens=900), Timings(0, 0, 1, 5))
+    assert best_of(plan_for(fleet, make_request(10))).first_token_ms == 2.0
+
+
+def test_a_restore_never_has_less_overhead_than_a_gpu_hit() -> None:
+    estimator, restore = OverheadEstimator(), replace(HIT, tier=Tier.RAM, load_ms=2.0)
+    # No restore time was measured, so these samples count as GPU hits.
+    assert train(estimator, restore, Timings(0, 0, 4, 9)) == estimator.overhead_ms("f", Tier.GPU) == 4
+    assert train(estimator, restore, Timings(0, 12, 4, 9)) == 14
+    assert train(estimator, restore, Timings(0, 0.1, 4, 5)) == 4
+
+
+def test_the_overhead_of_an_unused_tier_expires() -> None:
+    estimator, restore = OverheadEstimator(), replace(HIT, tier=Tier.SSD, load_ms=2.0)
+    assert train(estimator, restore, Timings(0, 82, 4, 5)) == 80
+    train(estimator, replace(HIT, fingerprint="other"), Timings(0, 0, 4, 9), samples=300)
+    train(estimator, HIT, Timings(0, 0, 4, 9), samples=200)
+    assert estimator.overhead_ms("f", Tier.SSD) == 80
+    train(estimator, HIT, Timings(0, 0, 4, 9), samples=100)
+    assert estimator.overhead_ms("f", Tier.SSD) == estimator.overhead_ms("f", Tier.GPU) == 4
+
+
+def test_the_overhead_of_a_retired_model_is_forgotten_after_many_rollouts() -> None:
+    estimator, timings = OverheadEstimator(), Timings(0, 0, 4, 9)
+    train(estimator, HIT, timings)
+    train(estimator, replace(HIT, fingerprint="retired"), timings)
+    assert estimator.overhead_ms("retired", Tier.GPU) == 4
+    for rollout in range(1_000):
+        train(estimator, replace(HIT, fingerprint=str(rollout)), timings, samples=1)
+        assert train(estimator, HIT, timings, samples=1) == 4
+    assert estimator.overhead_ms("retired", Tier.GPU) == 0

@@ -1,0 +1,252 @@
+"""Tunnel election, heartbeat ordering and worker loss in the discovery registry."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+
+from segue.controller.protocol import Heartbeat
+from segue_router.routing.discovery import (
+    AskSnapshot,
+    Elect,
+    HeartbeatAccepted,
+    Loss,
+    Rejection,
+    RoutesEnded,
+    WorkerRegistry,
+    WorkerRemoved,
+    WorkerUnavailable,
+)
+
+
+def heartbeat(sequence: int, epoch: int = 1, worker: str = "w", **fields: object) -> Heartbeat:
+    return Heartbeat(worker, epoch, sequence, **fields)  # type: ignore[arg-type]
+
+
+def type_names(effects: list[object]) -> list[str]:
+    return [type(effect).__name__ for effect in effects]
+
+
+def test_the_first_election_is_the_only_request_for_a_snapshot() -> None:
+    registry = WorkerRegistry()
+    assert registry.tunnel_opened(1, "w", 0) == [Elect(1, 1, sequence=0)]
+    first = heartbeat(1, snapshot=True, held_reset=True)
+    assert registry.heartbeat_received(1, first, 2) == [HeartbeatAccepted(first, True, True)]
+    assert registry.heartbeat_received(1, heartbeat(2), 3) == [HeartbeatAccepted(heartbeat(2), False, True)]
+
+
+def test_heartbeats_that_are_lost_in_an_election_and_repeated_leave_no_gap() -> None:
+    registry = WorkerRegistry()
+    for tunnel in (1, 2, 3):
+        registry.tunnel_opened(tunnel, "w", 0, epoch=1)
+    registry.heartbeat_received(1, heartbeat(1, snapshot=True, held_reset=True), 1)
+    assert registry.tunnel_closed(1, 2, orderly=True) == [RoutesEnded(1), Elect(2, 2, sequence=1)]
+    assert registry.tunnel_closed(2, 2, orderly=True) == [RoutesEnded(2), Elect(3, 3, sequence=1)]
+    repeated = heartbeat(4, repeats=2)
+    assert registry.heartbeat_received(3, repeated, 3) == [HeartbeatAccepted(repeated, False, True)]
+    assert registry.heartbeat_received(3, heartbeat(7, repeats=1), 4)[0] == AskSnapshot(3)
+
+
+def test_the_loss_of_a_draining_worker_says_so() -> None:
+    registry = WorkerRegistry()
+    registry.tunnel_opened(1, "w", 0)
+    registry.heartbeat_received(1, heartbeat(1, draining=True), 1)
+    assert registry.tunnel_closed(1, 2)[-1] == WorkerUnavailable("w", 1, Loss.PROCESS, draining=True)
+
+
+def test_sequence_gap_discards_prefixes_until_a_snapshot() -> None:
+    registry = WorkerRegistry()
+    registry.tunnel_opened(1, "w", 0)
+    registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
+    effects = registry.heartbeat_received(1, heartbeat(3), 2)
+    assert effects == [AskSnapshot(1), HeartbeatAccepted(heartbeat(3), True, False)]
+    assert registry.heartbeat_received(1, heartbeat(4), 3) == [HeartbeatAccepted(heartbeat(4), False, False)]
+    assert registry.heartbeat_received(1, heartbeat(5, snapshot=True), 4) == [
+        HeartbeatAccepted(heartbeat(5, snapshot=True), True, True)
+    ]
+
+
+def test_stale_and_invalid_heartbeats_are_counted_and_ignored() -> None:
+    registry = WorkerRegistry()
+    registry.tunnel_opened(1, "w", 0)
+    registry.heartbeat_received(1, heartbeat(5, epoch=3, snapshot=True), 1)
+    for tunnel, value, reason in (
+        (9, heartbeat(6, 3), Rejection.UNKNOWN_TUNNEL),
+        (1, heartbeat(6, 3, "other"), Rejection.OTHER_WORKER),
+        (1, heartbeat(6, 2), Rejection.OLD_EPOCH),
+        (1, heartbeat(5, 3), Rejection.OLD_SEQUENCE),
+        (1, heartbeat(4, 3), Rejection.OLD_SEQUENCE),
+    ):
+        before = registry.rejected[reason]
+        assert registry.heartbeat_received(tunnel, value, 2) == []
+        assert registry.rejected[reason] == before + 1
+    record = registry.record("w")
+    assert record is not None and record.sequence == 5 and record.last_heartbeat_ms == 1
+
+
+def test_losing_one_of_two_tunnels_ends_its_routes_and_elects_the_other() -> None:
+    registry = WorkerRegistry()
+    registry.tunnel_opened(1, "w", 0, epoch=1)
+    assert registry.tunnel_opened(2, "w", 0, epoch=1) == []
+    registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
+    assert registry.tunnel_closed(1, 2) == [RoutesEnded(1), Elect(2, 2, sequence=1)]
+    assert registry.tunnel_to("w", 1) == 2
+    assert registry.tunnel_closed(2, 3) == [WorkerRemoved("w", 1), WorkerUnavailable("w", 1, Loss.PROCESS)]
+    assert registry.record("w") is None and registry.tunnel_to("w", 1) is None
+
+
+def test_graceful_close_retires_the_worker() -> None:
+    registry = WorkerRegistry()
+    registry.tunnel_opened(1, "w", 0, epoch=1)
+    assert registry.tunnel_closed(1, 1, orderly=True)[-1] == WorkerUnavailable("w", 1, Loss.RETIRED)
+
+
+def test_old_tunnel_cannot_affect_a_new_process() -> None:
+    registry = WorkerRegistry()
+    registry.tunnel_opened(1, "w", 0, epoch=1)
+    registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1)
+    effects = registry.tunnel_opened(2, "w", 2, epoch=2)
+    assert effects[:2] == [WorkerRemoved("w", 1), WorkerUnavailable("w", 1, Loss.PROCESS)]
+    registry.heartbeat_received(2, heartbeat(1, epoch=2, snapshot=True), 3)
+    assert registry.heartbeat_received(1, heartbeat(2, epoch=1), 4) == []
+    assert registry.tunnel_closed(1, 5) == [RoutesEnded(1)]
+    record = registry.record("w")
+    assert record is not None and record.epoch == 2 and record.tunnels == [2]
+
+
+def test_first_heartbeat_corrects_an_outdated_epoch() -> None:
+    registry = WorkerRegistry()
+    registry.tunnel_opened(1, "w", 0, epoch=1)
+    effects = registry.heartbeat_received(1, heartbeat(1, epoch=2, snapshot=True), 1)
+    assert WorkerUnavailable("w", 1, Loss.PROCESS) in effects
+    record = registry.record("w")
+    assert record is not None and record.epoch == 2 and record.tunnels == [1] and record.elected == 1
+    assert registry.tunnel_closed(1, 2)[-1] == WorkerUnavailable("w", 2, Loss.PROCESS)
+
+
+def test_tunnel_opened_under_an_old_epoch_can_be_rebound() -> None:
+    registry = WorkerRegistry()
+    registry.tunnel_opened(1, "w", 0, 1)
+    registry.tunnel_opened(2, "w", 0, 1)
+    registry.heartbeat_received(1, heartbeat(1, 2, snapshot=True), 1)  # The endpoint map was out of date.
+    assert registry.rebind_tunnel(2, 2) == [] and registry.rebind_tunnel(2, 2) == []
+    record = registry.record("w")
+    assert record is not None and (record.epoch, record.tunnels, record.elected) == (2, [1, 2], 1)
+    # The process now has two tunnels, so it survives the loss of the first.
+    assert registry.tunnel_closed(1, 2) == [RoutesEnded(1), Elect(2, 2, sequence=1)]
+    for tunnel, epoch in ((9, 2), (2, 1), (2, 3)):
+        assert registry.rebind_tunnel(tunnel, epoch) == []
+    assert registry.record("w") is record and record.tunnels == [2]
+
+
+def test_heartbeat_timeout_is_reported_once_and_the_worker_can_recover() -> None:
+    registry = WorkerRegistry()
+    registry.tunnel_opened(1, "w", 0, epoch=1)
+    registry.heartbeat_received(1, heartbeat(1, snapshot=True), 1_000)
+    assert registry.tick(5_999) == []
+    assert registry.tick(6_000) == [WorkerRemoved("w", 1), WorkerUnavailable("w", 1, Loss.SILENCE)]
+    assert registry.tick(7_000) == []
+    assert type_names(registry.heartbeat_received(1, heartbeat(2), 8_000)) == ["AskSnapshot", "HeartbeatAccepted"]
+
+
+def test_an_election_replaces_a_request_that_may_have_been_lost() -> None:
+    registry = WorkerRegistry()
+    for tunnel in (1, 2, 3):
+        registry.tunnel_opened(tunnel, "w", 0, epoch=1)
+    registry.heartbeat_received(1, heartbeat(1, snapshot=True, held_reset=True), 1)
+    assert registry.heartbeat_received(1, heartbeat(3, snapshot=True), 2)[0] == AskSnapshot(1)  # For RAM and SSD.
+    assert type_names(registry.heartbeat_received(1, heartbeat(4), 3)) == ["HeartbeatAccepted"]
+    assert registry.tunnel_closed(1, 4)[-1] == Elect(2, 2, sequence=0)
+    assert len(registry.heartbeat_received(2, heartbeat(6, snapshot=True, held_reset=True), 5)) == 1
+    assert registry.tunnel_closed(2, 6)[-1] == Elect(3, 3, sequence=6)
+
+    registry.tick(10_000)
+    assert registry.heartbeat_received(3, heartbeat(7, snapshot=True), 10_001)[0] == AskSnapshot(3)
+
+
+def test_worker_that_never_sends_a_heartbeat_expires() -> None:
+    registry = WorkerRegistry()
+    registry.tunnel_opened(1, "w", 0, epoch=1)
+    assert registry.tick(5_000)[-1] == WorkerUnavailable("w", 1, Loss.SILENCE)
+
+
+class RegistryMachine(RuleBasedStateMachine):
+    """Under random events, epochs never decrease and every process that disappears is reported as unavailable."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.registry = WorkerRegistry()
+        self.now = 0.0
+        self.tunnels = 0
+        self.open: dict[int, str] = {}
+        self.newest: dict[str, int] = {}
+        self.known: Counter[tuple[str, int]] = Counter()
+        self.sequences: dict[tuple[str, int], int] = {}
+
+    def check_effects(self, effects: list[object]) -> None:
+        for effect in effects:
+            match effect:
+                case HeartbeatAccepted(value, _, _):
+                    key = (value.worker, value.epoch)
+                    assert value.epoch >= self.newest.get(value.worker, 0)
+                    assert value.sequence > self.sequences.get(key, 0)
+                    self.newest[value.worker] = value.epoch
+                    self.sequences[key] = value.sequence
+                    self.known[key] = 1
+                case WorkerUnavailable(worker, epoch, _):
+                    self.known[worker, epoch] = 0
+                    self.sequences.pop((worker, epoch), None)
+
+    @rule(worker=st.sampled_from("ab"), epoch=st.integers(0, 3))
+    def open_tunnel(self, worker: str, epoch: int) -> None:
+        self.tunnels += 1
+        self.open[self.tunnels] = worker
+        self.check_effects(self.registry.tunnel_opened(self.tunnels, worker, self.now, epoch))  # type: ignore[arg-type]
+
+    @rule(choice=st.integers(0, 99), orderly=st.booleans())
+    def close_tunnel(self, choice: int, orderly: bool) -> None:
+        if self.open:
+            tunnel = sorted(self.open)[choice % len(self.open)]
+            del self.open[tunnel]
+            self.check_effects(self.registry.tunnel_closed(tunnel, self.now, orderly))  # type: ignore[arg-type]
+
+    @rule(choice=st.integers(0, 99), epoch=st.integers(1, 3), sequence=st.integers(1, 9), snapshot=st.booleans())
+    def send_heartbeat(self, choice: int, epoch: int, sequence: int, snapshot: bool) -> None:
+        if self.open:
+            tunnel = sorted(self.open)[choice % len(self.open)]
+            value = heartbeat(sequence, epoch, self.open[tunnel], snapshot=snapshot)
+            self.check_effects(self.registry.heartbeat_received(tunnel, value, self.now))  # type: ignore[arg-type]
+
+    @rule(ms=st.integers(1, 6_000))
+    def wait(self, ms: int) -> None:
+        self.now += ms
+        self.check_effects(self.registry.tick(self.now))  # type: ignore[arg-type]
+
+    @invariant()
+    def records_are_consistent(self) -> None:
+        for record in self.registry.records():
+            assert record.tunnels, "a worker without a tunnel"
+            assert record.elected in record.tunnels
+            assert all(self.open.get(tunnel) == record.worker for tunnel in record.tunnels)
+        live = {(record.worker, record.epoch) for record in self.registry.records() if not record.silent}
+        for key, count in self.known.items():
+            assert not count or key in live, f"{key} disappeared without WorkerUnavailable"
+
+
+TestRegistryMachine = RegistryMachine.TestCase
+TestRegistryMachine.settings = settings(max_examples=80, stateful_step_count=30, deadline=None)
+
+
+def test_any_frame_from_the_current_process_postpones_its_expiry() -> None:
+    registry = WorkerRegistry()
+    registry.tunnel_opened(1, "w", 0, epoch=2)
+    registry.tunnel_opened(2, "w", 0, epoch=2)
+    registry.tunnel_opened(3, "w", 0, epoch=1)
+    registry.frame_received(2, 4_000)
+    for old_or_unknown_tunnel in (3, 4):
+        registry.frame_received(old_or_unknown_tunnel, 8_000)
+    assert registry.tick(8_999) == []
+    assert registry.tick(9_000) == [WorkerRemoved("w", 2), WorkerUnavailable("w", 2, Loss.SILENCE)]

@@ -1,0 +1,55 @@
+"""Hard constraints, and the obstacle that is reported when no worker meets them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from segue.controller.protocol import Load, Pages, pages_needed
+from segue_router.routing import filters
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.plan import ObstacleKind
+from segue_router.routing.planner import plan_request
+from tests.services.router.routing.support import fleet_of, heartbeat, make_request, plan_for, pruned_counts
+
+
+@pytest.mark.parametrize(
+    ("changes", "kind", "pruned"),
+    [
+        ({"models": ("other",)}, ObstacleKind.NO_WORKER, {}),
+        ({"draining": True}, ObstacleKind.NO_WORKER, {"draining": 1}),
+        ({"max_context": 64}, ObstacleKind.TOO_LONG, {"context": 1}),
+        ({"load": Load(pages=Pages(3, 3))}, ObstacleKind.TOO_LONG, {"too-large": 1}),
+        ({"load": Load(pages=Pages(100, 2))}, ObstacleKind.NO_CAPACITY, {"capacity": 1}),
+    ],
+)
+def test_a_rejection_determines_the_obstacle(
+    changes: dict[str, Any], kind: ObstacleKind, pruned: dict[str, int]
+) -> None:
+    plan = plan_for(fleet_of(heartbeat("w", **changes)), make_request(100))
+    assert plan.obstacle is not None and plan.obstacle.kind is kind
+    assert pruned_counts(plan) == pruned
+
+
+def test_impossible_requests_fail_even_without_workers() -> None:
+    unknown, too_long = plan_request(make_request(9), [], Fleet(), 0.0), plan_for(Fleet(), make_request(9_000))
+    assert unknown.obstacle is not None and unknown.obstacle.kind is ObstacleKind.UNKNOWN_MODEL
+    assert too_long.obstacle is not None and too_long.obstacle.kind is ObstacleKind.TOO_LONG
+
+
+def test_a_new_filter_only_needs_to_be_listed(monkeypatch: pytest.MonkeyPatch) -> None:
+    canary = filters.Filter("canary", lambda view, _match: view.worker != "canary")
+    monkeypatch.setattr(filters, "FILTERS", (*filters.FILTERS, canary))
+    plan = plan_for(fleet_of(heartbeat("w"), heartbeat("canary")), make_request(100))
+    assert [option.candidate.worker for option in plan.ranked] == ["w"]
+    assert pruned_counts(plan) == {"canary": 1}
+
+
+@given(st.integers(1, 500), st.integers(0, 500), st.integers(1, 64), st.integers(0, 500))
+def test_every_page_that_is_written_is_demanded(tokens: int, new_tokens: int, page: int, resident: int) -> None:
+    resident = min(resident, tokens - 1)
+    written = {position // page for position in range(resident, tokens + new_tokens)}
+    assert pages_needed(tokens, new_tokens, page, resident) == len(written)

@@ -1,0 +1,223 @@
+"""Scoring: the TTFT formula, agreement with a brute-force search, and the shortlist."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import Counter
+from collections.abc import Iterator
+from itertools import pairwise
+
+import pytest
+
+from segue.continuation import layout as layouts
+from segue.controller.catalog_facts import Chunk, ChunkEntry
+from segue.controller.protocol import DecodeCost, Heartbeat, Load, PrefillCost, Tier, TierCost, short_hash
+from segue.controller.wire.convert import to_proto
+from segue_router.routing import calibration
+from segue_router.routing.fleet import Fleet
+from segue_router.routing.knobs import ROUTING_KNOBS, RoutingKnobs
+from segue_router.routing.score import predict_ttft_ms
+from tests.services.router.routing.support import (
+    MODEL,
+    Case,
+    best_of,
+    cached_chunks,
+    fleet_of,
+    heartbeat,
+    make_request,
+    observe,
+    plan_for,
+    pruned_counts,
+    random_case,
+)
+
+SCORE_ALL = RoutingKnobs(shortlist_size=10_000, max_ranked=10_000)
+LAYOUT = layouts.Layout(
+    tuple(
+        layouts.LayerGroup(group.window or None, group.kv_heads, group.head_dim, group.dtype, group.layers)
+        for group in MODEL.groups
+    )
+)
+
+
+class BruteForce:
+    """Finds one worker's lowest TTFT from the raw heartbeats, using the restore rules of `segue.continuation`."""
+
+    def __init__(self, case: Case, worker: Heartbeat) -> None:
+        self.case, self.worker = case, worker
+        self.length = len(case.request.tokens)
+        self.costs = {cost.tier: cost for cost in worker.tiers}
+        variant = case.variant
+        unlisted = [
+            ChunkEntry(Chunk(chunk.hash, chunk.parent, chunk.start, chunk.end))
+            for chunk in variant.chain.chunks[len(variant.entries) :]
+        ]
+        if (tail := variant.chain.tail) is not None:
+            unlisted.append(variant.tail or ChunkEntry(Chunk(tail.hash, tail.parent, tail.start, tail.end)))
+        self.entries = [*variant.entries, *unlisted]
+
+    def best_ms(self) -> float:
+        gpu_tokens = max((entry.end for entry in self.worker.resident if entry.tier is Tier.GPU), default=0)
+        options = [self.ttft_ms(tokens) for tokens in (0, gpu_tokens) if self.fits(tokens)]
+        options += list(self.restores_ms(gpu_tokens)) or self.restores_ms(0)
+        return min(options, default=math.inf)
+
+    def fits(self, resident: int) -> bool:
+        pages, shared = self.worker.load.pages, resident // 16
+        total = math.ceil((self.length + self.case.request.max_new_tokens) / 16)
+        return total <= pages.total and total - shared <= pages.free + max(0, pages.evictable - shared)
+
+    def ttft_ms(self, cached: int, load_ms: float = 0.0, restore_ms: float = 0.0) -> float:
+        load = self.worker.load
+        step_ms, first_ms = [(0, 10), (10, 30), (30, 30), (30, 30)][load.active]
+        rate = self.worker.prefill[self.length > 512].ms_per_token + step_ms * ((self.length - 1) // 512) / self.length
+        return max(load.queue_ms, step_ms / 2, load_ms) + restore_ms + (self.length - cached) * rate + first_ms
+
+    def transfer_ms(self, tier: Tier, size: int) -> float:
+        cost = self.costs.get(tier, TierCost(tier, 1.0, 1e6))
+        return cost.latency_ms + size / cost.bytes_per_ms
+
+    def source(self, entry: ChunkEntry, group: str) -> Tier | None:
+        tiers = {Tier.OBJECT for receipt in entry.chunk.receipts if receipt.group == group}
+        for holder in self.case.heartbeats:
+            for held in holder.held:
+                if held.group == group and short_hash(entry.chunk.hash) in held.added:
+                    tiers.add(held.tier if holder is self.worker else Tier.PEER)
+        if Tier.PEER not in self.costs:
+            tiers.discard(Tier.PEER)
+        return min(tiers, key=lambda tier: (self.transfer_ms(tier, 256 * 2_048), tier), default=None)
+
+    def restores_ms(self, resident: int) -> Iterator[float]:
+        if not self.fits(resident):
+            return
+        chunks = [entry.chunk for entry in self.entries]
+        sources = [
+            {group.name: tier for group in MODEL.groups if (tier := self.source(entry, group.name))}
+            for entry in self.entries
+        ]
+        for last in chunks:
+            objects = [
+                (chunk, group, source.get(group.name))
+                for chunk, source in zip(chunks, sources, strict=True)
+                for group in LAYOUT.groups
+                if max(resident, group.first_needed(last.end)) < chunk.end <= last.end
+            ]
+            if not objects or any(tier is None for _, _, tier in objects):
+                continue
+            sizes: Counter[Tier] = Counter()
+            for chunk, group, tier in objects:
+                sizes[tier] += group.bytes_per_token * (chunk.end - chunk.start)
+            farthest = self.costs.get(max(sizes))
+            if farthest is None or last.end - resident >= farthest.break_even_tokens:
+                load_ms = sum(self.transfer_ms(tier, size) for tier, size in sizes.items())
+                yield self.ttft_ms(last.end, load_ms, self.transfer_ms(Tier.GPU, sizes.total()))
+
+
+def test_loading_overlaps_with_queueing() -> None:
+    assert predict_ttft_ms(30, 50, 5, 10, 2, 7) == 50 + 5 + 20 + 7
+    assert predict_ttft_ms(80, 50, 5, 10, 2, 7) == 80 + 5 + 20 + 7
+
+
+@pytest.mark.slow
+def test_each_workers_best_candidate_matches_a_brute_force_search(monkeypatch: pytest.MonkeyPatch, soak: bool) -> None:
+    monkeypatch.setattr(calibration, "SNAP_TOLERANCE", 0.0)
+    for seed in range(20_000 if soak else 400):
+        case = random_case(seed, max_tokens=1_600 if seed % 4 else 6_000)
+        plan = case.plan(SCORE_ALL)
+        expected = {
+            worker.worker: math.inf if worker.draining else BruteForce(case, worker).best_ms()
+            for worker in case.heartbeats
+        }
+        actual = dict.fromkeys(expected, math.inf)
+        for option in plan.ranked:
+            candidate, chunks = option.candidate, [entry.chunk for entry in option.chain]
+            actual[candidate.worker] = min(actual[candidate.worker], candidate.ttft_ms)
+            if candidate.cached_bytes:
+                assert (chunks[-1].end, chunks[-1].hash) == (candidate.cached_tokens, candidate.prefix_hash)
+                assert all(left.end == right.start for left, right in pairwise(chunks))
+        assert actual == pytest.approx(expected), seed
+        assert (plan.obstacle is None) == bool(plan.ranked)
+
+
+def test_a_running_prefill_counts_from_its_arrival_time() -> None:
+    request = make_request(600)
+    worker = heartbeat("w", resident=cached_chunks(request, Tier.INFLIGHT, arrival_ms=90.0))
+    best = best_of(plan_for(fleet_of(worker, now_ms=1_000.0), request, 1_030.0))
+    assert (best.tier, best.load_ms, best.ttft_ms) == (Tier.INFLIGHT, 60, 60 + 88 + 20)
+
+
+@pytest.mark.parametrize(("batch_tokens", "extra_steps"), [(512, 15), (2_048, 3), (0, 0)])
+def test_a_decoding_batch_delays_and_slows_a_prefill(batch_tokens: int, extra_steps: int) -> None:
+    decode = (DecodeCost(1, 10.0), DecodeCost(8, 24.0))
+    worker = heartbeat("w", max_num_batched_tokens=batch_tokens, load=Load(active=1), decode=decode)
+    best = best_of(plan_for(fleet_of(worker), make_request(8_000)))
+    assert (best.queue_ms, best.first_token_ms) == (5.0, 24.0)
+    assert best.prefill_ms_per_token * 8_000 == pytest.approx(8_000 + extra_steps * 10)
+
+
+@pytest.mark.parametrize(
+    ("queue_ms", "running", "worker"),
+    [
+        (1_500.0, 0, "other"),
+        (1_500.0, 1, "holder"),
+        (2_500.0, 1, "other"),
+        (5_000.0, 7, "holder"),
+        (5_500.0, 7, "other"),
+    ],
+)
+def test_recomputing_a_prefix_must_pay_for_up_to_four_delayed_requests(
+    queue_ms: float, running: int, worker: str
+) -> None:
+    request = make_request(1_100)  # The holder saves 1,024 ms of prefill.
+    holder = heartbeat("holder", resident=cached_chunks(request, Tier.GPU), load=Load(queue_ms))
+    fleet = fleet_of(holder, heartbeat("other", load=Load(active=running)))
+    assert best_of(plan_for(fleet, request)).worker == worker
+
+
+@pytest.mark.parametrize("rate", [1e9, math.inf, math.nan])
+def test_one_workers_absurd_prefill_rate_leaves_plans_that_can_be_recorded(rate: float) -> None:
+    request = make_request(1_100)
+    broken = heartbeat("broken", prefill=(PrefillCost(8_192, rate),), load=Load(active=1))
+    plan = plan_for(fleet_of(heartbeat("holder", resident=cached_chunks(request, Tier.GPU)), broken), request)
+    assert {to_proto(option.candidate).worker for option in plan.ranked} == {"holder", "broken"}
+
+
+def test_a_prefill_that_no_usable_worker_avoids_has_no_penalty() -> None:
+    request = make_request(1_100)
+    fleet = fleet_of(heartbeat("w0", load=Load(active=7)), heartbeat("w1", load=Load(100.0)))
+    assert not any(option.candidate.penalty_ms for option in plan_for(fleet, request).ranked)
+    observe(fleet, heartbeat("failed", resident=cached_chunks(request, Tier.GPU)))
+    assert not any(option.candidate.penalty_ms for option in plan_for(fleet, request, avoid=["failed"]).ranked)
+
+
+@pytest.mark.slow
+def test_the_shortlist_loses_little_against_scoring_every_worker() -> None:
+    ratios = []
+    for seed in range(100):
+        case = random_case(seed, workers=60, max_tokens=2_600)
+        best_ms = [
+            min(option.candidate.ttft_ms for option in case.plan(knobs).ranked) for knobs in (ROUTING_KNOBS, SCORE_ALL)
+        ]
+        ratios.append(best_ms[0] / best_ms[1])
+    assert ratios.count(1.0) >= 95 and statistics.fmean(ratios) < 1.01
+
+
+@pytest.mark.parametrize("tier", [Tier.GPU, Tier.INFLIGHT, Tier.RAM])
+def test_the_shortlist_includes_the_only_worker_with_the_prefix(tier: Tier) -> None:
+    request = make_request(600)
+    fleet = fleet_of(*(heartbeat(f"w{index}") for index in range(399)))
+    plan = plan_for(observe(fleet, heartbeat("holder", resident=cached_chunks(request, tier))), request)
+    assert best_of(plan).worker == "holder"
+    assert pruned_counts(plan)["shortlist"] == 400 - ROUTING_KNOBS.shortlist_size
+    assert best_of(plan_for(fleet, request, avoid=["holder"])).worker != "holder"
+
+
+@pytest.mark.slow
+def test_the_shortlist_breaks_ties_as_the_full_ranking_does() -> None:
+    workers = [heartbeat(f"w{index}") for index in range(200)]
+    short, full = fleet_of(*workers), observe(Fleet(SCORE_ALL), *workers)
+    requests = [make_request(200, f"r{index}") for index in range(60)]
+    chosen = [best_of(plan_for(short, request)).worker for request in requests]
+    assert chosen == [best_of(plan_for(full, request)).worker for request in requests]
+    assert len(set(chosen)) > 40
