@@ -161,4 +161,4 @@ def no_shutdown_watchdog() -> Iterator[None]:
 @pytest.fixture
 def spread_routes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make tunnel pools treat every tunnel as full, so that a few routes spread over all of them."""
-    monkeypatch.setattr("segue.pool.selection.FULL_LOAD", 0)
+    monkeypatch.setattr("segue_router.tunnel_pool.core.selection.FULL_LOAD", 0)

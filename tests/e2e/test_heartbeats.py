@@ -50,7 +50,7 @@ class HeartbeatRecorder:
 
 
 async def test_heartbeats_arrive_once_and_in_order_across_tunnel_losses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("segue.pool.refill.FLAP_S", 0)
+    monkeypatch.setattr("segue_router.tunnel_pool.core.refill.FLAP_S", 0)
     async with worker_running(heartbeat_s=0.02) as worker:
         host, _, port = worker.target.rpartition(":")
         async with FaultProxy(host, int(port)) as proxy, router_running() as harness:

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import asyncio
 
-from segue.pool.pool import TunnelPool
-from segue.pool.readiness import Readiness, ReadinessState
 from segue.service.lifecycle import Service
 from segue.supervision import wait_until_set
 from segue_router.catalog.endpoint_map import EndpointMap
+from segue_router.tunnel_pool.core.readiness import Readiness, ReadinessState
+from segue_router.tunnel_pool.pool import TunnelPool
 from segue_router.workers.monitor import WorkerMonitor
 
 _KNOWN_FRACTION = 0.9

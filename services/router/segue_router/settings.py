@@ -8,9 +8,9 @@ from typing import Annotated, ClassVar
 from pydantic import Field, field_validator
 
 from segue.controller.knobs import DiscoveryKnobs, RouterKnobs
-from segue.pool.policy import PoolPolicy
 from segue.service.settings import Address, Group, ServiceSettings
 from segue_router.routing.knobs import ROUTING_KNOBS, FactKnobs, RoutingKnobs
+from segue_router.tunnel_pool.core.policy import PoolPolicy
 
 QUEUEING = Group("Admission and queueing")
 ROUTING = Group("Routing")

@@ -74,7 +74,7 @@ def install(service: str) -> None:
         for name, value in constants.items():
             _replace(import_module(module), name, value)
     if service == "router":
-        from segue.pool.core import PoolCore, Trigger
+        from segue_router.tunnel_pool.core.machine import PoolCore, Trigger
 
         _log_calls(PoolCore, "_request_generation", TUNNELS_DUE, lambda args, _: args[1] is Trigger.PERIODIC)
     if service == "worker":

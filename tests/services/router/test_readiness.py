@@ -30,7 +30,7 @@ async def starting(workers: int, max_start_s: float = 600) -> AsyncIterator[Harn
         stack.enter_context(patch.object(Harness, "wait_for_heartbeats", AsyncMock()))
         stack.enter_context(patch("segue_router.server._POOL_START_TIMEOUT_S", 0))
         stack.enter_context(patch("segue_router.readiness._MAX_START_S", max_start_s))
-        stack.enter_context(patch("segue.pool.pool.CONNECT_TIMEOUT_S", 600))
+        stack.enter_context(patch("segue_router.tunnel_pool.pool.CONNECT_TIMEOUT_S", 600))
         harness = await stack.enter_async_context(running(*[None] * workers))
         await eventually(lambda: all(worker._elected for worker in harness.workers), "elections")
         yield harness

@@ -10,7 +10,6 @@ from dataclasses import replace
 from enum import IntEnum
 
 from segue.controller.protocol import RankedCandidate, Tier
-from segue.pool.policy import PoolPolicy
 from segue_router.controller.effects import PlanRequested
 from segue_router.routing.coverage import Coverage
 from segue_router.routing.fact_cache import FactCache
@@ -19,6 +18,7 @@ from segue_router.routing.knobs import FactKnobs
 from segue_router.routing.match import Variant
 from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
 from segue_router.routing.steps import HasMore, LookUp, plan_steps
+from segue_router.tunnel_pool.core.policy import PoolPolicy
 from tests.simulator.core import workload
 from tests.simulator.nodes.process import SimulatedProcess
 

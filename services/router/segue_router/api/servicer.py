@@ -31,7 +31,7 @@ from segue_router.controller.events import RequestCancelled, RouterEvent
 from segue_router.controller.machine import RouterMachine
 from segue_router.controller.state import Phase
 from segue_router.planner import Planner
-from segue_router.pool.admin import PoolAdmin
+from segue_router.tunnel_pool.admin import PoolAdmin
 
 _MAX_DEADLINE_MS = 86_400_000
 _STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}

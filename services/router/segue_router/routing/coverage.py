@@ -21,9 +21,9 @@ from cachetools import LRUCache
 
 from segue.controller.catalog_facts import Endpoint
 from segue.controller.protocol import Candidate, GenerationRequest, RankedCandidate, Tier
-from segue.pool.policy import NoCoverage, PoolPolicy
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
+from segue_router.tunnel_pool.core.policy import NoCoverage, PoolPolicy
 
 REPLACED_WAIT_S = 5.0
 """How long a request waits for weights that seem replaced. This bridges a short gap in the endpoint map."""

@@ -26,9 +26,6 @@ from segue.controller.protocol import (
     TunnelValue,
 )
 from segue.controller.wire.codec import TunnelCodec, read_run
-from segue.pool.model import WorkerTarget
-from segue.pool.policy import NoCoverage
-from segue.pool.pool import PoolClosingError, TunnelPool
 from segue.service.logs import get_logger
 from segue.supervision import wait_until_set
 from segue.tunnel import (
@@ -45,6 +42,9 @@ from segue_router.controller.events import DeltaReceived, ReplyReceived, ResultR
 from segue_router.controller.output import Output
 from segue_router.routing.fleet import Fleet
 from segue_router.tracing import RequestSpans
+from segue_router.tunnel_pool.core.model import WorkerTarget
+from segue_router.tunnel_pool.core.policy import NoCoverage
+from segue_router.tunnel_pool.pool import PoolClosingError, TunnelPool
 from segue_router.workers.direct_calls import DirectCallError, DirectCalls
 from segue_router.workers.heartbeat_order import HeartbeatOrder
 

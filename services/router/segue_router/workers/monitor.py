@@ -17,8 +17,6 @@ from segue.controller.errors import WireError
 from segue.controller.knobs import DiscoveryKnobs
 from segue.controller.protocol import ElectTunnel, Heartbeat, SnapshotRequest
 from segue.controller.wire.codec import TunnelCodec
-from segue.pool.model import WorkerTarget
-from segue.pool.pool import TunnelPool
 from segue.service.logs import get_logger
 from segue.silence import STEPS, ListeningClock
 from segue.tunnel import ChannelFullError, Tunnel, TunnelClosedError
@@ -39,6 +37,8 @@ from segue_router.routing.discovery import (
 )
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.handover import fitting_elsewhere
+from segue_router.tunnel_pool.core.model import WorkerTarget
+from segue_router.tunnel_pool.pool import TunnelPool
 from segue_router.workers.heartbeat_order import HeartbeatOrder
 
 _CONTROL_RETRY_S = 0.1

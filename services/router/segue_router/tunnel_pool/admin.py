@@ -1,0 +1,110 @@
+"""The router's operator RPCs for its pool of tunnels to workers."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Callable, Mapping
+
+import grpc
+from pydantic import ValidationError
+
+from segue.contracts.v1 import router_pb2
+from segue.service.errors import ServiceError
+from segue.service.logs import get_logger
+from segue_router.tunnel_pool.core.policy import PoolPolicy
+from segue_router.tunnel_pool.status import policy_to_strings, status_to_proto
+from segue_router.tunnel_pool.worker_tunnels import WorkerPool
+from segue_router.workers.monitor import WorkerMonitor
+
+log = get_logger(__name__)
+
+
+class UnknownEndpointError(ServiceError):
+    """The pool has no endpoint with the given worker id and address."""
+
+    code = grpc.StatusCode.NOT_FOUND
+
+
+class NoMapError(ServiceError):
+    """A swap was requested before the pool received an endpoint map with a worker."""
+
+    code = grpc.StatusCode.FAILED_PRECONDITION
+
+
+class InvalidPolicyError(ServiceError):
+    """A pool setting (knob) is unknown or has an invalid value."""
+
+    code = grpc.StatusCode.INVALID_ARGUMENT
+
+
+class PoolAdmin:
+    """Implements GetPool, DrainEndpoint, SwapGeneration and SetPoolPolicy."""
+
+    def __init__(self, workers: WorkerPool, monitor: WorkerMonitor, replan_waiting: Callable[[], None]) -> None:
+        self._pool = workers.pool
+        self._monitor = monitor
+        self._replan_waiting = replan_waiting
+
+    def get(self) -> router_pb2.GetPoolResponse:
+        """Return the pool's state, counters and settings."""
+        return router_pb2.GetPoolResponse(pool=status_to_proto(self._pool.status(), self._pool.policy))
+
+    def drain(self, request: router_pb2.DrainEndpointRequest) -> router_pb2.DrainEndpointResponse:
+        """Stop or resume sending new requests to a worker. Raises UnknownEndpointError."""
+        worker, address = request.worker, request.address
+        keys = {
+            view.key
+            for view in self._pool.status().pool.endpoints
+            if view.key.worker == worker and address in ("", view.key.address)
+        }
+        if not keys:
+            raise UnknownEndpointError(
+                f"worker {worker!r} has no endpoint in this router's pool" + (f" at {address}" if address else ""),
+                remedy="GetPool lists the known endpoints",
+                values={"worker": worker, "address": address},
+            )
+        log.info("endpoint drain changed by operator", worker=worker, address=address, drained=not request.resume)
+        self._pool.drain(worker, address, drained=not request.resume)
+        self._monitor.update_routable(self._pool)
+        self._replan_waiting()
+        writers = self._pool.status().pool.writers
+        routes = sum(view.bound for view in writers if view.worker == worker and address in ("", view.address))
+        return router_pb2.DrainEndpointResponse(endpoints=len(keys), routes=routes)
+
+    def swap(self) -> router_pb2.SwapGenerationResponse:
+        """Start replacing all tunnels and return the new generation's number. Raises NoMapError."""
+        if not self._pool.status().pool.generation:
+            raise NoMapError(
+                "there is no endpoint map with a worker yet", remedy="start a worker, or the catalog", retry_after_s=1.0
+            )
+        self._pool.swap()
+        snapshot = self._pool.status().pool
+        generation = snapshot.pending.generation if snapshot.pending is not None else snapshot.generation
+        log.info("tunnel swap requested by operator", generation=generation)
+        return router_pb2.SwapGenerationResponse(generation=generation)
+
+    def set_policy(self, request: router_pb2.SetPoolPolicyRequest) -> router_pb2.SetPoolPolicyResponse:
+        """Change all of the given settings, or raise InvalidPolicyError and change none."""
+        policy = _updated_policy(self._pool.policy, request.knobs)
+        if request.knobs:
+            log.info("pool policy changed by operator", **dict(sorted(request.knobs.items())))
+            self._pool.set_policy(policy)
+            self._monitor.update_routable(self._pool)
+            self._replan_waiting()
+        return router_pb2.SetPoolPolicyResponse(policy=policy_to_strings(policy))
+
+
+def _updated_policy(policy: PoolPolicy, knobs: Mapping[str, str]) -> PoolPolicy:
+    for name in knobs:
+        if name not in PoolPolicy.model_fields:
+            similar = difflib.get_close_matches(name, PoolPolicy.model_fields, n=1)
+            remedy = f"did you mean {similar[0]}?" if similar else "GetPool lists every knob"
+            raise InvalidPolicyError(f"the pool has no knob {name!r}", remedy=remedy, values={"knob": name})
+    try:
+        return policy.updated(**{name: value.strip() for name, value in knobs.items()})
+    except ValidationError as error:
+        problem = error.errors()[0]
+        name = str(problem["loc"][0])
+        message = f"{name} = {problem['input']!r}: {problem['msg']}"
+        remedy = "correct the value; nothing was changed"
+        raise InvalidPolicyError(message, remedy=remedy, values={"knob": name}) from None

@@ -1,0 +1,273 @@
+"""Refill: pace the dials that bring each worker endpoint up to its target number of writers.
+
+A failing endpoint is first retried quickly, then with exponential backoff, and finally quarantined. It is also
+quarantined if it *flaps*, that is, if its tunnels repeatedly break soon after connecting. An endpoint that its cell
+cannot do without is in *outage mode* instead: it gets a short backoff and no quarantine.
+
+This module only keeps state; `pool.py` performs the dials. Times are the caller's monotonic seconds.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+
+from segue.backoff import Backoff
+from segue_router.tunnel_pool.core.model import Cell, Endpoint, EndpointKey, PoolBugError, RandomSource, WriterId
+from segue_router.tunnel_pool.core.policy import PoolPolicy
+
+FAST_RETRIES = 16  # Failed dials that are retried within `FAST_RETRY_S` before backoff starts.
+FAST_RETRY_S = 0.2
+RECONNECT_MIN_S = 0.5
+RECONNECT_MAX_S = 30.0
+OUTAGE_RECONNECT_MAX_S = 2.0
+DIALS_PER_CELL = 8
+FLAP_S = 20.0  # A tunnel that breaks before this age counts as a flap.
+QUARANTINE_FLAPS = 2
+QUARANTINE_FAILURES = 24
+PROBE_INTERVAL_S = 60.0
+
+
+def redial_delay_s(failures: int, outage: bool, rng: RandomSource) -> float:
+    """Return the delay before the next dial after `failures` consecutive failures (at least 1).
+
+    Full jitter keeps routers that lost the same worker from reconnecting simultaneously.
+    """
+    if failures <= FAST_RETRIES:
+        return rng.uniform(0.0, FAST_RETRY_S)
+    ceiling = OUTAGE_RECONNECT_MAX_S if outage else RECONNECT_MAX_S
+    backoff = Backoff(RECONNECT_MIN_S, ceiling, jitter=1.0)
+    return backoff.delay_s(failures - FAST_RETRIES, rng.uniform(0.0, 1.0))
+
+
+@dataclass(frozen=True, slots=True)
+class Dial:
+    """A dial in flight. The new writer may join only `generation`; `replaces` is its predecessor, if any."""
+
+    writer: WriterId
+    endpoint: Endpoint
+    generation: int
+    replaces: WriterId | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class DialRequest:
+    """A dial that the pool needs, before rate limits are applied."""
+
+    endpoint: Endpoint
+    generation: int
+    replaces: WriterId | None = None
+
+
+@dataclass(slots=True)
+class DialHistory:
+    """The recent failures of one endpoint."""
+
+    failures: int = 0  # Consecutive failed dials.
+    flaps: int = 0  # Consecutive writers that broke shortly after connecting.
+    last_flap: float = float("-inf")
+    next_at: float = float("-inf")  # The earliest time of the next dial.
+    failed_at: float = float("-inf")  # The time of the last failed dial or lost writer.
+    quarantined_until: float | None = None
+
+
+@dataclass(slots=True)
+class RefillCounts:
+    """Cumulative counts for telemetry."""
+
+    dials: int = 0
+    failures: int = 0
+    flaps: int = 0
+    quarantines: int = 0
+
+
+class Refill:
+    """Tracks the dials in flight and each endpoint's backoff and quarantine."""
+
+    def __init__(self) -> None:
+        self.dials: dict[WriterId, Dial] = {}
+        self.counts = RefillCounts()
+        self._by_endpoint: dict[EndpointKey, dict[WriterId, Dial]] = {}
+        self._histories: dict[EndpointKey, DialHistory] = {}
+        self._last_writer = 0
+
+    def begin(self, request: DialRequest) -> Dial:
+        """Assign a writer id to a request and record the dial as in flight."""
+        self._last_writer += 1
+        dial = Dial(self._last_writer, request.endpoint, request.generation, request.replaces)
+        self.dials[dial.writer] = dial
+        self._by_endpoint.setdefault(request.endpoint.key, {})[dial.writer] = dial
+        self.counts.dials += 1
+        return dial
+
+    def end(self, writer: WriterId) -> Dial | None:
+        """Remove and return a finished dial, or return None if it is not in flight."""
+        dial = self.dials.pop(writer, None)
+        if dial is not None:
+            siblings = self._by_endpoint[dial.endpoint.key]
+            del siblings[writer]
+            if not siblings:
+                del self._by_endpoint[dial.endpoint.key]
+        return dial
+
+    def connected(self, key: EndpointKey) -> None:
+        """Clear the endpoint's backoff and quarantine after a successful dial."""
+        history = self._history(key)
+        history.failures, history.next_at, history.quarantined_until = 0, float("-inf"), None
+
+    def failed(self, key: EndpointKey, policy: PoolPolicy, outage: bool, rng: RandomSource, now: float) -> bool:
+        """Record a failed dial. Return True if the endpoint is quarantined as a result."""
+        self.counts.failures += 1
+        history = self._history(key)
+        history.failures += 1
+        history.failed_at = now
+        history.next_at = now + redial_delay_s(history.failures, outage, rng)
+        if outage or history.failures < QUARANTINE_FAILURES:
+            return False
+        return self._quarantine(history, policy, now)
+
+    def writer_lost(
+        self, key: EndpointKey, opened_at: float, policy: PoolPolicy, outage: bool, rng: RandomSource, now: float
+    ) -> bool:
+        """Record a broken tunnel. Return True if the endpoint is quarantined as a result.
+
+        Tunnels that break together count as one flap, because only a tunnel opened after the last flap adds another.
+        """
+        history = self._history(key)
+        history.failed_at = now
+        history.next_at = max(history.next_at, now + rng.uniform(0.0, FAST_RETRY_S))
+        if now - opened_at >= FLAP_S:
+            history.flaps = 0
+            return False
+        if opened_at < history.last_flap:
+            return False
+        self.counts.flaps += 1
+        history.flaps += 1
+        history.last_flap = now
+        if outage:
+            history.next_at = max(history.next_at, now + redial_delay_s(FAST_RETRIES + history.flaps, True, rng))
+            return False
+        return history.flaps >= QUARANTINE_FLAPS and self._quarantine(history, policy, now)
+
+    def worker_left(self, key: EndpointKey, now: float) -> None:
+        """Delay the redial of a worker that is shutting down, because it may briefly still accept connections."""
+        history = self._history(key)
+        history.failed_at = now
+        history.next_at = max(history.next_at, now + RECONNECT_MIN_S)
+
+    def reset(self, key: EndpointKey) -> None:
+        """Forget the endpoint's failures, for example after a worker restart or a successful probe."""
+        self._histories.pop(key, None)
+
+    def quarantined(self, key: EndpointKey, now: float) -> bool:
+        """Return whether the endpoint is in quarantine."""
+        history = self._histories.get(key)
+        return history is not None and history.quarantined_until is not None and now < history.quarantined_until
+
+    def failing(self, key: EndpointKey, now: float) -> bool:
+        """Return whether the endpoint has used up its fast retries or is quarantined."""
+        history = self._histories.get(key)
+        return history is not None and (history.failures > FAST_RETRIES or self.quarantined(key, now))
+
+    def blocked_until(self, key: EndpointKey, outage: bool) -> float:
+        """Return the earliest time of the next dial. An endpoint in `outage` mode ignores its quarantine."""
+        history = self._histories.get(key)
+        if history is None:
+            return float("-inf")
+        if outage:
+            return min(history.next_at, history.failed_at + OUTAGE_RECONNECT_MAX_S)
+        return max(history.next_at, history.quarantined_until or float("-inf"))
+
+    def failures(self, key: EndpointKey) -> int:
+        """Return the endpoint's number of consecutive failed dials."""
+        history = self._histories.get(key)
+        return history.failures if history is not None else 0
+
+    def of_endpoint(self, key: EndpointKey) -> list[Dial]:
+        """Return the endpoint's dials in flight."""
+        return list(self._by_endpoint.get(key, {}).values())
+
+    def has_room(self, cells: Collection[Cell]) -> bool:
+        """Return whether each of these cells has fewer than `DIALS_PER_CELL` dials in flight."""
+        return all(sum(cell in dial.endpoint.cells for dial in self.dials.values()) < DIALS_PER_CELL for cell in cells)
+
+    def allowed(
+        self, requests: Sequence[DialRequest], now: float, outage: Collection[EndpointKey] = ()
+    ) -> tuple[list[DialRequest], float | None]:
+        """Apply backoff and concurrency limits to dial requests.
+
+        A cell has at most `DIALS_PER_CELL` dials in flight, and an endpoint whose last dial failed has at most one.
+        `outage` lists the endpoints that are currently in outage mode.
+
+        Returns:
+            The requests that may start now, in order, and the time when the next backoff ends, if there is one.
+        """
+        per_cell: Counter[Cell] = Counter(cell for dial in self.dials.values() for cell in dial.endpoint.cells)
+        in_flight: Counter[EndpointKey] = Counter(dial.endpoint.key for dial in self.dials.values())
+        chosen: list[DialRequest] = []
+        wake_at: float | None = None
+        for request in requests:
+            key, cells = request.endpoint.key, request.endpoint.cells
+            until = self.blocked_until(key, key in outage)
+            if now < until:
+                wake_at = until if wake_at is None else min(wake_at, until)
+                continue
+            if any(per_cell[cell] >= DIALS_PER_CELL for cell in cells):
+                continue
+            if in_flight[key] and self.failures(key):
+                continue
+            per_cell.update(cells)
+            in_flight[key] += 1
+            chosen.append(request)
+        return chosen, wake_at
+
+    def check(self) -> None:
+        """Raise PoolBugError if the dials and their index disagree."""
+        for writer, dial in self.dials.items():
+            if writer != dial.writer or writer > self._last_writer:
+                raise PoolBugError(f"dial {dial.writer} is stored under id {writer} (last id: {self._last_writer})")
+        listed = {writer for dials in self._by_endpoint.values() for writer in dials}
+        if listed != set(self.dials):
+            raise PoolBugError(f"dials {sorted(self.dials)} are in flight, but the index has {sorted(listed)}")
+
+    def _history(self, key: EndpointKey) -> DialHistory:
+        return self._histories.setdefault(key, DialHistory())
+
+    def _quarantine(self, history: DialHistory, policy: PoolPolicy, now: float) -> bool:
+        history.quarantined_until = now + policy.quarantine_s
+        history.flaps = 0
+        self.counts.quarantines += 1
+        return True
+
+
+class Probes:
+    """Schedules test connections to endpoints that are quarantined.
+
+    A successful probe ends a quarantine. A failed probe has no effect, so probing never prolongs an outage.
+    """
+
+    def __init__(self) -> None:
+        self.in_flight: set[EndpointKey] = set()
+        self._last_probe_at: dict[EndpointKey, float] = {}
+
+    def due(self, unused: Iterable[EndpointKey], now: float) -> list[EndpointKey]:
+        """Return the unused endpoints to probe now, and mark their probes as in flight.
+
+        The first probe is due one interval after an endpoint becomes unused.
+        """
+        unused = dict.fromkeys(unused)
+        for key in [key for key in self._last_probe_at if key not in unused and key not in self.in_flight]:
+            del self._last_probe_at[key]
+        due = []
+        for key in unused:
+            since = self._last_probe_at.setdefault(key, now)
+            if now - since >= PROBE_INTERVAL_S and key not in self.in_flight:
+                self._last_probe_at[key] = now
+                self.in_flight.add(key)
+                due.append(key)
+        return due
+
+    def ended(self, key: EndpointKey) -> None:
+        """Record that a probe has finished."""
+        self.in_flight.discard(key)

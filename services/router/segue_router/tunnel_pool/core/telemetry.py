@@ -1,0 +1,228 @@
+"""An immutable snapshot of the tunnel pool's state, used by metrics, the GetPool RPC and tests.
+
+Fields that end in `_s` are durations in seconds.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from segue_router.tunnel_pool.core.floor import FloorReason
+from segue_router.tunnel_pool.core.generation import CommitObstacle
+from segue_router.tunnel_pool.core.inventory import Contour, Transition, WriterRecord
+from segue_router.tunnel_pool.core.machine import PoolCore
+from segue_router.tunnel_pool.core.model import Cell, CellFamily, EndpointKey, Family, WriterId
+from segue_router.tunnel_pool.core.readiness import Readiness
+from segue_router.tunnel_pool.core.replacement import ReplacementPhase
+
+
+@dataclass(frozen=True, slots=True)
+class WriterView:
+    """The state of one writer. `inventory.WriterRecord` describes the fields."""
+
+    writer: WriterId
+    worker: str
+    address: str
+    family: Family
+    cells: tuple[Cell, ...]
+    contour: Contour
+    generation: int
+    epoch: int
+    age_s: float
+    contour_age_s: float
+    bound: int  # Open routes.
+    idle_s: float | None
+    degraded: tuple[str, ...]
+    replacement: ReplacementPhase
+    fallback: bool
+    closing: Transition | None
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointView:
+    """The state of one tracked worker endpoint."""
+
+    key: EndpointKey
+    cells: tuple[Cell, ...]
+    listed: bool
+    vanished_s: float | None  # Time since the endpoint left the map; None while it is listed.
+    drained: bool
+    floor: int  # The target number of writers.
+    reason: FloorReason
+    active: int
+    dialing: int
+    failures: int
+    quarantined: bool
+
+
+@dataclass(frozen=True, slots=True)
+class MapView:
+    """The versions of the endpoint map that were last accepted (`hash`, `revision`), committed and read."""
+
+    hash: str
+    revision: int
+    age_s: float
+    committed_hash: str
+    committed_revision: int
+    revision_read: int
+    read_age_s: float | None
+    empty_refused_s: float | None  # How long an empty map has been refused; None if none is.
+
+
+@dataclass(frozen=True, slots=True)
+class PendingView:
+    """The progress of the generation of writers that is waiting to be committed."""
+
+    generation: int
+    replace_all: bool
+    triggers: tuple[str, ...]
+    age_s: float
+    waiting_s: float  # Time since the request, including expired and superseded attempts.
+    writers: int
+    deficit: int  # Writers still needed to reach every endpoint's floor.
+    ratio: float
+    missing_groups: tuple[CellFamily, ...]
+    missing_endpoints: tuple[EndpointKey, ...]
+    obstacle: CommitObstacle
+
+
+@dataclass(frozen=True, slots=True)
+class PoolSnapshot:
+    """The whole pool at one moment. Event counts are cumulative since the pool was created."""
+
+    readiness: Readiness
+    generation: int
+    map: MapView
+    pending: PendingView | None
+    next_reinit_s: float | None
+    missing_at_commit: tuple[CellFamily, ...]  # Groups that the last commit left uncovered and that still are.
+    missing_groups: tuple[CellFamily, ...]  # Groups without a writer that accepts routes.
+    writers: tuple[WriterView, ...]
+    endpoints: tuple[EndpointView, ...]
+    by_cell: Mapping[Cell, int]  # Counts only writers that accept routes.
+    orphan_warm: int  # Warm writers that belong to neither the active nor the pending generation.
+    preparing: int  # Writers whose replacement is being dialed.
+    retiring: int  # Writers that drain because they were replaced.
+    bound: int  # Open routes.
+    dials: int
+    dial_failures: int
+    flaps: int
+    quarantines: int
+    removals: Mapping[Transition, int]
+
+
+def take_snapshot(core: PoolCore, now: float) -> PoolSnapshot:
+    """Copy the core's current state. `now` is in the core's monotonic seconds."""
+    inventory, generations, refill = core.inventory, core.generations, core.refill
+    writers = tuple(_writer_view(core, record, now) for record in inventory)
+    serving = core.coverage()
+    current = generations.current
+    phases = Counter(core.replacements.phases().values())
+    groups = {group for endpoint in core.endpoints.dialable() for group in endpoint.groups}
+    return PoolSnapshot(
+        readiness=core.readiness,
+        generation=generations.active,
+        map=_map_view(core, now),
+        pending=_pending_view(core, now),
+        next_reinit_s=None if generations.reinit_at is None else generations.reinit_at - now,
+        missing_at_commit=tuple(sorted(generations.missing_at_commit)),
+        missing_groups=tuple(sorted(group for group in groups if not serving.groups[group])),
+        writers=writers,
+        endpoints=_endpoint_views(core, now),
+        by_cell=+serving.cells,
+        orphan_warm=sum(r.contour is Contour.WARM and r.generation not in current for r in inventory),
+        preparing=phases[ReplacementPhase.PREPARING],
+        retiring=phases[ReplacementPhase.RETIRING],
+        bound=inventory.bound(),
+        dials=refill.counts.dials,
+        dial_failures=refill.counts.failures,
+        flaps=refill.counts.flaps,
+        quarantines=refill.counts.quarantines,
+        removals=dict(inventory.removals),
+    )
+
+
+def _writer_view(core: PoolCore, record: WriterRecord, now: float) -> WriterView:
+    return WriterView(
+        record.writer,
+        record.key.worker,
+        record.key.address,
+        record.endpoint.family,
+        record.endpoint.cells,
+        record.contour,
+        record.generation,
+        record.epoch,
+        now - record.opened_at,
+        now - record.since,
+        record.bound,
+        None if record.idle_since is None else now - record.idle_since,
+        tuple(sorted(record.degraded)),
+        core.replacements.phase(record.writer),
+        record.fallback,
+        record.closing,
+    )
+
+
+def _endpoint_views(core: PoolCore, now: float) -> tuple[EndpointView, ...]:
+    views = []
+    for entry in core.endpoints:
+        key = entry.endpoint.key
+        target = core.targets.get(key)
+        views.append(
+            EndpointView(
+                key,
+                entry.endpoint.cells,
+                entry.listed,
+                None if entry.vanished_at is None else now - entry.vanished_at,
+                entry.drained,
+                target.count if target else 0,
+                target.reason if target else FloorReason.STATIC,
+                sum(record.active for record in core.inventory.of_endpoint(key)),
+                len(core.refill.of_endpoint(key)),
+                core.refill.failures(key),
+                core.refill.quarantined(key, now),
+            )
+        )
+    return tuple(views)
+
+
+def _map_view(core: PoolCore, now: float) -> MapView:
+    debouncer, committed = core.debouncer, core.generations.committed
+    accepted = debouncer.accepted
+    return MapView(
+        accepted.hash if accepted else "",
+        accepted.revision if accepted else 0,
+        now - debouncer.accepted_at if accepted else 0.0,
+        committed.hash if committed else "",
+        committed.revision if committed else 0,
+        debouncer.revision_read,
+        None if debouncer.read_at is None else now - debouncer.read_at,
+        None if debouncer.empty_since is None else now - debouncer.empty_since,
+    )
+
+
+def _pending_view(core: PoolCore, now: float) -> PendingView | None:
+    pending, assessment = core.generations.pending, core.assess_pending()
+    if pending is None or assessment is None:
+        return None
+    number = pending.key.generation
+    members = [record for record in core.inventory if record.generation == number and record.live]
+    deficit = 0
+    for key in pending.map.by_key:
+        target = core.targets.get(key)
+        deficit += max(0, (target.count if target else 0) - assessment.fresh.endpoints[key])
+    return PendingView(
+        number,
+        pending.replace_all,
+        tuple(sorted(trigger.value for trigger in pending.triggers)),
+        now - pending.created_at,
+        now - pending.requested_at,
+        len(members),
+        deficit,
+        assessment.ratio,
+        tuple(sorted(assessment.missing_groups)),
+        tuple(sorted(assessment.missing_endpoints)),
+        assessment.obstacle,
+    )

@@ -1,0 +1,584 @@
+"""`TunnelPool`: the tunnel pool's public interface and all of its I/O.
+
+The pool keeps a few writers open to each worker endpoint, and `bind` opens a route for one request on one of them. All
+decisions are made by `core.PoolCore`. This module sends it events and applies the effects that it returns. Dials,
+probes and generation commits run in their own tasks and report back with further events.
+
+Everything runs on one event loop. `bind` selects a writer and opens the route in one synchronous step under the
+registry's binding lock, so it never sees a half-finished change to the set of writers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from types import TracebackType
+from typing import Self
+
+from segue import portability
+from segue.silence import silence_timeout
+from segue.supervision import spawn
+from segue.tunnel import (
+    EXPECTED_ENDS,
+    Carrier,
+    ChannelFullError,
+    Closed,
+    CloseReason,
+    Handlers,
+    Merge,
+    OnClosed,
+    Registry,
+    Route,
+    Side,
+    Tunnel,
+    TunnelClosedError,
+    TunnelConfig,
+    never_merge,
+)
+from segue.tunnel.registry import run_callback
+from segue_router.tunnel_pool.core.events import (
+    BeginShutdown,
+    BindHeld,
+    CloseWriter,
+    CommitGeneration,
+    Connected,
+    DialAbandoned,
+    DialFailed,
+    DrainWorker,
+    Effects,
+    EndReason,
+    HealthChanged,
+    Identified,
+    MapRead,
+    Notice,
+    PoolEvent,
+    ProbeEnded,
+    RouteBound,
+    RouteUnbound,
+    SetPolicy,
+    SwapGeneration,
+    Tick,
+    WriterEnded,
+)
+from segue_router.tunnel_pool.core.generation import GenerationKey
+from segue_router.tunnel_pool.core.machine import PoolCore
+from segue_router.tunnel_pool.core.model import Endpoint, PoolBugError, WorkerTarget, WriterId
+from segue_router.tunnel_pool.core.policy import PoolPolicy
+from segue_router.tunnel_pool.core.readiness import Readiness
+from segue_router.tunnel_pool.core.refill import Dial
+from segue_router.tunnel_pool.core.telemetry import PoolSnapshot, take_snapshot
+
+CONNECT_TIMEOUT_S = 3.0  # From the start of a dial to the first frame.
+
+_LOG = logging.getLogger(__name__)
+_CLOSE_TIMEOUT_S = 3.0  # Time after the shutdown deadline for tunnels to close gracefully.
+# A closing tunnel costs the event loop about a millisecond, and a swap retires hundreds of them at once.
+_CLOSES_PER_BATCH = 8
+_CLOSE_INTERVAL_S = 0.02
+_LEAVING = frozenset({CloseReason.SHUTDOWN, CloseReason.RETIRED, CloseReason.DONE})
+
+
+class PoolClosingError(Exception):
+    """The pool is shutting down and opens no new routes."""
+
+
+Connect = Callable[[Endpoint], AbstractAsyncContextManager[Carrier]]
+"""Opens a stream to an endpoint for the lifetime of one tunnel. Any exception counts as a failed dial."""
+
+
+@dataclass(frozen=True, slots=True)
+class Writer:
+    """A tunnel that has been published, that is, added to the pool."""
+
+    writer: WriterId
+    tunnel: Tunnel
+    endpoint: Endpoint
+
+
+@dataclass(frozen=True, slots=True)
+class WriterLoss:
+    """How a writer's tunnel ended. `superseded` is true if a newer worker process replaced its peer."""
+
+    closed: Closed
+    superseded: bool
+
+    @property
+    def orderly(self) -> bool:
+        """Whether either side closed the tunnel deliberately and the worker process was not replaced."""
+        return self.closed.reason in EXPECTED_ENDS and not self.superseded
+
+
+@dataclass(frozen=True, slots=True)
+class Hooks:
+    """Callbacks of the pool's owner. They run on the event loop and must not block.
+
+    Attributes:
+        merge: Combines two adjacent payloads of a congested route.
+        on_control: Receives control messages, such as heartbeats. Those sent before publication are dropped.
+        on_writer_up: Called when a tunnel is published.
+        on_writer_lost: Called when a published tunnel ends.
+        on_notice: Receives messages for the operator.
+        on_readiness: Called when the pool's readiness changes.
+        crashed: Called once if the state machine raises. The pool is then unusable and the process should exit.
+    """
+
+    merge: Merge = never_merge
+    on_control: Callable[[Tunnel, bytes], None] | None = None
+    on_writer_up: Callable[[Writer], None] | None = None
+    on_writer_lost: Callable[[Writer, WriterLoss], None] | None = None
+    on_notice: Callable[[Notice], None] | None = None
+    on_readiness: Callable[[Readiness], None] | None = None
+    crashed: Callable[[BaseException], None] | None = None
+
+
+class PublicationGuard:
+    """The locks that are held while a writer is published or a generation is committed.
+
+    They are always acquired in the order writers, registry binding, reinit. The holder must not await, so a
+    cancellation arrives either before the change or after all of it. A bind takes only the binding lock, and removing a
+    tunnel or route takes no lock.
+    """
+
+    def __init__(self, binding: asyncio.Lock) -> None:
+        self.writers = asyncio.Lock()
+        self.binding = binding
+        self.reinit = asyncio.Lock()
+        self._held: AsyncExitStack | None = None
+
+    @property
+    def held(self) -> bool:
+        """Whether a task holds all three locks."""
+        return self._held is not None
+
+    async def __aenter__(self) -> Self:
+        async with AsyncExitStack() as acquiring:
+            for lock in (self.writers, self.binding, self.reinit):
+                await acquiring.enter_async_context(lock)
+            self._held = acquiring.pop_all()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        held, self._held = self._held, None
+        assert held is not None
+        # Releasing a lock never suspends, so this cannot be cancelled halfway.
+        await held.aclose()
+
+
+@dataclass(frozen=True, slots=True)
+class PoolStatus:
+    """A snapshot of the core together with the route registry's counts."""
+
+    pool: PoolSnapshot
+    routes: int
+    bindings: int
+    permits: int
+    held: int  # Binds that are waiting for a tunnel.
+    route_ends: dict[str, int]  # Cumulative count of closed routes, by reason.
+    dropped: dict[str, int]  # Cumulative count of dropped or refused messages, by reason.
+
+
+class TunnelPool:
+    """A self-healing pool of tunnels to workers. Use it as an async context manager inside the registry's.
+
+    Args:
+        registry: Tracks the routes of the pool's tunnels.
+        connect: Opens the stream for a new tunnel.
+        hooks: The owner's callbacks.
+        policy: The initial settings.
+        config: The limits and timeouts of each tunnel.
+        clock: Returns monotonic seconds, for the pool and its tunnels.
+        rng: The source of jitter.
+    """
+
+    def __init__(
+        self,
+        registry: Registry,
+        connect: Connect,
+        hooks: Hooks | None = None,
+        policy: PoolPolicy | None = None,
+        *,
+        config: TunnelConfig | None = None,
+        clock: Callable[[], float] = time.monotonic,
+        rng: random.Random | None = None,
+    ) -> None:
+        policy = policy or PoolPolicy()
+        self._registry = registry
+        self._hooks = hooks or Hooks()
+        self._clock = clock
+        cpus = portability.schedulable_cores()
+        self._core = PoolCore(policy, rng or random.Random(), clock(), cpus=cpus)  # noqa: S311 - not used for secrets
+        self._config = config or TunnelConfig()
+        self._guard = PublicationGuard(registry.binding_lock)
+        self._connect = connect
+        self._handlers = Handlers(
+            merge=self._hooks.merge,
+            on_control=self._on_control,
+            on_tunnel_lost=self._on_tunnel_lost,
+        )
+        self._writers: dict[WriterId, Writer] = {}
+        self._by_tunnel: dict[int, Writer] = {}
+        self._writer_tasks: dict[WriterId, asyncio.Task[None]] = {}
+        self._background_tasks: set[asyncio.Task[None]] = set()
+        self._commit_task: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._closes: deque[CloseWriter] = deque()  # At most one for each writer.
+        self._close_timer: asyncio.TimerHandle | None = None
+        self._state_changed = asyncio.Event()
+        self._released = asyncio.Event()
+        self._held = 0
+        self._crashed = False
+        registry.max_connections = policy.max_connections
+
+    async def __aenter__(self) -> Self:
+        self._feed(Tick())
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Abort all remaining tunnels. Call `shutdown` first to close them gracefully."""
+        if not self._crashed:
+            self._feed(BeginShutdown(0.0))
+        if self._timer is not None:
+            self._timer.cancel()
+        tasks = [*self._writer_tasks.values(), *self._background_tasks]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for timer in (self._timer, self._close_timer):
+            if timer is not None:
+                timer.cancel()
+
+    # --- Public interface ---
+
+    def observe(self, endpoints: Sequence[Endpoint], revision: int) -> None:
+        """Give the pool the complete endpoint map. Call this whenever the map is read."""
+        self._feed(MapRead(tuple(endpoints), revision))
+
+    async def bind(
+        self,
+        target: WorkerTarget,
+        first_payload: bytes,
+        on_closed: OnClosed | None = None,
+        *,
+        unresumable: bool = False,
+    ) -> Route:
+        """Open a route to `target` and queue its first payload. No route exists if this raises.
+
+        If the worker has no tunnel, this waits until it has one. The caller limits the wait by cancelling it.
+
+        Args:
+            target: The worker to reach.
+            first_payload: The message that opens the route.
+            on_closed: Called exactly once when the route ends.
+            unresumable: The route's work cannot continue on another tunnel, so a periodic swap waits for it.
+
+        Raises:
+            PoolClosingError: If the pool is shutting down.
+            ChannelFullError: If the send queue of every eligible tunnel is full.
+            PayloadTooLargeError: If the payload does not fit in a frame.
+            TooManyRoutesError: If `max_connections` routes are open.
+        """
+        while True:
+            async with self._registry.binding_lock:
+                route = self._try_bind(target, first_payload, on_closed, unresumable)
+            if route is not None:
+                return route
+            if not self._core.running:
+                raise PoolClosingError(f"no route to worker {target.worker}: the pool is shutting down")
+            await self._hold(target)
+
+    def can_bind(self, target: WorkerTarget) -> bool:
+        """Return whether a tunnel to the target is available now."""
+        return bool(self._core.candidates(target, self._load_of))
+
+    def drained(self, worker: str) -> frozenset[str]:
+        """Return the worker's addresses that an operator has drained."""
+        return self._core.drained(worker)
+
+    def expected_workers(self) -> frozenset[str]:
+        """Return the listed workers, except those that are drained or could not be dialed."""
+        return self._core.expected_workers()
+
+    def identify(self, tunnel: Tunnel, epoch: int) -> None:
+        """Record the epoch that a worker reported on a tunnel, so that tunnels to an old process can be closed."""
+        writer = self._by_tunnel.get(tunnel.tunnel_id)
+        if writer is not None:
+            self._feed(Identified(writer.writer, epoch))
+
+    def drain(self, worker: str, address: str = "", *, drained: bool = True) -> None:
+        """Stop (or resume) opening routes to a worker, at one address or at all. Open routes continue."""
+        self._feed(DrainWorker(worker, address, drained))
+
+    def swap(self) -> None:
+        """Replace every tunnel by starting a new generation."""
+        self._feed(SwapGeneration())
+
+    def set_policy(self, policy: PoolPolicy) -> None:
+        """Apply new settings without interrupting open routes."""
+        self._registry.max_connections = policy.max_connections
+        self._feed(SetPolicy(policy))
+
+    @property
+    def policy(self) -> PoolPolicy:
+        """The current settings."""
+        return self._core.policy
+
+    @property
+    def readiness(self) -> Readiness:
+        """Whether the pool should receive traffic, and the reason if not."""
+        return self._core.readiness
+
+    def status(self) -> PoolStatus:
+        """Return a snapshot of the pool's state and counters."""
+        usage, counters = self._registry.snapshot(), self._registry.counters
+        return PoolStatus(
+            take_snapshot(self._core, self._clock()),
+            usage.routes,
+            usage.bindings,
+            usage.permits,
+            self._held,
+            dict(counters.routes_closed),
+            dict(counters.dropped),
+        )
+
+    async def shutdown(self, grace_s: float) -> bool:
+        """Refuse new routes, give open ones `grace_s` to finish and close all tunnels. Return False on timeout."""
+        self._feed(BeginShutdown(grace_s))
+        try:
+            async with asyncio.timeout(grace_s + _CLOSE_TIMEOUT_S):
+                await self._released.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    # --- Dialing ---
+
+    async def _run_writer(self, dial: Dial) -> None:
+        """Dial an endpoint, publish the tunnel and keep it running until it ends."""
+        published = False
+        try:
+            with self._core.replacements.reservation(dial.writer):
+                async with self._open_tunnel(dial.endpoint, self._handlers) as tunnel:
+                    async with self._guard:
+                        published = self._publish(dial, tunnel)
+                    if not published:
+                        tunnel.close(CloseReason.RETIRED, "its generation or endpoint was removed during the dial")
+        except PoolBugError:
+            raise
+        except Exception as error:  # The caller's `connect` may raise anything.
+            if published:
+                _LOG.exception("tunnel to worker %s failed", dial.endpoint.worker)
+            else:
+                _LOG.debug("cannot reach worker %s: %r", dial.endpoint.worker, error)
+                self._feed(DialFailed(dial.writer))
+
+    def _on_writer_task_done(self, writer: WriterId, _task: asyncio.Task[None]) -> None:
+        # A task that is cancelled before its first step never runs, so it cannot report the cancellation itself.
+        del self._writer_tasks[writer]
+        if writer in self._core.refill.dials:
+            self._feed(DialAbandoned(writer))
+
+    async def _probe(self, endpoint: Endpoint) -> None:
+        """Open a tunnel, close it again and report whether the endpoint answered."""
+        succeeded = False
+        try:
+            async with self._open_tunnel(endpoint, Handlers()) as tunnel:
+                succeeded = True
+                tunnel.close(CloseReason.DONE, "probe finished")
+        except Exception as error:
+            _LOG.debug("probe of worker %s failed: %r", endpoint.worker, error)
+        finally:
+            self._feed(ProbeEnded(endpoint.key, succeeded))
+
+    @asynccontextmanager
+    async def _open_tunnel(self, endpoint: Endpoint, handlers: Handlers) -> AsyncIterator[Tunnel]:
+        """Yield a tunnel whose peer has answered. A normal exit waits for it to end; an exception aborts it."""
+        async with silence_timeout(CONNECT_TIMEOUT_S) as timer, self._connect(endpoint) as carrier:
+            tunnel = Tunnel(carrier, self._registry, Side.DIALING, handlers, self._config, clock=self._clock)
+            running = asyncio.create_task(tunnel.run(), name=f"tunnel to {endpoint.worker}")
+            try:
+                await tunnel.ready(CONNECT_TIMEOUT_S)
+                timer.cancel()
+                yield tunnel
+                await running
+            finally:
+                running.cancel()
+                await asyncio.gather(running, return_exceptions=True)
+
+    def _publish(self, dial: Dial, tunnel: Tunnel) -> bool:
+        """Offer a connected tunnel to the core and return whether it was accepted. The caller holds the guard."""
+        assert self._guard.held
+        if tunnel.closed is not None:
+            raise TunnelClosedError(tunnel.closed)
+        writer = Writer(dial.writer, tunnel, dial.endpoint)
+        self._writers[dial.writer] = self._by_tunnel[tunnel.tunnel_id] = writer
+        effects = self._handle(Connected(dial.writer))
+        if dial.writer in effects.refused:
+            del self._writers[dial.writer], self._by_tunnel[tunnel.tunnel_id]
+        elif self._hooks.on_writer_up is not None:
+            run_callback(self._hooks.on_writer_up, writer)
+        self._apply(effects)
+        return dial.writer not in effects.refused
+
+    # --- Driving the core ---
+
+    def _feed(self, event: PoolEvent) -> None:
+        """Pass an event to the core and apply the resulting effects."""
+        if not self._crashed:
+            self._apply(self._handle(event))
+
+    def _handle(self, event: PoolEvent) -> Effects:
+        try:
+            return self._core.handle(event, self._clock())
+        except BaseException as error:
+            self._crashed = True
+            if self._hooks.crashed is not None:
+                self._hooks.crashed(error)
+            raise
+
+    def _apply(self, effects: Effects) -> None:
+        hooks = self._hooks
+        self._closes += effects.closes
+        if self._closes and (self._close_timer is None or not self._core.running):
+            self._close_batch()
+        for cancelled in effects.cancels:
+            task = self._writer_tasks.get(cancelled)
+            if task is not None and not task.cancelling():
+                task.cancel()
+        for dial in effects.dials:
+            task = spawn(self._run_writer(dial), name=f"writer {dial.writer}")
+            self._writer_tasks[dial.writer] = task
+            task.add_done_callback(partial(self._on_writer_task_done, dial.writer))
+        for endpoint in effects.probes:
+            self._spawn(self._probe(endpoint), f"probe of {endpoint.worker}")
+        if effects.commit is not None and (self._commit_task is None or self._commit_task.done()):
+            self._commit_task = self._spawn(self._commit(effects.commit), "generation commit")
+        if hooks.on_notice is not None:
+            for notice in effects.notices:
+                run_callback(hooks.on_notice, notice)
+        if effects.readiness is not None and hooks.on_readiness is not None:
+            run_callback(hooks.on_readiness, effects.readiness)
+        if effects.retry_binds:
+            self._state_changed.set()
+            self._state_changed = asyncio.Event()
+        if effects.released:
+            self._released.set()
+        if effects.wake_at is not None:
+            self._set_timer(effects.wake_at)
+
+    def _close_batch(self) -> None:
+        """Close the next few tunnels and schedule the others. At shutdown, close all of them."""
+        if self._close_timer is not None:
+            self._close_timer.cancel()
+            self._close_timer = None
+        running = self._core.running
+        reason = CloseReason.RETIRED if running else CloseReason.SHUTDOWN
+        for _ in range(min(len(self._closes), _CLOSES_PER_BATCH) if running else len(self._closes)):
+            close = self._closes.popleft()
+            if writer := self._writers.get(close.writer):
+                writer.tunnel.close(reason, f"retired by the pool: {close.reason.value}")
+        if self._closes:
+            self._close_timer = asyncio.get_running_loop().call_later(_CLOSE_INTERVAL_S, self._close_batch)
+
+    async def _commit(self, key: GenerationKey) -> None:
+        async with self._guard:
+            self._feed(CommitGeneration(key))
+
+    # --- Binding and callbacks ---
+
+    def _try_bind(
+        self, target: WorkerTarget, first_payload: bytes, on_closed: OnClosed | None, unresumable: bool
+    ) -> Route | None:
+        """Open a route on the best writer with room, or return None if there is no writer. Needs the binding lock."""
+        full: ChannelFullError | None = None
+        for record in self._core.candidates(target, self._load_of):
+            writer = self._writers[record.writer]
+            try:
+                route = writer.tunnel.open_locked(
+                    first_payload, self._track_close(RouteUnbound(writer.writer, unresumable), on_closed)
+                )
+            except ChannelFullError as error:
+                full = error
+                continue
+            except TunnelClosedError:
+                continue  # The tunnel is closing, and the core has not been notified yet.
+            self._feed(RouteBound(writer.writer, unresumable))
+            return route
+        if full is not None:
+            raise full
+        return None
+
+    def _load_of(self, writer: WriterId) -> int:
+        tunnel = self._writers[writer].tunnel
+        return tunnel.routes + tunnel.writer.waiting_items
+
+    def _track_close(self, unbound: RouteUnbound, on_closed: OnClosed | None) -> OnClosed:
+        def on_route_closed(route: Route, closed: Closed) -> None:
+            self._feed(unbound)
+            if on_closed is not None:
+                on_closed(route, closed)
+
+        return on_route_closed
+
+    async def _hold(self, target: WorkerTarget) -> None:
+        state_changed = self._state_changed
+        self._held += 1
+        try:
+            self._feed(BindHeld(target))
+            await state_changed.wait()
+        finally:
+            self._held -= 1
+
+    def _on_control(self, tunnel: Tunnel, payload: bytes) -> None:
+        if self._hooks.on_control is not None and tunnel.tunnel_id in self._by_tunnel:
+            self._hooks.on_control(tunnel, payload)
+
+    def _on_tunnel_lost(self, tunnel: Tunnel, closed: Closed) -> None:
+        writer = self._by_tunnel.pop(tunnel.tunnel_id, None)
+        if writer is None:
+            return  # The tunnel was never published.
+        del self._writers[writer.writer]
+        record = self._core.inventory.get(writer.writer)
+        superseded = record is not None and record.superseded
+        self._feed(WriterEnded(writer.writer, _end_reason(closed)))
+        if self._hooks.on_writer_lost is not None:
+            run_callback(self._hooks.on_writer_lost, writer, WriterLoss(closed, superseded))
+
+    def _set_timer(self, wake_at: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        delay = max(0.001, wake_at - self._clock())
+        self._timer = asyncio.get_running_loop().call_later(delay, self._tick)
+
+    def _tick(self) -> None:
+        self._timer = None
+        for writer in tuple(self._writers.values()):
+            reasons = frozenset(reason.value for reason in writer.tunnel.health.reasons)
+            record = self._core.inventory.get(writer.writer)
+            if record is not None and reasons != record.degraded:
+                self._feed(HealthChanged(writer.writer, reasons))
+        self._feed(Tick())
+
+    def _spawn(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
+        task = spawn(work, name=name)
+        self._background_tasks.add(task)
+        task.add_done_callback(self._background_tasks.discard)
+        return task
+
+
+def _end_reason(closed: Closed) -> EndReason:
+    if not closed.by_peer:
+        return EndReason.CLOSED if closed.reason in EXPECTED_ENDS else EndReason.LOST
+    if closed.reason is CloseReason.IDLE:
+        return EndReason.IDLE
+    return EndReason.LEAVING if closed.reason in _LEAVING else EndReason.LOST
