@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from segue.controller.protocol import Pages
-from segue.controller.worker.state import Phase
 from segue.counters import counter, counter_by, gauge, gauge_by
-from segue.paging.eviction import EvictionReason
 from segue.service.metrics import Metrics
+from segue_worker.controller.state import Phase
 from segue_worker.engines.base import EngineStats
+from segue_worker.paging.eviction import EvictionReason
 from segue_worker.worker import Worker
 
 

@@ -13,11 +13,11 @@ from urllib.parse import urlsplit
 from pydantic import ByteSize, Field, FilePath, SecretStr, field_validator, model_validator
 
 from segue.models.bundle import MAX_ALIASES, ToolCallParser
-from segue.models.reference import BucketModel
 from segue.models.template_variables import check_defaults
 from segue.s3.settings import Encryption, check_s3_settings
 from segue.service import machine
 from segue.service.settings import TEST_ONLY, Address, Group, HttpEndpoint, ServiceSettings, refuse_login
+from segue_worker.models.reference import BucketModel
 
 MODEL = Group("Model")
 VLLM = Group("vLLM engine")

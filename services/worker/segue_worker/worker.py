@@ -9,7 +9,7 @@ from typing import Self
 
 from segue.controller.fences import Fence
 from segue.controller.knobs import WorkerKnobs
-from segue.controller.worker.machine import WorkerMachine
+from segue_worker.controller.machine import WorkerMachine
 from segue_worker.endpoint.attach import AttachServer
 from segue_worker.endpoint.drain import Drainer
 from segue_worker.endpoint.heartbeats import HeartbeatSender

@@ -14,7 +14,7 @@ from benchmarks.support.traces.costs import DEFAULT_COSTS, ReportError, TierSet
 from benchmarks.support.traces.generator import AGENT, CHAT, generate_trace
 from benchmarks.support.traces.replay import PolicyName, replay, scale_to_load, summarize
 from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest, scale_time
-from segue.paging import advertised
+from segue_worker.paging import advertised
 from tests.support.hash_seeds import outputs_with_hash_seeds
 
 

@@ -30,7 +30,6 @@ from segue.controller.protocol import (
 )
 from segue.controller.wire.codec import TunnelCodec
 from segue.controller.wire.merging import merge_runs
-from segue.controller.worker.state import Phase
 from segue.service.channel import open_channel
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
@@ -46,6 +45,7 @@ from segue.tunnel import (
     TunnelConfig,
 )
 from segue.tunnel.grpc_carrier import dial, with_attach
+from segue_worker.controller.state import Phase
 from segue_worker.endpoint.attach import ROUTER_KEY
 from segue_worker.engines.base import Engine
 from segue_worker.engines.echo.engine import EchoEngine

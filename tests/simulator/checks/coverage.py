@@ -10,15 +10,15 @@ from collections import Counter
 
 from segue.controller.fences import Fence, RouterFence, WorkerFence
 from segue.controller.protocol import DeclineReason
-from segue.controller.worker import machine as worker
-from segue.controller.worker.effects import WorkerEffect
-from segue.controller.worker.events import WorkerEvent
-from segue.controller.worker.state import Phase as WorkerPhase
 from segue_router.controller import machine as router
 from segue_router.controller.effects import RouterEffect
 from segue_router.controller.events import RouterEvent
 from segue_router.controller.state import Phase
 from segue_router.routing.discovery import DiscoveryEffect, Rejection
+from segue_worker.controller import machine as worker
+from segue_worker.controller.effects import WorkerEffect
+from segue_worker.controller.events import WorkerEvent
+from segue_worker.controller.state import Phase as WorkerPhase
 
 
 class Coverage:

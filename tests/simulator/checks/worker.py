@@ -21,8 +21,8 @@ from segue.controller.protocol import (
     SavedRoom,
     Tier,
 )
-from segue.controller.worker import events
-from segue.controller.worker.effects import (
+from segue_worker.controller import events
+from segue_worker.controller.effects import (
     EmitDelta,
     EmitResult,
     EmitRun,
@@ -36,9 +36,9 @@ from segue.controller.worker.effects import (
     Stop,
     WorkerEffect,
 )
-from segue.controller.worker.saved_room import TICKET_MS
-from segue.controller.worker.shares import PREFILL_STEPS_AHEAD
-from segue.controller.worker.state import ACCOUNTING_TOKENS
+from segue_worker.controller.saved_room import TICKET_MS
+from segue_worker.controller.shares import PREFILL_STEPS_AHEAD
+from segue_worker.controller.state import ACCOUNTING_TOKENS
 from tests.simulator.checks.invariants import Invariant, ViolationError
 from tests.simulator.core import workload
 from tests.simulator.core.schedule import WorkerSpec

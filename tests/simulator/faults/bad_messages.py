@@ -27,10 +27,10 @@ from segue.controller.protocol import (
     TokenRun,
     TunnelValue,
 )
-from segue.controller.worker.events import DrainExpired, DrainRequested, TunnelLost
 from segue.token_ids import TokenIds
 from segue_router.controller.events import DeltaReceived, Planned, ReplyReceived, ResultReceived, RouterEvent
 from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
+from segue_worker.controller.events import DrainExpired, DrainRequested, TunnelLost
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.core import workload
 from tests.simulator.nodes.process import SimulatedProcess

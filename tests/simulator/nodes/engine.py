@@ -13,9 +13,9 @@ from typing import Protocol
 
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.controller.protocol import AssignmentId, GenerationRequest, Offer, Tier, TierTokens
-from segue.controller.worker import events
-from segue.paging.ranges import CheckpointRange
-from segue.paging.tables import ChunkPages
+from segue_worker.controller import events
+from segue_worker.paging.ranges import CheckpointRange
+from segue_worker.paging.tables import ChunkPages
 from tests.simulator.core import workload
 from tests.simulator.core.event_queue import Action
 from tests.simulator.core.schedule import RequestSpec, WorkerSpec

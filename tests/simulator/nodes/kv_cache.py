@@ -1,4 +1,4 @@
-"""A simulated worker's KV cache: the production page pool (`segue.paging`) over a checked model of device memory."""
+"""A simulated worker's KV cache: the production page pool (`segue_worker.paging`) over a checked model of device memory."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections.abc import Callable, Collection, Sequence
 
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import AssignmentId, Offer, Pages, Tier
-from segue.paging.admission import AllocationRequest
-from segue.paging.errors import IntegrityError
-from segue.paging.pool import PagePool
-from segue.paging.ranges import CheckpointRange
-from segue.paging.sequence import Namespace
-from segue.paging.sizing import GroupSpec, PageSizes
-from segue.paging.tables import ChunkPages
 from segue.token_ids import TokenIds
+from segue_worker.paging.admission import AllocationRequest
+from segue_worker.paging.errors import IntegrityError
+from segue_worker.paging.pool import PagePool
+from segue_worker.paging.ranges import CheckpointRange
+from segue_worker.paging.sequence import Namespace
+from segue_worker.paging.sizing import GroupSpec, PageSizes
+from segue_worker.paging.tables import ChunkPages
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.checks.pages import PageChecker
 from tests.simulator.core.event_queue import EventQueue

@@ -20,8 +20,8 @@ from segue.controller.protocol import (
     Tier,
     TunnelValue,
 )
-from segue.controller.worker import events
-from segue.controller.worker.effects import (
+from segue_worker.controller import events
+from segue_worker.controller.effects import (
     EmitDelta,
     EmitResult,
     EmitRun,
@@ -35,10 +35,10 @@ from segue.controller.worker.effects import (
     Stop,
     WorkerEffect,
 )
-from segue.controller.worker.machine import WorkerMachine
-from segue.controller.worker.state import Phase
-from segue.paging.errors import InsufficientPagesError, PrefixGoneError
-from segue.paging.ranges import CheckpointRange
+from segue_worker.controller.machine import WorkerMachine
+from segue_worker.controller.state import Phase
+from segue_worker.paging.errors import InsufficientPagesError, PrefixGoneError
+from segue_worker.paging.ranges import CheckpointRange
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.checks.worker import WorkerChecker, is_pause
 from tests.simulator.core import workload

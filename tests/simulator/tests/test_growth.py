@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from segue.controller.worker.machine import WorkerMachine
-from segue.controller.worker.shares import TenantShares
+from segue_worker.controller.machine import WorkerMachine
+from segue_worker.controller.shares import TenantShares
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.core.schedule import RequestSpec, Schedule, Settings, WorkerSpec
 from tests.simulator.world import World

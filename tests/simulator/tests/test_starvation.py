@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from segue.controller.worker.effects import Reply
+from segue_worker.controller.effects import Reply
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.core.schedule import RequestSpec, Schedule, Settings, WorkerSpec
 from tests.simulator.world import World

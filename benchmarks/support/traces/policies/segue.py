@@ -33,7 +33,6 @@ from segue.controller.protocol import (
     TierCost,
     Timings,
 )
-from segue.paging.advertised import AdvertisedPrefixes, ResidencyUpdate
 from segue.token_ids import TOKEN_BYTES, TokenIds
 from segue_router.routing.discovery import HeartbeatAccepted
 from segue_router.routing.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
@@ -42,6 +41,7 @@ from segue_router.routing.knobs import RoutingKnobs
 from segue_router.routing.match import Variant
 from segue_router.routing.plan import Plan
 from segue_router.routing.steps import LookUp, plan_steps
+from segue_worker.paging.advertised import AdvertisedPrefixes, ResidencyUpdate
 
 _ROOT_HASH = "f" * 64
 _GROUP = LayerGroup("full", layers=(0,), window=0, kv_heads=1, head_dim=1, dtype="float32")

@@ -1,6 +1,6 @@
 """An inverted index from prefix hash to the workers that have that prefix on their device, built from heartbeats.
 
-GPU means the whole prefix is in device pages; `segue.paging.advertised` says where workers report that. INFLIGHT means
+GPU means the whole prefix is in device pages; `segue_worker.paging.advertised` says where workers report that. INFLIGHT means
 a running prefill will reach that point. Copies in RAM and on SSD are in `tier_index`, and the catalog tracks S3.
 """
 

@@ -28,7 +28,9 @@ from segue.controller.protocol import (
     ResultStatus,
     Tier,
 )
-from segue.controller.worker.effects import (
+from segue.service.logs import get_logger
+from segue.supervision import report_crash
+from segue_worker.controller.effects import (
     EmitDelta,
     EmitResult,
     EmitRun,
@@ -42,7 +44,7 @@ from segue.controller.worker.effects import (
     Stop,
     WorkerEffect,
 )
-from segue.controller.worker.events import (
+from segue_worker.controller.events import (
     CancelReceived,
     DrainExpired,
     DrainRequested,
@@ -63,10 +65,8 @@ from segue.controller.worker.events import (
     TunnelLost,
     WorkerEvent,
 )
-from segue.controller.worker.machine import WorkerMachine
-from segue.controller.worker.state import Phase
-from segue.service.logs import get_logger
-from segue.supervision import report_crash
+from segue_worker.controller.machine import WorkerMachine
+from segue_worker.controller.state import Phase
 from segue_worker.endpoint.fault_injection import crash_if_triggered
 from segue_worker.endpoint.heartbeats import HeartbeatSender
 from segue_worker.endpoint.sinks import ResponseSink

@@ -3,7 +3,7 @@
 - `base` defines the `Engine` interface that the rest of the worker uses.
 - `native` runs Hugging Face models with PyTorch.
 - `echo` runs no model. It repeats the prompt at a configured speed, for demos and tests.
-- `paged` holds what those two share: admission and prefix caching on `segue.paging`, and the batch scheduler.
+- `paged` holds what those two share: admission and prefix caching on `segue_worker.paging`, and the batch scheduler.
 - `vllm` runs vLLM in a child process.
 - `remote` sends requests to a running `vllm serve`, and stores no KV cache.
 - `vllm_sampling` has the sampling parameters that both of those pass to vLLM.

@@ -63,9 +63,9 @@ from segue.controller.protocol import (
     TokenLogprobs,
 )
 from segue.images import ImageRule
-from segue.paging.advertised import ResidencyUpdate as ResidencyUpdate
-from segue.paging.ranges import CheckpointRange as CheckpointRange
 from segue.token_ids import TokenIds
+from segue_worker.paging.advertised import ResidencyUpdate as ResidencyUpdate
+from segue_worker.paging.ranges import CheckpointRange as CheckpointRange
 
 MIN_LOGPROB = -9999.0  # JSON has no infinity. OpenAI and vLLM use the same floor.
 

@@ -11,15 +11,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from segue.models.atomic import build_once
 from segue.models.bundle import TOKENIZER
 from segue.models.errors import ModelFilesError, ModelMissingError, NoTokenizerError
-from segue.models.reference import BucketModel, HubModel
-from segue.models.repository import CONFIG, METADATA_FILES, LocalRepository, Progress, Repository, is_shard
 from segue.s3.settings import S3Config
 from segue.service.logs import get_logger
+from segue_worker.models.atomic import build_once
 from segue_worker.models.content import read_header, weights_identity
 from segue_worker.models.download import check_room, download
+from segue_worker.models.reference import BucketModel, HubModel
+from segue_worker.models.repository import CONFIG, METADATA_FILES, LocalRepository, Progress, Repository, is_shard
 from segue_worker.models.tiny import write_tiny
 
 log = get_logger(__name__)
@@ -110,11 +110,11 @@ def open_model(
             "Pass the hub id or the folder of the original model, with config.json and safetensors weights",
         )
     elif store and (bucket_model := BucketModel.parse(model)):
-        from segue.models.bucket import open_bucket
+        from segue_worker.models.bucket import open_bucket
 
         repository = open_bucket(bucket_model, store, cache_dir, wait_s, needs_weights)
     elif not looks_local and (hub_model := HubModel.parse(model)):
-        from segue.models.hub import open_hub
+        from segue_worker.models.hub import open_hub
 
         progress(f"looking up {model}", 0.0)
         repository = open_hub(hub_model, cache_dir, wait_s, required, needs_weights)

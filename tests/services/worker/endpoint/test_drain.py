@@ -9,7 +9,7 @@ import pytest
 
 from segue.contracts.v1 import worker_pb2
 from segue.controller.protocol import DeclineReason, HandOver, ResultStatus
-from segue.controller.worker.state import Phase
+from segue_worker.controller.state import Phase
 from segue_worker.endpoint import drain
 from tests.services.worker.harness import CODEC, EPOCH, Exchange, RunningWorker, connect, running, until
 

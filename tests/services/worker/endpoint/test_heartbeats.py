@@ -13,10 +13,10 @@ from segue.controller.protocol import (
     Tier,
 )
 from segue.controller.wire.codec import TunnelCodec
-from segue.paging.advertised import AdvertisedPrefixes
 from segue.tunnel import TunnelConfig
 from segue_worker.endpoint.observer import ResidencyCursor
 from segue_worker.kv_transfer.tiers.journal import TierJournal
+from segue_worker.paging.advertised import AdvertisedPrefixes
 from tests.services.worker.harness import (
     EPOCH,
     connect,

@@ -19,8 +19,8 @@ from segue.controller.protocol import (
     SnapshotRequest,
     Tier,
 )
-from segue.controller.worker.state import Phase
 from segue.tunnel import CloseReason
+from segue_worker.controller.state import Phase
 from segue_worker.engines.base import JobEnded
 from tests.services.worker.harness import (
     CODEC,

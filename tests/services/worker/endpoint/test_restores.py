@@ -13,7 +13,7 @@ from segue.controller.protocol import (
     Tier,
     TierTokens,
 )
-from segue.controller.worker.state import Phase
+from segue_worker.controller.state import Phase
 from segue_worker.engines.echo.model import LAYOUT
 from segue_worker.kv_transfer.base import (
     RestoreEnd,

@@ -12,8 +12,8 @@ from segue.controller.protocol import (
     DeclineReason,
     ResultStatus,
 )
-from segue.controller.worker.state import Phase
 from segue.service.errors import read_error
+from segue_worker.controller.state import Phase
 from segue_worker.endpoint.observer import address_family
 from tests.services.worker.harness import (
     EPOCH,

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from segue.controller.protocol import DeclineReason, ResultStatus
-from segue.controller.worker.state import Phase
+from segue_worker.controller.state import Phase
 from tests.services.worker.harness import connect, running, until
 
 LONG = 1_000

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from segue.controller.worker.state import Phase
 from segue.service import telemetry
+from segue_worker.controller.state import Phase
 from tests.services.worker.harness import (
     connect,
     running,

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 
 from segue.controller.protocol import AssignmentId, ResultStatus
-from segue.controller.worker.machine import Phase
 from segue.silence import STEPS
+from segue_worker.controller.machine import Phase
 from segue_worker.endpoint.watchdog import EngineWatchdog
 from segue_worker.engines.base import EngineEvent, EngineStats, JobEnded, PrefillProgress, TokensGenerated
 from segue_worker.kv_transfer.base import RestoreEnd

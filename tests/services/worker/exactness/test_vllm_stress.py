@@ -9,7 +9,7 @@ from collections import Counter, deque
 import pytest
 
 from segue.controller.protocol import GROWTH_TOKENS, DeclineReason, ResultStatus, Sampling
-from segue.controller.worker.state import Phase
+from segue_worker.controller.state import Phase
 from segue_worker.engines.vllm.factory import load_vllm_engine
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.exactness.model_worker import DEFAULT_SETTINGS, TIMEOUT_S, Turn, serve

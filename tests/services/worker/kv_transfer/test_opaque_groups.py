@@ -12,10 +12,10 @@ import pytest
 from segue.continuation.layout import STATE_WINDOW, Layout, OpaqueGroup
 from segue.contracts.v1 import maintenance_pb2
 from segue.controller.protocol import Candidate, GenerationRequest, Offer, Tier
-from segue.controller.worker.events import RestoreFailed
 from segue_catalog.etcd.transaction import DeletePrefix
 from segue_cli.cache.verify import verify_chunks
 from segue_cli.embedded.polling import poll
+from segue_worker.controller.events import RestoreFailed
 from segue_worker.engines.base import CheckpointRange, Reservation
 from segue_worker.kv_transfer.restore.manager import RestoreManager
 from segue_worker.kv_transfer.settings import CheckpointSettings

@@ -15,12 +15,12 @@ import pytest
 
 from segue.backoff import Backoff
 from segue.models.errors import ModelFilesError, ModelMissingError, SourceOutageError
-from segue.models.repository import WEIGHTS_INDEX
 from segue.s3.client import Download, ListedObject, S3Client
 from segue_cli.embedded.minio import MinioServer
 from segue_cli.embedded.models import prepare, served_name
 from segue_cli.embedded.polling import poll
 from segue_worker.models.content import IDENTITY_FILE, weights_identity
+from segue_worker.models.repository import WEIGHTS_INDEX
 from segue_worker.models.source import ModelFolder
 from segue_worker.models.startup import fetch_metadata, fetch_weights
 from segue_worker.settings import WorkerSettings
@@ -65,7 +65,7 @@ class Source:
 
 @pytest.fixture
 def source(s3_server: MinioServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Source:
-    monkeypatch.setattr("segue.models.repository._BACKOFF", Backoff(0, 0))
+    monkeypatch.setattr("segue_worker.models.repository._BACKOFF", Backoff(0, 0))
     return Source(s3_server, tmp_path / "cache")
 
 
@@ -100,7 +100,7 @@ async def test_a_listed_name_cannot_leave_the_folder(source: Source, monkeypatch
 
 
 async def test_refused_requests_do_not_fail_a_download(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("segue.models.bucket._RANGE_BYTES", 30_000)
+    monkeypatch.setattr("segue_worker.models.bucket._RANGE_BYTES", 30_000)
     async with SlowDownProxy("127.0.0.1", source.server.s3_port, share=0.5) as proxy:
         proxy.refuse_next = 10
         assert contents(await source.fetch(proxy)) == FILES
@@ -108,7 +108,7 @@ async def test_refused_requests_do_not_fail_a_download(source: Source, monkeypat
 
 
 async def test_a_cut_range_continues_where_it_ended(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("segue.models.bucket._BLOCK_BYTES", 1_000)
+    monkeypatch.setattr("segue_worker.models.bucket._BLOCK_BYTES", 1_000)
     monkeypatch.setattr("segue_worker.models.download.PARALLEL_SHARDS", 1)
     offsets: list[int] = []
     real = S3Client.download

@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from segue.models.errors import ModelFilesError, SourceOutageError
-from segue.models.repository import WEIGHTS, WEIGHTS_INDEX, Repository
 from segue_worker.models.content import weights_identity
 from segue_worker.models.download import check_room, download
+from segue_worker.models.repository import WEIGHTS, WEIGHTS_INDEX, Repository
 from segue_worker.models.source import resolve
 from tests.services.worker.harness import TIMEOUT_S
 from tests.services.worker.models.shards import shard, sharded_model

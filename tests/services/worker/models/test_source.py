@@ -12,7 +12,6 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from segue.models.atomic import build_once
 from segue.models.errors import (
     ModelError,
     ModelFilesError,
@@ -21,6 +20,7 @@ from segue.models.errors import (
     UnsupportedArchitectureError,
 )
 from segue_worker.engines.native.model.load import inspect
+from segue_worker.models.atomic import build_once
 from segue_worker.models.source import resolve
 from segue_worker.models.tiny import write_tiny
 

@@ -29,8 +29,8 @@ def http_error(status: int) -> HfHubHTTPError:
 
 @pytest.fixture
 def look_up(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    monkeypatch.setattr("segue.models.repository._BACKOFF", Backoff(0, 0))
-    monkeypatch.setattr("segue.models.hub.HfApi.model_info", mock := Mock())
+    monkeypatch.setattr("segue_worker.models.repository._BACKOFF", Backoff(0, 0))
+    monkeypatch.setattr("segue_worker.models.hub.HfApi.model_info", mock := Mock())
     return mock
 
 

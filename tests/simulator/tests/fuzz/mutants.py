@@ -11,9 +11,9 @@ from unittest.mock import patch
 
 from segue.controller.fences import Fence, FenceName, RouterFence, WorkerFence
 from segue.controller.protocol import DeclineReason
-from segue.controller.worker import machine as worker
 from segue_router.controller import machine as router
 from segue_router.routing.discovery import Rejection, WorkerRegistry
+from segue_worker.controller import machine as worker
 from tests.simulator.fuzz.runner import run_seed
 
 _MACHINES = {"router": router, "worker": worker}

@@ -27,11 +27,11 @@ from torch import Tensor
 from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.objects import ObjectView
-from segue.paging.tables import GroupPages
 from segue.service import machine
 from segue.service.errors import StartError
 from segue.supervision import run_to_completion
 from segue_worker.engines.native.attention.kv_cache import KVCache
+from segue_worker.paging.tables import GroupPages
 
 CUDA_SCRATCH_BYTES = 128 << 20
 """GPU memory outside the KV cache that copies need, half for each direction."""

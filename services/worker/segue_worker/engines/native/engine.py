@@ -12,7 +12,6 @@ from llguidance import LLTokenizer
 from segue.chunks.cost import CostMeter
 from segue.continuation.objects import ObjectView
 from segue.controller.protocol import AssignmentId, DecodeCost, GenerationRequest, PrefillCost
-from segue.paging.tables import GroupPages
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import EngineEvent, EngineInfo, EngineStats, JobEnded, RangeCompleted
 from segue_worker.engines.costs import WARMUP_NEW_TOKENS, measure_steps
@@ -24,6 +23,7 @@ from segue_worker.engines.native.runtime.loop import DeviceLoop
 from segue_worker.engines.paged.engine import PagedEngine, map_host_memory
 from segue_worker.engines.paged.job import Job
 from segue_worker.engines.paged.scheduler import BatchLimits
+from segue_worker.paging.tables import GroupPages
 
 _WARMUP_TIMEOUT_S = 300.0
 

@@ -11,7 +11,6 @@ import torch
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.controller.catalog_facts import Model
 from segue.models.errors import ModelError
-from segue.paging.sizing import PageSizes
 from segue.service import machine
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
@@ -25,6 +24,7 @@ from segue_worker.engines.native.engine import NativeEngine
 from segue_worker.engines.native.model.families import require_family
 from segue_worker.engines.native.model.load import LoadedModel, load, resolve_device
 from segue_worker.models.startup import fetch_metadata, fetch_weights
+from segue_worker.paging.sizing import PageSizes
 from segue_worker.settings import WorkerSettings
 
 log = get_logger(__name__)

@@ -16,9 +16,9 @@ from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass, replace
 
 from segue.controller.protocol import AssignmentId
-from segue.paging.admission import PendingPrefix
-from segue.paging.pool import PagePool
 from segue_worker.engines.paged.job import Job
+from segue_worker.paging.admission import PendingPrefix
+from segue_worker.paging.pool import PagePool
 
 
 @dataclass(slots=True)

@@ -27,12 +27,6 @@ from segue.controller.protocol import (
     TierCost,
     prefill_ms_per_token,
 )
-from segue.paging.admission import AllocationRequest
-from segue.paging.errors import PrefixGoneError, ReservationError
-from segue.paging.pool import PagePool
-from segue.paging.sequence import Namespace
-from segue.paging.sizing import GroupSpec, PageSizes
-from segue.paging.tables import ChunkPages, GroupPages
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue_worker.engines.base import (
@@ -56,6 +50,12 @@ from segue_worker.engines.base import (
 from segue_worker.engines.paged.coalescing import PrefillCoalescer
 from segue_worker.engines.paged.job import Job
 from segue_worker.engines.paged.reload_cost import ReloadCost
+from segue_worker.paging.admission import AllocationRequest
+from segue_worker.paging.errors import PrefixGoneError, ReservationError
+from segue_worker.paging.pool import PagePool
+from segue_worker.paging.sequence import Namespace
+from segue_worker.paging.sizing import GroupSpec, PageSizes
+from segue_worker.paging.tables import ChunkPages, GroupPages
 
 log = get_logger(__name__)
 

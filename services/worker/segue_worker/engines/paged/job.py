@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from segue.controller.protocol import AssignmentId, GenerationRequest
-from segue.paging.tables import JobStart
+from segue_worker.paging.tables import JobStart
 
 
 class JobPages(Protocol):

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from segue.continuation.layout import Layout
 from segue.controller.protocol import PrefillCost, Tier, TierCost, prefill_ms_per_token
-from segue.paging.eviction import default_reload_cost
+from segue_worker.paging.eviction import default_reload_cost
 
 # RAM and peers are left out because they may have evicted a chunk by the time it is needed.
 _RELIABLE_TIERS = frozenset({Tier.SSD, Tier.OBJECT})

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 
 from segue.continuation.chain import Node
-from segue.paging.advertised import MAX_CHUNKS, AdvertisedPrefixes
+from segue_worker.paging.advertised import MAX_CHUNKS, AdvertisedPrefixes
 
 DEFAULT_CHUNKS = 8_192
 """Two million tokens, for a server that does not report the size of its cache."""

@@ -35,7 +35,6 @@ from segue.controller.protocol import (
     TierCost,
 )
 from segue.images import find_runs
-from segue.paging.admission import chain_matches
 from segue.s3.errors import StoreError
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
@@ -71,6 +70,7 @@ from segue_worker.engines.vllm.ledger import BlockLedger
 from segue_worker.engines.vllm.prefixes import PrefixTree
 from segue_worker.engines.vllm.process import HostProcess
 from segue_worker.engines.vllm.timing import predict_queue_ms, record_step
+from segue_worker.paging.admission import chain_matches
 
 log = get_logger(__name__)
 

@@ -3,7 +3,7 @@
 The host reports single pages by key, whereas routers and storage name whole prefixes by chunk hash. A tree of the pages
 that jobs have computed or restored connects the two. A prefix is *usable* if the full-attention groups have all of its
 pages and each sliding-window group has its last window. Recurrent state is a window of one page. Routers are told
-those usable prefixes that `segue.paging.advertised` selects.
+those usable prefixes that `segue_worker.paging.advertised` selects.
 
 Sparse layer groups are checkpointed only at the boundaries that `host.retention` lists. A window can span several
 chunks, so a boundary announces each of them again, unless an earlier boundary has announced its window.
@@ -21,11 +21,11 @@ from itertools import takewhile
 
 from segue.continuation.chain import node_hash
 from segue.controller.protocol import AssignmentId
-from segue.paging.advertised import AdvertisedPrefixes, page_boundaries
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import CheckpointRange, EngineInfo, ResidencyUpdate
 from segue_worker.engines.vllm.host.protocol import PageKeys
 from segue_worker.engines.vllm.job import Job
+from segue_worker.paging.advertised import AdvertisedPrefixes, page_boundaries
 
 _BACKFILL_ID = 0  # No job has this id. A failed range's own may mark it as restored, and so as impossible to capture.
 

@@ -20,10 +20,10 @@ from segue.continuation.layout import restorable_chunks
 from segue.continuation.tenancy import owner
 from segue.controller.catalog_facts import ChunkEntry
 from segue.controller.protocol import AssignmentId, Offer, Tier, TierTokens
-from segue.controller.worker.events import Quiesced, RestoreDone, RestoreFailed
 from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue.supervision import spawn
+from segue_worker.controller.events import Quiesced, RestoreDone, RestoreFailed
 from segue_worker.engines.base import KVConnector, Reservation
 from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan, Restorer
 

@@ -15,7 +15,6 @@ from llguidance import LLTokenizer
 from transformers import AutoModelForCausalLM
 
 from segue.controller.protocol import GenerationRequest, Sampling
-from segue.paging.tables import JobStart
 from segue_worker.engines.base import (
     EngineEvent,
     JobEnded,
@@ -27,6 +26,7 @@ from segue_worker.engines.native.model.load import LoadedModel, load
 from segue_worker.engines.native.runtime.loop import DeviceLoop
 from segue_worker.engines.paged.job import Job, JobPages
 from segue_worker.engines.paged.scheduler import BatchLimits
+from segue_worker.paging.tables import JobStart
 from tests.support.engines import DEVICE
 
 PAGE = 16

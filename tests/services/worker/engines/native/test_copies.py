@@ -19,11 +19,11 @@ from segue.continuation.chain import node_hash
 from segue.continuation.layout import LayerGroup, Layout
 from segue.continuation.object_format import ObjectMetadata
 from segue.continuation.objects import ObjectView, begin_object
-from segue.paging.tables import GroupPages
 from segue.service.errors import StartError
 from segue_worker.engines.native.attention.kv_cache import KVCache
 from segue_worker.engines.native.copies import PageCopier, pin_host_memory
 from segue_worker.engines.paged.engine import map_host_memory
+from segue_worker.paging.tables import GroupPages
 from tests.services.worker.engines.native.fake_streams import use_fake_streams
 from tests.services.worker.harness import TIMEOUT_S, until
 from tests.support.engines import DEVICE

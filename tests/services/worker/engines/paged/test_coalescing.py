@@ -12,7 +12,7 @@ from segue.controller.protocol import (
     ResultStatus,
     Tier,
 )
-from segue.controller.worker.state import Phase
+from segue_worker.controller.state import Phase
 from segue_worker.kv_transfer.base import (
     RestoreEnd,
 )

@@ -9,9 +9,9 @@ from segue.controller.protocol import (
     Tier,
     TierCost,
 )
-from segue.paging.eviction import default_reload_cost
 from segue_worker.engines.echo.model import LAYOUT
 from segue_worker.engines.paged.reload_cost import ReloadCost
+from segue_worker.paging.eviction import default_reload_cost
 
 PREFILL = (PrefillCost(256, 1.0), PrefillCost(1_024, 2.0))
 SIZE = LAYOUT.restore_bytes(1_000)

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from segue.continuation.chain import plan
 from segue.continuation.chunking import Chunking
 from segue.controller.protocol import AssignmentId, GenerationRequest
-from segue.paging.advertised import page_boundaries
 from segue_worker.engines.vllm import prefixes
 from segue_worker.engines.vllm.job import Job
+from segue_worker.paging.advertised import page_boundaries
 from tests.services.worker.engines.vllm.scripted_host import PAGE, make_info, make_ready
 from tests.services.worker.harness import SALT
 

@@ -12,7 +12,6 @@ import pytest
 import torch
 
 from segue.controller.protocol import Sampling
-from segue.paging.tables import JobStart
 from segue_worker.engines.base import (
     NAN_ERROR,
     EngineEvent,
@@ -26,6 +25,7 @@ from segue_worker.engines.base import (
 from segue_worker.engines.costs import StepCosts
 from segue_worker.engines.native.factory import allocate_kv_cache, build_native_engine
 from segue_worker.engines.native.runtime.errors import JobRejectedError
+from segue_worker.paging.tables import JobStart
 from segue_worker.settings import WorkerSettings
 from tests.services.worker.engines.native.harness import PAGE, TIMEOUT_S, FixedPages, Harness, ModelPair
 

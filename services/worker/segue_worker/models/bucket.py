@@ -1,0 +1,221 @@
+"""Download a model from an S3 bucket, in parallel ranges, without ever writing to the bucket.
+
+Objects can be replaced, so every start lists them. Their names and ETags name the local folder,
+`cache_dir/s3/SOURCE/VERSION`, and each read demands the listed ETag. A folder therefore matches one listing.
+A process holds a shared lock on its version until it exits, so that no other deletes the files that it is loading.
+
+A finished download is recorded in `SOURCE/complete.json`. If the store is down, a start uses that version.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import os
+import shutil
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from segue.chunks.daemon_executor import DaemonExecutor
+from segue.disk import sync_to_disk
+from segue.models.errors import ModelFilesError, ModelMissingError, SourceOutageError
+from segue.s3.client import LIST_PAGE_SIZE, ListedObject, S3Client
+from segue.s3.errors import StoreError
+from segue.s3.settings import S3Config
+from segue.service.logs import get_logger
+from segue_worker.models.atomic import build_once, partial_path
+from segue_worker.models.reference import BucketModel
+from segue_worker.models.repository import METADATA_FILES, LocalRepository, Repository, is_shard, retry
+
+log = get_logger(__name__)
+
+_CONNECTIONS = 32  # S3 delivers under 100 MB/s on each.
+_RANGE_BYTES = 64 << 20
+_BLOCK_BYTES = 1 << 20
+_IDLE_TIMEOUT_S = 30.0
+_MAX_LISTED_OBJECTS = 100_000
+_PROBE_TIMEOUT_S = 3.0
+_COMPLETE_FILE = "complete.json"
+
+
+def open_bucket(model: BucketModel, store: S3Config, cache_dir: Path, wait_s: float, needs_weights: bool) -> Repository:
+    """Return the model as the bucket has it now or, if the store is down, its last complete download.
+
+    Only a start without such a download waits `wait_s` for the store. See `BucketRepository` for the errors.
+    """
+    local = _last_complete_download(model, cache_dir, needs_weights)
+    if local is not None and _is_down(model, store):
+        _lease(local.folder)
+        log.warning("the store is down; using the model's last complete download", folder=local.folder)
+        return local
+    return BucketRepository(model, store, cache_dir, wait_s)
+
+
+class BucketRepository(Repository):
+    """The objects under a prefix. Creating it lists them.
+
+    Args:
+        model: The bucket and the prefix.
+        store: The endpoint and the credentials. Its own bucket is not used.
+        cache_dir: Folder under which the files are kept.
+        wait_s: Seconds for which an outage of the store is retried.
+
+    Raises:
+        ModelError: If the objects cannot be listed, or there are none.
+    """
+
+    def __init__(self, model: BucketModel, store: S3Config, cache_dir: Path, wait_s: float) -> None:
+        self.name, self._wait_s = str(model), wait_s  # Errors of the listing need the name.
+        self._client = S3Client(
+            replace(store, bucket=model.bucket), connections=_CONNECTIONS, timeout_s=_IDLE_TIMEOUT_S
+        )
+        self._readers = DaemonExecutor(_CONNECTIONS, "read-model")
+        self._objects = self._list(model.prefix)
+        version = _digest([(name, item.size, item.etag) for name, item in self._objects.items()])
+        sizes = {name: item.size for name, item in self._objects.items()}
+        super().__init__(self.name, _versions_folder(model, cache_dir) / version, sizes)
+        self._lease = _lease(self.folder)
+
+    def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
+        def download(file: Path) -> None:
+            file.touch()
+            starts = range(0, self.sizes[name], _RANGE_BYTES)
+            for _ in self._readers.map(partial(self._copy_range, self._objects[name], file, on_bytes), starts):
+                pass
+
+        build_once(self.folder / name, download)
+
+    def make_room(self, needed_bytes: int) -> None:
+        """Delete this prefix's earlier versions, and then the oldest models of other prefixes until the weights fit."""
+        versions = self.folder.parent
+        by_age = sorted(
+            versions.parent.glob("*/*.lease"), key=lambda file: (file.parent != versions, file.stat().st_mtime)
+        )
+        for file in by_age:
+            if file.parent == versions or shutil.disk_usage(versions).free < needed_bytes:
+                with suppress(OSError), file.open("r+") as lease:  # NFS locks a file exclusively only for a writer.
+                    fcntl.flock(lease, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    shutil.rmtree(file.with_suffix(""))
+
+    def finish(self) -> None:
+        self._readers.shutdown()
+        self._client.close()
+        fetched = {name: size for name, size in self.sizes.items() if (self.folder / name).exists()}
+        record = json.dumps({"version": self.folder.name, "sizes": fetched})
+        staged = self.folder / f".{uuid.uuid4().hex}"  # Workers that share the folder may finish together.
+        with suppress(OSError):  # The volume may be read-only.
+            staged.write_text(record, encoding="utf-8")
+            sync_to_disk(staged)
+            staged.replace(self.folder.with_name(_COMPLETE_FILE))
+
+    def _other_copies(self, name: str) -> Iterable[Path]:
+        return [partial_path(self.folder / name)]
+
+    def _list(self, prefix: str) -> dict[str, ListedObject]:
+        """Return the objects that a model may need, by file name. No other name ever becomes a path."""
+        listed: list[ListedObject] = []
+
+        def next_page() -> tuple[ListedObject, ...]:
+            with _explained_errors(self.name):
+                return self._client.list_objects(prefix, listed[-1].key if listed else None)
+
+        while len(listed) < _MAX_LISTED_OBJECTS:
+            listed += (page := retry(next_page, self._wait_s))
+            if len(page) < LIST_PAGE_SIZE:
+                break
+        if not 0 < len(listed) < _MAX_LISTED_OBJECTS:
+            raise ModelMissingError(
+                f"model '{self.name}': the prefix has {'too many' if listed else 'no'} objects",
+                "Upload the model's files under a prefix of their own (docs/models.md)",
+            )
+        named = ((item.key.removeprefix(prefix), item) for item in listed)
+        return {name: item for name, item in named if name in METADATA_FILES or is_shard(name)}
+
+    def _copy_range(self, item: ListedObject, file: Path, on_bytes: Callable[[int], None], start: int) -> None:
+        end, block = min(start + _RANGE_BYTES, item.size), memoryview(bytearray(_BLOCK_BYTES))
+
+        def copy_rest() -> None:
+            with _explained_errors(self.name):
+                body = self._client.download(item.key, target.tell(), end - target.tell(), etag=item.etag)
+                if body is None:
+                    raise ModelFilesError(
+                        f"{item.key} of model '{self.name}' was replaced or deleted during the download",
+                        "Start again once the upload is complete, and give each version of a model its own prefix",
+                    )
+                with closing(body):
+                    if body.object_size(ranged=True) != item.size:
+                        raise ModelFilesError(f"the store ignored a range of {item.key}", "Check any proxy before it")
+                    while (left := end - target.tell()) and (count := body.read_into(block[:left])):
+                        on_bytes(target.write(block[:count]))
+            if left:
+                raise SourceOutageError(f"the download of {item.key} was cut short", "Check the connection")
+
+        with file.open("r+b") as target:
+            target.seek(start)
+            retry(copy_rest, self._wait_s)
+
+
+@contextmanager
+def _explained_errors(model: str) -> Iterator[None]:
+    try:
+        yield
+    except StoreError as error:
+        problem = f"model '{model}' cannot be read: {error.message}"
+        if error.is_outage:
+            raise SourceOutageError(problem, f"Please {error.remedy}") from error
+        remedy = "Check the bucket's name, the credentials, and that they may list and read it (docs/models.md)"
+        raise ModelMissingError(problem, remedy) from error
+
+
+def _versions_folder(model: BucketModel, cache_dir: Path) -> Path:
+    return cache_dir / "s3" / _digest(str(model))
+
+
+def _lease(folder: Path) -> int | None:
+    """Keep other processes from deleting a version, and return the descriptor that holds the lock."""
+    try:
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(folder.with_suffix(".lease"), os.O_RDONLY | os.O_CREAT, 0o666)
+        fcntl.flock(descriptor, fcntl.LOCK_SH)  # This waits only while another process deletes the version.
+    except OSError:  # The first download explains a folder that cannot be written.
+        return None
+    return descriptor
+
+
+def _last_complete_download(model: BucketModel, cache_dir: Path, needs_weights: bool) -> Repository | None:
+    """Return the version that was finished last, if all of its files are still there."""
+    versions = _versions_folder(model, cache_dir)
+    try:
+        record = json.loads((versions / _COMPLETE_FILE).read_bytes())
+        local = LocalRepository(str(model), versions / record["version"])
+        if any((local.folder / name).stat().st_size != size for name, size in record["sizes"].items()):
+            return None
+        if needs_weights:
+            local.shards()  # A download for the remote engine has none.
+    except (OSError, ValueError, ModelFilesError):
+        return None
+    return local
+
+
+def _is_down(model: BucketModel, store: S3Config) -> bool:
+    """Return whether several short attempts to list the model all meet an outage. A refusal is raised."""
+    with closing(S3Client(replace(store, bucket=model.bucket), connections=1, timeout_s=_PROBE_TIMEOUT_S)) as client:
+
+        def probe() -> None:
+            with _explained_errors(str(model)):
+                client.list_objects(model.prefix)
+
+        try:
+            retry(probe, wait_s=0)
+        except SourceOutageError:
+            return True
+    return False
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:32]

@@ -1,0 +1,220 @@
+"""Download a model from the Hugging Face Hub.
+
+Files go to the hub client's own cache, which other programs share, and the client's environment variables apply
+(HF_TOKEN, HF_HOME, HF_ENDPOINT, SSL_CERT_FILE). A finished download is published as the symbolic link
+`cache_dir/OWNER--NAME[@REVISION]`. The link pins the commit: later starts make no network request, and an upstream
+commit cannot invalidate the stored KV cache.
+"""
+
+from __future__ import annotations
+
+import io
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+import httpx2
+from huggingface_hub import HfApi, constants, get_session, hf_hub_download, try_to_load_from_cache
+from huggingface_hub.errors import (
+    GatedRepoError,
+    HfHubHTTPError,
+    HFValidationError,
+    LocalEntryNotFoundError,
+    OfflineModeIsEnabled,
+)
+from tqdm import tqdm
+
+from segue.disk import sync_to_disk
+from segue.models.errors import ModelFilesError, ModelMissingError, SourceOutageError, SourceUnreachableError
+from segue.service.logs import get_logger
+from segue_worker.models.reference import HubModel
+from segue_worker.models.repository import (
+    CONFIG,
+    METADATA_FILES,
+    STALL_TIMEOUT_S,
+    WEIGHTS,
+    WEIGHTS_INDEX,
+    LocalRepository,
+    Repository,
+    is_shard,
+    retry,
+)
+
+T = TypeVar("T")
+
+log = get_logger(__name__)
+
+_LOOKUP_TIMEOUT_S = 30.0
+
+
+def open_hub(model: HubModel, cache_dir: Path, wait_s: float, required: set[str], needs_weights: bool) -> Repository:
+    """Return a complete local copy of a hub model if there is one, and otherwise look the model up.
+
+    Args:
+        model: The repository and revision.
+        cache_dir: Folder that holds the link to the downloaded files.
+        wait_s: Seconds for which an outage of the hub is retried.
+        required: The small files that a complete copy has.
+        needs_weights: Whether a complete copy also has the weights.
+
+    Raises:
+        ModelMissingError: If the model does not exist, or is private or gated.
+        SourceUnreachableError: If the model is not cached and the hub cannot be reached.
+    """
+    link = cache_dir / str(model).replace("/", "--")
+    # The link is published last, so it never leads to only some of the small files.
+    linked = LocalRepository(str(model), link.resolve())
+    if _is_intact(linked, required) and (not needs_weights or _has_weights(linked)):
+        return linked
+    with _explained_errors(model):
+        # Another program, such as `hf download`, may have left a copy. If it has the weights, it has the small files.
+        if isinstance(config := try_to_load_from_cache(model.repository, CONFIG, revision=model.revision), str):
+            cached = LocalRepository(str(model), Path(config).parent)
+            if _is_intact(cached, required) and _has_weights(cached):
+                _publish(link, cached.folder)
+                return cached
+    return _HubRepository(model, link, wait_s)
+
+
+class _HubRepository(Repository):
+    """One commit of a hub model. The client renames a file into the folder once it is complete."""
+
+    def __init__(self, model: HubModel, link: Path, wait_s: float) -> None:
+        self._model, self._link, self._wait_s = model, link, wait_s
+        info = self._call(
+            lambda: HfApi().model_info(
+                model.repository, revision=model.revision, timeout=_LOOKUP_TIMEOUT_S, files_metadata=True
+            )
+        )
+        root = Path(constants.HF_HUB_CACHE).expanduser() / f"models--{model.repository.replace('/', '--')}"
+        sizes = {file.rfilename: file.size or 0 for file in info.siblings or ()}
+        super().__init__(str(model), root / "snapshots" / str(info.sha), sizes)
+        self._blobs = {file.rfilename: root / "blobs" / file.lfs.sha256 for file in info.siblings or () if file.lfs}
+        # The client neither continues nor deletes the downloads of a process that was killed.
+        for file in root.glob("blobs/*.incomplete"):
+            with suppress(OSError):
+                if file.stat().st_mtime < time.time() - STALL_TIMEOUT_S:
+                    file.unlink()
+        # The client also trusts any file that exists, although a power loss may have cut it short.
+        for name in (*METADATA_FILES, *filter(is_shard, sizes)):
+            file = self.folder / name
+            with suppress(OSError):
+                if file.stat().st_size < sizes.get(name, 0):
+                    blob = file.resolve()
+                    blob.unlink()
+                    file.unlink(missing_ok=True)
+
+    def fetch(self, name: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
+        def download() -> None:
+            if _resume_after_server_errors not in (hooks := get_session().event_hooks["response"]):
+                hooks.append(_resume_after_server_errors)
+            hf_hub_download(self._model.repository, name, revision=self.folder.name, tqdm_class=_bar(on_bytes))
+            sync_to_disk(self.folder / name)
+
+        self._call(download)
+
+    def finish(self) -> None:
+        _publish(self._link, self.folder)
+
+    def _other_copies(self, name: str) -> Iterable[Path]:
+        """Commits share the blob of a file that they do not change."""
+        return blob.parent.glob(f"{blob.name}*") if (blob := self._blobs.get(name)) else ()
+
+    def _call(self, request: Callable[[], T]) -> T:
+        return retry(_explained_errors(self._model)(request), self._wait_s)
+
+
+def _is_intact(copy: Repository, required: set[str]) -> bool:
+    """Return whether a copy has the required files, and no file that a power loss has left empty."""
+    used = [name for name in copy.sizes if name in METADATA_FILES or is_shard(name)]
+    return required <= copy.sizes.keys() and all(copy.sizes[name] > 0 for name in used)
+
+
+def _has_weights(copy: Repository) -> bool:
+    """Without one of the two standard names, some shards would look the same as all."""
+    with suppress(ModelFilesError):
+        return bool({WEIGHTS, WEIGHTS_INDEX} & copy.sizes.keys() and copy.shards())
+    return False
+
+
+def _publish(link: Path, snapshot: Path) -> None:
+    # Processes that start together all publish the link, so it is replaced atomically.
+    staged = link.with_name(f".{uuid.uuid4().hex}")
+    try:
+        link.parent.mkdir(parents=True, exist_ok=True)
+        staged.symlink_to(snapshot.absolute())
+        staged.replace(link)
+    except OSError as error:  # The model is usable without the link, for example from a read-only volume.
+        log.warning("cannot pin the model's commit; give it as OWNER/NAME@COMMIT", link=link, error=error.strerror)
+
+
+def _resume_after_server_errors(response: httpx2.Response) -> None:
+    """The client continues a file after a read error, but discards it if the request to continue gets HTTP 5xx."""
+    if response.is_server_error and "range" in response.request.headers:
+        raise httpx2.ReadError(f"HTTP {response.status_code}")
+
+
+def _bar(on_bytes: Callable[[int], None]) -> type[tqdm]:
+    """Adapt `on_bytes` to a tqdm class that draws nothing, the hub client's only progress hook."""
+    reported = 0
+
+    class Bar(tqdm):  # type: ignore[misc]
+        def __init__(self, **options: Any) -> None:
+            super().__init__(**options | {"file": io.StringIO(), "disable": False})
+
+        def display(self, *_args: object, **_options: object) -> None:
+            pass
+
+        def update(self, n: float | None = 1) -> None:
+            nonlocal reported
+            self.n += int(n or 0)
+            # Xet downloads drive two bars and a retry rewinds one, so only a new maximum is reported.
+            if (new := self.n - reported) > 0:
+                reported += new
+                on_bytes(new)
+
+    return Bar
+
+
+@contextmanager
+def _explained_errors(model: HubModel) -> Iterator[None]:
+    """Turn the hub client's multi-line errors into one line with a remedy."""
+    try:
+        yield
+    except httpx2.InvalidURL:  # Its message may quote a part of a password.
+        raise SourceUnreachableError(
+            f"model '{model}' cannot be downloaded, because HF_ENDPOINT or a proxy variable is malformed",
+            "Check https_proxy and no_proxy, and percent-encode any password",
+        ) from None
+    # Xet transfers fail with a bare RuntimeError.
+    except (httpx2.HTTPError, OSError, RuntimeError, HFValidationError) as error:
+        cause = (error.__cause__ or error) if isinstance(error, LocalEntryNotFoundError) else error
+        status = cause.response.status_code if isinstance(cause, HfHubHTTPError) else None
+        detail = f"HTTP {status}" if status else str(cause).strip().partition("\n")[0] or type(cause).__name__
+        if isinstance(cause, GatedRepoError):
+            raise ModelMissingError(
+                f"model '{model}' is gated",
+                f"Request access at https://huggingface.co/{model.repository} and set HF_TOKEN or run `hf auth login`",
+            ) from error
+        if status in (401, 403, 404) or isinstance(cause, HFValidationError):
+            raise ModelMissingError(
+                f"model '{model}' was not found on the Hugging Face Hub, or access was denied ({detail})",
+                "Check the spelling; for a private model, set a valid HF_TOKEN",
+            ) from error
+        if isinstance(cause, OfflineModeIsEnabled):
+            raise SourceUnreachableError(
+                f"model '{model}' is not cached and HF_HUB_OFFLINE is set", "Unset it, or pass a local model folder"
+            ) from error
+        if isinstance(cause, OSError) and cause.errno and not isinstance(cause, ConnectionError | TimeoutError):
+            raise ModelFilesError(
+                f"model '{model}' cannot be stored ({detail})",
+                f"Check free space and permissions; downloads go to {constants.HF_HUB_CACHE}, which HF_HOME changes",
+            ) from error
+        is_outage = status is None or status in (408, 429) or status >= 500
+        raise (SourceOutageError if is_outage else SourceUnreachableError)(
+            f"model '{model}' cannot be downloaded from {constants.ENDPOINT} ({detail})",
+            "Check the connection (HTTPS_PROXY and SSL_CERT_FILE apply), or pass a local model folder",
+        ) from error

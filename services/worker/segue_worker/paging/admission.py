@@ -1,0 +1,392 @@
+"""Admit a request to the KV cache: match its prefix, evict if necessary, and reserve all its pages or none.
+
+If an idle cached sequence ends exactly where the request's cached prefix ends, the request extends it in place.
+Otherwise the request *branches*: a new sequence shares the prefix's full pages and copies a partial last page.
+
+A request never runs out of pages within its reservation, which grows by the same rule. Sliding windows need one more.
+A running request counts on recycling the pages that leave its window, which it cannot do once a branch shares them.
+The branch therefore reserves *replacement* pages and hands them to the running request.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from segue.continuation.chain import node_hash
+from segue.continuation.chunking import NATIVE_CHUNKING, Chunking
+from segue.continuation.errors import IdentityError
+from segue.controller.catalog_facts import ChunkEntry
+from segue.controller.protocol import AssignmentId
+from segue.token_ids import TokenIds
+from segue_worker.paging.accounting import PageAccounting
+from segue_worker.paging.allocator import mapped_ids
+from segue_worker.paging.errors import InsufficientPagesError, PageStateError, PrefixGoneError
+from segue_worker.paging.eviction import EvictionReason, ReloadCostFunction, eviction_order
+from segue_worker.paging.prefix_cache import Match
+from segue_worker.paging.sequence import UNMAPPED, CachedSequence, Namespace, Reservation
+
+
+@dataclass(frozen=True, slots=True)
+class AllocationRequest:
+    """A request for KV cache pages.
+
+    Attributes:
+        namespace: The model and tenant.
+        tokens: The prompt.
+        max_new_tokens: The output to reserve pages for.
+        min_cached_tokens: The prefix length that must already be cached or in another admitted request's prompt.
+        chain: Consecutive stored chunks that could be restored.
+        recompute: Whether prefill must start at position 0, whatever is cached or stored.
+    """
+
+    namespace: Namespace
+    tokens: TokenIds
+    max_new_tokens: int
+    min_cached_tokens: int = 0
+    chain: tuple[ChunkEntry, ...] = ()
+    recompute: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Allocation:
+    """An admitted request's cached prefix length, the stored chunks that would extend it, and its prompt's hashes."""
+
+    cached_tokens: int
+    chunks_to_restore: tuple[ChunkEntry, ...]
+    chunk_hashes: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class PendingPrefix:
+    """A prefix of `end` tokens that an earlier request, the `leader`, is about to compute or restore."""
+
+    leader: AssignmentId
+    hash: str
+    end: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Victim:
+    """A whole sequence to evict or, if `group_id` is set, only that layer group's out-of-window pages."""
+
+    sequence: CachedSequence
+    reason: EvictionReason
+    group_id: int | None = None
+
+
+class Admission:
+    """Creates reservations and chooses the prefix that they start from. The caller holds the page pool's lock."""
+
+    def __init__(self, accounting: PageAccounting, reload_cost: ReloadCostFunction) -> None:
+        self._accounting = accounting
+        self._reload_cost = reload_cost
+        self._groups = accounting.groups
+        self._sizes = accounting.sizes
+        self._prefix_cache = accounting.prefix_cache
+
+    # --- Reserving ---
+
+    def admit(
+        self, assignment: AssignmentId, request: AllocationRequest, chunk_hashes: list[str], now_s: float
+    ) -> Allocation:
+        """Reserve pages for a request whose full chunks have the given hashes.
+
+        Raises:
+            ReservationError: If the request does not fit or its expected prefix is gone. Nothing changes in that case.
+        """
+        if assignment in self._accounting.reservations:
+            raise PageStateError(f"{assignment} already has a reservation")
+        if request.recompute:
+            return Allocation(self._reserve(assignment, request, chunk_hashes, None, now_s), (), tuple(chunk_hashes))
+        match = self._find_prefix(request.namespace, request.tokens, chunk_hashes)
+        cached_tokens = match.end if match else 0
+        if request.min_cached_tokens > max(cached_tokens, self._longest_admitted_prefix(chunk_hashes)):
+            raise PrefixGoneError(request.min_cached_tokens, cached_tokens)
+        match, chunks = self._choose_restore(request, chunk_hashes, match)
+        while True:
+            try:
+                cached_tokens = self._reserve(assignment, request, chunk_hashes, match, now_s)
+                return Allocation(cached_tokens, chunks, tuple(chunk_hashes))
+            except InsufficientPagesError:
+                if match is None or not (partial_tokens := match.end % self._sizes.page):
+                    raise
+                # Copying a partial page protects its whole source sequence from eviction. Recompute that page instead.
+                limit = match.end - partial_tokens
+                match = self._prefix_cache.find(request.namespace.root, request.tokens, chunk_hashes, limit)
+
+    def _reserve(
+        self,
+        assignment: AssignmentId,
+        request: AllocationRequest,
+        chunk_hashes: list[str],
+        match: Match | None,
+        now_s: float,
+    ) -> int:
+        """Reserve the pages after `match` and return its length in tokens. Changes nothing if it raises."""
+        accounting, sizes = self._accounting, self._sizes
+        cached_tokens = match.end if match else 0
+        if match and match.extends_in_place:
+            sequence, branch, in_place = match.sequence, None, True
+        else:
+            sequence, branch, in_place = accounting.create_sequence(request.namespace, now_s), match, False
+        # A branch needs a page of its own for the copy of a partial page.
+        first_own_page = sizes.num_pages(cached_tokens) if in_place else cached_tokens // sizes.page
+        copy_source = branch.sequence if branch and cached_tokens % sizes.page else None
+        max_end = len(request.tokens) + max(1, request.max_new_tokens) - 1
+        own_pages = [sizes.pages_to_reserve(group.window, first_own_page, max_end) for group in self._groups]
+        replacements = self._count_replacements(branch)
+        needed = [own + extra for own, extra in zip(own_pages, replacements, strict=True)]
+
+        sequence.reservation = reservation = Reservation(
+            assignment, sequence, max_end, cached_tokens, in_place, first_own_page, request.recompute
+        )
+        if branch and not copy_source:
+            # Share before evicting, so that one common page does not protect the rest of a long source sequence.
+            accounting.share_prefix(reservation, branch)
+        try:
+            self._make_room(needed, copy_source, now_s)
+        except InsufficientPagesError:
+            sequence.reservation = None
+            if not in_place:
+                accounting.evict(sequence, EvictionReason.UNUSED)
+            raise
+
+        accounting.reservations[assignment] = reservation
+        reservation.spare = accounting.allocate(own_pages)
+        sequence.tokens, sequence.chunk_hashes = array("I", request.tokens.data), chunk_hashes
+        sequence.prompt_end, sequence.last_used_s = len(request.tokens), now_s
+        if branch:
+            self._give_replacements(branch, replacements)
+            if copy_source:
+                accounting.share_prefix(reservation, branch)
+        accounting.map_full_attention_pages(reservation)
+        accounting.sync(sequence)
+        return cached_tokens
+
+    def grow(self, reservation: Reservation, output_tokens: int, now_s: float) -> None:
+        """Extend a reservation to this much output, or raise `InsufficientPagesError` and change nothing."""
+        max_end = max(reservation.max_end, reservation.sequence.prompt_end + output_tokens - 1)
+        needed = [self._pages_to_grow(reservation, group_id, max_end) for group_id in range(len(self._groups))]
+        self._make_room(needed, None, now_s)
+        for spare, pages in zip(reservation.spare, self._accounting.allocate(needed), strict=True):
+            spare.extend(pages)
+        self._accounting.map_full_attention_pages(reservation)
+        reservation.max_end = max_end
+
+    def _pages_to_grow(self, reservation: Reservation, group_id: int, max_end: int) -> int:
+        """Return the further pages that a layer group needs. A sliding window also recycles those it does not share."""
+        sequence, window = reservation.sequence, self._groups[group_id].window
+        table, refs = sequence.tables[group_id], self._accounting.allocators[group_id].refs
+        own = table[max(reservation.first_own_page, sequence.first_mapped[group_id]) :] if window else ()
+        recyclable = sum(page != UNMAPPED and refs[page] == 1 for page in own)
+        needed = self._sizes.pages_to_reserve(window, len(table), max_end, recyclable)
+        return max(0, needed - len(reservation.spare[group_id]))
+
+    def _find_prefix(self, namespace: Namespace, tokens: Sequence[int], chunk_hashes: Sequence[str]) -> Match | None:
+        """Return the longest cached prefix without the last token, which must be computed to get its logits."""
+        self._accounting.index_all_progress()
+        return self._prefix_cache.find(namespace.root, tokens, chunk_hashes, len(tokens) - 1)
+
+    def _longest_admitted_prefix(self, chunk_hashes: Sequence[str]) -> int:
+        """Return the tokens, in whole chunks, that a prompt shares with any admitted request, computed or not."""
+        sequences = (reservation.sequence for reservation in self._accounting.reservations.values())
+        shared = (common_chunks(sequence.chunk_hashes, chunk_hashes) for sequence in sequences if not sequence.purged)
+        return max(shared, default=0) * self._sizes.chunk
+
+    def _choose_restore(
+        self, request: AllocationRequest, chunk_hashes: Sequence[str], match: Match | None
+    ) -> tuple[Match | None, tuple[ChunkEntry, ...]]:
+        """Return the cached prefix to start from, and the chunks to restore after it.
+
+        A restore starts at a chunk boundary, so `match` is shortened to one if the stored chunks reach further.
+        """
+        chain = [entry for entry in request.chain if entry.chunk.end < len(request.tokens)]
+        cached_tokens = match.end if match else 0
+        if not chain or chain[-1].chunk.end <= cached_tokens:
+            return match, ()
+        start = self._sizes.chunk_start(cached_tokens)
+        chunks = tuple(entry for entry in chain if entry.chunk.start >= start)
+        if not chain_matches(chunks, start, request.namespace.root, request.tokens, chunk_hashes):
+            return match, ()
+        if start == 0:
+            return None, chunks
+        shortened = self._prefix_cache.find(request.namespace.root, request.tokens, chunk_hashes, start)
+        return (shortened, chunks) if shortened and shortened.end == start else (match, ())
+
+    def _count_replacements(self, branch: Match | None) -> list[int]:
+        """Return, for each layer group, the pages that a branch must give to the request running on its source."""
+        counts = [0] * len(self._groups)
+        if branch is None or (running := branch.sequence.reservation) is None:
+            return counts
+        for group_id in self._accounting.window_group_ids:
+            first = max(self._accounting.first_shared_page(branch, group_id), running.first_own_page)
+            shared = self._sizes.num_pages(branch.end) - first
+            to_be_recycled = self._accounting.pages_left_to_map(running, group_id) - len(running.spare[group_id])
+            counts[group_id] = max(0, min(shared, to_be_recycled))
+        return counts
+
+    def _give_replacements(self, branch: Match, counts: Sequence[int]) -> None:
+        if running := branch.sequence.reservation:
+            for spare, pages in zip(running.spare, self._accounting.allocate(counts), strict=True):
+                spare.extend(pages)
+
+    # --- Evicting ---
+
+    def _make_room(self, needed: Sequence[int], keep: CachedSequence | None, now_s: float) -> None:
+        """Evict sequences other than `keep` until each layer group has its `needed` pages free."""
+        accounting = self._accounting
+        for victim in self._plan_eviction(needed, keep, now_s):
+            sequence, group_id = victim.sequence, victim.group_id
+            if group_id is None:
+                accounting.evict(sequence, victim.reason)
+            else:
+                discarded = accounting.trim_window(sequence, group_id, accounting.first_window_page(sequence, group_id))
+                accounting.evicted_pages[victim.reason] += discarded
+                accounting.sync(sequence)
+
+    def _plan_eviction(self, needed: Sequence[int], keep: CachedSequence | None, now_s: float) -> list[_Victim]:
+        """Simulate evictions until they free enough pages, so that a request that cannot fit evicts nothing."""
+        allocators = self._accounting.allocators
+        missing = [count - allocator.num_free for count, allocator in zip(needed, allocators, strict=True)]
+        if max(missing) <= 0:
+            return []
+        plan: list[_Victim] = []
+        users = [allocator.users() for allocator in allocators]
+        trimmed_to: dict[tuple[CachedSequence, int], int] = {}
+        for victim in self._candidates(tuple(missing), keep, now_s):
+            plan.append(victim)
+            for group_id, entries in self._pages_of(victim, trimmed_to):
+                pages = mapped_ids(entries)
+                users[group_id][pages] -= 1
+                missing[group_id] -= int(np.count_nonzero(users[group_id][pages] == 0))
+            if max(missing) <= 0:
+                return plan
+        raise InsufficientPagesError(
+            {allocator.group: count for allocator, count in zip(allocators, needed, strict=True)},
+            {allocator.group: allocator.num_free for allocator in allocators},
+            {allocator.group: allocator.num_evictable for allocator in allocators},
+        )
+
+    def _candidates(self, missing: Sequence[int], keep: CachedSequence | None, now_s: float) -> Iterator[_Victim]:
+        """Yield the possible evictions in order of preference. Those that lose pending checkpoints come last."""
+        sequences = [sequence for sequence in self._accounting.sequences.values() if sequence is not keep]
+        idle = eviction_order((sequence for sequence in sequences if not sequence.in_use), now_s, self._reload_cost)
+        yield from (_Victim(sequence, EvictionReason.CAPACITY) for sequence in idle if not sequence.pending_checkpoints)
+        short_groups = [group_id for group_id in self._accounting.window_group_ids if missing[group_id] > 0]
+        for sequence in sequences:
+            if sequence.pending_checkpoints and sequence.reservation is None:
+                yield from (_Victim(sequence, EvictionReason.PRESSURE, group_id) for group_id in short_groups)
+        yield from (_Victim(sequence, EvictionReason.PRESSURE) for sequence in idle if sequence.pending_checkpoints)
+
+    def _pages_of(
+        self, victim: _Victim, trimmed_to: dict[tuple[CachedSequence, int], int]
+    ) -> Iterator[tuple[int, list[int]]]:
+        """Yield the table entries that an eviction would unmap, by group id. `trimmed_to` has the earlier trims."""
+        sequence = victim.sequence
+        for group_id, table in enumerate(sequence.tables):
+            start = max(sequence.first_mapped[group_id], trimmed_to.get((sequence, group_id), 0))
+            if victim.group_id is None:
+                yield group_id, table[start:]
+            elif victim.group_id == group_id:
+                end = trimmed_to[sequence, group_id] = self._accounting.first_window_page(sequence, group_id)
+                yield group_id, table[start:end]
+
+    # --- Reusing a prefix that is computed after admission ---
+
+    def pending_prefix(self, reservation: Reservation, ignore: Collection[AssignmentId]) -> PendingPrefix | None:
+        """Return the longest prefix worth waiting for: an earlier request shares it, and it is not cached yet."""
+        sequence, chunk = reservation.sequence, self._sizes.chunk
+        hashes = sequence.chunk_hashes[: (len(sequence.tokens) - 1) // chunk]
+        leader, num_chunks, end = None, sequence.end // chunk, 0
+        for assignment, earlier in self._accounting.reservations.items():
+            if earlier is reservation or num_chunks >= len(hashes):
+                break
+            other = earlier.sequence
+            if len(other.chunk_hashes) <= num_chunks or other.chunk_hashes[num_chunks] != hashes[num_chunks]:
+                continue  # It shares no more chunks than the best leader so far.
+            shared_chunks = common_chunks(other.chunk_hashes, hashes)
+            shared_end = self._extend_by_common_pages(sequence, other, shared_chunks * chunk)
+            if other.end < shared_end and assignment not in ignore and not other.purged:
+                leader, num_chunks, end = assignment, shared_chunks, shared_end
+        if leader is None:
+            return None
+        match = self._find_prefix(sequence.namespace, sequence.tokens, sequence.chunk_hashes)
+        if match and match.end >= end:
+            return None
+        self._accounting.reservations[leader].followers.add(reservation.assignment)
+        parent, tail = hashes[num_chunks - 1], sequence.tokens[num_chunks * chunk : end]
+        return PendingPrefix(leader, node_hash(parent, tail) if tail else parent, end)
+
+    def switch_to_longer_prefix(self, reservation: Reservation) -> None:
+        """Rebase a request that has not started onto a longer cached prefix, if that needs no eviction."""
+        accounting, sequence = self._accounting, reservation.sequence
+        match = self._find_prefix(sequence.namespace, sequence.tokens, sequence.chunk_hashes)
+        if match is None or match.end <= sequence.end or match.sequence is sequence:
+            return
+        replacements = self._count_replacements(match)
+        if any(
+            count > allocator.num_free for count, allocator in zip(replacements, accounting.allocators, strict=True)
+        ):
+            return
+        self._give_replacements(match, replacements)
+        accounting.finish_copies(reservation)
+        first_own_page = match.end // self._sizes.page
+        for group_id, group in enumerate(self._groups):
+            # The request's own pages become spares again. The pages that it only shared do not.
+            accounting.truncate(sequence, group_id, reservation.first_own_page, recycle_to=reservation)
+            accounting.truncate(sequence, group_id, 0)
+            needed = self._sizes.pages_to_reserve(group.window, first_own_page, reservation.max_end)
+            accounting.free_spares(reservation, group_id, keep=needed)
+        reservation.first_own_page = first_own_page
+        accounting.share_prefix(reservation, match)
+        accounting.map_full_attention_pages(reservation)
+        accounting.sync(sequence)
+
+    def _extend_by_common_pages(self, sequence: CachedSequence, other: CachedSequence, end: int) -> int:
+        """Extend a common prefix of `end` tokens by whole pages, stopping before the last token of `sequence`."""
+        page = self._sizes.page
+        while end + page < len(sequence.tokens) and sequence.tokens[end : end + page] == other.tokens[end : end + page]:
+            end += page
+        return end
+
+
+def common_chunks(left: Sequence[str], right: Sequence[str]) -> int:
+    """Count the leading hashes that two chains share. Each hash covers all earlier ones, so binary search works."""
+    return bisect_left(range(min(len(left), len(right))), True, key=lambda index: left[index] != right[index])
+
+
+def chain_matches(
+    chain: Sequence[ChunkEntry],
+    start: int,
+    root: str,
+    tokens: TokenIds,
+    chunk_hashes: Sequence[str],
+    chunking: Chunking = NATIVE_CHUNKING,
+) -> bool:
+    """Return whether a chain holds consecutive chunks of a prompt, the first of them at the chunk boundary `start`.
+
+    `chunk_hashes` are those of the prompt's full chunks under `root`, so only a final tail has to be hashed.
+    """
+    size = chunking.chunk_tokens
+    for index, entry in enumerate(chain, start // size):
+        chunk = entry.chunk
+        if not index * size == chunk.start < chunk.end <= len(tokens):
+            return False
+        parent = chunk_hashes[index - 1] if index else root
+        if chunk.end == chunk.start + size:
+            expected = chunk_hashes[index]
+        else:
+            try:
+                expected = node_hash(parent, tokens[chunk.start : chunk.end], chunking)
+            except IdentityError:  # The chain comes from the caller, and a malformed one must not crash the worker.
+                return False
+            if entry is not chain[-1]:
+                return False
+        if (chunk.parent, chunk.hash) != (parent, expected):
+            return False
+    return bool(chain)

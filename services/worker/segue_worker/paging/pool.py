@@ -1,0 +1,429 @@
+"""The page pool: the thread-safe entry point to KV cache allocation and prefix caching.
+
+One assignment makes these calls:
+
+    reserve                                     sets aside pages for the prompt and the beginning of the output
+    plan_restore, mark_loaded, finish_restore   only if stored chunks extend the cached prefix
+    begin                                       when the scheduler starts the request
+    prepare, computed, append_tokens            before and after each step
+    grow                                        sets aside pages for more output
+    release                                     frees the unused pages
+
+The computed tokens stay cached as a `CachedSequence` until they are evicted. `append_tokens` and `release` announce the
+ranges that are ready to be stored. The checkpointer may capture each range, and must `settle_checkpoint` it.
+
+The event loop, the step loop and the checkpointer call the pool from different threads. Every method takes the same
+lock and does no I/O. Times are seconds on any monotonic clock.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Container, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+from segue.continuation.chain import chunk_hashes, node_hash
+from segue.continuation.chunking import TAIL_TOKENS
+from segue.controller.catalog_facts import ChunkEntry
+from segue.controller.protocol import AssignmentId, Pages
+from segue.token_ids import TokenIds
+from segue_worker.paging.accounting import PageAccounting
+from segue_worker.paging.admission import Admission, Allocation, AllocationRequest, PendingPrefix
+from segue_worker.paging.advertised import ResidencyUpdate
+from segue_worker.paging.allocator import PageState
+from segue_worker.paging.errors import IntegrityError, PageStateError, UnknownReservationError
+from segue_worker.paging.eviction import EvictionReason, ReloadCostFunction, default_reload_cost
+from segue_worker.paging.integrity import find_inconsistencies
+from segue_worker.paging.ranges import CheckpointRange
+from segue_worker.paging.restore import RestoreTracker
+from segue_worker.paging.sequence import CachedSequence, Capture, Reservation
+from segue_worker.paging.sizing import GroupSpec, PageSizes
+from segue_worker.paging.tables import ChunkPages, GroupPages, JobStart
+
+_MAX_REPORTED_PROBLEMS = 20
+
+
+@dataclass(frozen=True, slots=True)
+class InflightPrefix:
+    """A prefix of `end` tokens that will be cached once an admitted request has computed `remaining` more tokens."""
+
+    hash: str
+    end: int
+    fingerprint: str
+    remaining: int
+
+
+class PagePool:
+    """Manages the KV cache pages of one device.
+
+    Unless documented otherwise, methods raise `UnknownReservationError` for an assignment without a reservation.
+    """
+
+    def __init__(
+        self, groups: Sequence[GroupSpec], sizes: PageSizes, reload_cost: ReloadCostFunction = default_reload_cost
+    ) -> None:
+        self.groups = tuple(groups)
+        self.sizes = sizes
+        self._lock = threading.RLock()
+        self._accounting = PageAccounting(groups, sizes)
+        self._prefix_cache = self._accounting.prefix_cache
+        self._admission = Admission(self._accounting, reload_cost)
+        self._restores = RestoreTracker(self._accounting)
+
+    # --- Reservations ---
+
+    def reserve(self, assignment: AssignmentId, request: AllocationRequest, now_s: float) -> Allocation:
+        """Reserve pages for a prompt and its output, evicting idle sequences if necessary. A failure changes nothing.
+
+        Raises:
+            InsufficientPagesError: If eviction cannot free enough pages.
+            PrefixGoneError: If fewer than `request.min_cached_tokens` are cached or being computed.
+        """
+        hashes = chunk_hashes(request.namespace.root, request.tokens)
+        with self._lock:
+            return self._admission.admit(assignment, request, hashes, now_s)
+
+    def grow(self, assignment: AssignmentId, output_tokens: int, now_s: float) -> None:
+        """Extend a reservation to `output_tokens` new tokens in all, evicting idle sequences if necessary.
+
+        Raises:
+            InsufficientPagesError: If eviction cannot free enough pages. Nothing changes in that case.
+        """
+        with self._lock:
+            self._admission.grow(self._reservation(assignment), output_tokens, now_s)
+
+    def release(self, assignment: AssignmentId, now_s: float) -> tuple[CheckpointRange, ...]:
+        """Free a reservation's unused pages and keep its computed ones cached. No step or load may still use them.
+
+        Returns:
+            The ranges to checkpoint that were not announced before, including a final partial chunk.
+        """
+        with self._lock:
+            accounting, reservation = self._accounting, self._reservation(assignment)
+            sequence = reservation.sequence
+            added_nothing = not reservation.in_place and sequence.end == reservation.cached_tokens
+            accounting.finish_copies(reservation)
+            del accounting.reservations[assignment]
+            accounting.index_progress(sequence)
+            sequence.end = sequence.known_end
+            del sequence.tokens[sequence.end :]
+            del sequence.chunk_hashes[sequence.end // self.sizes.chunk :]
+            sequence.reservation, sequence.last_used_s = None, now_s
+            for group_id in range(len(self.groups)):
+                accounting.truncate(sequence, group_id, self.sizes.num_pages(sequence.end))
+                accounting.free_spares(reservation, group_id)
+            if sequence.purged or added_nothing or sequence.end == 0:
+                accounting.evict(sequence, EvictionReason.PURGE if sequence.purged else EvictionReason.UNUSED)
+                return ()
+            ranges = (*self._announce_chunks(sequence, assignment), *self._announce_tail(sequence, assignment))
+            self._prefix_cache.add_turn_end(sequence)
+            accounting.trim_idle_sequence(sequence)
+            accounting.sync(sequence)
+            return ranges
+
+    def discard(self, assignment: AssignmentId, now_s: float) -> None:
+        """Release a reservation without caching or checkpointing its tokens."""
+        with self._lock:
+            sequence = self._reservation(assignment).sequence
+            for token_range in self.release(assignment, now_s):
+                self.settle_checkpoint(token_range, durable=False)
+            if sequence.id in self._accounting.sequences and not sequence.in_use:
+                self._accounting.evict(sequence, EvictionReason.UNUSED)
+
+    def purge(self, owner: str) -> list[AssignmentId]:
+        """Evict a tenant's sequences, and return its reservations, whose sequences are hidden until `release`."""
+        with self._lock:
+            sequences = [item for item in self._accounting.sequences.values() if item.namespace.owner == owner]
+            for sequence in sequences:
+                self._accounting.purge(sequence)
+            return [sequence.reservation.assignment for sequence in sequences if sequence.reservation]
+
+    def _reservation(self, assignment: AssignmentId) -> Reservation:
+        reservation = self._accounting.reservations.get(assignment)
+        if reservation is None:
+            raise UnknownReservationError(f"{assignment} has no reservation")
+        return reservation
+
+    # --- Restore ---
+
+    def plan_restore(self, assignment: AssignmentId, chunks: Sequence[ChunkEntry]) -> tuple[ChunkPages, ...]:
+        """Return the pages to fill so that prefill can start after the last chunk.
+
+        If a chunk is unavailable, call this again with fewer chunks. The new plan omits pages that are loaded.
+        """
+        with self._lock:
+            return self._restores.plan(self._reservation(assignment), chunks)
+
+    def mark_loaded(self, assignment: AssignmentId, chunk: ChunkPages) -> bool:
+        """Record that a chunk's pages are filled. Return False if its restore or reservation had already ended."""
+        with self._lock:
+            late_pages = self._restores.mark_loaded(self._accounting.reservations.get(assignment), chunk)
+            return not late_pages
+
+    def finish_restore(self, assignment: AssignmentId, end: int) -> int:
+        """End a restore. Return `end` if every layer group is loaded up to there, or else the earlier prefix length."""
+        with self._lock:
+            reservation = self._reservation(assignment)
+            self._restores.finish(reservation, end)
+            return reservation.sequence.end
+
+    # --- Prefill coalescing ---
+
+    def pending_prefix(self, assignment: AssignmentId, ignore: Collection[AssignmentId] = ()) -> PendingPrefix | None:
+        """Return the longest prefix that the request could reuse by delaying `begin`, if there is one.
+
+        Only requests that were admitted earlier and are not in `ignore` count as leaders, so waits form no cycle.
+        The leader keeps the pages that leave its sliding windows for this request, unless it must recycle them.
+        """
+        with self._lock:
+            reservation = self._reservation(assignment)
+            return self._admission.pending_prefix(reservation, ignore) if reservation.can_switch_prefix else None
+
+    def followers_to_recheck(self, followers: Mapping[AssignmentId, PendingPrefix]) -> list[AssignmentId]:
+        """Return the waiting requests whose prefix is now cached, or whose leader has passed it, ended or was purged.
+
+        A leader can pass a prefix without leaving it cached, if it has to recycle the pages of its sliding window.
+        """
+        with self._lock:
+            self._accounting.index_all_progress()
+            return [
+                assignment
+                for assignment, prefix in followers.items()
+                if (leader := self._accounting.reservations.get(prefix.leader)) is None
+                or leader.sequence.purged
+                or leader.sequence.end >= prefix.end
+                or prefix.hash in self._prefix_cache
+            ]
+
+    def is_cached(self, prefix_hash: str) -> bool:
+        """Return whether prefill can start at the page boundary with this hash."""
+        with self._lock:
+            return prefix_hash in self._prefix_cache
+
+    # --- Prefill and decode ---
+
+    def job_pages(self, assignment: AssignmentId) -> ReservedPages:
+        """Return the step loop's handle to a reservation."""
+        with self._lock:
+            reservation = self._reservation(assignment)
+            tables = zip(self.groups, reservation.sequence.tables, strict=True)
+            return ReservedPages(self, reservation, {group.name: table for group, table in tables})
+
+    def begin(self, assignment: AssignmentId) -> JobStart:
+        """Return where prefill starts. A longer prefix that was cached since `reserve` is used if possible."""
+        with self._lock:
+            reservation = self._reservation(assignment)
+            if reservation.can_switch_prefix:
+                self._admission.switch_to_longer_prefix(reservation)
+            return JobStart(reservation.sequence.end, tuple(reservation.copies))
+
+    def prepare(self, assignment: AssignmentId, end: int) -> Sequence[str]:
+        """Map the pages for a step that computes up to position `end`, and return the windows that gained pages."""
+        with self._lock:
+            reservation = self._reservation(assignment)
+            if end > reservation.max_end:
+                raise PageStateError(f"{assignment} needs {end} tokens but reserved {reservation.max_end}")
+            first_mapped = list(reservation.sequence.first_mapped)
+            changed = []
+            for group_id in self._accounting.window_group_ids:
+                if self._accounting.extend_window(reservation, group_id, end):
+                    changed.append(self.groups[group_id].name)
+                self._accounting.free_surplus(reservation, group_id)
+            if reservation.sequence.first_mapped != first_mapped:
+                self._prefix_cache.update(reservation.sequence)
+            return changed
+
+    def computed(self, assignment: AssignmentId, end: int) -> None:
+        """Mark the positions below `end` as computed. A call after `release` is ignored."""
+        with self._lock:
+            reservation = self._accounting.reservations.get(assignment)
+            if reservation is None:
+                return
+            sequence = reservation.sequence
+            self._accounting.finish_copies(reservation)
+            for allocator, table in zip(self._accounting.allocators, sequence.tables, strict=True):
+                for page in table[sequence.end // self.sizes.page : self.sizes.num_pages(end)]:
+                    if allocator.states[page] is PageState.RESERVED:
+                        allocator.set_state(page, PageState.RESIDENT)
+            sequence.end = end
+
+    def append_tokens(self, assignment: AssignmentId, tokens: Sequence[int] = ()) -> tuple[CheckpointRange, ...]:
+        """Record a step's sampled tokens, if any, and return the chunks that have become ready to checkpoint."""
+        with self._lock:
+            sequence = self._reservation(assignment).sequence
+            sequence.tokens.extend(tokens)
+            self._accounting.index_progress(sequence)
+            return self._announce_chunks(sequence, assignment)
+
+    # --- Checkpoints ---
+
+    def begin_capture(self, token_range: CheckpointRange) -> Capture | None:
+        """Pin the pages of a pending range until `end_capture`. Return None if it was evicted, superseded or settled.
+
+        Raises:
+            PageStateError: If the model has a sliding window and the sequence is already being captured. Reservations
+                leave room for only one pinned range outside the window.
+        """
+        with self._lock:
+            sequence, start, end = self._sequence_of_pending(token_range), token_range.start, token_range.end
+            if sequence is None or sequence.end < end:
+                return None
+            captures = self._accounting.captures
+            if self._accounting.window_group_ids and any(other.sequence_id == sequence.id for other in captures):
+                raise PageStateError(f"sequence {sequence.id} is already being captured; end that capture first")
+            first, stop = start // self.sizes.page, self.sizes.num_pages(end)
+            groups = tuple(
+                GroupPages(group.name, start, end, tuple(table[first:stop]))
+                for group, table, first_mapped in zip(self.groups, sequence.tables, sequence.first_mapped, strict=True)
+                if first_mapped <= first
+            )
+            for part in groups:
+                for page in part.pages:
+                    self._accounting.pin(part.group, page)
+            captures.add(capture := Capture(sequence.id, groups))
+            return capture
+
+    def end_capture(self, capture: Capture) -> None:
+        """Unpin a capture's pages. A second call does nothing."""
+        with self._lock:
+            if capture not in self._accounting.captures:
+                return
+            self._accounting.captures.remove(capture)
+            for part in capture.groups:
+                for page in part.pages:
+                    self._accounting.unpin(part.group, page)
+
+    def settle_checkpoint(self, token_range: CheckpointRange, *, durable: bool) -> None:
+        """Record that a pending range was stored (`durable`) or dropped. Other ranges are ignored."""
+        with self._lock:
+            sequence = self._sequence_of_pending(token_range)
+            if sequence is None:
+                return
+            del sequence.pending_checkpoints[token_range.start]
+            if durable:
+                sequence.durable_end = max(sequence.durable_end, token_range.end)
+            if sequence.reservation is None:
+                self._accounting.trim_idle_sequence(sequence)
+            self._accounting.sync(sequence)
+
+    def backfill(self, failed: CheckpointRange, skip: Container[str]) -> list[CheckpointRange]:
+        """Announce the ranges up to `failed` again, other than pending ones and those whose hashes are in `skip`."""
+        with self._lock:
+            sequence, chunk = self._accounting.sequences.get(failed.sequence_id), self.sizes.chunk
+            # A pending range at the same position supersedes the failed one.
+            if sequence is None or sequence.purged or failed.start in sequence.pending_checkpoints:
+                return []
+            sequence.durable_end = 0
+            hashes = (*sequence.chunk_hashes[: failed.start // chunk], failed.hash)
+            return [
+                self._announce(sequence, failed.assignment, start, min(start + chunk, failed.end))
+                for start, digest in zip(range(0, failed.end, chunk), hashes, strict=True)
+                if start not in sequence.pending_checkpoints and digest not in skip
+            ]
+
+    def _sequence_of_pending(self, token_range: CheckpointRange) -> CachedSequence | None:
+        sequence = self._accounting.sequences.get(token_range.sequence_id)
+        return sequence if sequence and sequence.pending_checkpoints.get(token_range.start) == token_range else None
+
+    def _announce_chunks(self, sequence: CachedSequence, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
+        ranges = []
+        while not sequence.purged and (end := sequence.announced_end + self.sizes.chunk) <= sequence.known_end:
+            ranges.append(self._announce(sequence, assignment, sequence.announced_end, end))
+            sequence.announced_end = end
+        return tuple(ranges)
+
+    def _announce_tail(self, sequence: CachedSequence, assignment: AssignmentId) -> tuple[CheckpointRange, ...]:
+        """Announce the sequence's final partial chunk, unless it is too short or was announced before."""
+        start, end = self.sizes.chunk_start(sequence.end), sequence.end // TAIL_TOKENS * TAIL_TOKENS
+        if end <= max(start, sequence.announced_tail_end) or start != sequence.announced_end:
+            return ()
+        sequence.announced_tail_end = end
+        return (self._announce(sequence, assignment, start, end),)
+
+    def _announce(self, sequence: CachedSequence, assignment: AssignmentId, start: int, end: int) -> CheckpointRange:
+        """Describe positions [start, end) of a sequence, and record them as a pending checkpoint."""
+        index, is_tail = start // self.sizes.chunk, end - start < self.sizes.chunk
+        parent, tokens = sequence.parent_hash(index), TokenIds(sequence.tokens[start:end])
+        sequence.pending_checkpoints[start] = CheckpointRange(
+            sequence_id=sequence.id,
+            assignment=assignment,
+            fingerprint=sequence.namespace.fingerprint,
+            owner=sequence.namespace.owner,
+            parent=parent,
+            hash=node_hash(parent, tokens) if is_tail else sequence.chunk_hashes[index],
+            start=start,
+            end=end,
+            tail=is_tail,
+            tokens=tokens,
+        )
+        return sequence.pending_checkpoints[start]
+
+    # --- Observation ---
+
+    def pages(self) -> dict[str, Pages]:
+        """Return the current page counts, by layer group name."""
+        with self._lock:
+            return {allocator.group: allocator.counts() for allocator in self._accounting.allocators}
+
+    def evicted_pages(self) -> dict[str, int]:
+        """Return the number of pages evicted so far, by `EvictionReason` value."""
+        with self._lock:
+            return {reason.value: count for reason, count in self._accounting.evicted_pages.items() if count}
+
+    def changes_since(self, version: int | None) -> ResidencyUpdate:
+        """Return the changes to the advertised prefixes after `version`, or a snapshot if it is None or too old."""
+        with self._lock:
+            self._accounting.index_all_progress()
+            return self._prefix_cache.advertised.changes_since(version)
+
+    def inflight_prefixes(self) -> list[InflightPrefix]:
+        """Return the uncached chunk boundaries in admitted prompts, each measured from the request closest to it."""
+        prefixes: dict[str, InflightPrefix] = {}
+        with self._lock:
+            self._accounting.index_all_progress()
+            for reservation in self._accounting.reservations.values():
+                sequence = reservation.sequence
+                if sequence.purged:
+                    continue
+                for index in range(sequence.end // self.sizes.chunk, len(sequence.chunk_hashes)):
+                    prefix_hash, end = sequence.chunk_hashes[index], (index + 1) * self.sizes.chunk
+                    remaining, closest = end - sequence.end, prefixes.get(prefix_hash)
+                    if prefix_hash not in self._prefix_cache and (closest is None or remaining < closest.remaining):
+                        prefixes[prefix_hash] = InflightPrefix(
+                            prefix_hash, end, sequence.namespace.fingerprint, remaining
+                        )
+        return list(prefixes.values())
+
+    def check_integrity(self) -> None:
+        """Raise `IntegrityError` if the pool's state is inconsistent. This visits every page, so it is for tests."""
+        with self._lock:
+            if problems := list(islice(find_inconsistencies(self._accounting), _MAX_REPORTED_PROBLEMS)):
+                raise IntegrityError("; ".join(problems))
+
+
+class ReservedPages:
+    """The pool's step methods bound to one assignment, so that a step loop need not know the pool.
+
+    Attributes:
+        tables: The live page tables, by layer group name. `begin`, `prepare` and `PagePool.grow` change them in place.
+    """
+
+    def __init__(self, pool: PagePool, reservation: Reservation, tables: Mapping[str, Sequence[int]]) -> None:
+        self._pool = pool
+        self._reservation = reservation
+        self._assignment = reservation.assignment
+        self.tables = tables
+
+    @property
+    def max_end(self) -> int:
+        return self._reservation.max_end
+
+    def begin(self) -> JobStart:
+        return self._pool.begin(self._assignment)
+
+    def prepare(self, end: int) -> Sequence[str]:
+        return self._pool.prepare(self._assignment, end)
+
+    def computed(self, end: int) -> None:
+        self._pool.computed(self._assignment, end)

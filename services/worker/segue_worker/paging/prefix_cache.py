@@ -1,0 +1,270 @@
+"""Find the longest cached prefix of a prompt.
+
+A request can start from a cached sequence at two kinds of position, provided that every sliding window
+before that position is still mapped:
+
+- *Page boundaries*, keyed by the hash that a stored chunk ending there would have. Hashes cover the model and tenant.
+- *Turn ends*, where earlier requests on the sequence ended, so that a conversation's next turn recomputes nothing. They
+  can lie inside a page, and are keyed by the hash of the last full chunk before them.
+
+A hash only finds candidates; the tokens are always compared.
+
+A sequence's page boundaries within one chunk are a *run*. Sequences share the index entries of equal runs, so that a
+branch from a long prefix costs one entry for each chunk.
+
+Routers are told only some of these positions (`advertised`), with turn ends rounded down to 16 tokens.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+
+from segue.continuation.chain import node_hash
+from segue.continuation.chunking import TAIL_TOKENS, Chunking
+from segue.token_ids import TokenIds
+from segue_worker.paging.advertised import AdvertisedPrefixes, page_boundaries
+from segue_worker.paging.sequence import CachedSequence
+from segue_worker.paging.sizing import GroupSpec, PageSizes, window_start
+
+_MAX_TURN_ENDS = 16
+
+_RunKey = tuple[range, str]
+"""A run's page table indices, and the hash of its last page."""
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """A cached prefix: the first `end` tokens of `sequence`."""
+
+    sequence: CachedSequence
+    end: int
+
+    @property
+    def extends_in_place(self) -> bool:
+        """Whether a request can append to the sequence itself instead of branching from it."""
+        return self.sequence.reservation is None and self.sequence.end == self.end
+
+
+class PrefixCache:
+    """An index from prefix hashes to the sequences that hold them. The caller holds the page pool's lock."""
+
+    def __init__(self, groups: Sequence[GroupSpec], sizes: PageSizes) -> None:
+        self._groups = tuple(groups)
+        self._sizes = sizes
+        self._chunking = Chunking(sizes.chunk, sizes.page)
+        self.advertised = AdvertisedPrefixes(sizes.chunk)
+        # Run -> sequence id -> sequence.
+        self._runs: dict[_RunKey, dict[int, CachedSequence]] = {}
+        # Hash of a page boundary -> the runs that contain it.
+        self._pages: dict[str, set[_RunKey]] = {}
+        # Hash of the preceding chunk -> (sequence id, position) -> sequence.
+        self._turn_ends: dict[str, dict[tuple[int, int], CachedSequence]] = {}
+        # For sequences whose window has moved: hash of the chunk before their first indexed page -> sequence ids.
+        self._window_starts: dict[str, set[int]] = {}
+        # Hash of a turn end that routers can name -> the number of sequences that have it.
+        self._turn_end_hashes: Counter[str] = Counter()
+
+    # --- Lookup ---
+
+    def __contains__(self, prefix_hash: str) -> bool:
+        """Return whether prefill can start at the page boundary with this hash."""
+        return prefix_hash in self._pages
+
+    def find(self, root: str, tokens: Sequence[int], chunk_hashes: Sequence[str], max_tokens: int) -> Match | None:
+        """Return the longest cached prefix of `tokens` that has at most `max_tokens` tokens.
+
+        Among equally long matches, a sequence that can be extended in place wins, and then the oldest sequence.
+
+        Args:
+            root: The root hash of the model and tenant.
+            tokens: The prompt.
+            chunk_hashes: The hash of each full chunk of the prompt.
+            max_tokens: Upper limit for the length of the match.
+        """
+        chunk, packed = self._sizes.chunk, TokenIds(tokens).data
+        for index in range(min(max_tokens // chunk, len(chunk_hashes)), -1, -1):
+            start, parent = index * chunk, chunk_hashes[index - 1] if index else root
+            matches = [
+                Match(sequence, end)
+                for (_, end), sequence in self._turn_ends.get(parent, {}).items()
+                if start < end <= min(max_tokens, start + chunk)
+            ]
+            # Avoid hashing every page of a long new prompt. If a chunk's start is not cached, its pages can only be
+            # cached where a sliding window has moved past that start.
+            if not index or parent in self._pages or parent in self._window_starts:
+                matches += self._match_pages(parent, tokens, start, min(max_tokens, len(tokens), start + chunk - 1))
+            for match in sorted(matches, key=lambda match: (-match.end, not match.extends_in_place, match.sequence.id)):
+                if packed.startswith(match.sequence.tokens[: match.end]):
+                    return match
+        return None
+
+    def _match_pages(self, parent: str, tokens: Sequence[int], start: int, limit: int) -> list[Match]:
+        """Return the sequences that hold the last cached page boundary in [start, limit]. `parent` ends at `start`."""
+        for end in reversed(range(start, limit + 1, self._sizes.page)):
+            if runs := self._pages.get(node_hash(parent, tokens[start:end]) if end > start else parent):
+                return [Match(sequence, end) for run in runs for sequence in self._runs[run].values()]
+        return []
+
+    def _can_start_at(self, sequence: CachedSequence, position: int) -> bool:
+        return 0 < position <= sequence.known_end and all(
+            first_mapped <= window_start(group.window, position) // self._sizes.page
+            for group, first_mapped in zip(self._groups, sequence.first_mapped, strict=True)
+        )
+
+    # --- Updates ---
+
+    def update(self, sequence: CachedSequence) -> None:
+        """Reindex a sequence after it has grown or its sliding windows have moved."""
+        if sequence.purged:
+            return
+        page = self._sizes.page
+        count = sequence.known_end // page
+        for index in range(len(sequence.page_hashes), count):
+            sequence.page_hashes.append(self._prefix_hash(sequence, (index + 1) * page))
+        first = bisect_left(range(count), True, key=lambda index: self._can_start_at(sequence, (index + 1) * page))
+        old = sequence.indexed_pages
+        self._set_indexed_pages(sequence, range(first, count))
+        self._advertise(sequence, max(first, old.stop) if first >= old.start else first)
+        for end in [end for end in sequence.turn_ends if not self._can_start_at(sequence, end)]:
+            self._remove_turn_end(sequence, end)
+
+    def remove(self, sequence: CachedSequence) -> None:
+        self._set_indexed_pages(sequence, range(0))
+        for end in list(sequence.turn_ends):
+            self._remove_turn_end(sequence, end)
+
+    def add_turn_end(self, sequence: CachedSequence) -> None:
+        """Index the sequence's current end, and also the last position before it that a router can name by hash."""
+        for end in {sequence.end, sequence.end // TAIL_TOKENS * TAIL_TOKENS}:
+            if end % self._sizes.chunk and end not in sequence.turn_ends and self._can_start_at(sequence, end):
+                sequence.turn_ends.add(end)
+                self._turn_ends.setdefault(self._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
+                if end % TAIL_TOKENS == 0:
+                    prefix_hash = self._prefix_hash(sequence, end)
+                    self._turn_end_hashes[prefix_hash] += 1
+                    self.advertised.add(prefix_hash, end, sequence.namespace.fingerprint)
+        for end in sorted(sequence.turn_ends)[:-_MAX_TURN_ENDS]:
+            self._remove_turn_end(sequence, end)
+
+    def _remove_turn_end(self, sequence: CachedSequence, end: int) -> None:
+        parent = self._last_chunk_hash(sequence, end)
+        sequence.turn_ends.remove(end)
+        del self._turn_ends[parent][sequence.id, end]
+        if not self._turn_ends[parent]:
+            del self._turn_ends[parent]
+        if end % TAIL_TOKENS == 0:
+            prefix_hash = self._prefix_hash(sequence, end)
+            self._turn_end_hashes[prefix_hash] -= 1
+            if not self._turn_end_hashes[prefix_hash]:
+                del self._turn_end_hashes[prefix_hash]
+            self._withdraw_if_gone(prefix_hash)
+
+    def _set_indexed_pages(self, sequence: CachedSequence, new: range) -> None:
+        """Index exactly these page table indices of the sequence, in time proportional to the change."""
+        old, page = sequence.indexed_pages, self._sizes.page
+        if old and old.start:
+            parent = self._last_chunk_hash(sequence, (old.start + 1) * page)
+            self._window_starts[parent].remove(sequence.id)
+            if not self._window_starts[parent]:
+                del self._window_starts[parent]
+        if new and new.start:
+            self._window_starts.setdefault(self._last_chunk_hash(sequence, (new.start + 1) * page), set()).add(
+                sequence.id
+            )
+        per_chunk = self._sizes.chunk // page
+        for first in _changed_chunks(old, new, per_chunk):
+            stop = first + per_chunk
+            # Adding comes first, so that the pages of both runs stay advertised.
+            if run := range(max(first, new.start), min(stop, new.stop)):
+                self._add_run(sequence, run)
+            if run := range(max(first, old.start), min(stop, old.stop)):
+                self._remove_run(sequence, run)
+        sequence.indexed_pages = new
+
+    def _add_run(self, sequence: CachedSequence, run: range) -> None:
+        key = _run_key(sequence, run)
+        if key not in self._runs:
+            self._runs[key] = {}
+            for index in run:
+                self._pages.setdefault(sequence.page_hashes[index], set()).add(key)
+        self._runs[key][sequence.id] = sequence
+
+    def _remove_run(self, sequence: CachedSequence, run: range) -> None:
+        key = _run_key(sequence, run)
+        del self._runs[key][sequence.id]
+        if self._runs[key]:
+            return
+        del self._runs[key]
+        for index in run:
+            prefix_hash = sequence.page_hashes[index]
+            self._pages[prefix_hash].remove(key)
+            if not self._pages[prefix_hash]:
+                del self._pages[prefix_hash]
+                self._withdraw_if_gone(prefix_hash)
+
+    def _advertise(self, sequence: CachedSequence, first_new: int) -> None:
+        """Advertise the chunks that end in the indexed pages from `first_new` on, and the request's page boundaries."""
+        pages, page, chunk = sequence.indexed_pages, self._sizes.page, self._sizes.chunk
+        ends = list(range(self._sizes.chunk_start(first_new * page) + chunk, pages.stop * page + 1, chunk))
+        if sequence.reservation is not None:
+            ends += page_boundaries(self._chunking, sequence.reservation.cached_tokens, sequence.prompt_end)
+        for end in ends:
+            if (index := end // page - 1) in pages:
+                self.advertised.add(sequence.page_hashes[index], end, sequence.namespace.fingerprint)
+
+    def _withdraw_if_gone(self, prefix_hash: str) -> None:
+        if prefix_hash not in self._pages and prefix_hash not in self._turn_end_hashes:
+            self.advertised.discard(prefix_hash)
+
+    def _last_chunk_hash(self, sequence: CachedSequence, position: int) -> str:
+        return sequence.parent_hash(position // self._sizes.chunk)
+
+    def _prefix_hash(self, sequence: CachedSequence, end: int) -> str:
+        start = self._sizes.chunk_start(end - 1)
+        return node_hash(self._last_chunk_hash(sequence, start), sequence.tokens[start:end])
+
+    # --- Integrity ---
+
+    def find_inconsistencies(self, sequences: Collection[CachedSequence]) -> Iterator[str]:
+        """Describe each difference between the index and the sequences."""
+        expected_pages: dict[str, dict[int, CachedSequence]] = {}
+        expected_turn_ends: dict[str, dict[tuple[int, int], CachedSequence]] = {}
+        for sequence in sequences:
+            for index in sequence.indexed_pages:
+                prefix_hash, end = sequence.page_hashes[index], (index + 1) * self._sizes.page
+                expected_pages.setdefault(prefix_hash, {})[sequence.id] = sequence
+                wrong_hash = end % self._sizes.chunk == 0 and self._last_chunk_hash(sequence, end) != prefix_hash
+                if wrong_hash or not self._can_start_at(sequence, end):
+                    yield f"sequence {sequence.id} is indexed at {end} but cannot be continued there"
+            for end in sequence.turn_ends:
+                expected_turn_ends.setdefault(self._last_chunk_hash(sequence, end), {})[sequence.id, end] = sequence
+                if not self._can_start_at(sequence, end):
+                    yield f"sequence {sequence.id} has a turn end at {end} but cannot be continued there"
+        pages = {
+            prefix_hash: {number: sequence for run in runs for number, sequence in self._runs.get(run, {}).items()}
+            for prefix_hash, runs in self._pages.items()
+        }
+        if (pages, self._turn_ends) != (expected_pages, expected_turn_ends):
+            yield "the prefix cache and the sequences list different positions"
+        if self._runs.keys() != {run for runs in self._pages.values() for run in runs} or not all(self._runs.values()):
+            yield "the prefix cache has a run without pages or sequences"
+        for prefix in self.advertised.changes_since(None).added:
+            if prefix.hash not in self._pages and prefix.hash not in self._turn_end_hashes:
+                yield f"a prefix of {prefix.end} tokens is advertised but not cached"
+
+
+def _run_key(sequence: CachedSequence, run: range) -> _RunKey:
+    return run, sequence.page_hashes[run[-1]]
+
+
+def _changed_chunks(old: range, new: range, per_chunk: int) -> list[int]:
+    """Return the first page index of each chunk in which two ranges of page indices differ, in order."""
+    firsts: set[int] = set()
+    for left, right in ((old, new), (new, old)):
+        for part in (range(left.start, min(left.stop, right.start)), range(max(left.start, right.stop), left.stop)):
+            if part:
+                firsts.update(range(part.start // per_chunk * per_chunk, part.stop, per_chunk))
+    return sorted(firsts)

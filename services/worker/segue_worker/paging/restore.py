@@ -1,0 +1,144 @@
+"""Track the KV cache pages that a restore fills from storage.
+
+A restore extends a request's cached sequence. Full-attention groups load every missing position.
+Sliding-window groups load only the last window, which can leave a gap in their page tables. The sequence's end moves
+only once every group is complete, so prefill can fall back to the original prefix if the restore fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+
+from segue.controller.catalog_facts import Chunk, ChunkEntry
+from segue.token_ids import TokenIds
+from segue_worker.paging.accounting import PageAccounting
+from segue_worker.paging.allocator import PageState, pop_lowest
+from segue_worker.paging.errors import PageStateError
+from segue_worker.paging.sequence import UNMAPPED, CachedSequence, Reservation
+from segue_worker.paging.sizing import window_start
+from segue_worker.paging.tables import ChunkPages, GroupPages
+
+
+class RestoreTracker:
+    """Moves pages through the LOADING state. The caller holds the page pool's lock."""
+
+    def __init__(self, accounting: PageAccounting) -> None:
+        self._accounting = accounting
+        self._sizes = accounting.sizes
+
+    def plan(self, reservation: Reservation, chunks: Sequence[ChunkEntry]) -> tuple[ChunkPages, ...]:
+        """Choose the destination pages of each chunk and mark them as loading. This replaces any earlier plan."""
+        sequence, sizes, end = reservation.sequence, self._sizes, chunks[-1].chunk.end
+        if sequence.end % sizes.page:
+            raise PageStateError(f"{reservation.assignment} cannot restore from position {sequence.end}, inside a page")
+        reservation.restoring = True
+        self._abandon_loads(reservation)
+        targets: list[list[GroupPages]] = [[] for _ in chunks]
+        for group_id, group in enumerate(self._accounting.groups):
+            # Whole chunks are fetched anyway, so the window is extended to a chunk boundary.
+            first_page = max(sizes.chunk_start(window_start(group.window, end)), sequence.end) // sizes.page
+            if group.window:
+                self._map_window(reservation, group_id, range(first_page, sizes.num_pages(end)))
+            for entry, groups in zip(chunks, targets, strict=True):
+                groups.extend(self._start_loads(reservation, group_id, first_page, entry.chunk))
+        return tuple(
+            ChunkPages(entry, TokenIds(sequence.tokens[entry.chunk.start : entry.chunk.end]), tuple(groups))
+            for entry, groups in zip(chunks, targets, strict=True)
+        )
+
+    def mark_loaded(self, reservation: Reservation | None, chunk: ChunkPages) -> int:
+        """Mark a chunk's pages as resident, and return how many were skipped because their load had been abandoned."""
+        loading = reservation.loading if reservation else {}
+        skipped = 0
+        for target in chunk.groups:
+            group_id = self._accounting.group_ids[target.group]
+            allocator = self._accounting.allocators[group_id]
+            for page in target.pages:
+                if loading.pop((group_id, page), None) == allocator.generations[page]:
+                    allocator.set_state(page, PageState.RESIDENT)
+                else:
+                    skipped += 1
+        return skipped
+
+    def finish(self, reservation: Reservation, end: int) -> None:
+        """Advance the sequence to `end` if every layer group is complete there, and discard all other loads."""
+        sequence, group_ids = reservation.sequence, range(len(self._accounting.groups))
+        self._abandon_loads(reservation)
+        if end > sequence.end and all(self._is_complete(sequence, group_id, end) for group_id in group_ids):
+            sequence.end = reservation.restored_end = end
+            # Restored chunks need no checkpoint.
+            sequence.durable_end = max(sequence.durable_end, end)
+            sequence.announced_end = max(sequence.announced_end, self._sizes.chunk_start(end))
+            if end % self._sizes.chunk:
+                sequence.announced_tail_end = max(sequence.announced_tail_end, end)
+            for group_id in self._accounting.window_group_ids:
+                self._trim_before_gap(reservation, group_id)
+        for group_id in group_ids:
+            self._discard_past_end(reservation, group_id)
+        reservation.restoring = False
+        self._accounting.sync(sequence)
+
+    def _map_window(self, reservation: Reservation, group_id: int, indices: range) -> None:
+        """Make `indices` the only mapped table entries past the sequence's end, keeping pages that are loaded."""
+        sequence, table = reservation.sequence, reservation.sequence.tables[group_id]
+        self._accounting.truncate(sequence, group_id, indices.stop, recycle_to=reservation)
+        table.extend([UNMAPPED] * (indices.stop - len(table)))
+        for index in range(self._sizes.num_pages(sequence.end), indices.start):
+            self._accounting.unmap(sequence, group_id, index, recycle_to=reservation)
+        for index in indices:
+            if table[index] == UNMAPPED:
+                table[index] = pop_lowest(reservation.spare[group_id])
+                self._accounting.add_ref(sequence, group_id, table[index])
+
+    def _start_loads(
+        self, reservation: Reservation, group_id: int, first_page: int, chunk: Chunk
+    ) -> Iterator[GroupPages]:
+        """Mark a chunk's empty pages as loading, and yield them in runs of consecutive positions."""
+        allocator, table = self._accounting.allocators[group_id], reservation.sequence.tables[group_id]
+        page_size = self._sizes.page
+        first = max(first_page, chunk.start // page_size)
+        start = first * page_size
+        for state, run in groupby(table[first : self._sizes.num_pages(chunk.end)], lambda page: allocator.states[page]):
+            pages = tuple(run)
+            end = min(start + len(pages) * page_size, chunk.end)
+            if state is PageState.RESERVED:
+                for page in pages:
+                    allocator.set_state(page, PageState.LOADING)
+                    reservation.loading[group_id, page] = allocator.generations[page]
+                yield GroupPages(allocator.group, start, end, pages)
+            start = end
+
+    def _abandon_loads(self, reservation: Reservation) -> None:
+        for group_id, page in reservation.loading:
+            self._accounting.allocators[group_id].set_state(page, PageState.RESERVED)
+        reservation.loading.clear()
+
+    def _is_complete(self, sequence: CachedSequence, group_id: int, end: int) -> bool:
+        """Return whether a layer group holds everything that prefill needs in order to start at `end`."""
+        states, table = self._accounting.allocators[group_id].states, sequence.tables[group_id]
+        first = window_start(self._accounting.groups[group_id].window, end) // self._sizes.page
+        stop = self._sizes.num_pages(end)
+        return len(table) >= stop and all(
+            page != UNMAPPED and states[page] is PageState.RESIDENT for page in table[first:stop]
+        )
+
+    def _trim_before_gap(self, reservation: Reservation, group_id: int) -> None:
+        """Unmap the old prefix of a sliding-window group if it does not touch the restored window."""
+        table = reservation.sequence.tables[group_id]
+        first_kept = len(table)
+        while first_kept and table[first_kept - 1] != UNMAPPED:
+            first_kept -= 1
+        self._accounting.trim_window(reservation.sequence, group_id, first_kept, recycle_to=reservation)
+
+    def _discard_past_end(self, reservation: Reservation, group_id: int) -> None:
+        """Make the pages past the sequence's end empty again, so that prefill can write them."""
+        sequence, allocator = reservation.sequence, self._accounting.allocators[group_id]
+        length = self._sizes.num_pages(sequence.end)
+        if self._accounting.groups[group_id].window:
+            self._accounting.truncate(sequence, group_id, length, recycle_to=reservation)
+            return
+        for page in sequence.tables[group_id][length:]:
+            if allocator.states[page] is PageState.RESIDENT:
+                allocator.set_state(page, PageState.EVICTING)
+                allocator.set_state(page, PageState.RESERVED)

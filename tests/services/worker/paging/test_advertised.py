@@ -1,0 +1,45 @@
+"""The rules by which every engine selects the prefixes that it advertises, and reports their changes."""
+
+from __future__ import annotations
+
+import pytest
+
+from segue.continuation.chunking import NATIVE_CHUNKING, Chunking
+from segue.controller.protocol import Resident, Tier
+from segue_worker.paging import advertised
+from segue_worker.paging.advertised import AdvertisedPrefixes, ResidencyUpdate, page_boundaries
+
+
+def test_a_request_has_few_page_boundaries_however_long_it_is() -> None:
+    assert page_boundaries(NATIVE_CHUNKING, 90_005, 100_000) == {16, 32, 64, 128, 90_000, 99_968, 99_984}
+    assert page_boundaries(Chunking.of_pages(48), 0, 1) == {48, 96, 192}
+
+
+def test_a_model_without_tails_has_no_page_boundaries() -> None:
+    assert not page_boundaries(Chunking.of_pages(80, tails=False), 880, 1_000)
+
+
+def test_changes_are_differences_while_the_log_reaches_back_and_snapshots_otherwise(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(advertised, "_LOG_LENGTH", 2)
+    prefixes, second = AdvertisedPrefixes(256), (Resident("b", 528, Tier.GPU, "model"),)
+    prefixes.add("a", 256, "model")
+    prefixes.add("b", 528, "model")
+    prefixes.add("b", 528, "model")
+    prefixes.discard("a")
+    prefixes.discard("never added")
+    assert prefixes.changes_since(1) == ResidencyUpdate(3, second, ("a",), snapshot=False)
+    assert prefixes.changes_since(3) == ResidencyUpdate(3, (), (), snapshot=False)
+    for version in (None, 0, 4):
+        assert prefixes.changes_since(version) == ResidencyUpdate(3, second, (), snapshot=True)
+
+
+def test_chunks_and_tails_each_displace_only_their_own_least_recently_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(advertised, "MAX_TAILS", 3)
+    monkeypatch.setattr(advertised, "MAX_CHUNKS", 2)
+    prefixes = AdvertisedPrefixes(256)
+    for end in (256, 512, 256, 768, 16, 32, 48, 16, 64):
+        prefixes.add(str(end), end, "model")
+    assert {prefix.end for prefix in prefixes.changes_since(None).added} == {256, 768, 16, 48, 64}
+    assert set(prefixes.changes_since(0).removed) == {"512", "32"}
