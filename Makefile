@@ -65,8 +65,8 @@ test-long: setup  ## Run only those of them that CI leaves out.
 test-full: setup  ## Run all of these (ARGS=--soak for their full sizes).
 	@$(PYTEST) -m "not vllm" $(ARGS)
 
-STORAGE_TESTS := tests/libs/s3/test_clients.py tests/libs/chunks/tiers/test_object_store.py \
-	tests/libs/chunks/tiers/test_conformance.py tests/services/catalog tests/services/worker/kv_transfer
+STORAGE_TESTS := tests/libs/s3/test_clients.py tests/services/worker/kv_transfer/tiers/test_object_store.py \
+	tests/services/worker/kv_transfer/tiers/test_conformance.py tests/services/catalog tests/services/worker/kv_transfer
 
 # SeaweedFS is installed first, so that its download does not count against a test's timeout.
 test-seaweedfs: setup  ## Run the storage tests on SeaweedFS instead of MinIO.

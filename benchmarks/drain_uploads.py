@@ -17,11 +17,11 @@ from typing import Any
 from unittest.mock import patch
 
 from benchmarks.support.report import spread, write_report
-from segue.chunks.tiers.object_store import ObjectStoreTier
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import LayerSpec, Layout
 from segue.s3.settings import S3Config
 from segue_worker.kv_transfer.settings import storage_settings
+from segue_worker.kv_transfer.tiers.object_store import ObjectStoreTier
 from segue_worker.settings import WorkerSettings
 
 MIB = 1 << 20

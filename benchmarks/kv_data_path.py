@@ -42,7 +42,6 @@ from benchmarks.support.cpu import cpu_seconds
 from benchmarks.support.kv_baselines import Baselines
 from benchmarks.support.modelless_engine import ModellessEngine
 from benchmarks.support.report import progress, save_report, spread
-from segue.chunks.tiers.ram import BorrowedObject
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.layout import LayerSpec, Layout
 from segue.controller.catalog_facts import Chunk, ChunkEntry, Receipt, Replica
@@ -66,6 +65,7 @@ from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestorePlan
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.settings import StorageSettings, storage_settings
 from segue_worker.kv_transfer.storage import Storage, open_storage
+from segue_worker.kv_transfer.tiers.local.ram import BorrowedObject
 from segue_worker.settings import WorkerSettings
 from tests.support.engines import vllm_settings
 from tests.support.paths import REPO_ROOT

@@ -20,10 +20,10 @@ import numpy as np
 from blake3 import blake3
 from minio import Minio
 
-from segue.chunks.tiers.object_store import MAX_RANGES
 from segue_cli.embedded.minio import MinioServer
 from segue_worker.engines.paged.engine import map_host_memory
 from segue_worker.kv_transfer.settings import StorageSettings
+from segue_worker.kv_transfer.tiers.object_store import MAX_RANGES
 
 
 class Baselines:

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from segue.chunks.tiers.ram import RamTier
 from segue.continuation.objects import object_key, view_object
 from segue.service.lifecycle import main
 from segue_worker import server
 from segue_worker.kv_transfer.storage import Storage, open_storage
+from segue_worker.kv_transfer.tiers.local.ram import RamTier
 from segue_worker.settings import WorkerSettings
 
 

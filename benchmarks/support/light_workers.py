@@ -17,7 +17,6 @@ from unittest.mock import patch
 
 import numpy as np
 
-from segue.chunks.tiers.base import TierKind
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import LayerSpec, Layout
 from segue.contracts.v1 import worker_pb2_grpc
@@ -31,7 +30,8 @@ from segue_worker.endpoint.sinks import StreamSink
 from segue_worker.engines.base import CheckpointRange
 from segue_worker.engines.echo.engine import EchoEngine
 from segue_worker.kv_transfer.null import NullStorage
-from segue_worker.kv_transfer.tiers.journal import TierJournal
+from segue_worker.kv_transfer.tiers.base import TierKind
+from segue_worker.kv_transfer.tiers.local.journal import TierJournal
 from segue_worker.server import SERVICE
 from segue_worker.settings import WorkerSettings
 from segue_worker.worker import Worker

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from segue.chunks.cost import CostMeter
 from segue.continuation.objects import ObjectView
 from segue.controller.protocol import AssignmentId, DecodeCost, FinishReason, PrefillCost
 from segue_worker.engines.base import (
@@ -22,6 +21,7 @@ from segue_worker.engines.native.copies import PageCopier
 from segue_worker.engines.paged.engine import PagedEngine
 from segue_worker.engines.paged.job import Job
 from segue_worker.paging.tables import GroupPages
+from segue_worker.read_cost import CostMeter
 
 
 class ModellessEngine(PagedEngine):

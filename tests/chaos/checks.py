@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from pathlib import Path
 
-from segue.chunks.tiers.ssd import FULL_COOLDOWN_S
 from segue.service.access import Role
 from segue_cli.demo.admin_client import AdminClient
 from segue_cli.embedded.polling import WaitTimeoutError, poll
+from segue_worker.kv_transfer.tiers.ssd.tier import FULL_COOLDOWN_S
 from tests.chaos.cluster import ChaosCluster, tls_variables
 from tests.chaos.load import Load, Stream
 from tests.e2e.support import SEGUE, random_prompt

@@ -15,7 +15,6 @@ from pathlib import Path
 import httpx2
 import pytest
 
-from segue.chunks.tiers.object_store import ObjectStoreTier
 from segue.continuation.keys import parse_key
 from segue.contracts.v1 import maintenance_pb2
 from segue.images import image_key
@@ -36,6 +35,7 @@ from segue_cli.embedded.etcd import ETCD
 from segue_cli.embedded.minio import MINIO
 from segue_cli.embedded.ports import free_ports
 from segue_cli.secrets.folder import load_or_create
+from segue_worker.kv_transfer.tiers.object_store import ObjectStoreTier
 from segue_worker.models.source import open_model
 from tests.k8s.rendering import Object, environment, preset
 from tests.services.catalog.support.etcd_servers import etcd_client

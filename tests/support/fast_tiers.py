@@ -19,10 +19,10 @@ def with_fast_tiers(spec: ChildSpec) -> ChildSpec:
 
 
 def _install() -> None:
-    from segue.chunks.cost import ReadCost
     from segue.controller.protocol import Heartbeat, PrefillCost, Tier, TierCost
     from segue_worker.endpoint import observer
     from segue_worker.kv_transfer.restore.costs import RestoreCosts
+    from segue_worker.read_cost import ReadCost
 
     latency_ms = {Tier.GPU: 0.01, Tier.RAM: 0.01, Tier.SSD: 0.02, Tier.PEER: 0.03, Tier.OBJECT: 0.04}
     RestoreCosts.estimate = lambda _, tier: ReadCost(latency_ms[tier], bytes_per_ms=1e9, samples=1)

@@ -43,7 +43,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from segue.chunks.cost import CostMeter
 from segue.continuation.layout import GroupRange, Layout, OpaqueGroup
 from segue.continuation.objects import ObjectView
 from segue.controller.catalog_facts import ChunkEntry, LayerGroup, Model
@@ -66,6 +65,7 @@ from segue.images import ImageRule
 from segue.token_ids import TokenIds
 from segue_worker.paging.advertised import ResidencyUpdate as ResidencyUpdate
 from segue_worker.paging.ranges import CheckpointRange as CheckpointRange
+from segue_worker.read_cost import CostMeter
 
 MIN_LOGPROB = -9999.0  # JSON has no infinity. OpenAI and vLLM use the same floor.
 

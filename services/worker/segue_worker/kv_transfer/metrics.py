@@ -1,12 +1,12 @@
-"""Prometheus metrics of KV cache transfer. The tiers declare their own in `segue.chunks.tiers.metrics`."""
+"""Prometheus metrics of KV cache transfer. The tiers declare their own in `segue_worker.kv_transfer.tiers.metrics`."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from segue.chunks.tiers.base import TierKind
 from segue.counters import counter, counter_by, gauge
 from segue_worker.kv_transfer.base import Outcome, RestoreEnd
+from segue_worker.kv_transfer.tiers.base import TierKind
 
 _RESTORE_OUTCOMES = ("skipped", "too_slow", "failed", *(end.name.lower() for end in RestoreEnd))
 _DURABLE_OUTCOMES = [outcome.name.lower() for outcome in Outcome if outcome.durable]

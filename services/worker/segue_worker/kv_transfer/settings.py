@@ -7,13 +7,13 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from segue.chunks.tiers.extents import aligned
-from segue.chunks.tiers.object_store import MAX_PUT_BYTES
 from segue.continuation.layout import Group, Layout
 from segue.s3.settings import S3Config, to_s3_config
 from segue.service import machine
 from segue.service.logs import get_logger
 from segue_worker.engines.base import EngineInfo, EngineStats
+from segue_worker.kv_transfer.tiers.local.extents import aligned
+from segue_worker.kv_transfer.tiers.object_store import MAX_PUT_BYTES
 from segue_worker.settings import WorkerSettings, default_host_memory_bytes
 
 log = get_logger(__name__)

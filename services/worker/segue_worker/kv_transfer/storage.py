@@ -8,7 +8,6 @@ from contextlib import suppress
 
 import grpc
 
-from segue.chunks.errors import TierError
 from segue.continuation.layout import Layout
 from segue.controller.protocol import PrefillCost, TierCost
 from segue.service.errors import StartError
@@ -25,9 +24,10 @@ from segue_worker.kv_transfer.metrics import StorageCounts
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
 from segue_worker.kv_transfer.restore.restorer import ChunkRestorer
 from segue_worker.kv_transfer.settings import StorageSettings
+from segue_worker.kv_transfer.tiers.errors import TierError
 from segue_worker.kv_transfer.tiers.hedged_read import ReadPool
-from segue_worker.kv_transfer.tiers.journal import TierJournal
-from segue_worker.kv_transfer.tiers.peer_server import PeerServer
+from segue_worker.kv_transfer.tiers.local.journal import TierJournal
+from segue_worker.kv_transfer.tiers.peer.server import PeerServer
 from segue_worker.kv_transfer.tiers.tier_set import TierSet, open_tiers
 
 log = get_logger(__name__)

@@ -21,13 +21,13 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from segue.chunks.daemon_executor import DaemonExecutor
 from segue.disk import sync_to_disk
 from segue.models.errors import ModelFilesError, ModelMissingError, SourceOutageError
 from segue.s3.client import LIST_PAGE_SIZE, ListedObject, S3Client
 from segue.s3.errors import StoreError
 from segue.s3.settings import S3Config
 from segue.service.logs import get_logger
+from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.models.atomic import build_once, partial_path
 from segue_worker.models.reference import BucketModel
 from segue_worker.models.repository import METADATA_FILES, LocalRepository, Repository, is_shard, retry

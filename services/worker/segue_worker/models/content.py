@@ -13,12 +13,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from segue.chunks.daemon_executor import DaemonExecutor
 from segue.continuation import fingerprint as identities
 from segue.continuation.errors import IdentityError
 from segue.continuation.fingerprint import TensorIdentity
 from segue.continuation.hashing import content_id
 from segue.models.errors import ModelFilesError
+from segue_worker.daemon_executor import DaemonExecutor
 
 IDENTITY_FILE = ".segue-identity.json"
 PARALLEL_SHARDS = 8

@@ -7,9 +7,9 @@ import threading
 from collections.abc import Mapping
 from concurrent.futures import FIRST_EXCEPTION, wait
 
-from segue.chunks.daemon_executor import DaemonExecutor
 from segue.continuation.fingerprint import TensorIdentity
 from segue.models.errors import ModelFilesError, SourceOutageError
+from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.models.content import PARALLEL_SHARDS, tensor_identities
 from segue_worker.models.repository import STALL_TIMEOUT_S, Progress, Repository
 

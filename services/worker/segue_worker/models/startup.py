@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from segue.chunks.daemon_executor import DaemonExecutor
 from segue.s3.settings import to_s3_config
 from segue.service.startup import startup_phase
+from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.models.content import weights_identity
 from segue_worker.models.source import ModelFolder, open_model, progress_logger
 from segue_worker.settings import WorkerSettings

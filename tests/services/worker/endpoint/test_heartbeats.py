@@ -7,7 +7,6 @@ from unittest.mock import patch
 
 import pytest
 
-from segue.chunks.tiers.base import TierKind
 from segue.controller.protocol import (
     Heartbeat,
     Tier,
@@ -15,7 +14,8 @@ from segue.controller.protocol import (
 from segue.controller.wire.codec import TunnelCodec
 from segue.tunnel import TunnelConfig
 from segue_worker.endpoint.observer import ResidencyCursor
-from segue_worker.kv_transfer.tiers.journal import TierJournal
+from segue_worker.kv_transfer.tiers.base import TierKind
+from segue_worker.kv_transfer.tiers.local.journal import TierJournal
 from segue_worker.paging.advertised import AdvertisedPrefixes
 from tests.services.worker.harness import (
     EPOCH,
@@ -24,7 +24,7 @@ from tests.services.worker.harness import (
     stored_chain,
     until,
 )
-from tests.services.worker.kv_transfer.tiers.test_journal import FINGERPRINT, LAYOUT, key_of
+from tests.services.worker.kv_transfer.tiers.local.test_journal import FINGERPRINT, LAYOUT, key_of
 
 PROMPT = tuple(range(600))
 

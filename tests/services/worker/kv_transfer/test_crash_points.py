@@ -10,10 +10,10 @@ from dataclasses import asdict
 
 import pytest
 
-from segue.chunks.tiers.ssd import SsdTier
 from segue.continuation.keys import parse_key
 from segue.continuation.objects import open_by_key
 from segue.contracts.v1 import registration_pb2
+from segue_worker.kv_transfer.tiers.ssd.tier import SsdTier
 from tests.services.worker.kv_transfer.support import crash_server
 from tests.services.worker.kv_transfer.support.crash_server import OBJECTS, TOKENS
 from tests.support.paths import REPO_ROOT

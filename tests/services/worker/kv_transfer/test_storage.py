@@ -14,7 +14,7 @@ from segue_worker.kv_transfer.catalog.usage import UsageReporter
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.storage import StorageError
-from segue_worker.kv_transfer.tiers.peers import PeerDirectory
+from segue_worker.kv_transfer.tiers.peer.directory import PeerDirectory
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import FULL, WINDOWED, FakeEngine, random_tokens
 from tests.services.worker.kv_transfer.support.faults import break_link, sampled

@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 
-from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation.objects import ObjectView
 from segue.controller.protocol import NO_PROMPT_LOGPROBS, AssignmentId, DecodeCost, FinishReason, PrefillCost
 from segue.images import find_runs
@@ -29,6 +28,7 @@ from segue_worker.engines.paged.engine import PagedEngine
 from segue_worker.engines.paged.job import Job
 from segue_worker.engines.paged.scheduler import Batch, BatchLimits, LaneView, schedule, steps_until_free_lane
 from segue_worker.paging.tables import GroupPages
+from segue_worker.read_cost import CostMeter, ReadCost
 from segue_worker.settings import WorkerSettings
 
 _DEFAULT_CONTEXT = 32_768

@@ -24,7 +24,6 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.objects import ObjectView
 from segue.service import machine
@@ -32,6 +31,7 @@ from segue.service.errors import StartError
 from segue.supervision import run_to_completion
 from segue_worker.engines.native.attention.kv_cache import KVCache
 from segue_worker.paging.tables import GroupPages
+from segue_worker.read_cost import CostMeter, ReadCost
 
 CUDA_SCRATCH_BYTES = 128 << 20
 """GPU memory outside the KV cache that copies need, half for each direction."""

@@ -9,7 +9,6 @@ from dataclasses import replace
 
 from llguidance import LLTokenizer
 
-from segue.chunks.cost import CostMeter
 from segue.continuation.objects import ObjectView
 from segue.controller.protocol import AssignmentId, DecodeCost, GenerationRequest, PrefillCost
 from segue.token_ids import TokenIds
@@ -24,6 +23,7 @@ from segue_worker.engines.paged.engine import PagedEngine, map_host_memory
 from segue_worker.engines.paged.job import Job
 from segue_worker.engines.paged.scheduler import BatchLimits
 from segue_worker.paging.tables import GroupPages
+from segue_worker.read_cost import CostMeter
 
 _WARMUP_TIMEOUT_S = 300.0
 

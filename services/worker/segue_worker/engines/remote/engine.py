@@ -24,7 +24,6 @@ from functools import partial
 
 from llguidance import LLTokenizer
 
-from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation import chain as chains
 from segue.continuation import tenancy
 from segue.continuation.errors import IdentityError
@@ -66,6 +65,7 @@ from segue_worker.engines.remote.client import Client
 from segue_worker.engines.remote.completions import Json, ServerError, Step, read_event, request_body, restricted
 from segue_worker.engines.remote.prefixes import DEFAULT_CHUNKS, RecentPrefixes
 from segue_worker.engines.remote.probes import GRAMMAR_FLAG, Capabilities
+from segue_worker.read_cost import CostMeter, ReadCost
 
 _HEALTH_INTERVAL_S = 1.0
 _HEALTH_RETRY_S = 0.1

@@ -12,13 +12,13 @@ from collections.abc import Collection, Mapping, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation.layout import GroupRange
 from segue.continuation.object_format import PAGES_TENSOR
 from segue.continuation.objects import ObjectView
 from segue_worker.engines.vllm.connection import CopyError, HostConnection
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.process import HostProcess
+from segue_worker.read_cost import CostMeter, ReadCost
 
 _INITIAL_COST = ReadCost(latency_ms=1.0, bytes_per_ms=2_000_000)
 

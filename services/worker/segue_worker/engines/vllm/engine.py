@@ -17,7 +17,6 @@ from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-from segue.chunks.cost import CostMeter
 from segue.continuation.chain import chunk_hashes, root
 from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
@@ -71,6 +70,7 @@ from segue_worker.engines.vllm.prefixes import PrefixTree
 from segue_worker.engines.vllm.process import HostProcess
 from segue_worker.engines.vllm.timing import predict_queue_ms, record_step
 from segue_worker.paging.admission import chain_matches
+from segue_worker.read_cost import CostMeter
 
 log = get_logger(__name__)
 

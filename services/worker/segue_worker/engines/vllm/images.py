@@ -13,10 +13,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from segue.chunks.gate import ByteGate
 from segue.continuation.tenancy import image_digest, owner
 from segue.images import MAX_IMAGE_BYTES, image_key
 from segue.s3.async_client import AsyncS3Client
+from segue_worker.byte_gate import ByteGate
 
 T = TypeVar("T")
 

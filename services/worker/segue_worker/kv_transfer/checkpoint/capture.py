@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import ExitStack
 
-from segue.chunks.tiers.ram import Allocation, BorrowedObject, RamTier
 from segue.continuation.layout import Group
 from segue.continuation.object_format import ObjectMetadata
 from segue.continuation.objects import ObjectView, begin_object, object_key
 from segue_worker.engines.base import CheckpointRange, KVConnector
+from segue_worker.kv_transfer.tiers.local.ram import Allocation, BorrowedObject, RamTier
 
 _ALLOCATION_TIMEOUT_S = 5.0
 

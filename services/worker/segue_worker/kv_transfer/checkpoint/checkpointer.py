@@ -38,8 +38,6 @@ from typing import TypeVar
 
 from cachetools import LRUCache
 
-from segue.chunks.errors import TierError
-from segue.chunks.tiers.ram import BorrowedObject
 from segue.continuation.chain import Chain, root
 from segue.continuation.keys import ObjectKey, parse_key
 from segue.continuation.layout import Group, Layout
@@ -67,7 +65,9 @@ from segue_worker.kv_transfer.metrics import CheckpointCounts
 from segue_worker.kv_transfer.retry import RetryDelay
 from segue_worker.kv_transfer.settings import CheckpointSettings
 from segue_worker.kv_transfer.threads import background_executor
+from segue_worker.kv_transfer.tiers.errors import TierError
 from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, HedgedRead, ReadPool
+from segue_worker.kv_transfer.tiers.local.ram import BorrowedObject
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 
 log = get_logger(__name__)

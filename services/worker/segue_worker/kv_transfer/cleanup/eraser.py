@@ -10,14 +10,14 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from segue.chunks.daemon_executor import DaemonExecutor
-from segue.chunks.tiers import ssd_erasure
 from segue.contracts.v1 import maintenance_pb2
 from segue.service.logs import get_logger
 from segue.supervision import wait_until_set
+from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.kv_transfer.checkpoint.checkpointer import ChunkCheckpointer
 from segue_worker.kv_transfer.tiers.hedged_read import ReadPool
-from segue_worker.kv_transfer.tiers.local_cache import LocalCache
+from segue_worker.kv_transfer.tiers.local.cache import LocalCache
+from segue_worker.kv_transfer.tiers.ssd import erasure as ssd_erasure
 
 log = get_logger(__name__)
 

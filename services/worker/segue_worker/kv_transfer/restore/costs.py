@@ -15,9 +15,9 @@ from collections.abc import Callable, Mapping, Sequence
 
 from cachetools import TTLCache
 
-from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation.layout import Layout
 from segue.controller.protocol import PrefillCost, Tier, TierCost, prefill_ms_per_token
+from segue_worker.read_cost import CostMeter, ReadCost
 
 NEVER_BREAKS_EVEN = 1 << 20
 """A break-even length in tokens that exceeds any context."""

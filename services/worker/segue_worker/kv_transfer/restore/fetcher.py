@@ -19,13 +19,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from segue.chunks.cost import ReadCost
-from segue.chunks.gate import ByteGate
-from segue.chunks.tiers.base import TierKind
-from segue.chunks.verification import check_tokens
 from segue.continuation.errors import TokenMismatchError
 from segue.supervision import shield
+from segue_worker.byte_gate import ByteGate
 from segue_worker.kv_transfer.base import RestoreEnd
+from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.kv_transfer.tiers.hedged_read import (
     FetchedObject,
     FetchFailure,
@@ -33,8 +31,10 @@ from segue_worker.kv_transfer.tiers.hedged_read import (
     HedgedRead,
     ReadPool,
 )
-from segue_worker.kv_transfer.tiers.local_cache import ObjectId
+from segue_worker.kv_transfer.tiers.local.cache import ObjectId
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
+from segue_worker.kv_transfer.tiers.verification import check_tokens
+from segue_worker.read_cost import ReadCost
 
 _NEAREST_FIRST = (TierKind.SSD, TierKind.PEER, TierKind.OBJECT)
 

@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Self
 
-from segue.chunks.tiers.base import Arrived, TierKind
 from segue.continuation.errors import IdentityError
 from segue.continuation.layout import Layout
 from segue.continuation.object_format import ObjectMetadata
@@ -25,6 +24,7 @@ from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcom
 from segue_worker.kv_transfer.restore.budget import RestoreBudget, resumable_positions
 from segue_worker.kv_transfer.restore.costs import RestoreCosts
 from segue_worker.kv_transfer.restore.fetcher import ObjectFetcher, SharedFetch
+from segue_worker.kv_transfer.tiers.base import Arrived, TierKind
 from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, FetchFailure, ReadPool
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, TierSet
 

@@ -1,7 +1,20 @@
-"""The storage tiers as this worker uses them. The tiers themselves are implemented in `segue.chunks.tiers`.
+"""The storage tiers for KV cache outside the device: host RAM, local SSD, peer workers and S3.
 
-- `tier_set` opens all tiers and ranks them for each read. **A new tier is wired in there.**
-- `hedged_read` gets one verified object into RAM from the first source that delivers it.
-- `local_cache` owns the RAM and SSD tiers and writes the SSD from RAM. `journal` tracks their contents for heartbeats.
-- `peers` finds the workers to read from, and `peer_server` answers their reads.
+A chunk is stored as one object per layer group (see `segue.continuation`). Every object passes through RAM, and is
+verified there. The tiers' own reads, writes and allocations block, so they run on threads and never on the event loop.
+
+The tiers:
+
+- `base` defines the interface of the tiers that are read into RAM, `errors` their failures and `metrics` their counts.
+- `local` is the RAM tier, and the cache that RAM and the SSD form together.
+- `ssd`, `peer` and `object_store` are the other tiers. They move bytes without checking them.
+
+Reading from them:
+
+- `tier_set` opens all tiers and ranks them for each read.
+- `hedged_read` gets one object from the first source that delivers it. `hedging` decides when to try a second one.
+- `verification` reads an object into RAM, and checks it there.
+
+To add a tier, implement `base.StorageTier` (or `base.Source` if it is read-only), add a `TierKind`, and add it to the
+`harness` fixture of the conformance tests. Then follow the steps at the top of `tier_set`.
 """

@@ -21,8 +21,13 @@ from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
-from segue.chunks.daemon_executor import DaemonExecutor
-from segue.chunks.errors import (
+from segue.continuation.errors import ObjectError
+from segue_worker.daemon_executor import DaemonExecutor
+from segue_worker.kv_transfer.base import RestoreEnd
+from segue_worker.kv_transfer.metrics import RestoreCounts
+from segue_worker.kv_transfer.settings import RestoreSettings
+from segue_worker.kv_transfer.tiers.base import Arrived, Source, TierKind, Transfer
+from segue_worker.kv_transfer.tiers.errors import (
     AbortedError,
     BusyPeerError,
     SizeMismatchError,
@@ -31,16 +36,11 @@ from segue.chunks.errors import (
     TierError,
     TierFullError,
 )
-from segue.chunks.hedging import HedgeDelay
-from segue.chunks.tiers.base import Arrived, Source, TierKind, Transfer
-from segue.chunks.tiers.peer import Peer
-from segue.chunks.tiers.ram import BorrowedObject, RamTier
-from segue.chunks.verification import read_into_ram
-from segue.continuation.errors import ObjectError
-from segue_worker.kv_transfer.base import RestoreEnd
-from segue_worker.kv_transfer.metrics import RestoreCounts
-from segue_worker.kv_transfer.settings import RestoreSettings
+from segue_worker.kv_transfer.tiers.hedging import HedgeDelay
+from segue_worker.kv_transfer.tiers.local.ram import BorrowedObject, RamTier
+from segue_worker.kv_transfer.tiers.peer.client import Peer
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate, is_remote
+from segue_worker.kv_transfer.tiers.verification import read_into_ram
 
 # How often an overdue hedge checks whether the limit on hedges lets it start.
 _HEDGE_POLL_S = 0.02

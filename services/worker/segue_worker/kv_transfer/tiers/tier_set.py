@@ -2,7 +2,7 @@
 
 To add a tier:
 
-1. Implement it in `segue.chunks.tiers`, with a `TierKind` and a protocol `Tier` of the same name.
+1. Implement it in `segue_worker.kv_transfer.tiers`, with a `TierKind` and a protocol `Tier` of the same name.
 2. Open it in `open_tiers`, and list it in `TierSet.candidates`, `meters`, `export` and `aclose`. Give a remote tier
    an entry in `_REMOTE_PENALTY`. Restores then read, verify and hedge it like any other.
 3. If it is a cache, fill it in `LocalCache.write_behind`, which receives every checkpointed or downloaded object.
@@ -18,24 +18,24 @@ from typing import NamedTuple
 
 import grpc
 
-from segue.chunks.cost import CostMeter
-from segue.chunks.daemon_executor import DaemonExecutor
-from segue.chunks.errors import AccessRefusedError, MissingBucketError, TierError
-from segue.chunks.tiers.base import ANY_CONTENT, ExpectedObject, Source, TierKind
-from segue.chunks.tiers.metrics import Occupancy, TierCounts
-from segue.chunks.tiers.object_store import ObjectStoreTier
-from segue.chunks.tiers.peer import PeerClient
 from segue.continuation.layout import Group
 from segue.continuation.object_format import ObjectMetadata
 from segue.controller.protocol import Tier
 from segue.service.metrics import Metrics
 from segue.service.startup import wait_for_dependency
 from segue.token_ids import TokenIds
+from segue_worker.daemon_executor import DaemonExecutor
 from segue_worker.kv_transfer.metrics import LocalCacheCounts
 from segue_worker.kv_transfer.settings import TOKEN_ID_BYTES, StorageSettings
-from segue_worker.kv_transfer.tiers.journal import TierJournal
-from segue_worker.kv_transfer.tiers.local_cache import LocalCache, ObjectId
-from segue_worker.kv_transfer.tiers.peers import PeerDirectory
+from segue_worker.kv_transfer.tiers.base import ANY_CONTENT, ExpectedObject, Source, TierKind
+from segue_worker.kv_transfer.tiers.errors import AccessRefusedError, MissingBucketError, TierError
+from segue_worker.kv_transfer.tiers.local.cache import LocalCache, ObjectId
+from segue_worker.kv_transfer.tiers.local.journal import TierJournal
+from segue_worker.kv_transfer.tiers.metrics import Occupancy, TierCounts
+from segue_worker.kv_transfer.tiers.object_store import ObjectStoreTier
+from segue_worker.kv_transfer.tiers.peer.client import PeerClient
+from segue_worker.kv_transfer.tiers.peer.directory import PeerDirectory
+from segue_worker.read_cost import CostMeter
 
 # A remote tier must be predicted faster by this factor to be preferred. Its reads load shared machines, and
 # predictions for small reads are noisy.

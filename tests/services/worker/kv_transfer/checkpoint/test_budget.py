@@ -6,12 +6,12 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from segue.chunks.errors import UnreachableError
 from segue_worker.kv_transfer import retry
 from segue_worker.kv_transfer.catalog.client import CatalogUnavailableError
 from segue_worker.kv_transfer.checkpoint import checkpointer
 from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue, Stage
 from segue_worker.kv_transfer.settings import CheckpointSettings
+from segue_worker.kv_transfer.tiers.errors import UnreachableError
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, random_tokens
 from tests.services.worker.kv_transfer.support.faults import stalled

@@ -6,12 +6,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from segue.chunks.tiers.ram import RamTier
 from segue.continuation.layout import LayerSpec, Layout
 from segue.continuation.object_format import object_format
 from segue.continuation.objects import open_by_key
 from segue_worker.kv_transfer.checkpoint.capture import capture
 from segue_worker.kv_transfer.settings import max_chunk_bytes, max_header_bytes
+from segue_worker.kv_transfer.tiers.local.ram import RamTier
 from tests.services.worker.kv_transfer.support.fake_engine import (
     GEMMA_LAYOUT,
     LAYOUT,

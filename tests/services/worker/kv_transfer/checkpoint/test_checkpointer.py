@@ -6,13 +6,13 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from segue.chunks.errors import TierFullError
 from segue.continuation.objects import ObjectView
 from segue.controller.protocol import Tier
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogRefusedError
 from segue_worker.kv_transfer.checkpoint import capture
 from segue_worker.kv_transfer.checkpoint.queue import CheckpointQueue
 from segue_worker.kv_transfer.settings import CheckpointSettings
+from segue_worker.kv_transfer.tiers.errors import TierFullError
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import FULL, PROMPT, WINDOWED, Model, random_tokens
 from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled, stalled

@@ -15,9 +15,6 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from segue.chunks.errors import MissingObjectError
-from segue.chunks.tiers import ssd_erasure
-from segue.chunks.tiers.ssd_files import DirectoryFiles
 from segue.contracts.v1 import maintenance_pb2, registration_pb2
 from segue.contracts.v1.maintenance_pb2 import PENDING_REASON_DISK, PENDING_REASON_IN_USE
 from segue.controller.protocol import AssignmentId, GenerationRequest
@@ -28,6 +25,9 @@ from segue_worker.kv_transfer.cleanup import cleaner as cleaner_module
 from segue_worker.kv_transfer.cleanup import eraser as eraser_module
 from segue_worker.kv_transfer.cleanup.cleaner import CacheCleaner
 from segue_worker.kv_transfer.settings import SsdSettings
+from segue_worker.kv_transfer.tiers.errors import MissingObjectError
+from segue_worker.kv_transfer.tiers.ssd import erasure as ssd_erasure
+from segue_worker.kv_transfer.tiers.ssd.files import DirectoryFiles
 from tests.services.catalog.support.server import RunningCatalog, job_result, until
 from tests.services.worker.kv_transfer.support.fake_engine import random_tokens
 from tests.services.worker.kv_transfer.support.faults import stalled

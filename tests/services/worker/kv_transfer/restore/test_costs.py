@@ -2,9 +2,9 @@
 
 import pytest
 
-from segue.chunks.cost import CostMeter, ReadCost
 from segue.controller.protocol import PrefillCost, Tier
 from segue_worker.kv_transfer.restore.costs import NEVER_BREAKS_EVEN, RestoreCosts, break_even_tokens
+from segue_worker.read_cost import CostMeter, ReadCost
 from tests.services.worker.kv_transfer.support.fake_engine import GEMMA_LAYOUT
 
 MB = 1_000_000

@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from segue.chunks.cost import CostMeter, ReadCost
 from segue.continuation import chain, tenancy
 from segue.continuation.layout import LayerSpec, Layout
 from segue.continuation.object_format import TOKENS_TENSOR
@@ -20,6 +19,7 @@ from segue.contracts.v1 import registration_pb2
 from segue.controller.protocol import AssignmentId
 from segue.controller.wire.convert import to_proto
 from segue_worker.engines.base import CheckpointRange, ChunkLoad, catalog_groups
+from segue_worker.read_cost import CostMeter, ReadCost
 
 LAYOUT = Layout.from_layers(LayerSpec(layer, window, 2, 16, "float32") for layer, window in enumerate([512, None, 512]))
 WINDOWED, FULL = (group.name for group in LAYOUT.groups)

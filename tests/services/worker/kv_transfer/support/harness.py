@@ -13,8 +13,6 @@ from unittest.mock import patch
 
 import grpc
 
-from segue.chunks.cost import CostMeter, ReadCost
-from segue.chunks.errors import UnreachableError
 from segue.continuation.layout import GroupRange
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, registration_pb2
 from segue.controller.catalog_facts import ChunkEntry
@@ -28,6 +26,8 @@ from segue_worker.engines.base import CheckpointRange, ChunkLoad
 from segue_worker.kv_transfer.base import LoadedChunk, RestoreEnd, RestoreOutcome, RestorePlan
 from segue_worker.kv_transfer.settings import RestoreSettings, SsdSettings, StorageSettings
 from segue_worker.kv_transfer.storage import Storage, open_storage
+from segue_worker.kv_transfer.tiers.errors import UnreachableError
+from segue_worker.read_cost import CostMeter, ReadCost
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT, FakeEngine, Model
 from tests.support.files import files_under

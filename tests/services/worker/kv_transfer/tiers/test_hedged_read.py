@@ -12,20 +12,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from segue.chunks.cost import CostMeter, ReadCost
-from segue.chunks.errors import AbortedError, MissingObjectError, UnreachableError
-from segue.chunks.tiers.base import TierKind
-from segue.chunks.tiers.peer import Peer
-from segue.chunks.tiers.ram import RamTier
 from segue_worker.kv_transfer.base import RestoreEnd
 from segue_worker.kv_transfer.metrics import RestoreCounts
 from segue_worker.kv_transfer.tiers import hedged_read
+from segue_worker.kv_transfer.tiers.base import TierKind
+from segue_worker.kv_transfer.tiers.errors import AbortedError, MissingObjectError, UnreachableError
 from segue_worker.kv_transfer.tiers.hedged_read import FetchedObject, HedgedRead, ReadPool
+from segue_worker.kv_transfer.tiers.local.ram import RamTier
+from segue_worker.kv_transfer.tiers.peer.client import Peer
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest, ReadCandidate
-from tests.libs.chunks.samples import sample
+from segue_worker.read_cost import CostMeter, ReadCost
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.faults import corrupt
 from tests.services.worker.kv_transfer.support.harness import RESTORE, TIMEOUT_S
+from tests.services.worker.kv_transfer.tiers.support.samples import sample
 
 ENCODED, EXPECTED = sample(1)
 DATA = ENCODED.to_bytes()

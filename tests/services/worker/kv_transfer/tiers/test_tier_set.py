@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
-from segue.chunks.tiers.base import ANY_CONTENT
 from segue.contracts.v1 import registration_pb2
 from segue.controller.protocol import Tier
 from segue_worker.kv_transfer.checkpoint.capture import object_metadata
+from segue_worker.kv_transfer.tiers.base import ANY_CONTENT
 from segue_worker.kv_transfer.tiers.tier_set import ObjectRequest
 from tests.services.catalog.support.server import until
 from tests.services.worker.kv_transfer.support.fake_engine import PROMPT

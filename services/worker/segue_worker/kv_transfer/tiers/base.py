@@ -1,0 +1,194 @@
+"""The interface of a storage tier for KV cache chunks.
+
+A `Source` can be read into the RAM tier, and a `StorageTier` can also be written. Every implementation guarantees the
+following, which tests/services/worker/kv_transfer/tiers/test_conformance.py checks:
+
+- Methods are blocking and thread-safe.
+- A call returns or raises a `TierError` within `timeout_s`, plus at most one stalled system call.
+- Writes are atomic: a concurrent read sees the whole object or none of it.
+- A read reports its bytes to its `Transfer` as they arrive.
+- Nothing writes to a buffer after its read has returned or raised.
+- Reads deliver unchecked bytes. Use `segue_worker.kv_transfer.tiers.verification.read_into_ram` to get bytes that are safe to use.
+"""
+
+from __future__ import annotations
+
+import enum
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
+
+from segue.continuation.errors import ObjectError
+from segue.continuation.hashing import Tokens
+from segue.continuation.keys import ObjectKey
+from segue.continuation.layout import Group
+from segue.continuation.object_format import ObjectMetadata, object_format
+from segue.continuation.objects import object_key
+from segue_worker.kv_transfer.tiers.errors import SizeMismatchError
+from segue_worker.read_cost import CostMeter
+
+Parts = Sequence[memoryview]
+"""An object's bytes as consecutive C-contiguous buffers, so that writing needs no concatenation."""
+
+ANY_CONTENT = "0" * 64
+"""A content id that asks a peer for whichever copy of an object it has."""
+
+
+class TierKind(enum.Enum):
+    """The storage medium of a tier."""
+
+    RAM = "ram"
+    SSD = "ssd"
+    PEER = "peer"
+    OBJECT = "object"
+
+
+@dataclass(frozen=True, slots=True)
+class StoredObject:
+    """The result of `stat` or `put`.
+
+    Attributes:
+        size: Size in bytes.
+        created: Whether this call wrote the object.
+    """
+
+    size: int
+    created: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ExpectedObject:
+    """The object that a restore needs, against which the fetched bytes are verified.
+
+    Attributes:
+        metadata: The chunk's identity and token range.
+        group: The layers and tensor shape.
+        content: The content id, a BLAKE3 hash of the whole object.
+        tokens: The prompt's token ids for the chunk's range.
+    """
+
+    metadata: ObjectMetadata
+    group: Group
+    content: str
+    tokens: Tokens = field(repr=False)
+
+    @property
+    def key(self) -> ObjectKey:
+        return object_key(self.metadata, self.content)
+
+    @property
+    def size(self) -> int:
+        """The object's size in bytes, including its header."""
+        return object_format(self.metadata, self.group).size
+
+
+class Arrived(NamedTuple):
+    """The bytes that have arrived, and when the last of them did, in seconds on the monotonic clock."""
+
+    size: int = 0
+    at: float = 0.0
+
+
+class Transfer(threading.Event):
+    """A handle for following and cancelling a read from another thread.
+
+    Setting the event makes the read raise `AbortedError`.
+
+    Attributes:
+        progress: What the read has received. Bytes that a retry receives again count twice.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.progress = Arrived()
+        self._callbacks: list[Callable[[], object]] = []
+        self._lock = threading.Lock()
+
+    def advance(self, size: int) -> None:
+        """Record the arrival of `size` more bytes."""
+        with self._lock:
+            self.progress = Arrived(self.progress.size + size, time.monotonic())
+
+    def set(self) -> None:
+        """Cancel the read. Idempotent."""
+        super().set()
+        with self._lock:
+            callbacks = list(self._callbacks)
+        for callback in callbacks:
+            callback()
+
+    @contextmanager
+    def on_cancel(self, callback: Callable[[], object]) -> Iterator[None]:
+        """Run `callback` if the read is cancelled before or during the block. It may run repeatedly, on any thread."""
+        with self._lock:
+            self._callbacks.append(callback)
+        try:
+            if self.is_set():
+                callback()
+            yield
+        finally:
+            with self._lock:
+                self._callbacks.remove(callback)
+
+
+class Source(Protocol):
+    """A place from which objects can be read."""
+
+    @property
+    def kind(self) -> TierKind: ...
+
+    def read_into(
+        self, key: ObjectKey, buffer: memoryview, *, timeout_s: float, abort: Transfer | None = None
+    ) -> ObjectKey:
+        """Fill a buffer with an object's bytes, and return its key, which differs from `key` only for `ANY_CONTENT`.
+
+        Args:
+            key: The object to read.
+            buffer: Writable bytes of the object's expected size.
+            timeout_s: Time limit for the whole call.
+            abort: Lets another thread follow and cancel the read.
+
+        Raises:
+            MissingObjectError: If the tier does not have the object.
+            SizeMismatchError: If the object has another size.
+        """
+        ...
+
+    def reject(self, key: ObjectKey, error: ObjectError | SizeMismatchError) -> None:
+        """Report that an object failed verification."""
+        ...
+
+    @property
+    def meter(self) -> CostMeter:
+        """The tier's read cost estimate, which `read_into_ram` updates."""
+        ...
+
+
+class StorageTier(Source, Protocol):
+    """A `Source` that can also be written."""
+
+    def put(self, key: ObjectKey, parts: Parts, *, timeout_s: float) -> StoredObject:
+        """Store an object, and return once it can be read.
+
+        An existing object is kept. Keys contain the content hash, so it has the same bytes.
+
+        Raises:
+            TierFullError: If eviction cannot make room.
+        """
+        ...
+
+    def remove(self, key: ObjectKey, *, timeout_s: float) -> None:
+        """Delete an object if it exists. Reads in progress may still succeed."""
+        ...
+
+    def close(self) -> None:
+        """Release the tier's resources. Idempotent. Later reads and writes raise `TierClosedError`."""
+        ...
+
+
+def size_of(parts: Parts) -> int:
+    """Return the total size of the parts in bytes."""
+    return sum(part.nbytes for part in parts)

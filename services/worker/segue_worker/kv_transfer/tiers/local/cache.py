@@ -1,0 +1,218 @@
+"""The worker's RAM and SSD tiers, which depend on no other service.
+
+Objects enter RAM first, from the device or another tier, and background threads write them to the SSD from there. A
+disk that is slow or hung therefore delays nothing: it only misses objects. Neither tier is durable.
+
+Routers learn the contents of both tiers from heartbeats, through `journal`.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from functools import partial
+
+from cachetools import LRUCache
+
+from segue.continuation.keys import ObjectKey
+from segue.service.logs import get_logger
+from segue_worker.daemon_executor import DaemonExecutor
+from segue_worker.kv_transfer.metrics import LocalCacheCounts
+from segue_worker.kv_transfer.settings import SsdSettings, StorageSettings
+from segue_worker.kv_transfer.threads import lower_priority
+from segue_worker.kv_transfer.tiers.base import TierKind
+from segue_worker.kv_transfer.tiers.errors import TierError, TierTimeoutError
+from segue_worker.kv_transfer.tiers.local.journal import TierJournal
+from segue_worker.kv_transfer.tiers.local.ram import BorrowedObject, RamTier
+from segue_worker.kv_transfer.tiers.metrics import Occupancy
+from segue_worker.kv_transfer.tiers.ssd.tier import STALL_S, SsdTier
+from segue_worker.read_cost import CostMeter
+
+log = get_logger(__name__)
+
+ObjectId = tuple[str, str, str, str]
+"""Model fingerprint, owner, chunk hash and layer group: an object's key without its content id."""
+
+_IO_TIMEOUT_S = 60.0
+_CLOSE_TIMEOUT_S = 3.0
+_WRITE_THREADS = 4
+_MAX_REMEMBERED_GAPS = 4_096
+
+
+class LocalCache:
+    """Owns the RAM and SSD tiers. Thread-safe. The constructor blocks while it indexes and measures the SSD.
+
+    Args:
+        settings: Sizes of the tiers.
+        memory: The engine's host memory.
+        journal: Receives the changes to both tiers.
+        s3_meter: The cost of reading an evicted object from S3 again, which guides eviction.
+        counts: The metrics to update.
+
+    Attributes:
+        ssd: None if no directory is configured, or if its disk hung at startup.
+        tiers: The tiers that restores and peers may use, fastest first.
+
+    Raises:
+        TierError: If the SSD directory is unusable.
+    """
+
+    def __init__(
+        self,
+        settings: StorageSettings,
+        memory: memoryview,
+        journal: TierJournal,
+        s3_meter: CostMeter,
+        counts: LocalCacheCounts,
+    ) -> None:
+        self.counts = counts
+        self.journal = journal
+        self._writers = DaemonExecutor(_WRITE_THREADS, "ssd-write", initializer=lower_priority)
+        self._lock = threading.Lock()
+        self._write_ended = threading.Condition(self._lock)
+        self._writes: dict[ObjectKey, Future[None]] = {}
+        self.ssd = None if settings.ssd is None else self._open_ssd(settings.ssd, s3_meter)
+        self._ssd_given_up = settings.ssd is not None and self.ssd is None
+        self._ssd_is_ephemeral = settings.ssd is not None and settings.ssd.ephemeral
+        self._caches_in_ram = settings.ram_bytes > 0
+        self.ram = RamTier(
+            memory,
+            settings.ram_bytes or settings.write_buffer_bytes,
+            reload_ms=partial(_predict_ms, s3_meter if self.ssd is None else self.ssd.meter),
+            on_changed=self._on_ram_changed,
+        )
+        self.tiers: list[RamTier | SsdTier] = [self.ram] if self._caches_in_ram else []
+        self.tiers += [] if self.ssd is None else [self.ssd]
+        self._free_write_bytes = max(settings.write_buffer_bytes, settings.ram_bytes // 2)
+        self._gaps: LRUCache[str, None] = LRUCache(_MAX_REMEMBERED_GAPS)  # Chunks that the SSD had no time for.
+
+    def _open_ssd(self, settings: SsdSettings, reload_meter: CostMeter) -> SsdTier | None:
+        try:
+            ssd = SsdTier(
+                settings.path,
+                cap=settings.cap_bytes,
+                keep_free=settings.keep_free_bytes,
+                reload_ms=partial(_predict_ms, reload_meter),
+                on_changed=partial(self.journal.record, TierKind.SSD),
+                on_stalled=self._drop_queued_writes,
+            )
+        except TierTimeoutError as error:
+            log.error("running without the SSD tier until the next restart", error=str(error))
+            return None
+        with DaemonExecutor(1, "ssd-probe") as thread:  # On a full or hung disk, the default cost estimate stays.
+            wait([thread.submit(ssd.probe)], STALL_S)
+        return ssd
+
+    def _on_ram_changed(self, key: ObjectKey, present: bool) -> None:
+        if self._caches_in_ram:
+            self.journal.record(TierKind.RAM, key, present)
+
+    @property
+    def volume_id(self) -> str:
+        """The UUID of the SSD tier's directory, or empty if there is none or it is ephemeral."""
+        return "" if self.ssd is None or self._ssd_is_ephemeral else self.ssd.volume_id
+
+    @property
+    def pending_writes(self) -> int:
+        """The number of objects that are waiting for the SSD, or being written to it."""
+        return len(self._writes)
+
+    def occupancy(self) -> dict[TierKind, Occupancy]:
+        """Return the state of each tier. An SSD that hung at startup counts as stalled."""
+        given_up = {TierKind.SSD: Occupancy(stalled=1)} if self._ssd_given_up else {}
+        return given_up | {tier.kind: tier.occupancy() for tier in self.tiers}
+
+    def in_ram(self, object_id: ObjectId) -> bool:
+        """Return whether a restore would find an object in RAM."""
+        return self._caches_in_ram and bool(self.ram.find(*object_id))
+
+    def borrow(self, object_id: ObjectId, *, is_use: bool = True) -> BorrowedObject | None:
+        """Return any copy of an object in RAM, or None. With `ram_bytes` 0, none is found for a use."""
+        if self._caches_in_ram or not is_use:
+            for key in self.ram.find(*object_id):
+                if borrowed := self.ram.borrow(key, is_use=is_use):
+                    return borrowed
+        return None
+
+    def write_behind(self, cached: BorrowedObject) -> None:
+        """Queue an object for the SSD, unless it is there already or the disk is too far behind. This never blocks."""
+        key, view = cached.key, cached.view
+        if self.ssd is None or self.ssd.find(key.fingerprint, key.owner, key.hash, key.group):
+            return
+        with self._lock:
+            if key in self._writes:
+                return
+            # A chunk is useless without its parent. A disk that falls behind should keep short prefixes, not pieces.
+            if not self._writes:
+                self._gaps.clear()  # The disk has caught up, and another tier may have the parents.
+            if self.ssd.stalled or cached.size > self._free_write_bytes or view.metadata.parent in self._gaps:
+                self.counts.ssd_writes_dropped += 1
+                if not view.group.window:
+                    self._gaps[key.hash] = None
+                return
+            if (borrowed := self.ram.borrow(key, is_use=False)) is None:
+                return
+            if not view.group.window:
+                self._gaps.pop(key.hash, None)
+            write = self._writes[key] = self._writers.submit(self._write, self.ssd, borrowed)
+            self._free_write_bytes -= borrowed.size
+        write.add_done_callback(partial(self._end_write, borrowed))
+
+    def _write(self, ssd: SsdTier, borrowed: BorrowedObject) -> None:
+        key = borrowed.key
+        if self._is_wanted(key):
+            ssd.put(key, [borrowed.view.data], timeout_s=_IO_TIMEOUT_S)
+            if not self._is_wanted(key):
+                ssd.remove(key, timeout_s=_IO_TIMEOUT_S)
+
+    def _end_write(self, borrowed: BorrowedObject, write: Future[None]) -> None:
+        error = None if write.cancelled() else write.exception()
+        if error is not None and not isinstance(error, TierError):
+            log.error("writing an object to the SSD failed", exc_info=error)
+        borrowed.release()
+        with self._lock:
+            self.counts.ssd_writes_dropped += write.cancelled() or error is not None
+            self._free_write_bytes += borrowed.size
+            del self._writes[borrowed.key]
+            self._write_ended.notify_all()
+
+    def _drop_queued_writes(self) -> None:
+        with self._lock:
+            writes = list(self._writes.values())
+        for write in writes:
+            write.cancel()
+
+    def _is_wanted(self, key: ObjectKey) -> bool:
+        """Return whether a borrowed object has escaped `remove`, which is the only way for it to leave RAM."""
+        return key in self.ram.find(key.fingerprint, key.owner, key.hash, key.group)
+
+    def keys_being_written(self) -> set[ObjectKey]:
+        """Return the objects that are waiting for the SSD, or being written to it."""
+        with self._lock:
+            return set(self._writes)
+
+    def remove(self, matches: Callable[[ObjectKey], bool]) -> None:
+        """Take objects out of both tiers without waiting for the disk, whose files stay until `ssd.delete_hidden`.
+
+        A write that is under way deletes its file when it ends.
+        """
+        for key in filter(matches, self.ram.objects()):
+            self.ram.remove(key)
+        if self.ssd is not None:
+            self.ssd.hide(matches)
+
+    def close(self) -> None:
+        """Give the queued writes a few seconds, and close both tiers."""
+        self._writers.shutdown()
+        if self.ssd is not None and not self.ssd.stalled:
+            with self._lock:
+                self._write_ended.wait_for(lambda: not self._writes, _CLOSE_TIMEOUT_S)
+        self._drop_queued_writes()
+        self.ram.close()
+        if self.ssd is not None:
+            self.ssd.close()
+
+
+def _predict_ms(meter: CostMeter, size: int) -> float:
+    return meter.estimate().predict_ms(size)

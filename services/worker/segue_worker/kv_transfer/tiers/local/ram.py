@@ -1,0 +1,274 @@
+"""The RAM tier: KV cache objects in the host memory that the engine copies from and to.
+
+Every object passes through this tier. A writer takes an `Allocation`, fills it from the device or another tier, hashes
+it and commits it. Readers then borrow the object where it lies, and trust it: bytes are verified only on their way in.
+
+The memory is larger than the tier's capacity. The surplus lets transfers go on while everything else is borrowed, and
+leaves holes for objects of unusual size. Objects beyond the capacity are evicted as soon as they are released.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Self
+
+from segue.continuation.keys import ObjectKey
+from segue.continuation.objects import ObjectView
+from segue_worker.kv_transfer.tiers.base import TierKind
+from segue_worker.kv_transfer.tiers.errors import TierClosedError, TierFullError
+from segue_worker.kv_transfer.tiers.local.cache_index import CacheIndex, Entry
+from segue_worker.kv_transfer.tiers.local.eviction import EvictionOrder
+from segue_worker.kv_transfer.tiers.local.extents import Extents
+from segue_worker.kv_transfer.tiers.metrics import Occupancy, TierCounts
+from segue_worker.read_cost import CostMeter, ReadCost
+
+# Borrowing moves no bytes, so there is nothing to measure.
+_BORROW_COST = ReadCost(latency_ms=0.05, bytes_per_ms=1e9, samples=1)
+_DEFAULT_RELOAD_COST = ReadCost(latency_ms=1.0, bytes_per_ms=500_000)
+# RAM holds few prompts, so the tenants that are active now must not have to share it with all of today's.
+_SHARE_HALF_LIFE_S = 600.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Object:
+    entry: Entry
+    offset: int
+    view: ObjectView
+
+
+class RamTier:
+    """Objects in one block of memory. Thread-safe, and only `allocate` can block.
+
+    Args:
+        memory: Page-aligned, writable bytes, which the tier alone divides.
+        cap: Bytes to keep of the objects that are not borrowed.
+        reload_ms: Predicts the time to fetch an evicted object of a given size again. It sets the eviction order.
+        on_changed: Told whether an object is present, after it has come or gone. It runs under the tier's lock.
+    """
+
+    kind = TierKind.RAM
+
+    def __init__(
+        self,
+        memory: memoryview,
+        cap: int,
+        *,
+        reload_ms: Callable[[int], float] = _DEFAULT_RELOAD_COST.predict_ms,
+        on_changed: Callable[[ObjectKey, bool], None] = lambda key, present: None,
+    ) -> None:
+        self.meter = CostMeter(_BORROW_COST)
+        self.counts = TierCounts()
+        self._memory = memory
+        self._extents = Extents(memory.nbytes)
+        self._order = EvictionOrder(reload_ms, _SHARE_HALF_LIFE_S)
+        self._index = CacheIndex(cap, self._order)
+        self._oversized: dict[int, int] = {}  # The sizes of extents above the capacity, by offset.
+        self._by_key: dict[ObjectKey, _Object] = {}
+        self._by_offset: dict[int, _Object] = {}
+        self._on_changed = on_changed
+        self._lock = threading.Lock()
+        self._released = threading.Condition(self._lock)
+        self._closed = False
+
+    @property
+    def used(self) -> int:
+        """Bytes of objects and allocations."""
+        return self._index.used
+
+    @property
+    def cap(self) -> int:
+        return self._index.cap
+
+    def occupancy(self) -> Occupancy:
+        return self._index.occupancy()
+
+    def objects(self) -> tuple[ObjectKey, ...]:
+        """Return the keys of all stored objects."""
+        with self._lock:
+            return tuple(self._by_key)
+
+    def entries(self) -> tuple[Entry, ...]:
+        """Return the index entries of all stored objects, which the caller must not change."""
+        with self._lock:
+            return tuple(self._index)
+
+    def find(self, fingerprint: str, owner: str, chunk_hash: str, group: str) -> tuple[ObjectKey, ...]:
+        """Return the keys stored for one layer group of a chunk, with any content id."""
+        with self._lock:
+            return self._index.find(fingerprint, owner, chunk_hash, group)
+
+    def touch(self, chunk_hashes: Sequence[str]) -> None:
+        """Note that chunks were used without being read from this tier."""
+        with self._lock:
+            self._index.touch(chunk_hashes)
+
+    def borrow(self, key: ObjectKey, *, is_use: bool = True) -> BorrowedObject | None:
+        """Return an object, or None if it is not stored. A copy to another tier does not count as a use."""
+        with self._lock:
+            if (stored := self._by_key.get(key)) is None:
+                return None
+            if is_use:
+                self.counts.record_read(stored.entry.size)
+            return self._borrow(stored, is_use=is_use)
+
+    def allocate(self, size: int, *, timeout_s: float) -> Allocation:
+        """Set aside `size` contiguous bytes, evicting objects as necessary.
+
+        Raises:
+            TierFullError: If borrowed objects and other allocations leave no room within `timeout_s`.
+            TierClosedError: If the tier is closed.
+        """
+        deadline = time.monotonic() + timeout_s
+        with self._lock:
+            while (offset := self._make_room(size)) is None:
+                if not self._released.wait(deadline - time.monotonic()):
+                    self.counts.errors["full"] += 1
+                    raise TierFullError(
+                        f"transfers leave no room for {size} bytes in {self._memory.nbytes} bytes of host memory",
+                        remedy="raise the setting ram_bytes",
+                    )
+            self._index.reserve(size)
+            if size > self.cap:
+                self._oversized[offset] = size
+        return Allocation(self, offset, self._memory[offset : offset + size])
+
+    def remove(self, key: ObjectKey) -> None:
+        """Remove an object if it is stored. Its borrowers keep their bytes."""
+        with self._lock:
+            if (stored := self._by_key.get(key)) is not None:
+                self._index.remove(stored.entry)
+                self._forget(stored)
+
+    def close(self) -> None:
+        """Refuse further allocations. Borrowed objects stay valid."""
+        with self._lock:
+            self._closed = True
+            self._released.notify_all()
+
+    def _make_room(self, size: int) -> int | None:
+        if self._closed:
+            raise TierClosedError("the RAM tier is closed")
+        if size <= self.cap:  # A larger object only passes through, and must not empty the tier.
+            self._evict_down_to(self.cap - size)
+        if (offset := self._extents.take(size)) is not None:
+            return offset
+        # Neighbours are evicted whatever their priority, so spare the small tenants if that is possible.
+        neighbours = self._extents.in_the_way(size, partial(self._is_evictable, self._order.large_tenants()))
+        for neighbour in neighbours or self._extents.in_the_way(size, partial(self._is_evictable, None)):
+            self._evict(self._by_offset[neighbour])
+        return self._extents.take(size)
+
+    def _is_evictable(self, owners: set[str] | None, offset: int) -> bool:
+        stored = self._by_offset.get(offset)
+        return stored is not None and not stored.entry.readers and (owners is None or stored.entry.key.owner in owners)
+
+    def _evict_down_to(self, limit: int) -> None:
+        while self.used - sum(self._oversized.values()) > limit and (victim := self._index.pop_victim()) is not None:
+            self._forget(self._by_key[victim.key])
+
+    def _evict(self, stored: _Object) -> None:
+        self._index.evict(stored.entry)
+        self._forget(stored)
+
+    def _forget(self, stored: _Object) -> None:
+        """Finish the removal of an object that has left the index."""
+        del self._by_key[stored.entry.key]
+        self._on_changed(stored.entry.key, False)
+        if not stored.entry.readers:
+            self._free(stored)
+
+    def _free(self, stored: _Object) -> None:
+        del self._by_offset[stored.offset]
+        self._index.free(stored.entry)
+        self._free_extent(stored.offset)
+
+    def _free_extent(self, offset: int) -> None:
+        self._oversized.pop(offset, None)
+        self._extents.free(offset)
+        self._released.notify_all()
+
+    def _borrow(self, stored: _Object, *, is_use: bool) -> BorrowedObject:
+        self._index.borrow(stored.entry, is_use=is_use)
+        return BorrowedObject(self, stored)
+
+    def _release(self, stored: _Object) -> None:
+        entry = stored.entry
+        with self._lock:
+            if self._index.release(entry):
+                self._free(stored)
+            elif not entry.readers:
+                if entry.size > self.cap:
+                    self._evict(stored)
+                self._evict_down_to(self.cap)
+                self._released.notify_all()
+
+    def _commit(self, offset: int, key: ObjectKey, view: ObjectView) -> BorrowedObject:
+        size = view.data.nbytes
+        with self._lock:
+            self._index.unreserve(size)
+            if (stored := self._by_key.get(key)) is None:
+                stored = _Object(self._index.add(key, size), offset, view)
+                self._by_key[key] = self._by_offset[offset] = stored
+                self.counts.record_write(size)
+                self._on_changed(key, True)
+            else:
+                self._free_extent(offset)
+            return self._borrow(stored, is_use=False)
+
+    def _discard(self, offset: int, size: int) -> None:
+        with self._lock:
+            self._index.unreserve(size)
+            self._free_extent(offset)
+
+
+class Allocation:
+    """Memory for one object, in `data`. As a context manager, it frees the memory unless the object was committed."""
+
+    def __init__(self, tier: RamTier, offset: int, data: memoryview) -> None:
+        self.data = data
+        self._tier, self._offset, self._size = tier, offset, data.nbytes
+        self._committed = False
+
+    def commit(self, key: ObjectKey, view: ObjectView) -> BorrowedObject:
+        """Store the object that `view` shows in `data`, whose hash is `key.content_id`, unless it is stored already."""
+        self._committed = True
+        return self._tier._commit(self._offset, key, view)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        if not self._committed:
+            self._tier._discard(self._offset, self._size)
+
+
+class BorrowedObject:
+    """A verified object, whose bytes stay in place until `release` or the end of a `with` block.
+
+    Attributes:
+        view: The object's tensors. All borrowers share the view, so none may write to it or release it.
+    """
+
+    def __init__(self, tier: RamTier, stored: _Object) -> None:
+        self.key, self.view = stored.entry.key, stored.view
+        self._tier, self._stored = tier, stored
+        self._released = threading.Lock()
+
+    @property
+    def size(self) -> int:
+        return self._stored.entry.size
+
+    def release(self) -> None:
+        """Allow the tier to reuse the memory. Idempotent."""
+        if self._released.acquire(blocking=False):
+            self._tier._release(self._stored)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.release()

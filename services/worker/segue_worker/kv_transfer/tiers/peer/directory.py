@@ -1,0 +1,84 @@
+"""Finds the peer worker from which a cached KV cache object can be read.
+
+An offer names the workers that hold each object. This module follows the catalog's list of workers to map each id to
+its current process. During a catalog outage the last list stays in use. That is safe, since a restarted worker refuses
+requests that name its old epoch. For the same reason a worker can stay known for a while after it has left the list,
+which is briefly empty when etcd returns from an outage and the workers' leases have expired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import time
+from collections.abc import Callable
+
+from segue.contracts.v1 import registration_pb2
+from segue.service.logs import get_logger
+from segue_worker.kv_transfer.catalog.client import CatalogClient
+from segue_worker.kv_transfer.tiers.errors import TierError
+from segue_worker.kv_transfer.tiers.peer.client import Peer, PeerClient
+
+log = get_logger(__name__)
+
+KEEP_VANISHED_S = 30.0
+_PROBES_PER_ROUND = 4
+_PROBE_RETRY_S = 1.0
+
+
+class PeerDirectory:
+    """Maps the ids of other workers to readable sources.
+
+    Attributes:
+        on_map: Also receives each endpoint map, so that the worker needs only one watch.
+    """
+
+    def __init__(self, client: PeerClient, own_id: str, clock: Callable[[], float] = time.monotonic) -> None:
+        self.client = client
+        self.on_map: Callable[[registration_pb2.EndpointMap], None] = lambda endpoint_map: None
+        self._own_id = own_id
+        self._clock = clock
+        self._peers: dict[str, Peer] = {}
+        self._forget_at: dict[str, float] = {}  # For the peers that are not in the latest list.
+        self._peer_found = asyncio.Event()
+
+    def find(self, worker: str) -> Peer | None:
+        """Return a worker by its id, or None if it is unknown or is this worker."""
+        return self._peers.get(worker) if self._clock() < self._forget_at.get(worker, math.inf) else None
+
+    async def run(self, catalog: CatalogClient) -> None:
+        """Follow the catalog's list of workers, and measure the latency to one of them, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._measure())
+            await catalog.watch_endpoints(self._on_endpoint_map)
+
+    def _on_endpoint_map(self, endpoint_map: registration_pb2.EndpointMap) -> None:
+        peers: dict[str, Peer] = {}
+        for endpoint in endpoint_map.endpoints:
+            if endpoint.worker == self._own_id:
+                continue
+            peer = self._peers.get(endpoint.worker)
+            if peer is None or (peer.address, peer.epoch) != (endpoint.address, endpoint.epoch):
+                peer = self.client.peer(endpoint.address, endpoint.epoch)
+            peers[endpoint.worker] = peer
+        vanished = {worker: peer for worker, peer in self._peers.items() if worker not in peers and self.find(worker)}
+        self._forget_at = {worker: self._forget_at.get(worker, self._clock() + KEEP_VANISHED_S) for worker in vanished}
+        self._peers = peers | vanished
+        if peers:
+            self._peer_found.set()
+        self.on_map(endpoint_map)
+
+    async def _measure(self) -> None:
+        """Probe peers until one answers, because heartbeats advertise only measured tiers."""
+        await self._peer_found.wait()
+        while not self.client.meter.estimate().samples:
+            peers = list(self._peers.values())
+            for peer in random.sample(peers, min(len(peers), _PROBES_PER_ROUND)):
+                try:
+                    await self.client.probe(peer)
+                except TierError as error:
+                    log.debug("peer latency probe failed", peer=peer.address, error=error.message)
+                else:
+                    return
+            await asyncio.sleep(_PROBE_RETRY_S)

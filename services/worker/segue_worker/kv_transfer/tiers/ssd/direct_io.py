@@ -1,0 +1,89 @@
+"""Moves bytes between a file and the RAM tier without the page cache.
+
+The page cache would copy every byte once more, hold a second copy of what the RAM tier has, and count against the
+container's memory limit. `O_DIRECT` needs aligned memory, offsets and lengths, so the last bytes of a file go through
+the page cache anyway. If the file system or the memory does not allow it, all bytes do, and are then dropped from it.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import mmap
+import os
+from collections.abc import Callable
+
+from segue import portability
+from segue_worker.kv_transfer.tiers.local.extents import ALIGNMENT
+from segue_worker.kv_transfer.tiers.ssd.stall_watch import StallWatch
+
+PIECE_BYTES = 8 << 20
+"""The most that one system call moves, so that a slow disk can be told from a hung one."""
+
+_REFUSALS = frozenset({errno.EINVAL, errno.EFAULT})
+
+
+def aligned_buffer(size: int) -> memoryview:
+    """Return zeroed memory that suits direct transfers."""
+    return memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
+
+
+class DirectFile:
+    """Reads or writes an open file from its start, and takes over its descriptor. All methods may raise `OSError`."""
+
+    def __init__(self, fd: int, watch: StallWatch) -> None:
+        self._fd, self._watch = fd, watch
+        self._offset = 0
+        self._direct = bool(portability.O_DIRECT)
+        self._cached_bytes = 0
+        self._is_written = False
+
+    def read(self, buffer: memoryview) -> int:
+        """Read the next piece into the start of a buffer, and return its length, which is 0 at the end of the file."""
+        return self._transfer(os.preadv, buffer)
+
+    def write(self, data: memoryview) -> None:
+        """Append bytes."""
+        self._is_written = True
+        while data:
+            data = data[self._transfer(os.pwritev, data) :]
+
+    def _transfer(self, call: Callable[[int, list[memoryview], int], int], buffer: memoryview) -> int:
+        with self._watch.call():
+            count = self._try_direct(call, buffer[: min(PIECE_BYTES, buffer.nbytes // ALIGNMENT * ALIGNMENT)])
+            if count is None:
+                count = call(self._fd, [buffer[:PIECE_BYTES]], self._offset)
+                self._cached_bytes += count
+                if self._cached_bytes >= PIECE_BYTES:
+                    self._drop_cached()
+        self._offset += count
+        return count
+
+    def _try_direct(self, call: Callable[[int, list[memoryview], int], int], blocks: memoryview) -> int | None:
+        if not self._direct:
+            return None
+        if blocks:
+            try:
+                if not self._offset:
+                    fcntl.fcntl(self._fd, fcntl.F_SETFL, portability.O_DIRECT)
+                return call(self._fd, [blocks], self._offset)
+            except OSError as error:
+                if error.errno not in _REFUSALS:
+                    raise
+        self._direct = False
+        fcntl.fcntl(self._fd, fcntl.F_SETFL, 0)
+        return None
+
+    def _drop_cached(self) -> None:
+        self._cached_bytes = 0
+        if self._is_written:
+            os.fsync(self._fd)  # Only clean pages can be dropped.
+        portability.drop_from_page_cache(self._fd)
+
+    def close(self) -> None:
+        with self._watch.call():
+            try:
+                if self._cached_bytes > ALIGNMENT:
+                    self._drop_cached()
+            finally:
+                os.close(self._fd)

@@ -1,0 +1,53 @@
+"""Read a KV cache object from the SSD, a peer or S3 into the RAM tier, and verify it there.
+
+The checks cover the header, the BLAKE3 hash of all bytes and the token ids. They run once, when the bytes enter RAM.
+Later readers compare only the token ids with their own prompt.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from segue.continuation.errors import ObjectError, TokenMismatchError
+from segue.continuation.hashing import Tokens, pack_tokens
+from segue.continuation.object_format import TOKENS_TENSOR
+from segue.continuation.objects import ObjectView, open_object
+from segue_worker.kv_transfer.tiers.base import ExpectedObject, Source, Transfer
+from segue_worker.kv_transfer.tiers.errors import SizeMismatchError
+from segue_worker.kv_transfer.tiers.local.ram import BorrowedObject, RamTier
+
+_LOG = logging.getLogger(__name__)
+
+
+def read_into_ram(
+    source: Source, expected: ExpectedObject, ram: RamTier, *, timeout_s: float, abort: Transfer | None = None
+) -> BorrowedObject:
+    """Read an object, check that it is the expected one, and store it in `ram`. The caller must release it.
+
+    Raises:
+        TierError: If the source cannot deliver the bytes, or RAM has no room for them.
+        ObjectError: If a check fails. Like a `SizeMismatchError`, this is logged and passed to `Source.reject`.
+    """
+    key = expected.key
+    with ram.allocate(expected.size, timeout_s=timeout_s) as allocation, source.meter.reading() as read:
+        try:
+            key = source.read_into(key, allocation.data, timeout_s=timeout_s, abort=abort)
+            view = open_object(
+                allocation.data,
+                metadata=expected.metadata,
+                group=expected.group,
+                content=key.content_id,
+                tokens=expected.tokens,
+            )
+        except (ObjectError, SizeMismatchError) as error:
+            _LOG.warning("corrupt object %s in the %s tier: %s", key.text, source.kind.value, error)
+            source.reject(key, error)
+            raise
+        read.bytes = view.data.nbytes
+        return allocation.commit(key, view)
+
+
+def check_tokens(view: ObjectView, tokens: Tokens) -> None:
+    """Raises TokenMismatchError unless the object holds exactly these token ids."""
+    if view.raw(TOKENS_TENSOR) != pack_tokens(tokens):
+        raise TokenMismatchError(f"object {view.metadata.hash} does not match the prompt's token ids: recompute it")

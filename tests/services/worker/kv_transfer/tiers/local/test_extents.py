@@ -1,0 +1,45 @@
+"""The allocator of the RAM tier's memory."""
+
+from itertools import pairwise
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from segue_worker.kv_transfer.tiers.local.extents import ALIGNMENT, Extents, aligned
+
+SIZE = 64 * ALIGNMENT
+
+
+def largest_gap(extents: dict[int, int]) -> int:
+    edges = [(0, 0), *sorted(extents.items()), (SIZE, 0)]
+    gaps = [following - offset - length for (offset, length), (following, _) in pairwise(edges)]
+    assert min(gaps) >= 0, "extents overlap"
+    return max(gaps)
+
+
+@given(st.lists(st.tuples(st.integers(0, 20 * ALIGNMENT), st.integers(0, 99), st.integers(0, 3)), max_size=60))
+def test_extents_never_overlap_and_all_holes_coalesce(steps: list[tuple[int, int, int]]) -> None:
+    extents, taken = Extents(SIZE + 100), {}
+    for size, choice, action in steps:
+        if action == 0 and taken:
+            extents.free(offset := sorted(taken)[choice % len(taken)])
+            del taken[offset]
+            continue
+        fits = largest_gap(taken) >= aligned(size)
+        offset = extents.take(size)
+        assert (offset is not None) == fits
+        if offset is None:
+            pinned = {other: length for other, length in taken.items() if (other // ALIGNMENT + choice) % 3 == 0}
+            for victim in extents.in_the_way(size, set(taken).difference(pinned).__contains__):
+                assert victim not in pinned
+                extents.free(victim)
+                del taken[victim]
+            offset = extents.take(size)
+            assert (offset is not None) == (largest_gap(pinned) >= aligned(size))
+        if offset is not None:
+            assert offset % ALIGNMENT == 0
+            taken[offset] = aligned(size)
+    largest_gap(taken)
+    for offset in taken:
+        extents.free(offset)
+    assert extents.take(SIZE) == 0 and extents.take(1) is None

@@ -1,0 +1,165 @@
+"""A worker finds its peers through the catalog, restores from them, and falls back to S3 when they fail."""
+
+from dataclasses import replace
+from unittest.mock import Mock, patch
+
+import pytest
+
+from segue.contracts.v1 import registration_pb2, worker_pb2_grpc
+from segue.controller.catalog_facts import Replica
+from segue.controller.protocol import Tier
+from segue.service.grpc_server import GrpcServer
+from segue.service.transport import Transport
+from segue_worker.kv_transfer.tiers.hedged_read import ReadPool
+from segue_worker.kv_transfer.tiers.peer.client import Peer, PeerClient
+from segue_worker.kv_transfer.tiers.peer.directory import KEEP_VANISHED_S, PeerDirectory
+from tests.services.catalog.support.server import until
+from tests.services.worker.kv_transfer.support.fake_engine import RESTORED_OBJECTS
+from tests.services.worker.kv_transfer.support.faults import break_link, corrupt, sampled
+from tests.services.worker.kv_transfer.support.harness import RAM_BYTES, RESTORE, TIMEOUT_S
+from tests.services.worker.kv_transfer.tiers.support.peers import FetchOnly
+
+
+@pytest.fixture
+async def origin(start_worker):
+    """A worker that has `PROMPT` in RAM and on SSD."""
+    worker = await start_worker("origin", ram_bytes=RAM_BYTES)
+    await worker.save()
+    return worker
+
+
+@pytest.fixture
+async def entries(origin):
+    """`PROMPT` as a router would offer it: in S3, and on the origin."""
+    replicas = tuple(Replica(worker="origin", group=group.name) for group in origin.model.layout.groups)
+    return [replace(entry, replicas=replicas) for entry in await origin.lookup()]
+
+
+@pytest.fixture
+def servicer(origin):
+    return FetchOnly(origin.storage.peer_server)
+
+
+@pytest.fixture
+async def link(origin, servicer, proxy_to):
+    """A proxy in front of the origin's `FetchChunk` server, registered as the origin's address."""
+    server = GrpcServer("127.0.0.1:0", Transport())
+    server.add(servicer, worker_pb2_grpc.add_WorkerServicer_to_server, "segue.v1.Worker")
+    await server.start()
+    proxy = await proxy_to(server.target)
+    servicer.epoch = await origin.register(proxy.address)
+    yield proxy
+    await server.stop(0)
+    await until(lambda: origin.counts.peer_server.streams == 0)
+
+
+@pytest.fixture
+def start_reader(start_worker, origin, link):
+    """Start another worker and wait until it has discovered the origin."""
+
+    async def start(**options):
+        worker = await start_worker(**options)
+        await until(lambda: worker.peers.find("origin"))
+        return worker
+
+    return start
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("held_in", ["ram", "ssd"])
+async def test_chunks_that_are_not_in_s3_are_restored_from_a_peer_and_cached(origin, start_reader, entries, held_in):
+    worker = await start_reader(ram_bytes=RAM_BYTES)
+    if held_in == "ssd":
+        for key in origin.ram.objects():
+            origin.ram.remove(key)
+    entries = [replace(entry, chunk=replace(entry.chunk, receipts=())) for entry in entries]
+    assert set(await worker.restore(entries)) == {Tier.PEER}
+    await until(lambda: not origin.counts.peer_server.streams and len(worker.ssd.objects()) >= RESTORED_OBJECTS)
+    served_bytes = origin.counts.peer_server.served_bytes
+    assert worker.counts.restore.bytes["peer"] == worker.peers.client.counts.transferred_bytes["read"] == served_bytes
+    assert getattr(origin, held_in).counts.transferred_bytes["read"] == served_bytes
+    assert set(await worker.restore(entries)) == {Tier.RAM}
+
+
+async def test_a_worker_that_leaves_the_endpoint_map_stays_a_peer_for_a_while():
+    now = 0.0
+    peers = PeerDirectory(PeerClient(Mock()), "self", lambda: now)
+
+    def deliver(**epochs: int) -> None:
+        endpoints = [registration_pb2.Endpoint(worker=name, epoch=epoch) for name, epoch in epochs.items()]
+        peers._on_endpoint_map(registration_pb2.EndpointMap(endpoints=endpoints))
+
+    def known() -> dict[str, int]:
+        return {name: peer.epoch for name in ("gone", "back", "restarted") if (peer := peers.find(name))}
+
+    deliver(gone=1, back=2, restarted=3)
+    now += 10 * KEEP_VANISHED_S
+    deliver()
+    now += KEEP_VANISHED_S - 1
+    assert known() == {"gone": 1, "back": 2, "restarted": 3}
+    deliver(back=2, restarted=4)
+    assert known() == {"gone": 1, "back": 2, "restarted": 4}
+    now += 1
+    assert known() == {"back": 2, "restarted": 4}
+    deliver(back=2)
+    assert known() == {"back": 2, "restarted": 4} and "gone" not in peers._peers
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first_probe_fails", [False, True])
+async def test_peers_are_measured_on_discovery_and_replaced_on_restart(origin, link, start_reader, first_probe_fails):
+    link.refuse = first_probe_fails
+    worker = await start_reader(ram_bytes=RAM_BYTES, measure_costs=True)
+    if first_probe_fails:
+        await until(lambda: link.accepted)
+        assert Tier.PEER not in {cost.tier for cost in worker.storage.tier_costs()}
+        link.heal()
+    await until(lambda: {cost.tier for cost in worker.storage.tier_costs()} >= {Tier.RAM, Tier.SSD, Tier.PEER})
+    await worker.register()
+    new_epoch = await origin.register(link.address)
+    await until(lambda: getattr(worker.peers.find("origin"), "epoch", None) == new_epoch)
+    assert worker.peers.find("worker") is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["stale_epoch", "missing", "corrupt", "failed"])
+async def test_a_failing_peer_falls_back_to_s3(origin, servicer, link, start_reader, entries, fault):
+    """Each fault is named after the reason under which the peer tier counts it."""
+    worker = await start_reader()
+    for key in origin.ram.objects():
+        origin.ram.remove(key)
+    match fault:
+        case "stale_epoch":
+            servicer.epoch += 1
+        case "missing":
+            for path in origin.files():
+                path.unlink()
+        case "corrupt":
+            for path in origin.files():
+                path.write_bytes(corrupt(path.read_bytes()))
+        case "failed":
+            break_link(link, "refuse")
+    assert set(await worker.restore(entries)) == {Tier.OBJECT}
+    assert worker.peers.client.counts.errors[fault] > 0
+    assert (worker.counts.restore.corrupt > 0) is (fault == "corrupt")
+    if fault == "corrupt":  # The reader has told the origin, which checks its files and drops them.
+        await until(lambda: origin.ssd.counts.errors["corrupt"] == RESTORED_OBJECTS)
+
+
+@pytest.mark.parametrize("max_hedges", [1, 2])
+async def test_a_stalled_peer_loses_to_s3_and_is_then_skipped(origin, link, start_reader, entries, max_hedges):
+    settings = replace(RESTORE, min_hedge_delay_ms=25.0, max_hedges=max_hedges, read_threads=8)
+    worker = await start_reader(ssd_bytes=0, restore=settings)
+    counts = worker.counts.restore
+    await worker.peers.client.probe(worker.peers.find("origin"), TIMEOUT_S)
+    break_link(link, "blackhole")
+    with sampled(ReadPool, "can_hedge", lambda: counts.hedging) as hedges_in_flight:
+        assert set(await worker.restore(entries)) == {Tier.OBJECT}
+    assert max(hedges_in_flight) <= max_hedges
+    await until(lambda: counts.hedging == 0)
+    assert counts.hedged > 0 and worker.peers.client.counts.transfers["read"] == 0
+
+    hedged = counts.hedged
+    with patch.object(Peer, "read_into", side_effect=AssertionError("read during the cooldown")):
+        assert set(await worker.restore(entries)) == {Tier.OBJECT}
+    assert counts.hedged == hedged
