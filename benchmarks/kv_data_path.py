@@ -44,8 +44,8 @@ from benchmarks.support.modelless_engine import ModellessEngine
 from benchmarks.support.report import progress, save_report, spread
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.layout import LayerSpec, Layout
-from segue.controller.catalog_facts import Chunk, ChunkEntry, Receipt, Replica
-from segue.controller.protocol import AssignmentId, GenerationRequest, Tier
+from segue.protocol.catalog_facts import Chunk, ChunkEntry, Receipt, Replica
+from segue.protocol.messages import AssignmentId, GenerationRequest, Tier
 from segue.service import machine
 from segue.service.channel import open_channel
 from segue.service.event_loop import EventLoop

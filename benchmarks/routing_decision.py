@@ -16,8 +16,8 @@ from dataclasses import replace
 from benchmarks.support.report import spread, write_report
 from segue.continuation import chain as chains
 from segue.continuation.chunking import CHUNK_TOKENS
-from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
+from segue.protocol.messages import (
     DecodeCost,
     GenerationRequest,
     Heartbeat,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from segue.continuation.objects import ObjectView
-from segue.controller.protocol import AssignmentId, DecodeCost, FinishReason, PrefillCost
+from segue.protocol.messages import AssignmentId, DecodeCost, FinishReason, PrefillCost
 from segue_worker.engines.base import (
     EngineInfo,
     JobEnded,

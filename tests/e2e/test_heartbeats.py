@@ -9,8 +9,8 @@ from itertools import pairwise
 import pytest
 
 from segue.contracts.v1 import registration_pb2
-from segue.controller.protocol import CompletedDelivery, ErrorDelivery, Heartbeat
-from segue.controller.wire.convert import to_proto
+from segue.protocol.messages import CompletedDelivery, ErrorDelivery, Heartbeat
+from segue.protocol.wire.convert import to_proto
 from segue_router.routing.discovery import DiscoveryEffect, HeartbeatAccepted, WorkerRegistry
 from segue_worker.endpoint.observer import ResidencyCursor
 from tests.services.router.support.harness import eventually, request

@@ -13,7 +13,7 @@ import pytest
 
 from segue.continuation.tenancy import DEFAULT_TENANT
 from segue.contracts.v1 import catalog_pb2_grpc, crashes_pb2, router_pb2_grpc
-from segue.controller.protocol import GenerationRequest
+from segue.protocol.messages import GenerationRequest
 from segue.service.access import Role
 from segue_cli.embedded.polling import poll
 from segue_router.controller.quarantine import prompt_key

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from segue.contracts.v1 import registration_pb2
-from segue.controller.protocol import CompletedDelivery, Tier
-from segue.controller.wire.convert import to_proto
+from segue.protocol.messages import CompletedDelivery, Tier
+from segue.protocol.wire.convert import to_proto
 from tests.services.router.support.harness import eventually, request
 from tests.services.router.support.harness import running as router_running
 from tests.services.worker.harness import EPOCH, SALT

@@ -22,8 +22,8 @@ from typing import Any
 import pytest
 import torch
 
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import Sampling, Tier
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import Sampling, Tier
 from segue_worker.engines.base import MIN_LOGPROB
 from tests.e2e.support import random_prompt
 from tests.services.worker.exactness.model_worker import Turn

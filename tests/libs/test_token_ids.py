@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from segue.continuation.hashing import pack_tokens
 from segue.contracts.v1.common_pb2 import GenerationRequest
-from segue.controller.wire.packed import append_tokens, read_tokens
+from segue.protocol.wire.packed import append_tokens, read_tokens
 from segue.token_ids import TokenIds
 
 IDS = st.lists(st.integers(0, 2**31 - 1), max_size=80).map(tuple)

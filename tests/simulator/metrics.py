@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Sequence
 from statistics import fmean
 
-from segue.controller.protocol import Tier
+from segue.protocol.messages import Tier
 from tests.simulator.checks.coverage import coverage_targets
 from tests.simulator.core.schedule import Expectation, FaultKind, RequestSpec, Settings
 from tests.simulator.world import Failure, World

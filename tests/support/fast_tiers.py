@@ -19,7 +19,7 @@ def with_fast_tiers(spec: ChildSpec) -> ChildSpec:
 
 
 def _install() -> None:
-    from segue.controller.protocol import Heartbeat, PrefillCost, Tier, TierCost
+    from segue.protocol.messages import Heartbeat, PrefillCost, Tier, TierCost
     from segue_worker.endpoint import observer
     from segue_worker.kv_transfer.restore.costs import RestoreCosts
     from segue_worker.read_cost import ReadCost

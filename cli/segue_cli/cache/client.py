@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any, TypeVar
 
 from segue.contracts.v1 import chunks_pb2, maintenance_pb2, registration_pb2
-from segue.controller.catalog_facts import REMOTE_DEVICE
+from segue.protocol.catalog_facts import REMOTE_DEVICE
 from segue_cli.connection import console, fail
 from segue_cli.output import bar
 

@@ -24,9 +24,9 @@ from segue.contracts.v1 import (
     worker_pb2,
     worker_pb2_grpc,
 )
-from segue.controller.catalog_facts import Model
-from segue.controller.protocol import short_hash
-from segue.controller.wire.convert import from_proto
+from segue.protocol.catalog_facts import Model
+from segue.protocol.messages import short_hash
+from segue.protocol.wire.convert import from_proto
 from segue.service.access import Role
 from segue_cli.embedded.cluster import Cluster, WorkerHandle
 from segue_cli.embedded.polling import poll

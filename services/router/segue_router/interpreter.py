@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from segue.controller.inbox import Inbox
+from segue.protocol.inbox import Inbox
 from segue.silence import SilenceTimer
 from segue_router.api.requests import ActiveRequests
 from segue_router.catalog.crash_reports import CrashReports

@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from segue.continuation.errors import IdentityError
-from segue.controller.catalog_facts import Model
-from segue.controller.protocol import GenerationRequest
+from segue.protocol.catalog_facts import Model
+from segue.protocol.messages import GenerationRequest
 from segue.service.logs import get_logger
 from segue_router.catalog.chunk_lookup import ChunkLookup
 from segue_router.catalog.endpoint_map import EndpointMap

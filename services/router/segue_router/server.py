@@ -14,8 +14,8 @@ from contextlib import suppress
 from functools import partial
 
 from segue.contracts.v1 import router_pb2_grpc
-from segue.controller.catalog_facts import Endpoint
-from segue.controller.wire.codec import TunnelCodec
+from segue.protocol.catalog_facts import Endpoint
+from segue.protocol.wire.codec import TunnelCodec
 from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.errors import StartError

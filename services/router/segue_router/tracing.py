@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from opentelemetry.context import Context
 from opentelemetry.trace import Span, StatusCode
 
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     AssignmentId,
     CancelledDelivery,
     CompletedDelivery,

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Self
 
-from segue.controller.fences import Fence
-from segue.controller.knobs import WorkerKnobs
+from segue.protocol.fences import Fence
+from segue.protocol.knobs import WorkerKnobs
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.endpoint.attach import AttachServer
 from segue_worker.endpoint.drain import Drainer

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from segue.contracts.v1 import decisions_pb2
-from segue.controller.protocol import DeclineReason, Timings, Usage
+from segue.protocol.messages import DeclineReason, Timings, Usage
 from segue_router.controller.effects import AttemptRecord, Decision, Outcome
 from segue_router.decisions.records import to_record
 from tests.services.router.routing.support import random_case

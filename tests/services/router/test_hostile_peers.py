@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     AssignmentId,
     Cancel,
     CancelRequest,

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from segue.controller.protocol import Tier
+from segue.protocol.messages import Tier
 from segue.tunnel import CloseReason
 from segue_router import planner
 from segue_router.catalog import chunk_lookup

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from segue.contracts.v1 import router_pb2
-from segue.controller.protocol import DeclineReason, ErrorDelivery, Load, Pages, ResultStatus, StatusCode, Submission
+from segue.protocol.messages import DeclineReason, ErrorDelivery, Load, Pages, ResultStatus, StatusCode, Submission
 from segue.service import version
 from segue.tunnel.grpc_carrier import dial
 from segue_router.routing import coverage

@@ -11,8 +11,8 @@ from typing import Any
 
 from segue.continuation.chain import plan, root
 from segue.contracts.v1 import common_pb2, worker_pb2, worker_pb2_grpc
-from segue.controller.catalog_facts import Chunk, ChunkEntry, Model
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import Chunk, ChunkEntry, Model
+from segue.protocol.messages import (
     AssignmentId,
     Cancel,
     Candidate,
@@ -28,8 +28,8 @@ from segue.controller.protocol import (
     TokenRun,
     TraceContext,
 )
-from segue.controller.wire.codec import TunnelCodec
-from segue.controller.wire.merging import merge_runs
+from segue.protocol.wire.codec import TunnelCodec
+from segue.protocol.wire.merging import merge_runs
 from segue.service.channel import open_channel
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport

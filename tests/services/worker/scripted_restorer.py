@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from segue.controller.protocol import (
-    Tier,
-)
+from segue.protocol.messages import Tier
 from segue_worker.engines.base import Engine
 from segue_worker.kv_transfer.base import (
     LoadedChunk,

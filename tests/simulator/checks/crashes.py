@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from segue.controller.protocol import FORGIVING_TOKENS, ErrorDelivery, Process, StatusCode, TokensDelivery
+from segue.protocol.messages import FORGIVING_TOKENS, ErrorDelivery, Process, StatusCode, TokensDelivery
 from segue_router.controller import events
 from segue_router.controller.effects import Deliver, RouterEffect, SendOffer, ShareCrash
 from segue_router.controller.quarantine import prompt_key

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
-from segue.controller.protocol import AssignmentId, Pages
+from segue.protocol.messages import AssignmentId, Pages
 from tests.simulator.checks.invariants import Invariant
 
 

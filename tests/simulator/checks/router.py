@@ -10,15 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from segue.controller.protocol import (
-    AssignmentId,
-    Delta,
-    ErrorDelivery,
-    Process,
-    ResultStatus,
-    TokenRun,
-    TokensDelivery,
-)
+from segue.protocol.messages import AssignmentId, Delta, ErrorDelivery, Process, ResultStatus, TokenRun, TokensDelivery
 from segue_router.controller import events
 from segue_router.controller.effects import (
     CancelTimer,

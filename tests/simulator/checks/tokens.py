@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     CompletedDelivery,
     Delivery,
     ErrorDelivery,

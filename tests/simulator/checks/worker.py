@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, replace
 
-from segue.controller.knobs import WORKER_KNOBS
-from segue.controller.protocol import (
+from segue.protocol.knobs import WORKER_KNOBS
+from segue.protocol.messages import (
     FORGIVING_TOKENS,
     AssignmentId,
     DeclineReason,

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Protocol
 
-from segue.controller.protocol import AssignmentId, Heartbeat, TunnelValue
-from segue.controller.wire.codec import TunnelCodec
+from segue.protocol.messages import AssignmentId, Heartbeat, TunnelValue
+from segue.protocol.wire.codec import TunnelCodec
 from tests.simulator.core.event_queue import Action, EventQueue
 from tests.simulator.core.schedule import Settings
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from enum import Enum
 
-from segue.controller.protocol import GROWTH_TOKENS, TURN_TOKENS
+from segue.protocol.messages import GROWTH_TOKENS, TURN_TOKENS
 
 OBJECT_STORE = "object"
 OPERATIONS = ("prefill", "decode", "ram", "ssd", "peer", "object")

@@ -9,8 +9,8 @@ from collections import defaultdict
 from dataclasses import replace
 
 from segue.continuation.chain import Chain
-from segue.controller.catalog_facts import Chunk, ChunkEntry, Receipt
-from segue.controller.protocol import Tier
+from segue.protocol.catalog_facts import Chunk, ChunkEntry, Receipt
+from segue.protocol.messages import Tier
 from tests.simulator.core.schedule import OBJECT_STORE
 from tests.simulator.core.workload import BYTES_PER_TOKEN, GROUP
 

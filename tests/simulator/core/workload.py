@@ -11,8 +11,8 @@ from zlib import crc32
 
 from segue.continuation import chain
 from segue.continuation.chunking import CHUNK_TOKENS, NATIVE_CHUNKING
-from segue.controller.catalog_facts import LayerGroup, Model
-from segue.controller.protocol import FinishReason, GenerationRequest
+from segue.protocol.catalog_facts import LayerGroup, Model
+from segue.protocol.messages import FinishReason, GenerationRequest
 from segue.token_ids import TokenIds
 from tests.simulator.core.schedule import RequestSpec
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     AssignmentId,
     Cancel,
     Candidate,

@@ -12,7 +12,7 @@ from enum import Enum, auto
 from typing import Protocol
 
 from segue.continuation.chunking import CHUNK_TOKENS
-from segue.controller.protocol import AssignmentId, GenerationRequest, Offer, Tier, TierTokens
+from segue.protocol.messages import AssignmentId, GenerationRequest, Offer, Tier, TierTokens
 from segue_worker.controller import events
 from segue_worker.paging.ranges import CheckpointRange
 from segue_worker.paging.tables import ChunkPages

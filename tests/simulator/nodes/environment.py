@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from segue.controller.catalog_facts import CrashReport, Endpoint
+from segue.protocol.catalog_facts import CrashReport, Endpoint
 from tests.simulator.checks.coverage import Coverage
 from tests.simulator.checks.invariants import Invariant
 from tests.simulator.core import workload

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     DecodeCost,
     Gone,
     Heartbeat,

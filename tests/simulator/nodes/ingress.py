@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     CancelledDelivery,
     CompletedDelivery,
     Delivery,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import AssignmentId, Offer, Pages, Tier
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import AssignmentId, Offer, Pages, Tier
 from segue.token_ids import TokenIds
 from segue_worker.paging.admission import AllocationRequest
 from segue_worker.paging.errors import IntegrityError

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from enum import IntEnum
 
-from segue.controller.protocol import RankedCandidate, Tier
+from segue.protocol.messages import RankedCandidate, Tier
 from segue_router.controller.effects import PlanRequested
 from segue_router.routing.coverage import Coverage
 from segue_router.routing.fact_cache import FactCache

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 
-from segue.controller.errors import WireError
-from segue.controller.protocol import AssignmentId, TunnelValue
+from segue.protocol.errors import WireError
+from segue.protocol.messages import AssignmentId, TunnelValue
 from tests.simulator.core.event_queue import Action
 from tests.simulator.core.network import Tunnel
 from tests.simulator.nodes.environment import Environment

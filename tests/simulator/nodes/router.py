@@ -6,10 +6,10 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
-from segue.controller.catalog_facts import CrashReport
-from segue.controller.inbox import Inbox
-from segue.controller.knobs import DiscoveryKnobs, RouterKnobs
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import CrashReport
+from segue.protocol.inbox import Inbox
+from segue.protocol.knobs import DiscoveryKnobs, RouterKnobs
+from segue.protocol.messages import (
     AssignmentId,
     Candidate,
     DeclineReason,
@@ -24,8 +24,8 @@ from segue.controller.protocol import (
     TokenRun,
     TunnelValue,
 )
-from segue.controller.wire.codec import read_run
-from segue.controller.wire.convert import from_proto
+from segue.protocol.wire.codec import read_run
+from segue.protocol.wire.convert import from_proto
 from segue_router.controller import events
 from segue_router.controller.effects import (
     CancelTimer,

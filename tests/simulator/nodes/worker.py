@@ -6,10 +6,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
-from segue.controller.catalog_facts import Chunk
-from segue.controller.inbox import Inbox
-from segue.controller.knobs import WorkerKnobs
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import Chunk
+from segue.protocol.inbox import Inbox
+from segue.protocol.knobs import WorkerKnobs
+from segue.protocol.messages import (
     AssignmentId,
     Cancel,
     DeclineReason,

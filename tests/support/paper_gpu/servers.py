@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import Protocol
 from unittest.mock import patch
 
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import (
     AssignmentId,
     Candidate,
     DeclineReason,

@@ -17,8 +17,8 @@ from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest
 from benchmarks.support.traces.worker import Job
 from segue.continuation import chain as chains
 from segue.continuation.chunking import Chunking
-from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
+from segue.protocol.messages import (
     AssignmentId,
     Candidate,
     DecodeCost,

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from segue.contracts.v1 import chunks_pb2
-from segue.controller.catalog_facts import SHORT_HASH_DIGITS
+from segue.protocol.catalog_facts import SHORT_HASH_DIGITS
 from segue_catalog.chunks.records import ChunkRecords, Record
 from segue_catalog.errors import InvalidRequestError
 from segue_catalog.facts.validation import check_at_most, check_owner

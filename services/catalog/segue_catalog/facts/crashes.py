@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
 
 from segue.contracts.v1.crashes_pb2 import CrashReport, CrashReports, StoredCrashReport
-from segue.controller.catalog_facts import MAX_CRASH_REPORTS, MAX_PROMPTS_PER_CRASH
+from segue.protocol.catalog_facts import MAX_CRASH_REPORTS, MAX_PROMPTS_PER_CRASH
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.errors import EtcdUnavailableError
 from segue_catalog.etcd.transaction import MAX_OPERATIONS, Delete, KeyValue, Put

@@ -18,8 +18,8 @@ from cachetools import LRUCache
 from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.layout import OpaqueGroup
 from segue.contracts.v1 import registration_pb2
-from segue.controller.catalog_facts import Model
-from segue.controller.wire.convert import from_proto
+from segue.protocol.catalog_facts import Model
+from segue.protocol.wire.convert import from_proto
 from segue_catalog.errors import InvalidRequestError, ModelMismatchError, UnknownModelError, UnknownNameError
 from segue_catalog.etcd.client import EtcdClient
 from segue_catalog.etcd.transaction import Delete, Exists, Get, GetPrefix, KeyValue, Put

@@ -6,7 +6,7 @@ import math
 import secrets
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
-from segue.controller.protocol import SamplingFeature
+from segue.protocol.messages import SamplingFeature
 from segue.token_ids import TokenIds
 from segue_ingress.errors import bad_request, context_exceeded
 from segue_ingress.inference.prompts import check_token_ids

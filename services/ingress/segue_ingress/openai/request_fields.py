@@ -4,7 +4,7 @@ To add a field:
 
 1. Declare it below and in `InferenceRequest`, and pass it on in `shared_request`.
 2. If workers need it, add it to `Sampling` or `GenerationRequest` in both protos/segue/v1/common.proto and
-   libs/segue/controller/protocol.py, and set it in inference/router_request.py.
+   libs/segue/protocol/messages.py, and set it in inference/router_request.py.
 3. List it in docs/api.md.
 """
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, TokenLogprobs, TokenRun, Usage
 from segue.contracts.v1.router_pb2 import AttachMessage, AttemptReport, TokensDelivery
-from segue.controller.wire.packed import append_tokens
+from segue.protocol.wire.packed import append_tokens
 from segue.token_ids import TokenIds
 
 

@@ -24,8 +24,8 @@ from opentelemetry.trace import Span
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue.contracts.v1.router_pb2 import AttachMessage, Delivery, ErrorDelivery, TokensDelivery
-from segue.controller.protocol import FORGIVING_TOKENS
 from segue.counters import counter
+from segue.protocol.messages import FORGIVING_TOKENS
 from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue.token_ids import TokenIds

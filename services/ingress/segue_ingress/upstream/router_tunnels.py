@@ -15,8 +15,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from segue.backoff import Backoff
-from segue.controller.wire.merging import merge_runs
 from segue.counters import gauge
+from segue.protocol.wire.merging import merge_runs
 from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.logs import get_logger

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from segue.controller.errors import UnknownFieldError, WireError
-from segue.controller.protocol import CancelRequest, Delivery, ErrorDelivery, StatusCode, Submission, TokensDelivery
-from segue.controller.wire.codec import AttachCodec
-from segue.controller.wire.merging import merge_runs
+from segue.protocol.errors import UnknownFieldError, WireError
+from segue.protocol.messages import CancelRequest, Delivery, ErrorDelivery, StatusCode, Submission, TokensDelivery
+from segue.protocol.wire.codec import AttachCodec
+from segue.protocol.wire.merging import merge_runs
 from segue.service.logs import get_logger
 from segue.tunnel import (
     Carrier,

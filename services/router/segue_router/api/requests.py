@@ -15,7 +15,7 @@ from itertools import count
 from typing import Protocol
 
 from segue.continuation import tenancy
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     CancelledDelivery,
     CompletedDelivery,
     Delivery,

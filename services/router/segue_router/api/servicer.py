@@ -18,10 +18,10 @@ import grpc
 
 from segue.continuation.errors import IdentityError
 from segue.contracts.v1 import router_pb2, router_pb2_grpc
-from segue.controller.protocol import Delivery, GenerationRequest, Submission
-from segue.controller.wire.codec import delivery_to_proto
-from segue.controller.wire.convert import from_proto, unknown_field
-from segue.controller.wire.merging import extend_run
+from segue.protocol.messages import Delivery, GenerationRequest, Submission
+from segue.protocol.wire.codec import delivery_to_proto
+from segue.protocol.wire.convert import from_proto, unknown_field
+from segue.protocol.wire.merging import extend_run
 from segue.service.errors import ServiceError
 from segue.token_ids import TokenIds
 from segue_router.api import views

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from segue.continuation.chain import Node as ChainLink
 from segue.contracts.v1 import common_pb2, registration_pb2, router_pb2, worker_pb2
-from segue.controller.catalog_facts import Endpoint
-from segue.controller.wire.convert import to_proto
+from segue.protocol.catalog_facts import Endpoint
+from segue.protocol.wire.convert import to_proto
 from segue_router.catalog.endpoint_map import EndpointMap
 from segue_router.planner import Explanation
 from segue_router.routing.discovery import WorkerRecord

@@ -20,10 +20,10 @@ import grpc
 
 from segue.continuation.chain import tails_after
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import GenerationRequest
-from segue.controller.wire.convert import from_proto
-from segue.controller.wire.packed import append_tokens
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import GenerationRequest
+from segue.protocol.wire.convert import from_proto
+from segue.protocol.wire.packed import append_tokens
 from segue.service.logs import get_logger
 from segue_router.clock import Spawn, now_ms
 from segue_router.metrics import RouterMetrics

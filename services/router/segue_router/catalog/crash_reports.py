@@ -15,9 +15,9 @@ import grpc
 
 from segue.backoff import Backoff
 from segue.contracts.v1 import catalog_pb2_grpc, crashes_pb2
-from segue.controller.catalog_facts import MAX_CRASH_REPORTS, CrashReport
-from segue.controller.protocol import Process
-from segue.controller.wire.convert import fill_proto, from_proto
+from segue.protocol.catalog_facts import MAX_CRASH_REPORTS, CrashReport
+from segue.protocol.messages import Process
+from segue.protocol.wire.convert import fill_proto, from_proto
 from segue.service.logs import get_logger
 from segue.service.watch import watch_forever
 from segue.supervision import wait_until_set

@@ -13,9 +13,9 @@ import grpc
 
 from segue.backoff import Backoff
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
-from segue.controller.catalog_facts import Endpoint
-from segue.controller.wire.convert import from_proto
 from segue.counters import gauge
+from segue.protocol.catalog_facts import Endpoint
+from segue.protocol.wire.convert import from_proto
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.version import checked_stream

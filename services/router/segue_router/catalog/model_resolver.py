@@ -15,8 +15,8 @@ import grpc
 from cachetools import LRUCache
 
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
-from segue.controller.catalog_facts import Model
-from segue.controller.wire.convert import from_proto
+from segue.protocol.catalog_facts import Model
+from segue.protocol.wire.convert import from_proto
 from segue.service.logs import get_logger
 from segue_router.clock import Spawn
 

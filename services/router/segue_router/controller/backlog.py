@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from cachetools import LRUCache
 
-from segue.controller.protocol import GenerationRequest
+from segue.protocol.messages import GenerationRequest
 from segue_router.routing.plan import Demand
 
 _MAX_TENANTS = 4_096

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
-from segue.controller.catalog_facts import CrashReport
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import CrashReport
+from segue.protocol.messages import (
     AssignmentId,
     Cancel,
     DeclineReason,

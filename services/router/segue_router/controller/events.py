@@ -7,14 +7,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from segue.controller.catalog_facts import CrashReport
-from segue.controller.protocol import (
-    AssignmentId,
-    Delta,
-    OfferReply,
-    Result,
-    Submission,
-)
+from segue.protocol.catalog_facts import CrashReport
+from segue.protocol.messages import AssignmentId, Delta, OfferReply, Result, Submission
 from segue_router.routing.discovery import WorkerUnavailable
 from segue_router.routing.plan import Plan
 

@@ -25,7 +25,7 @@ from enum import StrEnum
 
 from cachetools import LRUCache
 
-from segue.controller.protocol import Process
+from segue.protocol.messages import Process
 
 _MAX_IDLE_FLOWS = 4_096
 

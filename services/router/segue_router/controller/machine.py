@@ -49,11 +49,11 @@ from collections import Counter
 from dataclasses import replace
 from enum import StrEnum
 
-from segue.controller.catalog_facts import CrashReport
-from segue.controller.errors import ControllerBugError
-from segue.controller.fences import Fence, RouterFence
-from segue.controller.knobs import ROUTER_KNOBS, RouterKnobs
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import CrashReport
+from segue.protocol.errors import ControllerBugError
+from segue.protocol.fences import Fence, RouterFence
+from segue.protocol.knobs import ROUTER_KNOBS, RouterKnobs
+from segue.protocol.messages import (
     MAX_PROMPT_LOGPROBS,
     TURN_TOKENS,
     AssignmentId,

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from segue.controller.protocol import Process
+from segue.protocol.messages import Process
 from segue_router.controller.fair_queue import FairQueue, Waiter
 
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence, Sized
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from segue.controller.fences import Fence, RouterFence
+from segue.protocol.fences import Fence, RouterFence
 
 UNBOUND = 0
 """No attempt has this number."""

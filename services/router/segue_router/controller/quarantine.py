@@ -26,9 +26,9 @@ from itertools import islice, pairwise
 
 from blake3 import blake3
 
-from segue.controller.catalog_facts import CLEARED, MAX_CRASH_REPORTS, MAX_PROMPTS_PER_CRASH, CrashReport
-from segue.controller.knobs import RouterKnobs
-from segue.controller.protocol import FORGIVING_TOKENS, GenerationRequest, Process
+from segue.protocol.catalog_facts import CLEARED, MAX_CRASH_REPORTS, MAX_PROMPTS_PER_CRASH, CrashReport
+from segue.protocol.knobs import RouterKnobs
+from segue.protocol.messages import FORGIVING_TOKENS, GenerationRequest, Process
 from segue_router.controller.output import Output
 
 GROWTH = 4

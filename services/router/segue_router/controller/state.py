@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     AssignmentId,
     AttemptReport,
     Candidate,

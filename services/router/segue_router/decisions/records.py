@@ -6,7 +6,7 @@ A record never contains tokens, the tenant's name or the tenant's salt.
 from __future__ import annotations
 
 from segue.contracts.v1 import common_pb2, decisions_pb2
-from segue.controller.wire.convert import to_proto
+from segue.protocol.wire.convert import to_proto
 from segue_router.controller.effects import AttemptRecord, Decision, Outcome
 
 _MAX_DETAIL_CHARS = 500

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from segue.controller.protocol import Candidate, Tier
+from segue.protocol.messages import Candidate, Tier
 from segue_router.routing.feedback import Burst
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import PrefixMatch

@@ -16,7 +16,7 @@ from statistics import median, median_low
 from typing import TypeVar
 
 from segue.continuation.chunking import Chunking
-from segue.controller.protocol import Candidate, Heartbeat, Tier, Timings
+from segue.protocol.messages import Candidate, Heartbeat, Tier, Timings
 
 RESTORE_TIERS = (Tier.RAM, Tier.SSD, Tier.PEER, Tier.OBJECT)
 

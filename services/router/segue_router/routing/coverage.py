@@ -19,8 +19,8 @@ from itertools import product
 
 from cachetools import LRUCache
 
-from segue.controller.catalog_facts import Endpoint
-from segue.controller.protocol import Candidate, GenerationRequest, RankedCandidate, Tier
+from segue.protocol.catalog_facts import Endpoint
+from segue.protocol.messages import Candidate, GenerationRequest, RankedCandidate, Tier
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
 from segue_router.tunnel_pool.core.policy import NoCoverage, PoolPolicy

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from segue.controller.protocol import Candidate
+from segue.protocol.messages import Candidate
 from segue_router.routing.filters import serving_workers
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import PrefixMatch

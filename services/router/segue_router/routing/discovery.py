@@ -18,8 +18,8 @@ from collections import Counter
 from dataclasses import dataclass
 from enum import Enum
 
-from segue.controller.knobs import DISCOVERY_KNOBS, DiscoveryKnobs
-from segue.controller.protocol import Heartbeat
+from segue.protocol.knobs import DISCOVERY_KNOBS, DiscoveryKnobs
+from segue.protocol.messages import Heartbeat
 
 
 class Loss(Enum):

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from cachetools import LRUCache
 
-from segue.controller.catalog_facts import ChunkEntry
+from segue.protocol.catalog_facts import ChunkEntry
 from segue_router.routing.knobs import FACT_KNOBS, FactKnobs
 
 

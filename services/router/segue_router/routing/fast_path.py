@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from segue.controller.protocol import GenerationRequest, Tier
+from segue.protocol.messages import GenerationRequest, Tier
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import Prefix, Variant, page_prefixes
 from segue_router.routing.pick import rank

@@ -11,11 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from segue.continuation import chain as chains
-from segue.controller.protocol import (
-    AssignmentId,
-    Candidate,
-    Timings,
-)
+from segue.protocol.messages import AssignmentId, Candidate, Timings
 
 
 @dataclass(slots=True)

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from segue.controller.protocol import pages_needed
+from segue.protocol.messages import pages_needed
 from segue_router.routing.fleet import WorkerView
 from segue_router.routing.match import PrefixMatch
 

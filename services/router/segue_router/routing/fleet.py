@@ -13,16 +13,7 @@ from dataclasses import dataclass, field
 from cachetools import LRUCache
 
 from segue.continuation import chain as chains
-from segue.controller.protocol import (
-    AssignmentId,
-    Candidate,
-    GenerationRequest,
-    Gone,
-    Heartbeat,
-    Load,
-    OfferReply,
-    Tier,
-)
+from segue.protocol.messages import AssignmentId, Candidate, GenerationRequest, Gone, Heartbeat, Load, OfferReply, Tier
 from segue_router.routing.calibration import CostModel, OverheadEstimator
 from segue_router.routing.discovery import HeartbeatAccepted, WorkerRemoved
 from segue_router.routing.feedback import (

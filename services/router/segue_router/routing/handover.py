@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from segue.controller.protocol import GenerationRequest, Heartbeat
+from segue.protocol.messages import GenerationRequest, Heartbeat
 from segue_router.routing.fleet import Fleet, WorkerView
 
 

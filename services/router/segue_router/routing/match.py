@@ -18,8 +18,8 @@ from typing import NamedTuple
 from segue.continuation import chain as chains
 from segue.continuation.chunking import Chunking
 from segue.continuation.layout import restorable_chunks
-from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model
-from segue.controller.protocol import GenerationRequest, Tier
+from segue.protocol.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model
+from segue.protocol.messages import GenerationRequest, Tier
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.prefix_index import PrefixIndex
 from segue_router.routing.tier_index import TierIndex

@@ -13,7 +13,7 @@ from functools import lru_cache
 
 from blake3 import blake3
 
-from segue.controller.protocol import Candidate, Tier
+from segue.protocol.messages import Candidate, Tier
 from segue_router.routing.plan import DEFAULT_TIEBREAK, TieBreak
 
 NEAR_TIE_RATIO = 0.01

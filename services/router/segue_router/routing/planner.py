@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from segue.controller.protocol import Candidate, GenerationRequest, Pruned
+from segue.protocol.messages import Candidate, GenerationRequest, Pruned
 from segue_router.routing.bursts import BurstPolicy, burst_tokens, initial_tiebreak
 from segue_router.routing.demand import estimate_demand
 from segue_router.routing.feedback import PlannedPrompt

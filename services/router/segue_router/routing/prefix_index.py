@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 
 from cachetools import LRUCache
 
-from segue.controller.protocol import Gone, Heartbeat, Tier
+from segue.protocol.messages import Gone, Heartbeat, Tier
 
 _MAX_OFFERED_PROMPTS = 65_536
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from functools import cache, partial
 from heapq import heappop, heappush, nsmallest
 
-from segue.controller.catalog_facts import ChunkEntry, Replica
-from segue.controller.protocol import Tier
+from segue.protocol.catalog_facts import ChunkEntry, Replica
+from segue.protocol.messages import Tier
 from segue_router.routing.fleet import WorkerView
 from segue_router.routing.match import Copies, PrefixMatch
 from segue_router.routing.pick import rendezvous_hash

@@ -12,8 +12,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from heapq import nsmallest
 
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import Candidate, RankedCandidate, Tier, pages_needed
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import Candidate, RankedCandidate, Tier, pages_needed
 from segue_router.routing.calibration import RESTORE_TIERS, snap_to_median
 from segue_router.routing.filters import can_allocate
 from segue_router.routing.fleet import Fleet, WorkerView

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 from cachetools import LRUCache
 
-from segue.controller.protocol import GenerationRequest
+from segue.protocol.messages import GenerationRequest
 
 MIN_FAILURES = 3
 FIRST_BACKOFF_MS = 5_000.0

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import count
 
-from segue.controller.protocol import Heartbeat, Tier, short_hash
+from segue.protocol.messages import Heartbeat, Tier, short_hash
 
 _HASH_BITS = 40
 _HASH_MASK = (1 << _HASH_BITS) - 1

@@ -12,8 +12,8 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
-from segue.controller import catalog_facts
-from segue.controller.wire.merging import merge_runs
+from segue.protocol import catalog_facts
+from segue.protocol.wire.merging import merge_runs
 from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.logs import get_logger

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 
-from segue.controller.errors import EncodingError, WireError
-from segue.controller.protocol import (
+from segue.protocol.errors import EncodingError, WireError
+from segue.protocol.messages import (
     AssignmentId,
     Candidate,
     DeclineReason,
@@ -25,7 +25,7 @@ from segue.controller.protocol import (
     TraceContext,
     TunnelValue,
 )
-from segue.controller.wire.codec import TunnelCodec, read_run
+from segue.protocol.wire.codec import TunnelCodec, read_run
 from segue.service.logs import get_logger
 from segue.supervision import wait_until_set
 from segue.tunnel import (

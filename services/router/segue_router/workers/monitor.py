@@ -13,10 +13,10 @@ from dataclasses import dataclass
 
 from cachetools import LRUCache
 
-from segue.controller.errors import WireError
-from segue.controller.knobs import DiscoveryKnobs
-from segue.controller.protocol import ElectTunnel, Heartbeat, SnapshotRequest
-from segue.controller.wire.codec import TunnelCodec
+from segue.protocol.errors import WireError
+from segue.protocol.knobs import DiscoveryKnobs
+from segue.protocol.messages import ElectTunnel, Heartbeat, SnapshotRequest
+from segue.protocol.wire.codec import TunnelCodec
 from segue.service.logs import get_logger
 from segue.silence import STEPS, ListeningClock
 from segue.tunnel import ChannelFullError, Tunnel, TunnelClosedError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from segue.controller.protocol import AssignmentId, Delta, GenerationRequest, Offer, OfferReply, Result, TokenRun
+from segue.protocol.messages import AssignmentId, Delta, GenerationRequest, Offer, OfferReply, Result, TokenRun
 
 
 @dataclass(frozen=True, slots=True)

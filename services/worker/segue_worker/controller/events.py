@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     NO_PROMPT_LOGPROBS,
     AssignmentId,
     Cancel,

@@ -45,10 +45,10 @@ import math
 from collections import Counter
 from enum import StrEnum
 
-from segue.controller.errors import ControllerBugError
-from segue.controller.fences import Fence, WorkerFence
-from segue.controller.knobs import WORKER_KNOBS, WorkerKnobs
-from segue.controller.protocol import (
+from segue.protocol.errors import ControllerBugError
+from segue.protocol.fences import Fence, WorkerFence
+from segue.protocol.knobs import WORKER_KNOBS, WorkerKnobs
+from segue.protocol.messages import (
     FORGIVING_TOKENS,
     AssignmentId,
     Cancel,

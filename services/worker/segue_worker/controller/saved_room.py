@@ -22,7 +22,7 @@ import math
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from segue.controller.protocol import Offer, SavedRoom
+from segue.protocol.messages import Offer, SavedRoom
 
 TICKET_MS = 3_000.0
 MAX_HOLD_BACK_MS = 60_000.0

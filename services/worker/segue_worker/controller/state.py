@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
 
-from segue.controller.protocol import Offer, TierTokens, Timings, Usage
+from segue.protocol.messages import Offer, TierTokens, Timings, Usage
 from segue.token_ids import TOKEN_BYTES
 
 ACCOUNTING_TOKENS = 256

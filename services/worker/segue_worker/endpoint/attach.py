@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import Any, Self, cast
 
-from segue.controller.errors import UnknownFieldError, WireError
-from segue.controller.protocol import AssignmentId, Cancel, ElectTunnel, HandOver, Offer, SnapshotRequest
-from segue.controller.wire.codec import TunnelCodec
-from segue.controller.wire.merging import merge_runs
+from segue.protocol.errors import UnknownFieldError, WireError
+from segue.protocol.messages import AssignmentId, Cancel, ElectTunnel, HandOver, Offer, SnapshotRequest
+from segue.protocol.wire.codec import TunnelCodec
+from segue.protocol.wire.merging import merge_runs
 from segue.service.logs import get_logger
 from segue.supervision import spawn
 from segue.tunnel import (

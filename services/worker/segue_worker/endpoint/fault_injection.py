@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import signal
 
-from segue.controller.protocol import GenerationRequest
+from segue.protocol.messages import GenerationRequest
 
 
 def crash_if_triggered(request: GenerationRequest, trigger: tuple[int, ...]) -> None:

@@ -19,8 +19,8 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from segue.controller.protocol import Load, OfferReply
-from segue.controller.wire.codec import TunnelCodec
+from segue.protocol.messages import Load, OfferReply
+from segue.protocol.wire.codec import TunnelCodec
 from segue.service.logs import get_logger
 from segue.supervision import wait_until_set
 from segue.tunnel import ChannelFullError, PayloadTooLargeError, Tunnel, TunnelClosedError

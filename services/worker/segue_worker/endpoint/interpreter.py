@@ -14,8 +14,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from segue.controller.inbox import Inbox
-from segue.controller.protocol import (
+from segue.protocol.inbox import Inbox
+from segue.protocol.messages import (
     AssignmentId,
     Cancel,
     DeclineReason,

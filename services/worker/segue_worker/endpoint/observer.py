@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from typing import cast
 
 from segue.contracts.v1 import registration_pb2, worker_pb2
-from segue.controller.catalog_facts import Endpoint
-from segue.controller.protocol import Gone, Heartbeat, Load, Tier
-from segue.controller.wire.convert import to_proto
 from segue.models.bundle import Bundle
+from segue.protocol.catalog_facts import Endpoint
+from segue.protocol.messages import Gone, Heartbeat, Load, Tier
+from segue.protocol.wire.convert import to_proto
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.engines.base import Engine
 from segue_worker.kv_transfer.base import JournalCursor, KVStorage

@@ -23,9 +23,9 @@ import grpc
 
 from segue.backoff import Backoff
 from segue.contracts.v1 import catalog_pb2_grpc, registration_pb2
-from segue.controller.catalog_facts import Endpoint, Model
-from segue.controller.wire.convert import to_proto
 from segue.models.bundle import Bundle, pieces_of
+from segue.protocol.catalog_facts import Endpoint, Model
+from segue.protocol.wire.convert import to_proto
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.startup import wait_for_dependency

@@ -13,10 +13,10 @@ from typing import Protocol, cast
 
 from segue.contracts.v1 import common_pb2
 from segue.contracts.v1 import worker_pb2 as pb
-from segue.controller.protocol import Delta, OfferReply, Result, TokenRun
-from segue.controller.wire.codec import TunnelCodec
-from segue.controller.wire.convert import to_proto
-from segue.controller.wire.merging import extend_run
+from segue.protocol.messages import Delta, OfferReply, Result, TokenRun
+from segue.protocol.wire.codec import TunnelCodec
+from segue.protocol.wire.convert import to_proto
+from segue.protocol.wire.merging import extend_run
 from segue.tunnel import CloseReason, Route
 from segue_worker.endpoint.heartbeats import HeartbeatSender
 

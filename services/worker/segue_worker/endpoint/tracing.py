@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from segue.controller.protocol import Offer, Result
+from segue.protocol.messages import Offer, Result
 from segue.service import telemetry
 
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from segue.controller.protocol import AssignmentId
+from segue.protocol.messages import AssignmentId
 from segue.silence import STEPS, ListeningClock
 from segue_worker.engines.base import (
     Engine,

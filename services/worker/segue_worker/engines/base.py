@@ -45,8 +45,9 @@ from typing import Protocol
 
 from segue.continuation.layout import GroupRange, Layout, OpaqueGroup
 from segue.continuation.objects import ObjectView
-from segue.controller.catalog_facts import ChunkEntry, LayerGroup, Model
-from segue.controller.protocol import (
+from segue.images import ImageRule
+from segue.protocol.catalog_facts import ChunkEntry, LayerGroup, Model
+from segue.protocol.messages import (
     NO_PROMPT_LOGPROBS,
     AssignmentId,
     DeclineReason,
@@ -61,7 +62,6 @@ from segue.controller.protocol import (
     TierCost,
     TokenLogprobs,
 )
-from segue.images import ImageRule
 from segue.token_ids import TokenIds
 from segue_worker.paging.advertised import ResidencyUpdate as ResidencyUpdate
 from segue_worker.paging.ranges import CheckpointRange as CheckpointRange

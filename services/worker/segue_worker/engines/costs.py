@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 
-from segue.controller.protocol import DecodeCost, PrefillCost
+from segue.protocol.messages import DecodeCost, PrefillCost
 
 _SMOOTHING = 0.1  # Fraction of the history that a sample of weight 1 replaces.
 _OUTLIER_FACTOR = 2.0  # Samples are capped at this multiple of the mean, in case the thread was descheduled.

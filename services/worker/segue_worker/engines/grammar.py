@@ -22,7 +22,7 @@ import numpy.typing as npt
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer
 from llguidance.numpy import fill_next_token_bitmask
 
-from segue.controller.protocol import GenerationRequest
+from segue.protocol.messages import GenerationRequest
 from segue.service.logs import get_logger
 from segue_worker.engines.base import InvalidJobError
 

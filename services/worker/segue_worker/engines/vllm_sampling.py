@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import struct
 
-from segue.controller.protocol import GenerationRequest, Sampling
+from segue.protocol.messages import GenerationRequest, Sampling
 
 _MIN_TEMPERATURE = 0.01  # vLLM supports nothing between greedy decoding and this.
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from segue.contracts.v1 import worker_pb2
-from segue.controller.protocol import AssignmentId, GenerationRequest, HeldObjects, Tier, TierCost
+from segue.protocol.messages import AssignmentId, GenerationRequest, HeldObjects, Tier, TierCost
 from segue_worker.engines.base import CheckpointRange, ChunkLoad
 
 # --- Restore ---

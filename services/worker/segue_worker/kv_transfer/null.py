@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 
 from segue.contracts.v1 import worker_pb2
-from segue.controller.protocol import GenerationRequest, TierCost
+from segue.protocol.messages import GenerationRequest, TierCost
 from segue_worker.engines.base import CheckpointRange, KVConnector
 from segue_worker.kv_transfer.base import (
     DiskUsage,

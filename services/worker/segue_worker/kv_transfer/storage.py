@@ -9,7 +9,7 @@ from contextlib import suppress
 import grpc
 
 from segue.continuation.layout import Layout
-from segue.controller.protocol import PrefillCost, TierCost
+from segue.protocol.messages import PrefillCost, TierCost
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue.service.metrics import Metrics

@@ -20,8 +20,8 @@ import numpy as np
 from segue.continuation.chain import node_hash
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking
 from segue.continuation.errors import IdentityError
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import AssignmentId
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import AssignmentId
 from segue.token_ids import TokenIds
 from segue_worker.paging.accounting import PageAccounting
 from segue_worker.paging.allocator import mapped_ids

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from segue.continuation.chunking import Chunking
-from segue.controller.protocol import Resident, Tier
+from segue.protocol.messages import Resident, Tier
 
 MAX_TAILS = 1_024
 """Positions inside chunks. This covers at least the last hundred requests."""

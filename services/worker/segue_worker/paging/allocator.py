@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from segue.controller.protocol import Pages
+from segue.protocol.messages import Pages
 from segue_worker.paging.errors import PageStateError
 from segue_worker.paging.sequence import UNMAPPED
 

@@ -25,8 +25,8 @@ from itertools import islice
 
 from segue.continuation.chain import chunk_hashes, node_hash
 from segue.continuation.chunking import TAIL_TOKENS
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import AssignmentId, Pages
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import AssignmentId, Pages
 from segue.token_ids import TokenIds
 from segue_worker.paging.accounting import PageAccounting
 from segue_worker.paging.admission import Admission, Allocation, AllocationRequest, PendingPrefix

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from segue.controller.catalog_facts import Chunk, ChunkEntry
+from segue.protocol.catalog_facts import Chunk, ChunkEntry
 from segue.token_ids import TokenIds
 from segue_worker.paging.accounting import PageAccounting
 from segue_worker.paging.allocator import PageState, pop_lowest

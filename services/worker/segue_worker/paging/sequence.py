@@ -8,7 +8,7 @@ from __future__ import annotations
 from array import array
 from dataclasses import dataclass, field
 
-from segue.controller.protocol import AssignmentId
+from segue.protocol.messages import AssignmentId
 from segue_worker.paging.ranges import CheckpointRange
 from segue_worker.paging.tables import GroupPages, PageCopy
 

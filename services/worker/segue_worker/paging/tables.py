@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from segue.controller.catalog_facts import ChunkEntry
+from segue.protocol.catalog_facts import ChunkEntry
 from segue.token_ids import TokenIds
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from segue.contracts.v1.common_pb2 import FinishReason
 from segue.contracts.v1.router_pb2 import CompletedDelivery, TokensDelivery
-from segue.controller.protocol import FORGIVING_TOKENS
+from segue.protocol.messages import FORGIVING_TOKENS
 from segue.tunnel import CloseReason
 from tests.services.ingress.support.fakes import VARIANT, RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import eventually, parse_events, running, streamed_text

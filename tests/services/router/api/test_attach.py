@@ -8,14 +8,7 @@ import grpc
 import pytest
 
 from segue.contracts.v1 import router_pb2
-from segue.controller.protocol import (
-    CancelledDelivery,
-    CancelRequest,
-    ErrorDelivery,
-    Served,
-    StatusCode,
-    UnknownMessage,
-)
+from segue.protocol.messages import CancelledDelivery, CancelRequest, ErrorDelivery, Served, StatusCode, UnknownMessage
 from segue.tunnel import Closed, CloseReason, RouteClosedError
 from tests.services.router.support.fake_catalog import FINGERPRINT
 from tests.services.router.support.fake_worker import TIMEOUT_S, TIMINGS, Job

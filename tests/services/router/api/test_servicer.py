@@ -13,7 +13,7 @@ import pytest
 from segue.continuation.chain import plan, root
 from segue.continuation.chunking import NATIVE_CHUNKING
 from segue.contracts.v1 import common_pb2, router_pb2
-from segue.controller.protocol import Resident, Tier, TierCost
+from segue.protocol.messages import Resident, Tier, TierCost
 from segue.service.errors import read_error
 from tests.services.router.support.fake_catalog import FINGERPRINT, model
 from tests.services.router.support.fake_worker import TIMEOUT_S, Job

@@ -11,7 +11,7 @@ import pytest
 
 from segue.continuation.chain import plan, root
 from segue.continuation.chunking import NATIVE_CHUNKING
-from segue.controller.protocol import DeclineReason, ErrorDelivery, OfferReply, Resident, StatusCode, Tier, TierCost
+from segue.protocol.messages import DeclineReason, ErrorDelivery, OfferReply, Resident, StatusCode, Tier, TierCost
 from segue_router import planner
 from segue_router.catalog import chunk_lookup, model_resolver
 from tests.services.router.support.fake_catalog import FINGERPRINT, model

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from segue.controller.protocol import CompletedDelivery, ErrorDelivery
+from segue.protocol.messages import CompletedDelivery, ErrorDelivery
 from segue.tunnel import CloseReason
 from tests.services.router.support.fake_worker import Job, scripted_worker
 from tests.services.router.support.harness import Harness, eventually, request, running

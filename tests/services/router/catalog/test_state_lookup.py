@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from segue.contracts.v1 import chunks_pb2
-from segue.controller.wire.convert import to_proto
+from segue.protocol.wire.convert import to_proto
 from segue_router.catalog import chunk_lookup
 from segue_router.catalog.chunk_lookup import ChunkLookup
 from segue_router.routing.fact_cache import FactCache

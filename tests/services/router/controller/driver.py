@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from typing import TypeVar
 
-from segue.controller.knobs import RouterKnobs
-from segue.controller.protocol import (
+from segue.protocol.knobs import RouterKnobs
+from segue.protocol.messages import (
     Candidate,
     DeclineReason,
     Delta,

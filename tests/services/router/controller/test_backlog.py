@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from segue.controller.knobs import RouterKnobs
-from segue.controller.protocol import ErrorDelivery, StatusCode, Submission
+from segue.protocol.knobs import RouterKnobs
+from segue.protocol.messages import ErrorDelivery, StatusCode, Submission
 from segue_router.controller import effects, events
 from segue_router.controller.backlog import Backlog
 from segue_router.controller.machine import MIN_REQUESTS_AHEAD
 from segue_router.controller.state import Phase
 from segue_router.routing.plan import Demand, ObstacleKind
-from tests.libs.controller.builders import request
+from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
 
 QUARTER_SECOND = Demand(prefill_ms=50.0, decode_ms=200.0)

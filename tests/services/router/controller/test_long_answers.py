@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from segue.controller.knobs import RouterKnobs
-from segue.controller.protocol import (
+from segue.protocol.knobs import RouterKnobs
+from segue.protocol.messages import (
     TURN_TOKENS,
     DeclineReason,
     FinishReason,
@@ -21,7 +21,7 @@ from segue_router.controller import effects, events
 from segue_router.controller.state import Phase
 from segue_router.routing.feedback import AttemptJudged
 from segue_router.routing.plan import ObstacleKind
-from tests.libs.controller.builders import request
+from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
 
 LATER = Submission(replace(request("r"), output_start=3), 2, "f", last_attempt=9)

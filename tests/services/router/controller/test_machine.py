@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from segue.controller.errors import ControllerBugError
-from segue.controller.fences import RouterFence
-from segue.controller.knobs import RouterKnobs
-from segue.controller.protocol import (
+from segue.protocol.errors import ControllerBugError
+from segue.protocol.fences import RouterFence
+from segue.protocol.knobs import RouterKnobs
+from segue.protocol.messages import (
     AssignmentId,
     AttemptReport,
     CancelledDelivery,
@@ -36,7 +36,7 @@ from segue_router.controller.state import Phase
 from segue_router.routing.discovery import Loss, WorkerUnavailable
 from segue_router.routing.feedback import AttemptMeasured
 from segue_router.routing.plan import ObstacleKind, Plan
-from tests.libs.controller.builders import request
+from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
 
 

@@ -4,20 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from segue.controller.knobs import RouterKnobs
-from segue.controller.protocol import (
-    AssignmentId,
-    DeclineReason,
-    ErrorDelivery,
-    OfferReply,
-    RankedCandidate,
-    StatusCode,
-)
+from segue.protocol.knobs import RouterKnobs
+from segue.protocol.messages import AssignmentId, DeclineReason, ErrorDelivery, OfferReply, RankedCandidate, StatusCode
 from segue_router.controller import effects, events
 from segue_router.controller.fair_queue import WaitReason
 from segue_router.controller.state import Phase
 from segue_router.routing.plan import Plan
-from tests.libs.controller.builders import request
+from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
 
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from segue.controller.protocol import Process
+from segue.protocol.messages import Process
 from segue_router.controller.fair_queue import FairQueue, Waiter, WaitReason
 from segue_router.controller.offer_windows import OfferWindows
 

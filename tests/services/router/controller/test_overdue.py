@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from segue.controller.protocol import DeclineReason, RankedCandidate, Result, ResultStatus
+from segue.protocol.messages import DeclineReason, RankedCandidate, Result, ResultStatus
 from segue_router.controller import effects, events
 from segue_router.routing.plan import ObstacleKind, Plan
-from tests.libs.controller.builders import request
+from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
 
 

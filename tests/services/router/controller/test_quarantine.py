@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from segue.controller.catalog_facts import MAX_CRASH_REPORTS, CrashReport
-from segue.controller.knobs import RouterKnobs
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import MAX_CRASH_REPORTS, CrashReport
+from segue.protocol.knobs import RouterKnobs
+from segue.protocol.messages import (
     FORGIVING_TOKENS,
     DeclineReason,
     ErrorDelivery,
@@ -23,7 +23,7 @@ from segue_router.controller.quarantine import REMEMBERED_MS, SETTLE_MS, SUSPECT
 from segue_router.controller.state import Phase
 from segue_router.routing.discovery import Loss, WorkerUnavailable
 from segue_router.routing.plan import ObstacleKind
-from tests.libs.controller.builders import request
+from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
 
 POISON = replace(request("r", budget=10_000), deadline_ms=600_000)

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from segue.controller.protocol import FinishReason, Result, ResultStatus, StatusCode, Usage
+from segue.protocol.messages import FinishReason, Result, ResultStatus, StatusCode, Usage
 from segue_router.controller import effects, events
-from tests.libs.controller.builders import request
+from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
 
 REQUEST = replace(request("r", budget=3), unresumable=True)

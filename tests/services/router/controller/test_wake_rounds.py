@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from segue.controller.protocol import RankedCandidate
+from segue.protocol.messages import RankedCandidate
 from segue_router.controller import effects, events
 from segue_router.controller.machine import MAX_MISSES, MISS_WINDOW_MS
 from segue_router.controller.state import Phase
 from segue_router.routing.plan import Obstacle, ObstacleKind, Plan
-from tests.libs.controller.builders import request
+from tests.libs.protocol.builders import request
 from tests.services.router.controller.driver import Driver, candidate_on
 
 FULL = Plan(obstacle=Obstacle(ObstacleKind.NO_CAPACITY, "full"))

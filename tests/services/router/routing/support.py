@@ -9,8 +9,8 @@ from itertools import product
 from typing import Any
 
 from segue.continuation import chain as chains
-from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
+from segue.protocol.messages import (
     AssignmentId,
     Candidate,
     DecodeCost,

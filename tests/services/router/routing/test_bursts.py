@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from segue.controller.protocol import AssignmentId, GenerationRequest, Load, PrefillCost, Tier, TierCost
+from segue.protocol.messages import AssignmentId, GenerationRequest, Load, PrefillCost, Tier, TierCost
 from segue_router.routing.feedback import LoadAssumed, LoadReleased
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.knobs import ROUTING_KNOBS, RoutingKnobs

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from segue.controller.protocol import AssignmentId, Candidate, Load, PrefillCost, Tier, TierCost, Timings
+from segue.protocol.messages import AssignmentId, Candidate, Load, PrefillCost, Tier, TierCost, Timings
 from segue_router.routing import calibration
 from segue_router.routing.calibration import CostModel, OverheadEstimator, snap_to_median
 from segue_router.routing.feedback import AttemptMeasured, LoadAssumed, LoadReleased

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from segue.controller.protocol import AssignmentId, Load, Pages, Tier
+from segue.protocol.messages import AssignmentId, Load, Pages, Tier
 from segue_router.controller.backlog import Backlog
 from segue_router.routing.feedback import LoadAssumed, OfferAccepted
 from segue_router.routing.fleet import Fleet

@@ -8,7 +8,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from segue.controller.protocol import Heartbeat
+from segue.protocol.messages import Heartbeat
 from segue_router.routing.discovery import (
     AskSnapshot,
     Elect,

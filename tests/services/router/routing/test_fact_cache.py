@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from segue.controller.catalog_facts import Chunk, ChunkEntry
+from segue.protocol.catalog_facts import Chunk, ChunkEntry
 from segue_router.routing.fact_cache import FactCache
 from segue_router.routing.knobs import FactKnobs
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.controller.protocol import Load, Pages, pages_needed
+from segue.protocol.messages import Load, Pages, pages_needed
 from segue_router.routing import filters
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.plan import ObstacleKind

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from segue.controller.protocol import AssignmentId, Candidate, Load, OfferReply, Pages, Resident, Tier, Timings
+from segue.protocol.messages import AssignmentId, Candidate, Load, OfferReply, Pages, Resident, Tier, Timings
 from segue_router.routing.discovery import WorkerRemoved
 from segue_router.routing.feedback import AttemptMeasured, LoadAssumed, LoadReleased, OfferAccepted
 from tests.services.router.routing.support import (

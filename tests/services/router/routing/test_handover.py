@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from segue.controller.protocol import Load, Pages
+from segue.protocol.messages import Load, Pages
 from segue_router.routing.handover import Movable, fitting_elsewhere
 from tests.services.router.routing.support import MODEL, fleet_of, heartbeat, make_request
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from segue.continuation.chain import plan
-from segue.controller.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
-from segue.controller.protocol import Resident, Tier, TierCost
+from segue.protocol.catalog_facts import Chunk, ChunkEntry, LayerGroup, Model, Receipt
+from segue.protocol.messages import Resident, Tier, TierCost
 from segue_router.routing.fast_path import plan_on_device
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import PrefixMatch, Variant, make_variant

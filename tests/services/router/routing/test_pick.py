@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.controller.protocol import Candidate, Tier
+from segue.protocol.messages import Candidate, Tier
 from segue_router.routing.pick import favor_least_used, rank, tie_limit_ms
 from segue_router.routing.plan import TieBreak
 

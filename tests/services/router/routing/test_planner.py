@@ -9,7 +9,7 @@ import pytest
 
 from segue.continuation import chain as chains
 from segue.continuation.chunking import NATIVE_CHUNKING
-from segue.controller.protocol import Load, PrefillCost, Resident, Tier
+from segue.protocol.messages import Load, PrefillCost, Resident, Tier
 from segue_router.routing.match import make_variant
 from segue_router.routing.planner import plan_request
 from tests.services.router.routing.support import (

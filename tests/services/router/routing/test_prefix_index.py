@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.controller.protocol import Gone, Resident, Tier
+from segue.protocol.messages import Gone, Resident, Tier
 from segue_router.routing.prefix_index import PrefixIndex
 from tests.services.router.routing.support import heartbeat, holders
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from segue.controller.catalog_facts import LayerGroup, Replica
-from segue.controller.protocol import RankedCandidate, Tier, TierCost
+from segue.protocol.catalog_facts import LayerGroup, Replica
+from segue.protocol.messages import RankedCandidate, Tier, TierCost
 from segue_router.routing.match import make_variant
 from tests.services.router.routing.support import (
     FULL,

@@ -11,9 +11,9 @@ from itertools import pairwise
 import pytest
 
 from segue.continuation import layout as layouts
-from segue.controller.catalog_facts import Chunk, ChunkEntry
-from segue.controller.protocol import DecodeCost, Heartbeat, Load, PrefillCost, Tier, TierCost, short_hash
-from segue.controller.wire.convert import to_proto
+from segue.protocol.catalog_facts import Chunk, ChunkEntry
+from segue.protocol.messages import DecodeCost, Heartbeat, Load, PrefillCost, Tier, TierCost, short_hash
+from segue.protocol.wire.convert import to_proto
 from segue_router.routing import calibration
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.knobs import ROUTING_KNOBS, RoutingKnobs

@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from segue.controller.protocol import AssignmentId, Candidate, GenerationRequest, Load, Tier
+from segue.protocol.messages import AssignmentId, Candidate, GenerationRequest, Load, Tier
 from segue_router.routing.discovery import WorkerRemoved
 from segue_router.routing.feedback import AttemptJudged, LoadAssumed, LoadReleased
 from segue_router.routing.fleet import Fleet

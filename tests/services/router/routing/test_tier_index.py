@@ -7,7 +7,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.controller.protocol import Heartbeat, HeldObjects, Tier
+from segue.protocol.messages import Heartbeat, HeldObjects, Tier
 from segue_router.routing.tier_index import TierIndex
 
 KEYS = [0, 1, 2**40 - 1, 2**40, 2**56 - 1]  # Neighbours in one array, and in different ones.

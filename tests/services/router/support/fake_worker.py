@@ -14,7 +14,7 @@ from typing import Any
 import grpc
 
 from segue.contracts.v1 import registration_pb2
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     Cancel,
     DeclineReason,
     Delta,
@@ -36,7 +36,7 @@ from segue.controller.protocol import (
     TunnelValue,
     Usage,
 )
-from segue.controller.wire.codec import TunnelCodec
+from segue.protocol.wire.codec import TunnelCodec
 from segue.service.transport import Transport
 from segue.service.version import VersionInterceptor
 from segue.tunnel import (

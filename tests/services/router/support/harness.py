@@ -13,7 +13,7 @@ from unittest.mock import patch
 import grpc
 
 from segue.contracts.v1 import pool_pb2, router_pb2, router_pb2_grpc
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     CancelledDelivery,
     CancelRequest,
     CompletedDelivery,
@@ -24,7 +24,7 @@ from segue.controller.protocol import (
     TokenRun,
     TokensDelivery,
 )
-from segue.controller.wire.codec import AttachCodec
+from segue.protocol.wire.codec import AttachCodec
 from segue.service.access import Role
 from segue.service.channel import open_channel
 from segue.service.lifecycle import Service

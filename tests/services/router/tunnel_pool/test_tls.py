@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from segue.contracts.v1 import registration_pb2
-from segue.controller.protocol import ErrorDelivery, StatusCode
+from segue.protocol.messages import ErrorDelivery, StatusCode
 from segue.service.access import Role
 from segue.tunnel import CloseReason
 from tests.services.router.support.direct_worker import direct_only_worker

@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from segue.contracts.v1 import registration_pb2, router_pb2
-from segue.controller.protocol import ErrorDelivery, StatusCode
+from segue.protocol.messages import ErrorDelivery, StatusCode
 from segue.service.errors import read_error
 from segue.service.settings import SettingsError, load
 from segue.tunnel import CloseReason

@@ -12,8 +12,8 @@ import pytest
 from segue.continuation import tenancy
 from segue.contracts.v1 import router_pb2
 from segue.contracts.v1.worker_pb2 import TunnelMessage
-from segue.controller.fences import Fence
-from segue.controller.protocol import (
+from segue.protocol.fences import Fence
+from segue.protocol.messages import (
     AssignmentId,
     Candidate,
     DeclineReason,

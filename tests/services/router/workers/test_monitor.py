@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from segue.contracts.v1 import registration_pb2
-from segue.controller.protocol import (
-    ResultStatus,
-)
+from segue.protocol.messages import ResultStatus
 from segue_router.routing.discovery import Rejection
 from tests.services.router.support.fake_worker import TIMEOUT_S, scripted_worker
 from tests.services.router.support.harness import eventually, request, running

@@ -7,21 +7,13 @@ from collections import Counter
 from dataclasses import replace
 from typing import Any
 
-from segue.controller.inbox import Inbox
-from segue.controller.knobs import WorkerKnobs
-from segue.controller.protocol import (
-    AssignmentId,
-    DeclineReason,
-    FinishReason,
-    Load,
-    Offer,
-    Pages,
-    ResultStatus,
-)
+from segue.protocol.inbox import Inbox
+from segue.protocol.knobs import WorkerKnobs
+from segue.protocol.messages import AssignmentId, DeclineReason, FinishReason, Load, Offer, Pages, ResultStatus
 from segue_worker.controller import effects, events
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.state import Phase
-from tests.libs.controller.builders import make_offer, request
+from tests.libs.protocol.builders import make_offer, request
 
 
 class Device:

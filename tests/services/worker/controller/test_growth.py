@@ -7,7 +7,7 @@ from collections import deque
 
 import pytest
 
-from segue.controller.protocol import GROWTH_TOKENS, TURN_TOKENS, AssignmentId, DeclineReason
+from segue.protocol.messages import GROWTH_TOKENS, TURN_TOKENS, AssignmentId, DeclineReason
 from segue_worker.controller.saved_room import TICKET_MS
 from segue_worker.controller.state import AssignmentState, Phase
 from tests.services.worker.controller.device import Device

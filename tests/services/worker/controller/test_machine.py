@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from segue.controller.catalog_facts import Chunk, ChunkEntry
-from segue.controller.errors import ControllerBugError
-from segue.controller.fences import WorkerFence
-from segue.controller.knobs import WorkerKnobs
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import Chunk, ChunkEntry
+from segue.protocol.errors import ControllerBugError
+from segue.protocol.fences import WorkerFence
+from segue.protocol.knobs import WorkerKnobs
+from segue.protocol.messages import (
     AssignmentId,
     Cancel,
     DeclineReason,
@@ -29,7 +29,7 @@ from segue.controller.protocol import (
 from segue_worker.controller import effects, events
 from segue_worker.controller.machine import WorkerMachine
 from segue_worker.controller.state import Phase
-from tests.libs.controller.builders import make_offer, request
+from tests.libs.protocol.builders import make_offer, request
 
 PAGES = Pages(10, 4, 1, 2, 3)
 CHAIN = (ChunkEntry(Chunk("c" * 64, "p" * 64, 0, 4)),)

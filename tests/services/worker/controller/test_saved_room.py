@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from segue.controller.protocol import AssignmentId
+from segue.protocol.messages import AssignmentId
 from segue_worker.controller.saved_room import MAX_HOLD_BACK_MS, TICKET_MS
 from tests.services.worker.controller.device import Device
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from segue.controller.protocol import AssignmentId, Cancel, DeclineReason, Pages
+from segue.protocol.messages import AssignmentId, Cancel, DeclineReason, Pages
 from segue_worker.controller import events
 from segue_worker.controller.shares import MIN_RUN_TOKENS
 from segue_worker.controller.state import Phase

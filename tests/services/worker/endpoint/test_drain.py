@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator
 import pytest
 
 from segue.contracts.v1 import worker_pb2
-from segue.controller.protocol import DeclineReason, HandOver, ResultStatus
+from segue.protocol.messages import DeclineReason, HandOver, ResultStatus
 from segue_worker.controller.state import Phase
 from segue_worker.endpoint import drain
 from tests.services.worker.harness import CODEC, EPOCH, Exchange, RunningWorker, connect, running, until

@@ -7,9 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from segue.controller.protocol import (
-    GenerationRequest,
-)
+from segue.protocol.messages import GenerationRequest
 from segue_worker.endpoint.fault_injection import crash_if_triggered
 
 

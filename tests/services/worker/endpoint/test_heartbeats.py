@@ -7,11 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
-from segue.controller.protocol import (
-    Heartbeat,
-    Tier,
-)
-from segue.controller.wire.codec import TunnelCodec
+from segue.protocol.messages import Heartbeat, Tier
+from segue.protocol.wire.codec import TunnelCodec
 from segue.tunnel import TunnelConfig
 from segue_worker.endpoint.observer import ResidencyCursor
 from segue_worker.kv_transfer.tiers.base import TierKind

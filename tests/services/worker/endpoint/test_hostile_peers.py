@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from segue.contracts.v1 import worker_pb2
-from segue.controller.protocol import AssignmentId, Cancel, Delta, ElectTunnel, Heartbeat, SnapshotRequest
-from segue.controller.wire.convert import to_proto
+from segue.protocol.messages import AssignmentId, Cancel, Delta, ElectTunnel, Heartbeat, SnapshotRequest
+from segue.protocol.wire.convert import to_proto
 from segue.service.channel import open_channel
 from segue.service.transport import Transport
 from segue.tunnel import Tunnel

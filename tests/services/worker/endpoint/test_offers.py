@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from segue.contracts.v1 import worker_pb2
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     GROWTH_TOKENS,
     Cancel,
     DeclineReason,

@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 
 from segue.contracts.v1 import registration_pb2
-from segue.controller.catalog_facts import Endpoint
 from segue.models.bundle import pack
+from segue.protocol.catalog_facts import Endpoint
 from segue.s3.async_client import AsyncS3Client
 from segue.service.channel import open_channel
 from segue.service.transport import Transport

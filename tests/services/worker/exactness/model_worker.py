@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, worker_pb2_grpc
-from segue.controller.catalog_facts import ChunkEntry, Replica
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import ChunkEntry, Replica
+from segue.protocol.messages import (
     AssignmentId,
     Candidate,
     Delta,
@@ -28,7 +28,7 @@ from segue.controller.protocol import (
     TokenRun,
     Usage,
 )
-from segue.controller.wire.convert import from_proto
+from segue.protocol.wire.convert import from_proto
 from segue.service.channel import open_channel
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from segue.controller.protocol import ResultStatus, Sampling
+from segue.protocol.messages import ResultStatus, Sampling
 from tests.services.worker.exactness.model_worker import CYCLIC_GRAMMAR, Turn, run_worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

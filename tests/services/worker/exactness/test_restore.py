@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from segue.continuation.chunking import CHUNK_TOKENS
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import Tier
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import Tier
 from tests.services.worker.exactness.model_worker import ModelWorker, Turn, load_once, run_worker
 from tests.support.engines import DEVICE
 

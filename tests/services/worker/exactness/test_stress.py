@@ -11,7 +11,7 @@ from collections import Counter, deque
 
 import pytest
 
-from segue.controller.protocol import ResultStatus
+from segue.protocol.messages import ResultStatus
 from segue_worker.controller.state import Phase
 from tests.services.worker.exactness.model_worker import ModelWorker, Turn, run_worker
 from tests.support.processes import resident_bytes

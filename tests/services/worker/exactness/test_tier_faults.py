@@ -12,8 +12,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 from segue.continuation import objects
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import Tier
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import Tier
 from tests.services.worker.exactness.model_worker import ModelWorker, Turn, run_worker
 from tests.services.worker.kv_transfer.support.faults import RawBucket
 from tests.support.fault_proxy import FaultProxy

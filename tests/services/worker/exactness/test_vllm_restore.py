@@ -21,8 +21,8 @@ import pytest
 import torch
 
 from segue.continuation.layout import STATE_WINDOW
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import Sampling, Tier
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import Sampling, Tier
 from segue_cli.embedded.models import DEMO_MODEL, default_cache
 from segue_worker.engines.native.model.families import FAMILIES
 from segue_worker.engines.vllm.copies import Copier

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from segue.contracts.v1 import registration_pb2
-from segue.controller.catalog_facts import ChunkEntry
+from segue.protocol.catalog_facts import ChunkEntry
 from segue.s3.settings import S3Config
 from tests.services.catalog.support.server import empty_catalog
 from tests.services.worker.kv_transfer.support.fake_engine import Model

@@ -11,7 +11,7 @@ import pytest
 
 from segue.continuation.layout import STATE_WINDOW, Layout, OpaqueGroup
 from segue.contracts.v1 import maintenance_pb2
-from segue.controller.protocol import Candidate, GenerationRequest, Offer, Tier
+from segue.protocol.messages import Candidate, GenerationRequest, Offer, Tier
 from segue_catalog.etcd.transaction import DeletePrefix
 from segue_cli.cache.verify import verify_chunks
 from segue_cli.embedded.polling import poll

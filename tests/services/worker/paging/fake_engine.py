@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from segue.continuation.chain import plan
-from segue.controller.catalog_facts import Chunk, ChunkEntry
-from segue.controller.protocol import AssignmentId
+from segue.protocol.catalog_facts import Chunk, ChunkEntry
+from segue.protocol.messages import AssignmentId
 from segue.token_ids import TokenIds
 from segue_worker.paging.admission import AllocationRequest
 from segue_worker.paging.eviction import ReloadCostFunction, default_reload_cost

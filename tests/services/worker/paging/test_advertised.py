@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from segue.continuation.chunking import NATIVE_CHUNKING, Chunking
-from segue.controller.protocol import Resident, Tier
+from segue.protocol.messages import Resident, Tier
 from segue_worker.paging import advertised
 from segue_worker.paging.advertised import AdvertisedPrefixes, ResidencyUpdate, page_boundaries
 

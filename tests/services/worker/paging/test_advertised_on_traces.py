@@ -14,7 +14,7 @@ from benchmarks.support.traces.generator import AGENT, CHAT, LogNormal, Shape, g
 from benchmarks.support.traces.trace_file import BLOCK_TOKENS, TraceRequest
 from segue.continuation.chain import root
 from segue.continuation.chunking import NATIVE_CHUNKING
-from segue.controller.protocol import AssignmentId, Gone, Tier
+from segue.protocol.messages import AssignmentId, Gone, Tier
 from segue.token_ids import TokenIds
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import PrefixMatch, make_variant

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from segue.continuation.chain import root
 from segue.continuation.chunking import NATIVE_CHUNKING
-from segue.controller.protocol import Candidate, PrefillCost, Tier
+from segue.protocol.messages import Candidate, PrefillCost, Tier
 from segue_router.routing.fast_path import device_prefix
 from segue_router.routing.fleet import Fleet
 from segue_router.routing.match import make_variant

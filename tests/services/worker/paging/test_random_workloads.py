@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from segue.controller.catalog_facts import ChunkEntry
+from segue.protocol.catalog_facts import ChunkEntry
 from segue_worker.paging.errors import InsufficientPagesError
 from segue_worker.paging.sequence import Capture, Namespace
 from segue_worker.paging.tables import ChunkPages

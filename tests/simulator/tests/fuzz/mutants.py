@@ -9,8 +9,8 @@ from itertools import product
 from typing import Any
 from unittest.mock import patch
 
-from segue.controller.fences import Fence, FenceName, RouterFence, WorkerFence
-from segue.controller.protocol import DeclineReason
+from segue.protocol.fences import Fence, FenceName, RouterFence, WorkerFence
+from segue.protocol.messages import DeclineReason
 from segue_router.controller import machine as router
 from segue_router.routing.discovery import Rejection, WorkerRegistry
 from segue_worker.controller import machine as worker

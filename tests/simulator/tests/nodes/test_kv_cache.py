@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from segue.continuation.chunking import CHUNK_TOKENS
-from segue.controller.protocol import AssignmentId, Candidate, GenerationRequest, Offer, Tier
+from segue.protocol.messages import AssignmentId, Candidate, GenerationRequest, Offer, Tier
 from segue.token_ids import TokenIds
 from tests.simulator.core.event_queue import EventQueue
 from tests.simulator.core.schedule import WorkerSpec

@@ -10,8 +10,8 @@ from itertools import count
 from pathlib import Path
 
 from segue.continuation.objects import ObjectView
-from segue.controller.protocol import NO_PROMPT_LOGPROBS, AssignmentId, DecodeCost, FinishReason, PrefillCost
 from segue.images import find_runs
+from segue.protocol.messages import NO_PROMPT_LOGPROBS, AssignmentId, DecodeCost, FinishReason, PrefillCost
 from segue.supervision import spawn
 from segue_worker.engines.base import (
     EngineEvent,

@@ -11,8 +11,8 @@ from segue.continuation.chunking import CHUNK_TOKENS
 from segue.continuation.fingerprint import NumericVariant, fingerprint
 from segue.continuation.hashing import derive
 from segue.continuation.layout import LayerSpec, Layout
-from segue.controller.catalog_facts import Model
-from segue.controller.protocol import GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue.protocol.catalog_facts import Model
+from segue.protocol.messages import GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import catalog_groups
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from llguidance import LLTokenizer
 
 from segue.continuation.objects import ObjectView
-from segue.controller.protocol import AssignmentId, DecodeCost, GenerationRequest, PrefillCost
+from segue.protocol.messages import AssignmentId, DecodeCost, GenerationRequest, PrefillCost
 from segue.token_ids import TokenIds
 from segue_worker.engines.base import EngineEvent, EngineInfo, EngineStats, JobEnded, RangeCompleted
 from segue_worker.engines.costs import WARMUP_NEW_TOKENS, measure_steps

@@ -9,8 +9,8 @@ from pathlib import Path
 import torch
 
 from segue.continuation.chunking import CHUNK_TOKENS
-from segue.controller.catalog_facts import Model
 from segue.models.errors import ModelError
+from segue.protocol.catalog_facts import Model
 from segue.service import machine
 from segue.service.errors import StartError
 from segue.service.logs import get_logger

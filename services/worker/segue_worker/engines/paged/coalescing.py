@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass, replace
 
-from segue.controller.protocol import AssignmentId
+from segue.protocol.messages import AssignmentId
 from segue_worker.engines.paged.job import Job
 from segue_worker.paging.admission import PendingPrefix
 from segue_worker.paging.pool import PagePool

@@ -17,8 +17,8 @@ from segue.continuation.chunking import CHUNK_TOKENS, NATIVE_CHUNKING
 from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
 from segue.continuation.tenancy import owner
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import (
     AssignmentId,
     DeclineReason,
     GenerationRequest,

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from segue.controller.protocol import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue.protocol.messages import NO_PROMPT_LOGPROBS, FinishReason, GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue_worker.engines.base import MIN_LOGPROB
 from segue_worker.engines.remote.lark import to_lark
 from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens

@@ -28,8 +28,8 @@ from segue.continuation import chain as chains
 from segue.continuation import tenancy
 from segue.continuation.errors import IdentityError
 from segue.continuation.objects import ObjectView
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import (
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import (
     AssignmentId,
     DecodeCost,
     FinishReason,

@@ -12,10 +12,10 @@ from tokenizers import Tokenizer
 from segue.continuation.fingerprint import NumericVariant, fingerprint
 from segue.continuation.hashing import derive
 from segue.continuation.layout import Layout, OpaqueGroup
-from segue.controller.catalog_facts import REMOTE_DEVICE, Model
-from segue.controller.protocol import SamplingFeature
 from segue.models.bundle import TOKENIZER
 from segue.models.errors import ModelError, ModelFilesError
+from segue.protocol.catalog_facts import REMOTE_DEVICE, Model
+from segue.protocol.messages import SamplingFeature
 from segue.service.errors import StartError
 from segue.service.logs import get_logger
 from segue_worker.engines.base import EngineInfo, catalog_groups

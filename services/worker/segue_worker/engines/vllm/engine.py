@@ -21,8 +21,9 @@ from segue.continuation.chain import chunk_hashes, root
 from segue.continuation.layout import GroupRange
 from segue.continuation.objects import ObjectView
 from segue.continuation.tenancy import owner
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import (
+from segue.images import find_runs
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import (
     AssignmentId,
     DeclineReason,
     DecodeCost,
@@ -33,7 +34,6 @@ from segue.controller.protocol import (
     Tier,
     TierCost,
 )
-from segue.images import find_runs
 from segue.s3.errors import StoreError
 from segue.service.errors import StartError
 from segue.service.logs import get_logger

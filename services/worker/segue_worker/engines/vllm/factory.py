@@ -9,8 +9,8 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from segue.controller.catalog_facts import Model
 from segue.models.errors import ModelError
+from segue.protocol.catalog_facts import Model
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.settings import to_s3_config
 from segue.service import machine

@@ -11,7 +11,7 @@ from enum import Enum, auto
 
 from segue.continuation.chunking import Chunking
 from segue.continuation.tenancy import owner
-from segue.controller.protocol import AssignmentId, GenerationRequest
+from segue.protocol.messages import AssignmentId, GenerationRequest
 from segue_worker.engines.base import JobEnded
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.paging.admission import common_chunks

@@ -23,7 +23,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from segue.controller.protocol import DeclineReason, Pages
+from segue.protocol.messages import DeclineReason, Pages
 from segue_worker.engines.base import AdmissionError
 from segue_worker.engines.vllm.host.needs import GroupNeeds
 from segue_worker.engines.vllm.host.protocol import Ready, stored_blocks

@@ -10,8 +10,8 @@ from typing import TypeVar, cast
 import grpc
 
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, cleanup_pb2, registration_pb2
-from segue.controller.catalog_facts import Chunk
-from segue.controller.wire.convert import to_proto
+from segue.protocol.catalog_facts import Chunk
+from segue.protocol.wire.convert import to_proto
 from segue.service.errors import read_error
 from segue.service.logs import get_logger
 from segue.service.watch import watch_forever

@@ -7,7 +7,7 @@ import random
 from collections.abc import Sequence
 
 from segue.contracts.v1 import chunks_pb2
-from segue.controller.catalog_facts import SHORT_HASH_DIGITS
+from segue.protocol.catalog_facts import SHORT_HASH_DIGITS
 from segue_worker.kv_transfer.catalog.client import CatalogClient, CatalogError
 
 _INTERVAL_S = 5.0

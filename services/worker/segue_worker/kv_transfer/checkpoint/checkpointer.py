@@ -42,8 +42,8 @@ from segue.continuation.chain import Chain, root
 from segue.continuation.keys import ObjectKey, parse_key
 from segue.continuation.layout import Group, Layout
 from segue.continuation.tenancy import owner
-from segue.controller.catalog_facts import Chunk, Receipt
-from segue.controller.protocol import AssignmentId, GenerationRequest, PrefillCost, prefill_ms_per_token
+from segue.protocol.catalog_facts import Chunk, Receipt
+from segue.protocol.messages import AssignmentId, GenerationRequest, PrefillCost, prefill_ms_per_token
 from segue.service.logs import get_logger
 from segue.supervision import run_to_completion, spawn
 from segue.token_ids import TokenIds

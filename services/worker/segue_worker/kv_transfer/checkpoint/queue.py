@@ -37,7 +37,7 @@ from itertools import chain, islice
 
 from cachetools import LRUCache
 
-from segue.controller.catalog_facts import Chunk
+from segue.protocol.catalog_facts import Chunk
 from segue_worker.engines.base import CheckpointRange
 from segue_worker.kv_transfer.base import Outcome
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from segue.continuation.layout import Layout
-from segue.controller.protocol import PrefillCost, prefill_ms_per_token
+from segue.protocol.messages import PrefillCost, prefill_ms_per_token
 from segue_worker.kv_transfer.base import RestorePlan
 from segue_worker.kv_transfer.settings import RestoreSettings
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from cachetools import TTLCache
 
 from segue.continuation.layout import Layout
-from segue.controller.protocol import PrefillCost, Tier, TierCost, prefill_ms_per_token
+from segue.protocol.messages import PrefillCost, Tier, TierCost, prefill_ms_per_token
 from segue_worker.read_cost import CostMeter, ReadCost
 
 NEVER_BREAKS_EVEN = 1 << 20

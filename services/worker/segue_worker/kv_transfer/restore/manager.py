@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 
 from segue.continuation.layout import restorable_chunks
 from segue.continuation.tenancy import owner
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import AssignmentId, Offer, Tier, TierTokens
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import AssignmentId, Offer, Tier, TierTokens
 from segue.service import telemetry
 from segue.service.logs import get_logger
 from segue.supervision import spawn

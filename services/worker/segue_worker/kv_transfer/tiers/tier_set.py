@@ -20,7 +20,7 @@ import grpc
 
 from segue.continuation.layout import Group
 from segue.continuation.object_format import ObjectMetadata
-from segue.controller.protocol import Tier
+from segue.protocol.messages import Tier
 from segue.service.metrics import Metrics
 from segue.service.startup import wait_for_dependency
 from segue.token_ids import TokenIds

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from segue.controller.protocol import (
-    PrefillCost,
-    Tier,
-    TierCost,
-)
+from segue.protocol.messages import PrefillCost, Tier, TierCost
 from segue_worker.engines.echo.model import LAYOUT
 from segue_worker.engines.paged.reload_cost import ReloadCost
 from segue_worker.paging.eviction import default_reload_cost

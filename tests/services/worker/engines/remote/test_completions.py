@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from llguidance import LLMatcher, LLTokenizer
 
-from segue.controller.protocol import GenerationRequest, PromptLogprobs, Sampling, TokenLogprobs
+from segue.protocol.messages import GenerationRequest, PromptLogprobs, Sampling, TokenLogprobs
 from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
 from segue_worker.engines.remote.completions import Json, ServerError, read_event, request_body, restricted
 from segue_worker.engines.remote.lark import to_lark

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from segue.continuation.tenancy import owner
-from segue.controller.protocol import FinishReason, Sampling
+from segue.protocol.messages import FinishReason, Sampling
 from segue.supervision import handle_crashes
 from segue_worker.engines.base import JobEnded, TokensGenerated
 from segue_worker.engines.remote.factory import load_remote_engine

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from tokenizers import Tokenizer
 
-from segue.controller.protocol import FinishReason, Sampling
+from segue.protocol.messages import FinishReason, Sampling
 from segue_worker.engines.base import JobEnded, TokensGenerated
 from segue_worker.engines.remote import completions, engine
 from segue_worker.engines.remote.factory import load_remote_engine

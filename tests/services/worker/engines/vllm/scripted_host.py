@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 from unittest.mock import patch
 
 from segue.continuation.layout import Layout, OpaqueGroup
-from segue.controller.catalog_facts import Model
-from segue.controller.protocol import NO_PROMPT_LOGPROBS
+from segue.protocol.catalog_facts import Model
+from segue.protocol.messages import NO_PROMPT_LOGPROBS
 from segue_worker.engines.base import EngineInfo, catalog_groups
 from segue_worker.engines.vllm.engine import VllmEngine
 from segue_worker.engines.vllm.host import protocol

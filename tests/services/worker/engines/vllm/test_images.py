@@ -13,8 +13,8 @@ from unittest.mock import patch
 import pytest
 
 from segue.continuation.tenancy import image_digest, owner
-from segue.controller.protocol import FinishReason
 from segue.images import MAX_IMAGE_BYTES, Image, image_key
+from segue.protocol.messages import FinishReason
 from segue.s3.async_client import AsyncS3Client
 from segue.s3.client import ObjectStat
 from segue.s3.errors import StoreDeniedError, StoreUnavailableError

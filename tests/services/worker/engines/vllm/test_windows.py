@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from segue.continuation.layout import STATE_WINDOW
-from segue.controller.protocol import FinishReason
+from segue.protocol.messages import FinishReason
 from segue_worker.engines.base import AdmissionError, CheckpointRange, RangeCompleted
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.kv_transfer.checkpoint.checkpointer import _NO_SEQUENCE

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from segue.controller.catalog_facts import Chunk
-from segue.controller.protocol import AssignmentId
+from segue.protocol.catalog_facts import Chunk
+from segue.protocol.messages import AssignmentId
 from segue_worker.engines.base import CheckpointRange
 from segue_worker.kv_transfer.base import Outcome
 from segue_worker.kv_transfer.checkpoint.queue import Checkpoint, CheckpointQueue, Settlement, Stage

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from segue.continuation.layout import GroupRange, LayerSpec, Layout
-from segue.controller.catalog_facts import Chunk, ChunkEntry
-from segue.controller.protocol import AssignmentId, PrefillCost
+from segue.protocol.catalog_facts import Chunk, ChunkEntry
+from segue.protocol.messages import AssignmentId, PrefillCost
 from segue_worker.engines.base import ChunkLoad
 from segue_worker.kv_transfer.base import RestorePlan
 from segue_worker.kv_transfer.restore.budget import RestoreBudget, predict_prefill_ms, resumable_positions

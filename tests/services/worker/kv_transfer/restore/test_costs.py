@@ -2,7 +2,7 @@
 
 import pytest
 
-from segue.controller.protocol import PrefillCost, Tier
+from segue.protocol.messages import PrefillCost, Tier
 from segue_worker.kv_transfer.restore.costs import NEVER_BREAKS_EVEN, RestoreCosts, break_even_tokens
 from segue_worker.read_cost import CostMeter, ReadCost
 from tests.services.worker.kv_transfer.support.fake_engine import GEMMA_LAYOUT

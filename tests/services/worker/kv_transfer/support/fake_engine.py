@@ -16,8 +16,8 @@ from segue.continuation.layout import LayerSpec, Layout
 from segue.continuation.object_format import TOKENS_TENSOR
 from segue.continuation.objects import ObjectView
 from segue.contracts.v1 import registration_pb2
-from segue.controller.protocol import AssignmentId
-from segue.controller.wire.convert import to_proto
+from segue.protocol.messages import AssignmentId
+from segue.protocol.wire.convert import to_proto
 from segue_worker.engines.base import CheckpointRange, ChunkLoad, catalog_groups
 from segue_worker.read_cost import CostMeter, ReadCost
 

@@ -15,9 +15,9 @@ import grpc
 
 from segue.continuation.layout import GroupRange
 from segue.contracts.v1 import catalog_pb2_grpc, chunks_pb2, registration_pb2
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import AssignmentId, GenerationRequest, PrefillCost, Tier
-from segue.controller.wire.convert import from_proto
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import AssignmentId, GenerationRequest, PrefillCost, Tier
+from segue.protocol.wire.convert import from_proto
 from segue.s3.settings import S3Config
 from segue.service.channel import open_channel
 from segue.service.transport import Transport

@@ -26,7 +26,7 @@ import torch
 from llguidance import LLTokenizer
 from torch import Tensor
 
-from segue.controller.protocol import AssignmentId
+from segue.protocol.messages import AssignmentId
 from segue_worker.engines.base import (
     NAN_ERROR,
     EngineEvent,

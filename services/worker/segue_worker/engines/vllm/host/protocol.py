@@ -40,8 +40,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import segue
 import segue_worker
-from segue.controller.protocol import FinishReason, PromptLogprobs, Sampling, TokenLogprobs
 from segue.images import ImageRule
+from segue.protocol.messages import FinishReason, PromptLogprobs, Sampling, TokenLogprobs
 from segue.token_ids import TOKEN_BYTES, TokenIds
 from segue_worker.engines.vllm.host.needs import BlockNeeds
 

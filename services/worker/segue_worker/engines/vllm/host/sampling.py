@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from segue.controller.protocol import NO_PROMPT_LOGPROBS, GenerationRequest, PromptLogprobs, TokenLogprobs
+from segue.protocol.messages import NO_PROMPT_LOGPROBS, GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue_worker.engines.base import MIN_LOGPROB, InvalidJobError
 from segue_worker.engines.grammar import Grammar, load_grammar_tokenizer, validate_grammar
 from segue_worker.engines.validation import validate_prompt_logprobs, validate_sampling, validate_tokens

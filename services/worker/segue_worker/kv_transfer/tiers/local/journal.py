@@ -14,7 +14,7 @@ from itertools import islice
 
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import Layout
-from segue.controller.protocol import HeldObjects, Tier, short_hash
+from segue.protocol.messages import HeldObjects, Tier, short_hash
 from segue_worker.kv_transfer.base import JournalCursor, JournalReport
 from segue_worker.kv_transfer.tiers.base import TierKind
 

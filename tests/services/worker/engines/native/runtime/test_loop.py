@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from segue.controller.protocol import Sampling
+from segue.protocol.messages import Sampling
 from segue_worker.engines.base import (
     NAN_ERROR,
     EngineEvent,

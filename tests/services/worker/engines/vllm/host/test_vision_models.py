@@ -16,8 +16,8 @@ import PIL.Image
 import pytest
 from transformers import AutoTokenizer
 
-from segue.controller.protocol import Sampling
 from segue.images import DIGEST_BYTES, Image, find_runs
+from segue.protocol.messages import Sampling
 from segue.token_ids import TokenIds
 from segue_worker.engines.vllm.host import protocol
 from segue_worker.engines.vllm.host.images import MAX_PREPROCESSED

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from segue.controller.protocol import Tier, short_hash
+from segue.protocol.messages import Tier, short_hash
 from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.kv_transfer.tiers.local import cache as local_cache
 from segue_worker.kv_transfer.tiers.ssd import tier as ssd_module

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from segue.continuation.keys import ObjectKey
 from segue.continuation.layout import LayerGroup, Layout
 from segue.continuation.tenancy import OWNER_BYTES
-from segue.controller.protocol import Heartbeat, Tier
+from segue.protocol.messages import Heartbeat, Tier
 from segue_router.routing.tier_index import TierIndex
 from segue_worker.kv_transfer.tiers.base import TierKind
 from segue_worker.kv_transfer.tiers.local.journal import TierJournal

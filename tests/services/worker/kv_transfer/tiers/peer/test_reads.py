@@ -6,8 +6,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 from segue.contracts.v1 import registration_pb2, worker_pb2_grpc
-from segue.controller.catalog_facts import Replica
-from segue.controller.protocol import Tier
+from segue.protocol.catalog_facts import Replica
+from segue.protocol.messages import Tier
 from segue.service.grpc_server import GrpcServer
 from segue.service.transport import Transport
 from segue_worker.kv_transfer.tiers.hedged_read import ReadPool

@@ -13,7 +13,7 @@ from vllm.sampling_params import SamplingParams, StructuredOutputsParams
 from vllm.v1.engine import FinishReason as VllmFinishReason
 from vllm.v1.request import Request, RequestStatus
 
-from segue.controller.protocol import FinishReason, GenerationRequest
+from segue.protocol.messages import FinishReason, GenerationRequest
 from segue_worker.engines.vllm.host.images import JobImages
 from segue_worker.engines.vllm.host.internals.names import patch
 from segue_worker.engines.vllm.host.internals.versions import mask_rows, sample_logprobs, uses_v1_runner

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from segue.contracts.v1 import common_pb2, router_pb2
-from segue.controller.wire.codec import read_run
+from segue.protocol.wire.codec import read_run
 
 
 def merge_runs(first: bytes, second: bytes) -> bytes | None:

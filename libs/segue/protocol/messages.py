@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from hashlib import blake2b
 
-from segue.controller.catalog_facts import ChunkEntry
+from segue.protocol.catalog_facts import ChunkEntry
 from segue.token_ids import TokenIds
 
 FORGIVING_TOKENS = 256

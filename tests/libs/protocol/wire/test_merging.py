@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from segue.controller.protocol import (
+from segue.protocol.messages import (
     MAX_PROMPT_LOGPROBS,
     AssignmentId,
     Delta,
@@ -13,8 +13,8 @@ from segue.controller.protocol import (
     TokenRun,
     TokensDelivery,
 )
-from segue.controller.wire.codec import AttachCodec, TunnelCodec, read_run
-from segue.controller.wire.merging import merge_runs
+from segue.protocol.wire.codec import AttachCodec, TunnelCodec, read_run
+from segue.protocol.wire.merging import merge_runs
 from segue.tunnel import TunnelConfig
 
 encode = TunnelCodec().encode

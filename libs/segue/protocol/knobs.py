@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from segue.controller.protocol import GROWTH_TOKENS, TURN_TOKENS
+from segue.protocol.messages import GROWTH_TOKENS, TURN_TOKENS
 
 
 @dataclass(frozen=True, slots=True)

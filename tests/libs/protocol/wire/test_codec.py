@@ -14,15 +14,15 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from segue.contracts.v1 import common_pb2, router_pb2, worker_pb2
-from segue.controller import protocol
-from segue.controller.catalog_facts import Chunk, ChunkEntry
-from segue.controller.errors import EncodingError, LocalOnlyError, UnknownFieldError, WireError
-from segue.controller.protocol import AssignmentId, Delta, Heartbeat, Offer, Tier, TierCost, UnknownMessage
-from segue.controller.wire.codec import AttachCodec, TunnelCodec
-from segue.controller.wire.convert import PROTOS, from_proto, to_proto
+from segue.protocol import messages as protocol
+from segue.protocol.catalog_facts import Chunk, ChunkEntry
+from segue.protocol.errors import EncodingError, LocalOnlyError, UnknownFieldError, WireError
+from segue.protocol.messages import AssignmentId, Delta, Heartbeat, Offer, Tier, TierCost, UnknownMessage
+from segue.protocol.wire.codec import AttachCodec, TunnelCodec
+from segue.protocol.wire.convert import PROTOS, from_proto, to_proto
 from segue.token_ids import TokenIds
 from segue_router.controller.effects import TimerId, TimerKind
-from tests.libs.controller.builders import make_offer
+from tests.libs.protocol.builders import make_offer
 
 TEXT = st.text(alphabet=st.characters(codec="utf-8", exclude_categories=["Cs"]), max_size=8)
 FLOAT = st.floats(width=32, allow_nan=False)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from segue.controller.catalog_facts import ChunkEntry
-from segue.controller.protocol import AssignmentId, Candidate, GenerationRequest, Offer, Tier
+from segue.protocol.catalog_facts import ChunkEntry
+from segue.protocol.messages import AssignmentId, Candidate, GenerationRequest, Offer, Tier
 
 
 def request(request_id: str, prompt: int = 5, budget: int = 6, **fields: Any) -> GenerationRequest:

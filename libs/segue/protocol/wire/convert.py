@@ -21,9 +21,10 @@ from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from segue.contracts.v1 import chunks_pb2, common_pb2, crashes_pb2, registration_pb2, router_pb2, worker_pb2
-from segue.controller import catalog_facts, protocol
-from segue.controller.errors import EncodingError, LocalOnlyError
-from segue.controller.wire.packed import append_tokens, read_tokens
+from segue.protocol import catalog_facts
+from segue.protocol import messages as protocol
+from segue.protocol.errors import EncodingError, LocalOnlyError
+from segue.protocol.wire.packed import append_tokens, read_tokens
 from segue.token_ids import TokenIds
 
 T = TypeVar("T")

@@ -13,10 +13,10 @@ from typing import Any, cast
 from google.protobuf.message import DecodeError, Message
 
 from segue.contracts.v1 import common_pb2, router_pb2, worker_pb2
-from segue.controller import protocol
-from segue.controller.errors import LocalOnlyError, UnknownFieldError, WireError
-from segue.controller.protocol import AttachValue, Delivery, TunnelValue
-from segue.controller.wire.convert import fill_proto, from_proto, unknown_field
+from segue.protocol import messages as protocol
+from segue.protocol.errors import LocalOnlyError, UnknownFieldError, WireError
+from segue.protocol.messages import AttachValue, Delivery, TunnelValue
+from segue.protocol.wire.convert import fill_proto, from_proto, unknown_field
 
 # The name of each type's field in the envelope's oneof.
 _TUNNEL_FIELDS: dict[type, str] = {
