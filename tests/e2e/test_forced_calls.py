@@ -14,7 +14,7 @@ import jsonschema_rs
 import pytest
 
 from segue.protocol.messages import Sampling
-from segue_ingress.tools.formats import CALL_FORMATS
+from segue_ingress.conversation.formats import CALL_FORMATS
 from segue_worker.engines.grammar import load_grammar_tokenizer
 from segue_worker.models.tiny import write_tiny
 from tests.services.ingress.support import tool_templates

@@ -24,9 +24,9 @@ def _give_rule(folder: Path) -> None:
 
 
 def _log_events(folder: Path) -> None:
-    from segue_ingress.images import intake
     from segue_ingress.images.decoding import read_file
     from segue_ingress.images.store import ImageStore
+    from segue_ingress.inference import image_intake as intake
 
     events, keep = (folder / "events").open("a", buffering=1), ImageStore.keep
 

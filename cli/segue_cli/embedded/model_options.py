@@ -8,7 +8,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from segue_cli.embedded.models import ModelUnavailableError
-from segue_ingress.text.jinja import JinjaTemplate
+from segue_ingress.templates.jinja import JinjaTemplate
 from segue_worker.settings import WorkerSettings
 
 # The worker setting of each option, and the placeholder of its value.

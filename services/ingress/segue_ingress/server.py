@@ -13,6 +13,7 @@ from segue.service.lifecycle import Service
 from segue.service.logs import get_logger
 from segue.tunnel import Registry
 from segue_ingress.app import build_app
+from segue_ingress.grammars.compiler import GrammarCompiler
 from segue_ingress.http.server import HttpServer, descriptors_for_connections
 from segue_ingress.images.decoding import ImageDecoder
 from segue_ingress.images.store import ImageStore
@@ -23,8 +24,7 @@ from segue_ingress.settings import IngressSettings
 from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenants
 from segue_ingress.tenants.keys_file import KeysFileError
-from segue_ingress.text.token_cache import TokenCache
-from segue_ingress.tools.compiler import GrammarCompiler
+from segue_ingress.tokenizing.token_cache import TokenCache
 from segue_ingress.upstream.background_store import BackgroundStoreClient
 from segue_ingress.upstream.model_directory import ModelDirectory
 from segue_ingress.upstream.response_store import ResponseStoreClient

@@ -23,10 +23,10 @@ from segue_ingress.limits import PromptMeter, Reservation
 from segue_ingress.openai.chat_fields import ChatBody
 from segue_ingress.openai.completions import CompletionBody
 from segue_ingress.sharing import Budget
-from segue_ingress.text import token_cache
-from segue_ingress.text import tokenizer as tokenizer_module
-from segue_ingress.text.model_files import ModelFiles
-from segue_ingress.text.tokenizer import LocalTokenizer
+from segue_ingress.templates.model_files import ModelFiles
+from segue_ingress.tokenizing import token_cache
+from segue_ingress.tokenizing import tokenizer as tokenizer_module
+from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 from tests.services.ingress.support.fakes import RouterCall, generates
 from tests.services.ingress.support.harness import TIMEOUT_S, eventually, running
 from tests.services.ingress.support.hostile import ATTACKS, TEXT, ingress_process, post

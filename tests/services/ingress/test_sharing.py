@@ -14,10 +14,10 @@ import pytest
 
 from segue.tunnel import ChannelFullError, Tunnel
 from segue_ingress.errors import ApiError
+from segue_ingress.grammars.compiler import GrammarCompiler
 from segue_ingress.http.json_limits import measure_json
 from segue_ingress.limits import PIPELINED_STEPS, Reservation, offload
 from segue_ingress.sharing import Budget, FairSemaphore
-from segue_ingress.tools.compiler import GrammarCompiler
 from tests.services.ingress.support.fakes import generates, stalls_after
 from tests.services.ingress.support.harness import eventually, running
 from tests.services.ingress.support.hostile import TEXT, TOKENIZE, post

@@ -7,6 +7,7 @@ from typing import Annotated, Any, ClassVar, Literal, Protocol
 
 from pydantic import BeforeValidator, Field
 
+from segue_ingress.conversation.messages import Part, join_parts
 from segue_ingress.http.fields import Body, Ignored, Items, Metadata
 from segue_ingress.http.omissions import (
     AllowedCallers,
@@ -19,7 +20,6 @@ from segue_ingress.http.omissions import (
     part_of,
 )
 from segue_ingress.inference.packed_reasoning import unpack_reasoning
-from segue_ingress.text.messages import Part, join_parts
 
 _BY_TYPE = Field(discriminator="type")
 Name = Annotated[str, Field(min_length=1, max_length=256)]

@@ -21,10 +21,10 @@ from segue_ingress.anthropic.blocks import (
     paragraphs,
 )
 from segue_ingress.anthropic.request_fields import PromptBody
+from segue_ingress.conversation.messages import Conversation, Message, Tool, ToolCall
 from segue_ingress.errors import bad_request
 from segue_ingress.http.fields import Omitted
 from segue_ingress.inference.request import reasoning_variables
-from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
 
 T = TypeVar("T")
 

@@ -23,10 +23,10 @@ from segue_ingress.anthropic.blocks import (
     ToolChangeBlock,
     UserBlock,
 )
+from segue_ingress.conversation.constraints import NamedTool, ToolChoice
 from segue_ingress.http.fields import Body, ImagePart, Items, Metadata, invalid, unsupported
 from segue_ingress.http.omissions import OrOmitted, check_forced_call, keep_images, kept, omit_other_types
 from segue_ingress.inference.request import MAX_STOP_CHARACTERS, MAX_STOP_STRINGS
-from segue_ingress.tools.constraints import NamedTool, ToolChoice
 
 _StopSequence = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARACTERS)]
 

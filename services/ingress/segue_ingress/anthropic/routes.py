@@ -7,16 +7,16 @@ from functools import partial
 from segue_ingress.anthropic.conversation import to_conversation
 from segue_ingress.anthropic.reply import Reply
 from segue_ingress.anthropic.request_fields import MessagesBody, PromptBody
+from segue_ingress.conversation.constraints import JsonSchema
 from segue_ingress.errors import ApiError
 from segue_ingress.http.endpoint import ErrorFormat, Exchange, JsonResponse
 from segue_ingress.http.routes import HttpRoute
-from segue_ingress.images.intake import take_images
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Event, Json
 from segue_ingress.inference.generation import prepare
+from segue_ingress.inference.image_intake import take_images
 from segue_ingress.inference.prompts import tokenize_input
 from segue_ingress.inference.request import InferenceRequest
-from segue_ingress.tools.constraints import JsonSchema
 
 _ERROR_TYPES = {
     401: "authentication_error",

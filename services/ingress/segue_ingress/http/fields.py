@@ -35,8 +35,8 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticCustomError
 
 from segue.images import Image
+from segue_ingress.conversation.json_text import parse_json
 from segue_ingress.errors import ApiError, abbreviate, bad_request
-from segue_ingress.text.json_text import parse_json
 
 T = TypeVar("T")
 BodyT = TypeVar("BodyT", bound="Body")

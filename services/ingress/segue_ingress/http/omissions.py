@@ -17,10 +17,10 @@ from pydantic import BeforeValidator, GetPydanticSchema
 from pydantic.json_schema import SkipJsonSchema
 from pydantic_core.core_schema import is_instance_schema
 
+from segue_ingress.conversation.messages import Part
 from segue_ingress.errors import abbreviate, bad_request
 from segue_ingress.http.fields import MEDIA_NOTE, ImagePart, Omitted, invalid, refusal
 from segue_ingress.http.json_limits import count_characters
-from segue_ingress.text.messages import Part
 
 T = TypeVar("T")
 

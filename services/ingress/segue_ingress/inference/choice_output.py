@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from segue.contracts.v1.common_pb2 import PromptLogprobs, TokenLogprobs
+from segue_ingress.conversation.messages import Message, ToolCall
+from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.inference.events import (
     Delta,
     Finished,
@@ -18,11 +20,9 @@ from segue_ingress.inference.events import (
 )
 from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.inference.thinking import ThinkingBudget, ThinkingMeter
-from segue_ingress.text.detokenizer import Detokenizer, TokenBytes
-from segue_ingress.text.messages import Message, ToolCall
-from segue_ingress.text.stop_strings import StopMatcher
-from segue_ingress.tools.parser import OutputParser
-from segue_ingress.tools.plan import OutputPlan
+from segue_ingress.parsing.parser import OutputParser
+from segue_ingress.parsing.stop_strings import StopMatcher
+from segue_ingress.tokenizing.detokenizer import Detokenizer, TokenBytes
 
 _MIN_LOGPROB = -9_999.0  # OpenAI's stand-in for minus infinity, which JSON lacks.
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from starlette.requests import Request
 
 from segue_ingress.errors import ApiError, bad_request
+from segue_ingress.grammars.compiler import GrammarCompiler
 from segue_ingress.http.endpoint import Exchange, HttpContext
 from segue_ingress.images.decoding import ImageDecoder
 from segue_ingress.images.store import ImageStore
@@ -14,8 +15,7 @@ from segue_ingress.inference.demand import ModelDemand
 from segue_ingress.limits import Reservation
 from segue_ingress.sharing import Budget
 from segue_ingress.tenants import Tenant, Tenants
-from segue_ingress.text.token_cache import TokenCache
-from segue_ingress.tools.compiler import GrammarCompiler
+from segue_ingress.tokenizing.token_cache import TokenCache
 from segue_ingress.upstream.background_store import BackgroundStoreClient
 from segue_ingress.upstream.model_directory import ModelDirectory, ServedModel
 from segue_ingress.upstream.response_store import ResponseStoreClient

@@ -11,12 +11,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from segue_ingress.text.messages import Message, TurnTokens
-from segue_ingress.tools.deltas import Delta as Delta
-from segue_ingress.tools.deltas import ReasoningDelta as ReasoningDelta
-from segue_ingress.tools.deltas import TextDelta as TextDelta
-from segue_ingress.tools.deltas import ToolCallArguments as ToolCallArguments
-from segue_ingress.tools.deltas import ToolCallStart as ToolCallStart
+from segue_ingress.conversation.messages import Message, TurnTokens
+from segue_ingress.parsing.deltas import Delta as Delta
+from segue_ingress.parsing.deltas import ReasoningDelta as ReasoningDelta
+from segue_ingress.parsing.deltas import TextDelta as TextDelta
+from segue_ingress.parsing.deltas import ToolCallArguments as ToolCallArguments
+from segue_ingress.parsing.deltas import ToolCallStart as ToolCallStart
 
 Json = dict[str, Any]
 FinishReason = Literal["stop", "length", "tool_calls"]

@@ -10,13 +10,16 @@ from dataclasses import dataclass, replace
 
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue.token_ids import TOKEN_BYTES, TokenIds
+from segue_ingress.conversation.messages import TurnTokens
+from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.errors import ApiError
 from segue_ingress.http.endpoint import Exchange
-from segue_ingress.images.intake import RequestImages
 from segue_ingress.inference.choice_output import ChoiceOutput, decode_prompt_logprobs
 from segue_ingress.inference.choice_slots import ChoiceSlots
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Event, EventCallback, Finished, KeepAlive, Logprob, Started
+from segue_ingress.inference.image_intake import RequestImages
+from segue_ingress.inference.output_plan import plan_output
 from segue_ingress.inference.prompts import Prompt, tokenize_input
 from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.inference.router_request import build_router_request
@@ -27,10 +30,7 @@ from segue_ingress.limits import offload
 from segue_ingress.metrics import RequestCounters, RequestMetrics
 from segue_ingress.tenants import Tenant
 from segue_ingress.tenants.quota import Allowance
-from segue_ingress.text.chat_prompt import ChatPrompt, cache_turn
-from segue_ingress.text.messages import TurnTokens
-from segue_ingress.tools.detection import plan_output
-from segue_ingress.tools.plan import OutputPlan
+from segue_ingress.tokenizing.chat_prompt import ChatPrompt, cache_turn
 from segue_ingress.upstream.model_directory import ServedModel
 from segue_ingress.upstream.progress import Progress
 from segue_ingress.upstream.router_client import SharedPrompt

@@ -8,15 +8,15 @@ from dataclasses import dataclass, replace
 
 from segue.images import find_runs
 from segue.token_ids import TokenIds
+from segue_ingress.conversation.constraints import ANY_OBJECT, JsonSchema
+from segue_ingress.conversation.messages import Conversation
 from segue_ingress.errors import bad_request
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.limits import BYTES_PER_TOKEN, PromptMeter, Reservation, check_context
+from segue_ingress.templates.chat_template import TemplateRenderError
 from segue_ingress.tenants import Tenant
-from segue_ingress.text.chat_prompt import ChatPrompt, NoChatTemplateError, build_chat_prompt
-from segue_ingress.text.chat_template import TemplateRenderError
-from segue_ingress.text.messages import Conversation
-from segue_ingress.tools.constraints import ANY_OBJECT, JsonSchema
+from segue_ingress.tokenizing.chat_prompt import ChatPrompt, NoChatTemplateError, build_chat_prompt
 from segue_ingress.upstream.model_directory import ServedModel
 
 MAX_TOKENIZED = 1 << 20

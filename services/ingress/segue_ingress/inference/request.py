@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from segue_ingress.text.messages import Conversation
-from segue_ingress.tools.constraints import Constraint, ToolChoice
+from segue_ingress.conversation.constraints import Constraint, ToolChoice
+from segue_ingress.conversation.messages import Conversation
 
 MAX_CHOICES = 128
 MAX_TOP_LOGPROBS = 20

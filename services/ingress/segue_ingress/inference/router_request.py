@@ -8,13 +8,13 @@ import secrets
 from segue.contracts.v1.common_pb2 import GenerationRequest, Sampling
 from segue.protocol.messages import SamplingFeature
 from segue.token_ids import TokenIds
+from segue_ingress.conversation.messages import Conversation
+from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.errors import bad_request, context_exceeded
 from segue_ingress.inference.prompts import check_token_ids
 from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.settings import IngressSettings
 from segue_ingress.tenants import Tenant
-from segue_ingress.text.messages import Conversation
-from segue_ingress.tools.plan import OutputPlan
 from segue_ingress.upstream.model_directory import ServedModel
 
 # In the API, top_p = 0 keeps only the most likely token. In the proto, 0 disables the filter.

@@ -9,10 +9,10 @@ from __future__ import annotations
 import codecs
 from dataclasses import dataclass
 
-from segue_ingress.text.detokenizer import TokenBytes
-from segue_ingress.text.tokenizer import ModelTokenizer
-from segue_ingress.tools.formats import find_markers
-from segue_ingress.tools.plan import OutputPlan
+from segue_ingress.conversation.formats import find_markers
+from segue_ingress.conversation.plan import OutputPlan
+from segue_ingress.tokenizing.detokenizer import TokenBytes
+from segue_ingress.tokenizing.tokenizer import ModelTokenizer
 
 _ANSWER_DIVISOR = 8  # An eighth of the output limit is kept for the answer.
 _MAX_OVERRUN_TOKENS = 32  # to finish a character or a marker

@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from opentelemetry.trace import Span, SpanKind
 
 from segue.service import telemetry
+from segue_ingress.conversation.constraints import JsonSchema
+from segue_ingress.conversation.messages import Conversation
 from segue_ingress.errors import ApiError
 from segue_ingress.inference.events import Finished
 from segue_ingress.inference.request import InferenceRequest
-from segue_ingress.text.messages import Conversation
-from segue_ingress.tools.constraints import JsonSchema
 
 _PARAMETERS = ("max_tokens", "temperature", "top_p", "top_k", "presence_penalty", "frequency_penalty", "seed")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from segue_ingress.http.endpoint import Exchange, JsonResponse
-from segue_ingress.images.intake import take_images
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import (
     Delta,
@@ -19,6 +18,7 @@ from segue_ingress.inference.events import (
     ToolCallStart,
 )
 from segue_ingress.inference.generation import Generation, prepare
+from segue_ingress.inference.image_intake import take_images
 from segue_ingress.limits import offload
 from segue_ingress.openai.chat_fields import ChatBody
 from segue_ingress.openai.envelope import (

@@ -8,6 +8,8 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
+from segue_ingress.conversation.constraints import NamedTool, ToolChoice
+from segue_ingress.conversation.messages import Conversation, Message, Part, Role, Tool, ToolCall, join_parts
 from segue_ingress.http.fields import (
     MEDIA_NOTE,
     Body,
@@ -33,8 +35,6 @@ from segue_ingress.http.omissions import (
 )
 from segue_ingress.inference.request import InferenceRequest, reasoning_variables
 from segue_ingress.openai.request_fields import GenerationBody, TopLogprobs
-from segue_ingress.text.messages import Conversation, Message, Part, Role, Tool, ToolCall, join_parts
-from segue_ingress.tools.constraints import NamedTool, ToolChoice
 
 _ROLES: dict[str, Role] = {
     "system": "system",

@@ -12,7 +12,7 @@ from segue_ingress.http.responses import EventTemplate
 from segue_ingress.inference.events import Delta, Event, Finished, Json, KeepAlive, Logprob, Started
 from segue_ingress.inference.generation import Generation
 from segue_ingress.openai.request_fields import GenerationBody
-from segue_ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+from segue_ingress.parsing.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
 
 BYTES_PER_ECHOED_CHARACTER = 12  # up to four each in the choice, the JSON text and its encoding
 

@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BeforeValidator, Field, model_validator
 from pydantic_core import from_json
 
+from segue_ingress.conversation.constraints import ANY_OBJECT, Choice, Constraint, Grammar, JsonSchema, Regex
 from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
-from segue_ingress.tools.constraints import ANY_OBJECT, Choice, Constraint, Grammar, JsonSchema, Regex
 
 # JSON inside a string escapes the limits on the body's values, so it has a limit of its own.
 _MAX_SCHEMA_TEXT_CHARACTERS = 64 << 10

@@ -15,6 +15,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
+from segue_ingress.conversation.messages import Conversation
 from segue_ingress.http.fields import Body, Items, Metadata, invalid, unsupported
 from segue_ingress.inference.request import (
     MAX_CHOICES,
@@ -24,7 +25,6 @@ from segue_ingress.inference.request import (
     InferenceRequest,
 )
 from segue_ingress.openai.output_formats import OutputFormatFields
-from segue_ingress.text.messages import Conversation
 
 _MAX_BIASED_TOKENS = 1_024
 _MAX_STOP_TOKENS = 128

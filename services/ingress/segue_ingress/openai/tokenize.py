@@ -11,8 +11,8 @@ from segue.images import MAX_IMAGES, find_runs
 from segue.token_ids import TokenIds
 from segue_ingress.http.endpoint import Exchange, JsonResponse
 from segue_ingress.http.fields import Body, Items, invalid
-from segue_ingress.images.intake import take_images
 from segue_ingress.inference.context import ApiContext
+from segue_ingress.inference.image_intake import take_images
 from segue_ingress.inference.prompts import MAX_TOKENIZED, check_token_ids, tokenize_input
 from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.limits import BYTES_PER_TOKEN, Reservation, offload

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from itertools import accumulate, groupby, pairwise, takewhile
 
 from segue.images import ImageRule
+from segue_ingress.conversation.messages import TurnTokens
 from segue_ingress.errors import ApiError, abbreviate, bad_request
 from segue_ingress.inference.events import Json
 from segue_ingress.limits import offload
 from segue_ingress.responses.items import InputItem, ItemReference, image_entries, image_of, role_of, text_of
 from segue_ingress.responses.records import TenantRecords, is_running, new_item_id, response_id_of
-from segue_ingress.text.messages import TurnTokens
 
 _MAX_REFERENCED_RESPONSES = 32
 _CUTS_PER_CONTEXT = 3

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 
 from segue_ingress.http.endpoint import Exchange
 from segue_ingress.http.fields import ImagePart
-from segue_ingress.images.intake import RequestImages
 from segue_ingress.inference.context import ApiContext
 from segue_ingress.inference.events import Json
+from segue_ingress.inference.image_intake import RequestImages
 from segue_ingress.responses.items import image_entries, image_entry, image_of
 from segue_ingress.responses.records import quota_bytes
 from segue_ingress.tenants import Tenant

@@ -14,12 +14,12 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator
 
 from segue.images import Image
+from segue_ingress.conversation.messages import Message, Part, Role, ToolCall, join_parts
 from segue_ingress.http.fields import Body, ImagePart, Items, Metadata, Omitted
 from segue_ingress.http.omissions import OrOmitted, keep_images, object_as_text, omit_other_types
 from segue_ingress.inference.events import Json
 from segue_ingress.inference.packed_reasoning import unpack_reasoning
 from segue_ingress.responses.tools import AnyTool, custom_arguments, describe_tools, function_name
-from segue_ingress.text.messages import Message, Part, Role, ToolCall, join_parts
 
 MAX_IDENTIFIER_CHARACTERS = 2_048
 """OpenAI documents no limit for ids and user names. Gateways make long ids by packing their own state into them."""

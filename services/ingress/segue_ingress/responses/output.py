@@ -21,11 +21,11 @@ from itertools import count
 from segue_ingress.errors import ApiError
 from segue_ingress.inference.events import Event, Finished, Json, KeepAlive, Logprob, Started
 from segue_ingress.inference.packed_reasoning import pack_reasoning
+from segue_ingress.parsing.arguments import is_json
+from segue_ingress.parsing.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
 from segue_ingress.responses.items import output_text
 from segue_ingress.responses.records import output_item_id
 from segue_ingress.responses.tools import CallTarget, CustomInputStream, custom_input
-from segue_ingress.tools.arguments import is_json
-from segue_ingress.tools.deltas import ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
 
 DONE = "[DONE]"
 """Open Responses ends every stream with it, and OpenAI's SDKs accept it."""

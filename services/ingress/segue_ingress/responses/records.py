@@ -22,6 +22,7 @@ from segue.continuation import tenancy
 from segue.contracts.v1.background_pb2 import BackgroundJob
 from segue.contracts.v1.responses_pb2 import GetResponseResponse, PutResponseRequest
 from segue.token_ids import TokenIds
+from segue_ingress.conversation.messages import TurnTokens
 from segue_ingress.errors import ApiError, abbreviate
 from segue_ingress.http.json_limits import measure_json
 from segue_ingress.inference.context import ApiContext
@@ -29,7 +30,6 @@ from segue_ingress.inference.events import Json
 from segue_ingress.limits import Reservation, offload
 from segue_ingress.responses.items import ID_PREFIXES, output_text
 from segue_ingress.tenants import Tenant
-from segue_ingress.text.messages import TurnTokens
 from segue_ingress.upstream.response_store import ResponseStoreClient
 
 TOO_LARGE = (

@@ -12,6 +12,8 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import AfterValidator, Field, model_validator
 from pydantic_core import to_json
 
+from segue_ingress.conversation.constraints import ANY_OBJECT, Constraint, JsonSchema
+from segue_ingress.conversation.messages import Conversation
 from segue_ingress.errors import bad_request
 from segue_ingress.http.fields import Body, Ignored, Items, Metadata, invalid, only_types, refusal, unsupported
 from segue_ingress.http.omissions import check_forced_call, check_new_message, kept
@@ -38,8 +40,6 @@ from segue_ingress.responses.tools import (
     describe_tools,
     translate_choice,
 )
-from segue_ingress.text.messages import Conversation
-from segue_ingress.tools.constraints import ANY_OBJECT, Constraint, JsonSchema
 from segue_ingress.upstream.model_directory import ServedModel
 
 INCLUDE_LOGPROBS = "message.output_text.logprobs"

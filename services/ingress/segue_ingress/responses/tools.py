@@ -14,12 +14,12 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, model_validator
 
+from segue_ingress.conversation.constraints import NamedTool, ToolChoice
+from segue_ingress.conversation.json_text import parse_json
+from segue_ingress.conversation.messages import Tool
 from segue_ingress.http.fields import Body, Items, Metadata, invalid, only_types, unsupported
 from segue_ingress.http.omissions import AllowedCallers, OrOmitted, kept, omit_hosted_tools, omit_other_types
 from segue_ingress.inference.events import Json
-from segue_ingress.text.json_text import parse_json
-from segue_ingress.text.messages import Tool
-from segue_ingress.tools.constraints import NamedTool, ToolChoice
 
 Name = Annotated[str, Field(min_length=1, max_length=256)]
 

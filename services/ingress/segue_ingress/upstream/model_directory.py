@@ -19,8 +19,8 @@ from segue.service.logs import get_logger
 from segue.service.startup import wait_for_dependency
 from segue.service.version import checked_response
 from segue_ingress.errors import model_not_found, model_unusable
-from segue_ingress.text.token_cache import CacheScope
-from segue_ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.tokenizing.token_cache import CacheScope
+from segue_ingress.tokenizing.tokenizer import ModelTokenizer
 from segue_ingress.upstream.model_names import ModelNames
 from segue_ingress.upstream.tokenizer_cache import RETRY_FETCH_S, LoadError, TokenizerCache
 

@@ -17,9 +17,9 @@ from segue.models.bundle import MAX_BUNDLE_BYTES, digest_of
 from segue.service.logs import get_logger
 from segue.supervision import spawn
 from segue_ingress.errors import bad_request, unavailable
-from segue_ingress.text.isolated_tokenizer import IsolatedTokenizer, ProcessLostError
-from segue_ingress.text.model_files import BundleError
-from segue_ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.templates.model_files import BundleError
+from segue_ingress.tokenizing.isolated_tokenizer import IsolatedTokenizer, ProcessLostError
+from segue_ingress.tokenizing.tokenizer import ModelTokenizer
 
 _FETCH_TIMEOUT_S = 30.0
 _LOAD_TIMEOUT_S = 300.0

@@ -9,10 +9,10 @@ import pytest
 
 from segue_ingress.anthropic.conversation import to_conversation
 from segue_ingress.anthropic.request_fields import MessagesBody
+from segue_ingress.conversation.messages import Conversation, Message, Tool, ToolCall
 from segue_ingress.errors import ApiError
 from segue_ingress.http.fields import validate_body
 from segue_ingress.inference.packed_reasoning import pack_reasoning
-from segue_ingress.text.messages import Conversation, Message, Tool, ToolCall
 
 CALL = {"type": "tool_use", "id": "toolu_1", "name": "f", "input": {"city": "Köln"}, "caller": {"type": "direct"}}
 RESULT = {"type": "tool_result", "tool_use_id": "toolu_1"}

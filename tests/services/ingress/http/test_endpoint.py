@@ -13,8 +13,8 @@ from unittest.mock import patch
 import pytest
 
 from segue.tunnel import CloseReason
+from segue_ingress.conversation.messages import TurnTokens
 from segue_ingress.http import connection
-from segue_ingress.text.messages import TurnTokens
 from tests.services.ingress.support.fakes import RouterCall, generates, stalls_after
 from tests.services.ingress.support.harness import Harness, eventually, parse_events, running, streamed_text
 from tests.services.ingress.support.models import byte_level

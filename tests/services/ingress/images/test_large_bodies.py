@@ -16,7 +16,7 @@ from segue.models.bundle import read_bundle
 from segue.token_ids import TokenIds
 from segue_ingress.limits import offload
 from tests.services.ingress.http.test_omissions import CALL, CHAT, USER, image, result, text
-from tests.services.ingress.images.test_intake import RULE, TEMPLATE
+from tests.services.ingress.inference.test_image_intake import RULE, TEMPLATE
 from tests.services.ingress.responses.background.support import running_cluster
 from tests.services.ingress.support.harness import eventually
 from tests.services.ingress.support.hostile import ENCODERS, post

@@ -13,7 +13,7 @@ from segue.models.bundle import read_bundle
 from segue.token_ids import TokenIds
 from segue_ingress.upstream import tokenizer_cache
 from tests.services.ingress.http.test_omissions import CHAT, Json, text
-from tests.services.ingress.images.test_intake import RULE, TEMPLATE, Picture, Served, served, shared
+from tests.services.ingress.inference.test_image_intake import RULE, TEMPLATE, Picture, Served, served, shared
 from tests.services.ingress.support.harness import running
 from tests.services.ingress.support.models import byte_level, write_folder
 from tests.services.ingress.upstream.test_tokenizer_cache import publish

@@ -20,8 +20,8 @@ from segue.service.lifecycle import Service
 from segue_ingress.limits import offload
 from segue_ingress.server import Ingress, build
 from segue_ingress.settings import IngressSettings
-from segue_ingress.text.model_files import parse_model_files
-from segue_ingress.text.tokenizer import LocalTokenizer
+from segue_ingress.templates.model_files import parse_model_files
+from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 from segue_ingress.upstream import model_directory, tokenizer_cache
 from tests.services.ingress.support.fakes import FakeCatalog, FakeRouter, Script, fake_catalog, fake_router
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from segue.images import Image
-from segue_ingress.text.messages import Message, Role, ToolCall
+from segue_ingress.conversation.messages import Message, Role, ToolCall
 
 Chat = Callable[[Image, Image, Image], list[Message]]
 

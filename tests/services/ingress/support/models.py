@@ -9,9 +9,9 @@ from typing import Any
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
 
 from segue.models.bundle import read_bundle, unpack
-from segue_ingress.text.detokenizer import TokenBytes
-from segue_ingress.text.model_files import ModelFiles, parse_model_files
-from segue_ingress.text.tokenizer import LocalTokenizer
+from segue_ingress.templates.model_files import ModelFiles, parse_model_files
+from segue_ingress.tokenizing.detokenizer import TokenBytes
+from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 
 SPECIALS = ("<pad>", "<eos>", "<bos>", "<unk>", "<start_of_turn>", "<end_of_turn>")
 EOS, BOS, START, END = 1, 2, 4, 5

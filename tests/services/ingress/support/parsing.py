@@ -9,10 +9,10 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from segue_ingress.tools.deltas import Delta, ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
-from segue_ingress.tools.formats import find_markers
-from segue_ingress.tools.parser import OutputParser
-from segue_ingress.tools.plan import OutputPlan
+from segue_ingress.conversation.formats import find_markers
+from segue_ingress.conversation.plan import OutputPlan
+from segue_ingress.parsing.deltas import Delta, ReasoningDelta, TextDelta, ToolCallArguments, ToolCallStart
+from segue_ingress.parsing.parser import OutputParser
 
 Calls = list[tuple[str, str]]
 PLAIN_TAG = re.compile(r"</?(?:function|parameter|invoke)\b")

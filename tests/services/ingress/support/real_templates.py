@@ -16,9 +16,9 @@ from typing import Any
 
 from tokenizers import AddedToken, Tokenizer
 
-from segue_ingress.text.model_files import ModelFiles
-from segue_ingress.text.tokenizer import LocalTokenizer
-from segue_ingress.tools.formats import CALL_FORMATS, find_markers
+from segue_ingress.conversation.formats import CALL_FORMATS, find_markers
+from segue_ingress.templates.model_files import ModelFiles
+from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 from tests.services.ingress.support import tool_templates
 from tests.services.ingress.support.models import byte_level, write_folder
 from tests.services.ingress.support.parsing import PLAIN_TAG

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tokenizers import AddedToken, Tokenizer
 
-from segue_ingress.text.model_files import GEMMA_TEMPLATE, ModelFiles
-from segue_ingress.text.tokenizer import LocalTokenizer
+from segue_ingress.templates.model_files import GEMMA_TEMPLATE, ModelFiles
+from segue_ingress.tokenizing.tokenizer import LocalTokenizer
 from tests.services.ingress.support.models import EOS, byte_level
 
 HERMES = """

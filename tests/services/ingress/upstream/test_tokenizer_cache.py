@@ -17,7 +17,7 @@ import pytest
 
 from segue.models.bundle import CHAT_TEMPLATE, TOKENIZER, Bundle, pack, read_bundle, unpack
 from segue.models.errors import ModelFilesError
-from segue_ingress.text import isolated_tokenizer
+from segue_ingress.tokenizing import isolated_tokenizer
 from tests.services.ingress.support.fakes import FakeCatalog, generates
 from tests.services.ingress.support.harness import Harness, eventually, running
 from tests.services.ingress.support.models import END, byte_level, write_folder

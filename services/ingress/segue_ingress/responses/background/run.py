@@ -22,6 +22,7 @@ from segue.contracts.v1.background_pb2 import BackgroundJob, Ending, Output, Out
 from segue.contracts.v1.common_pb2 import GenerationRequest, PromptLogprobs, TokenLogprobs
 from segue.service.logs import get_logger
 from segue.token_ids import TOKEN_BYTES, TokenIds
+from segue_ingress.conversation.messages import Conversation, TurnTokens
 from segue_ingress.errors import ApiError, internal_error, unavailable
 from segue_ingress.http.endpoint import new_request_id
 from segue_ingress.inference.context import ApiContext
@@ -35,10 +36,9 @@ from segue_ingress.responses.items import to_messages
 from segue_ingress.responses.records import TOO_LARGE, Record, TenantRecords, encode_record, is_running
 from segue_ingress.tenants import Tenant
 from segue_ingress.tenants.quota import Allowance
-from segue_ingress.text.chat_prompt import close_turn
-from segue_ingress.text.messages import Conversation, TurnTokens
-from segue_ingress.text.token_cache import CacheScope
-from segue_ingress.text.tokenizer import ModelTokenizer
+from segue_ingress.tokenizing.chat_prompt import close_turn
+from segue_ingress.tokenizing.token_cache import CacheScope
+from segue_ingress.tokenizing.tokenizer import ModelTokenizer
 from segue_ingress.upstream.background_store import StoreCallError
 from segue_ingress.upstream.progress import Progress
 from segue_ingress.upstream.router_client import SharedPrompt

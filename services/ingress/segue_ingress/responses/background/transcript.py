@@ -14,6 +14,7 @@ from pydantic_core import to_json
 
 from segue.contracts.v1.background_pb2 import BackgroundJob, Ending, Output
 from segue.token_ids import TokenIds
+from segue_ingress.conversation.plan import OutputPlan
 from segue_ingress.errors import ApiError
 from segue_ingress.inference.choice_output import ChoiceOutput
 from segue_ingress.inference.events import Finished, Json, Started
@@ -21,9 +22,8 @@ from segue_ingress.inference.generation import Generation
 from segue_ingress.inference.request import InferenceRequest
 from segue_ingress.inference.thinking import ThinkingBudget
 from segue_ingress.responses.output import OutputStyle, ResponseBuilder, as_queued
-from segue_ingress.text.chat_prompt import OpenTurn
-from segue_ingress.text.detokenizer import TokenBytes
-from segue_ingress.tools.plan import OutputPlan
+from segue_ingress.tokenizing.chat_prompt import OpenTurn
+from segue_ingress.tokenizing.detokenizer import TokenBytes
 
 LOST = ApiError(
     500,

@@ -12,10 +12,10 @@ import pytest
 
 from segue.contracts.v1.background_pb2 import BackgroundJob, Ending, Output
 from segue.contracts.v1.common_pb2 import GenerationRequest
+from segue_ingress.conversation.constraints import Choice, Grammar, JsonSchema, Regex
+from segue_ingress.conversation.formats import CALL_FORMATS, HERMES
 from segue_ingress.responses.background.transcript import _FORMAT, Transcript
 from segue_ingress.responses.output import new_response
-from segue_ingress.tools.constraints import Choice, Grammar, JsonSchema, Regex
-from segue_ingress.tools.formats import CALL_FORMATS, HERMES
 from tests.services.ingress.responses.background.support import BackgroundApi
 from tests.services.ingress.responses.support import WEATHER, spelt_out, tool_call
 from tests.services.ingress.support.fakes import generates

@@ -1,0 +1,102 @@
+"""A conversation in a form that is independent of the client's API and of the model's chat template."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby
+from typing import Any, Literal
+
+from segue.images import Image
+from segue.token_ids import TokenIds
+from segue_ingress.conversation.constraints import JsonSchema
+
+Role = Literal["system", "user", "assistant", "tool"]
+Part = str | Image
+
+
+@dataclass(frozen=True)
+class Tool:
+    """A function that the model may call."""
+
+    name: str
+    description: str | None = None
+    parameters: Mapping[str, Any] | None = None
+    """The JSON schema of the arguments."""
+    strict: bool = False
+    """Whether the arguments must follow the schema. This is not shown to the model."""
+
+
+@dataclass(frozen=True)
+class ToolCall:
+    """A call that the model made. `arguments` is JSON text, normally of an object."""
+
+    id: str
+    name: str
+    arguments: str
+
+
+@dataclass(frozen=True)
+class Message:
+    """One turn. API adapters join content parts into `content` and map the role `developer` to `system`."""
+
+    role: Role
+    content: str = ""
+    tool_calls: tuple[ToolCall, ...] = ()
+    tool_call_id: str | None = None
+    """The call that a `tool` message answers."""
+    reasoning: str | None = None
+    name: str | None = None
+    parts: tuple[Part, ...] = ()
+    """The content parts of a message with images, which the template receives in place of `content`, their text."""
+
+    @classmethod
+    def of(cls, role: Role, parts: Sequence[Part], **fields: Any) -> Message:
+        """Return a message with the parts that `join_parts` has returned."""
+        if len(parts) == 1 and isinstance(parts[0], str):
+            return cls(role, parts[0], **fields)
+        texts = [part for part in parts if isinstance(part, str)]
+        return cls(role, "\n".join(texts), parts=tuple(parts) if len(texts) < len(parts) else (), **fields)
+
+
+def join_parts(parts: list[Part], separator: str) -> list[Part]:
+    """Join adjacent texts. Nothing is put around an image, because that is up to the chat template."""
+    if len(parts) < 2:  # Most messages have one part, and an agent's step has hundreds of messages.
+        return parts
+    joined: list[Part] = []
+    for kind, group in groupby(parts, type):
+        adjacent = list(group)
+        joined += [separator.join(map(str, adjacent))] if kind is str else adjacent
+    return joined
+
+
+@dataclass(frozen=True)
+class TurnTokens:
+    """The ids that the model processed up to the end of a reply, in a form that can be stored and used elsewhere.
+
+    `digest` covers the tokenizer, the prompt's text, which has `text_length` characters, and the reply. A prompt that
+    starts differently, for example because its system message changed, ignores these ids. The last `answer_tokens` of
+    them were generated.
+    """
+
+    digest: bytes
+    text_length: int
+    ids: TokenIds
+    answer_tokens: int
+
+
+@dataclass(frozen=True)
+class Conversation:
+    """Everything that determines a chat prompt. The tool choice is left out so that it cannot change the prefix."""
+
+    messages: Sequence[Message]
+    tools: Sequence[Tool] = ()
+    template_kwargs: Mapping[str, Any] = field(default_factory=dict)
+    """More template variables, such as `enable_thinking` or `documents`."""
+    add_generation_prompt: bool = True
+    continue_final_message: bool = False
+    """Whether to leave the last message open for the model to continue. This overrides `add_generation_prompt`."""
+    previous_turn: TurnTokens | None = None
+    """The stored ids of an earlier turn, whose messages must also be in `messages`."""
+    output_schema: JsonSchema | None = None
+    """The format of the answer, which `output_schema.show_schema` adds to the messages."""

@@ -1,0 +1,89 @@
+"""Compile grammars in a child process, so that a hostile schema can neither stall nor crash the ingress or a worker."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import sys
+from io import BytesIO
+
+from blake3 import blake3
+from cachetools import LRUCache
+
+from segue_ingress.child_process import ChildProcess
+from segue_ingress.conversation.plan import OutputPlan
+from segue_ingress.errors import bad_request, overloaded
+from segue_ingress.grammars import compiler_process
+from segue_ingress.grammars.compiler_process import MAX_CPU_S, MAX_MEMORY_BYTES, OUTPUT_FORMAT
+from segue_ingress.sharing import FairSemaphore
+
+_TIMEOUT_S = 30.0
+_CACHE_BYTES = 16 << 20
+_ENTRY_OVERHEAD_BYTES = 384  # An estimate for the key and the dictionary slots.
+_TOO_COMPLEX = f"-it nests too deeply, or needs over {MAX_CPU_S:g} s or {MAX_MEMORY_BYTES >> 20} MiB to compile"
+
+
+class GrammarCompiler(ChildProcess):
+    """Compiles one grammar at a time. Tenants share its time equally.
+
+    An agent sends the same tools at every step, so recent grammars are cached. Tenants share no entries, or the time
+    of a request would reveal another tenant's schemas.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(compiler_process.__name__)
+        self._turns = FairSemaphore()
+        self._cache: LRUCache[tuple[str, bytes], str] = LRUCache(_CACHE_BYTES, getsizeof=_entry_bytes)
+
+    async def compile(self, plan: OutputPlan, tenant_id: str, constraint_param: str = "response_format") -> str:
+        """Return the plan's serialized grammar, or an empty string if it needs none.
+
+        `constraint_param` is the request field that an error in the plan's constraint is attributed to.
+
+        Raises:
+            ApiError: 400 if the grammar is invalid or too complex, 429 if too many others are waiting, and 503 if
+                the process cannot start.
+        """
+        if not plan.needs_grammar:
+            return ""
+        if not plan.fully_constrained:
+            plan = plan.with_only_strict_schemas()
+        key = (tenant_id, _digest(plan))
+        if key in self._cache:
+            return self._cache[key]
+        try:
+            async with asyncio.timeout(_TIMEOUT_S), self._turns.turn(tenant_id):
+                if key not in self._cache:  # A request ahead in the queue may have had the same plan.
+                    self._cache[key] = await self._compile_in_child(plan, constraint_param)
+                return self._cache[key]
+        except TimeoutError:
+            raise overloaded(f"The schema waited {_TIMEOUT_S:g} s to be compiled: retry later.", 1.0) from None
+
+    async def _compile_in_child(self, plan: OutputPlan, constraint_param: str) -> str:
+        # Both tries share one turn, or the second would wait behind all of the tenant's other first tries.
+        lenient = plan.with_only_strict_schemas()
+        reply, _, subject = (await self.ask(plan) or _TOO_COMPLEX).partition("\t")
+        if not (reply.startswith("+") or subject or plan.forced) and lenient != plan:
+            # A limit was exceeded, perhaps by a schema that the client never asked to have enforced.
+            reply, _, subject = (await self.ask(lenient) or _TOO_COMPLEX).partition("\t")
+        if reply.startswith("+"):
+            return reply[1:]
+        subject = subject or compiler_process.subject(plan)
+        raise bad_request(
+            f"{subject} cannot be enforced: {reply[1:].rstrip('.')}. Correct or simplify it.",
+            constraint_param if subject.startswith(OUTPUT_FORMAT) else "tools",
+            "invalid_schema",
+        )
+
+
+def _digest(plan: OutputPlan) -> bytes:
+    """Hash all that the child process receives, including the order of properties, which a grammar enforces."""
+    pickled = BytesIO()
+    pickler = pickle.Pickler(pickled)
+    pickler.fast = True  # Otherwise the bytes would depend on which equal strings happen to be the same object.
+    pickler.dump(plan)
+    return blake3(pickled.getvalue()).digest()
+
+
+def _entry_bytes(grammar: str) -> int:
+    return sys.getsizeof(grammar) + _ENTRY_OVERHEAD_BYTES

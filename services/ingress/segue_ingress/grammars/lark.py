@@ -1,0 +1,105 @@
+"""Assemble a grammar in llguidance's dialect of Lark, from fixed texts that may contain control tokens.
+
+llguidance's lexer is greedy and never backtracks. If two lexemes can begin at the same place, the longer one rules the
+shorter one out as soon as it matches one more character. The methods below cut texts into lexemes with that in mind.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Mapping
+
+from segue_ingress.conversation.formats import find_markers
+from segue_ingress.grammars.schemas import Json
+
+_ENCODER = json.JSONEncoder(ensure_ascii=False)
+
+
+class LarkBuilder:
+    """Collects the rules and subgrammars of one grammar, each only once.
+
+    A rule matches a sequence of lexemes and tokens. A terminal is a regular expression, and matches one lexeme. The
+    terminal `TEXT` matches any text, but no special token.
+
+    Args:
+        marker_ids: The ids of the markers that must be written as single tokens.
+        textual_markers: Those of them that `TEXT` matches all the same.
+    """
+
+    def __init__(self, marker_ids: Mapping[str, int], textual_markers: Collection[str] = ()) -> None:
+        self._marker_ids = marker_ids
+        self._opaque_ids = {marker: token for marker, token in marker_ids.items() if marker not in textual_markers}
+        self._markers = "|".join([*map(re.escape, marker_ids), "(?!)"])
+        self._lines = ["TEXT: /(?s:.*)/"]
+        self._names: dict[tuple[str, str], str] = {}
+        self._spellings: dict[str, str] = {}
+        self._subgrammars: list[Json] = []
+
+    def serialize(self, start: str) -> str:
+        """Return the grammar whose top rule is `start`."""
+        grammars = [{"lark_grammar": "\n".join([f"start: {start}", *self._lines])}, *self._subgrammars]
+        return json.dumps({"grammars": grammars}, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+
+    def define(self, name: str, expression: str) -> None:
+        """Add a rule whose name was chosen beforehand, as recursion requires."""
+        self._lines.append(f"{name}: {expression}")
+
+    def rule(self, expression: str) -> str:
+        """Return the name of a rule."""
+        return self._name("r", expression)
+
+    def terminal(self, expression: str) -> str:
+        """Return the name of a terminal."""
+        return self._name("T", expression)
+
+    def subgrammar(self, grammar: Json) -> str:
+        """Return a reference to a grammar with `$ref`s and rule names of its own."""
+        key = "@", json.dumps(grammar)
+        if key not in self._names:
+            self._names[key] = name = f"g{len(self._names)}"
+            self._subgrammars.append({"name": name, **grammar})
+        return f"@{self._names[key]}"
+
+    def spell(self, text: str) -> str:
+        """Return the expression for a fixed text, with token ids for its markers.
+
+        The text is cut into the same lexemes as JSON, or else a call that begins with `{"name"` would rule out all JSON
+        content that begins with `{"`.
+        """
+        if text not in self._spellings:
+            parts, ids = re.findall(rf'{self._markers}|"[^"]*"|[,:] |(?s:.)', text), self._marker_ids
+            self._spellings[text] = " ".join(f"<[{ids[part]}]>" if part in ids else quote(part) for part in parts)
+        return self._spellings[text]
+
+    def followed_by(self, terminal: str, end: str) -> str:
+        """Return the expression for a terminal and a fixed text, which are one lexeme up to the text's first token."""
+        joined = re.split(self._markers, end, maxsplit=1)[0]
+        lexeme = self.terminal(f"({terminal}) {quote(joined)}" if joined else terminal)
+        rest = self.spell(end[len(joined) :])
+        return f"{lexeme} {self.rule(rest)}" if rest else lexeme
+
+    def text_without(self, end: str) -> str:
+        """Return a terminal for text without the markers in `end`. It may spell those that only a token stands for."""
+        markers = [quote(marker) for marker in find_markers(end) or [end] if marker not in self._opaque_ids]
+        return self.terminal(f"TEXT & ~(TEXT ({' | '.join(markers)}) TEXT)") if markers else "TEXT"
+
+    def has_token(self, text: str) -> bool:
+        """Return whether a fixed text contains a marker that is written as a single token."""
+        return re.search(self._markers, text) is not None
+
+    def text_with_tokens(self, end: str) -> str:
+        """Return the expression for texts that are each followed by a marker token other than those in `end`."""
+        tokens = [str(token) for marker, token in self._opaque_ids.items() if marker not in end]
+        return f"({self.text_without(end)}? <[{','.join(tokens)}]>)*" if tokens else ""
+
+    def _name(self, prefix: str, expression: str) -> str:
+        if (prefix, expression) not in self._names:
+            self._names[prefix, expression] = name = f"{prefix}{len(self._names)}"
+            self.define(name, expression or '""')
+        return self._names[prefix, expression]
+
+
+def quote(text: str) -> str:
+    """Return the literal that matches `text`."""
+    return _ENCODER.encode(text).replace("\x7f", r"\u007f")

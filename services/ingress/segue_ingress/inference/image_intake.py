@@ -1,0 +1,230 @@
+"""Decide what the model gets for each image of a request, and see to it that workers find the files.
+
+Clients send every earlier screenshot again with each step. Such an image costs one hash of its text and two lookups.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+
+from blake3 import blake3
+
+from segue.continuation import tenancy
+from segue.contracts.v1.images_pb2 import ImageFile, KeepImagesRequest
+from segue.images import MAX_IMAGES, Image, find_runs
+from segue.token_ids import TokenIds
+from segue_ingress.errors import ApiError, unavailable
+from segue_ingress.http.endpoint import Exchange
+from segue_ingress.http.fields import ImagePart
+from segue_ingress.http.omissions import image_note, leave_out
+from segue_ingress.images.decoding import BadImageError, read_file
+from segue_ingress.images.store import Kept, Lost
+from segue_ingress.inference.context import ApiContext
+from segue_ingress.limits import offload
+from segue_ingress.tenants import Tenant
+from segue_ingress.tokenizing.tokenizer import ModelTokenizer
+
+_CUT_STEP = MAX_IMAGES // 2  # Each new cut costs a prefill of nearly the whole prompt.
+_TOO_OLD = f"a conversation shows at most its last {MAX_IMAGES} images"
+_LOST = "it is no longer stored"
+_TIMEOUT_S = 120.0  # For all images of a request. A retry keeps what has been done.
+_UPLOAD_TIMEOUT_S = 30.0
+_RENEWAL_TIMEOUT_S = 5.0  # A request whose images are all known goes on without the catalog after this.
+
+
+@dataclass
+class RequestImages:
+    """The images of one request.
+
+    Attributes:
+        parts: The images in the conversation's order. One from a stored response has an `Image` but no data.
+        stored_within_s: The longest time until a stored response that names them is written, or 0 if there is none.
+        quota_bytes: The tenant's quota for stored responses.
+    """
+
+    api: ApiContext
+    tenant: Tenant
+    parts: Sequence[ImagePart] = ()
+    stored_within_s: int = 0
+    quota_bytes: int = 0
+
+    @cached_property
+    def _owner(self) -> str:
+        return tenancy.owner(self.tenant.salt)
+
+    async def resolve(
+        self, exchange: Exchange, model: str | None, *, counting: bool = False, ask: bool = False
+    ) -> None:
+        """Set each part's `shown`, and upload the files that the bucket lacks.
+
+        Args:
+            exchange: The request.
+            model: The name of its model.
+            counting: Whether only tokens are counted, for which the catalog is not called.
+            ask: Whether to ask the catalog even about images that it has recently confirmed.
+
+        Raises:
+            ApiError: 400 as `leave_out`, 404 for an unknown model, 429 over the quota, 503 during an outage.
+            ClientDisconnectedError: If the client disconnects first.
+        """
+        if not self.parts:
+            return
+        find = self.api.find_model(model) if counting else self.api.wait_for_model(model, exchange.memory)
+        served = await exchange.run_while_connected(find)
+        if served.tokenizer.image_rule is None:
+            reason = f"the model `{served.name}` takes only text ({served.tokenizer.text_only_reason})"
+            for part in self.parts:
+                leave_out(part, reason, text_only=True)
+        else:
+            cut = self._leave_out_oldest()
+            try:
+                async with asyncio.timeout(_TIMEOUT_S):
+                    await exchange.run_while_connected(self._identify(exchange, self.parts[cut:], decode=counting))
+                    if not counting:
+                        await exchange.run_while_connected(self._keep(ask=ask))
+            except TimeoutError:
+                raise unavailable(f"The images were not stored within {_TIMEOUT_S:g} s: retry later.") from None
+        exchange.name_ignored(*(part.path for part in self.parts if isinstance(part.shown, str)))
+        # The request keeps the data only against a rare loss, which is no reason to refuse other requests.
+        if not self._shown() or self.api.memory.reserved > self.api.memory.capacity // 4:
+            exchange.drop_images()
+
+    async def renew(self) -> None:
+        """Before a response is stored, ask for its images again if that is due or has failed."""
+        with suppress(ApiError):
+            await self._keep()
+
+    async def recover(self, tokenizer: ModelTokenizer, prompt: TokenIds, digests: set[str]) -> TokenIds:
+        """Upload the images that a worker has found lost. Those of stored responses become notes instead.
+
+        Returns:
+            The prompt with these notes.
+
+        Raises:
+            ApiError: 503 if the request has dropped an image's data, or during an outage.
+        """
+        for digest in digests:
+            self.api.image_store.remember(self._owner, digest, Lost())
+        lost = {digest: part for digest, part in self._shown().items() if digest in digests}
+        if any(part.characters and not part.data for part in lost.values()):
+            raise unavailable("An image was lost from the bucket: retry the request, which stores it again.")
+        await self._replace(lost)
+        note, gone = await tokenizer.encode(image_note(_LOST)), digests - self._shown().keys()
+        for start, end, image in reversed(find_runs(prompt)):
+            if image.digest in gone:
+                prompt = prompt[:start] + note[: end - start] + prompt[end:]  # A longer prompt might not fit.
+        return prompt
+
+    def _leave_out_oldest(self) -> int:
+        """Leave out the oldest images if there are too many, and return their number. Raises as `leave_out` does."""
+        excess = max(0, len(self.parts) - MAX_IMAGES)
+        new = sum(part.is_new for part in self.parts)
+        rounded_up = math.ceil(excess / _CUT_STEP) * _CUT_STEP
+        cut = max(excess, min(rounded_up, len(self.parts) - new))  # Rounding never takes images of the new message.
+        too_many = f"its message has {new} images, and the limit is {MAX_IMAGES}"
+        for part in self.parts[:cut]:
+            leave_out(part, too_many if part.is_new else _TOO_OLD)
+        return cut
+
+    def _shown(self) -> dict[str, ImagePart]:
+        """Return a part for each digest, and if possible one that came with its data."""
+        parts = sorted(self.parts, key=lambda part: part.characters)
+        return {part.shown.digest: part for part in parts if isinstance(part.shown, Image)}
+
+    async def _identify(self, exchange: Exchange, parts: Sequence[ImagePart], *, decode: bool) -> None:
+        store, hash_key = self.api.image_store, bytes.fromhex(self.tenant.salt)
+        sent = [part for part in parts if not isinstance(part.shown, Image)]
+        keys = await exchange.offload(lambda: [blake3(str(part.data).encode(), key=hash_key).digest() for part in sent])
+        for part, key in zip(sent, keys, strict=True):
+            if not isinstance(found := store.recall(self._owner, key), Image | str):
+                found = await self._read(exchange, part, decode=decode)
+                store.remember(self._owner, key, found)
+            if isinstance(found, str):
+                leave_out(part, found)
+            elif isinstance(reason := store.recall(self._owner, found.digest), str):
+                leave_out(part, reason)
+            else:
+                part.shown = found
+
+    async def _read(self, exchange: Exchange, part: ImagePart, *, decode: bool) -> Image | str:
+        """Return the identity of the image in a part's text, or why it is bad. The part keeps the file instead."""
+        try:
+            file = await _file_of(part)
+            size = await self.api.image_decoder.measure(file, self.tenant.id, decode=decode)
+        except BadImageError as error:
+            return str(error)
+        exchange.memory.shrink_to(exchange.memory.size - len(part.data) + len(file))
+        part.data = file
+        return Image(await offload(partial(tenancy.image_digest, self.tenant.salt, file)), *size)
+
+    async def _keep(self, *, ask: bool = False) -> None:
+        store, parts = self.api.image_store, self._shown()
+        missing, new, due = set[str](), set[str](), set[str]()
+        for digest, part in parts.items():
+            if isinstance(state := store.recall(self._owner, digest), Kept):
+                if ask or not state.covers(self.stored_within_s):
+                    due.add(digest)
+            elif part.data:
+                (missing if isinstance(state, Lost) else new).add(digest)
+            else:
+                due.add(digest)
+        if new or due:
+            request = self._request([ImageFile(digest=digest) for digest in new | due])
+            try:
+                missing |= await store.keep(request, _UPLOAD_TIMEOUT_S if new else _RENEWAL_TIMEOUT_S)
+            except ApiError as error:
+                if new or error.status != 503:
+                    raise
+        await self._replace({digest: part for digest, part in parts.items() if digest in missing})
+
+    async def _replace(self, missing: Mapping[str, ImagePart]) -> None:
+        """Upload missing images in parallel, and leave out those without data. The first failure stops the others."""
+        try:
+            async with asyncio.TaskGroup() as uploads:
+                for digest, part in missing.items():
+                    if part.data:
+                        uploads.create_task(self._upload(digest, part))
+                    else:
+                        self._leave_out(digest, _LOST)
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None
+
+    async def _upload(self, digest: str, part: ImagePart) -> None:
+        store = self.api.image_store
+        async with store.uploads.turn(self.tenant.id):
+            try:
+                file = await _file_of(part)
+                await self.api.image_decoder.measure(file, self.tenant.id, decode=True)
+            except BadImageError as error:
+                store.remember(self._owner, digest, str(error))
+                self._leave_out(digest, str(error))
+            else:
+                await store.keep(self._request([ImageFile(digest=digest, data=file)]), _UPLOAD_TIMEOUT_S)
+
+    def _leave_out(self, digest: str, reason: str) -> None:
+        for part in self.parts[-MAX_IMAGES:]:
+            if isinstance(part.shown, Image) and part.shown.digest == digest:
+                leave_out(part, reason)
+
+    def _request(self, images: Sequence[ImageFile]) -> KeepImagesRequest:
+        return KeepImagesRequest(
+            owner=self._owner, images=images, stored_within_s=self.stored_within_s, quota_bytes=self.quota_bytes
+        )
+
+
+async def take_images(
+    api: ApiContext, exchange: Exchange, tenant: Tenant, model: str | None, *, counting: bool = False
+) -> RequestImages:
+    """Resolve the images of a request that has no stored history. Raises as `RequestImages.resolve` does."""
+    images = RequestImages(api, tenant, exchange.images)
+    await images.resolve(exchange, model, counting=counting)
+    return images
+
+
+async def _file_of(part: ImagePart) -> bytes:
+    return part.data if isinstance(part.data, bytes) else await offload(partial(read_file, part.data))

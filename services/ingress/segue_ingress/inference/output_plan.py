@@ -1,0 +1,101 @@
+"""Derive the expected shape of a chat answer from the request, the chat template and the end of the prompt."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Literal
+
+from segue_ingress.conversation.constraints import Constraint, JsonSchema, NamedTool, ToolChoice
+from segue_ingress.conversation.formats import CALL_FORMATS, CallFormat, ReasoningFormat, find_markers
+from segue_ingress.conversation.messages import Tool
+from segue_ingress.conversation.plan import OutputPlan
+from segue_ingress.errors import abbreviate, bad_request
+from segue_ingress.parsing.quotation import Quotation
+from segue_ingress.tokenizing.chat_prompt import ChatPrompt
+from segue_ingress.tokenizing.tokenizer import ModelTokenizer
+
+# Templates write names without escaping them.
+_TOOL_NAME = re.compile(r"(?! )[\w .:/@$-]{1,256}(?<! )")
+_PROMPT_END_CHARACTERS = 64
+_RESULT_MARKERS = ("<tool_response>", "</tool_response>")  # Qwen's are not special, so nothing else would drop them.
+
+_ReasoningState = Literal["unbegun", "open", "closed"]
+
+
+def plan_output(
+    tokenizer: ModelTokenizer,
+    prompt: ChatPrompt,
+    *,
+    tool_choice: ToolChoice,
+    allowed_tools: Sequence[str] | None,
+    parallel: bool,
+    constraint: Constraint | None,
+) -> OutputPlan:
+    """Plan the answers to a chat prompt.
+
+    Raises:
+        ApiError: 400 if a tool's name is invalid, or the tool choice demands a tool that is not there.
+    """
+    tools = _callable_tools(prompt.conversation.tools, tool_choice, allowed_tools)
+    call_format = CALL_FORMATS[tokenizer.call_format]
+    conversation = prompt.conversation
+    if conversation.continue_final_message:
+        call_format = replace(call_format, content_opening="")
+    forced = tool_choice not in ("auto", "none")
+    reasoning = tokenizer.reasoning_format
+    state = reasoning and _reasoning_state(reasoning, call_format, prompt)
+    markers = [*call_format.markers, *_RESULT_MARKERS] if conversation.tools or call_format.channels else []
+    markers += find_markers(reasoning.start, reasoning.end) if reasoning else []
+    ids = {marker: tokenizer.tag_ids[marker] for marker in markers if marker in tokenizer.tag_ids}
+    special_ids = tokenizer.token_bytes.special_ids
+    begun = conversation.messages[-1].content if conversation.continue_final_message else ""
+    # A grammar keeps closed reasoning closed. Without one, only the format can.
+    if state == "closed" and (forced or constraint is not None or not call_format.reasoning_recurs):
+        reasoning = None
+    return OutputPlan(
+        constraint=constraint,
+        tools=tools,
+        exclusive=bool(conversation.tools) and (tool_choice == "none" or allowed_tools is not None),
+        forced=forced,
+        parallel=parallel and not isinstance(tool_choice, NamedTool),
+        call_format=call_format,
+        reasoning=reasoning,
+        reasoning_open=state == "open",
+        open_quotation=Quotation(begun).opening(),
+        marker_ids=ids,
+        # llguidance also takes added tokens in angle brackets for special ones.
+        textual_markers=tuple(marker for marker in ids if marker[0] != "<" and ids[marker] not in special_ids),
+    )
+
+
+def _callable_tools(tools: Sequence[Tool], choice: ToolChoice, allowed: Sequence[str] | None) -> dict[str, JsonSchema]:
+    schemas = {tool.name: JsonSchema(tool.parameters or {}, tool.strict) for tool in tools}
+    for name in schemas:
+        if not _TOOL_NAME.fullmatch(name):
+            message = f"The tool name {abbreviate(name)!r} is invalid: use up to 256 letters, digits, '_' or '-'."
+            raise bad_request(message, "tools", "invalid_value")
+    if isinstance(choice, NamedTool):
+        allowed = [choice.name]
+    if allowed is not None:
+        if missing := set(allowed) - schemas.keys():
+            message = f"'tool_choice' names {abbreviate(min(missing))!r}: add it to 'tools', which has {list(schemas)}."
+            raise bad_request(message, "tool_choice", "invalid_value")
+        schemas = {name: schemas[name] for name in allowed}
+    if choice == "required" and not schemas:
+        raise bad_request("'tool_choice' requires a call: add at least one tool.", "tool_choice", "invalid_value")
+    return {} if choice == "none" else schemas
+
+
+def _reasoning_state(markers: ReasoningFormat, call_format: CallFormat, prompt: ChatPrompt) -> _ReasoningState:
+    """Return where the prompt leaves the answer's reasoning. Markers in earlier messages do not count."""
+    conversation = prompt.conversation
+    if conversation.continue_final_message and (begun := conversation.messages[-1].content.lstrip()):
+        return "open" if begun.startswith(markers.start) and markers.end not in begun else "closed"
+    if call_format.channels:  # The prompt ends before a message's header, unless it continues the final message.
+        return "unbegun" if call_format.content_opening else "closed"
+    prompt_end = prompt.text[-_PROMPT_END_CHARACTERS:].rstrip()
+    if prompt_end.endswith(markers.end):
+        return "closed"  # Templates switch thinking off by writing an empty block.
+    return "open" if prompt_end.endswith(markers.start.rstrip()) else "unbegun"

@@ -1,0 +1,347 @@
+"""Find where the value of a tagged parameter ends, although nothing in it is escaped and the model may slip.
+
+A value ends where its closing tag closes nothing within it, and more markup of the call follows. In Qwen3-Coder's
+format, with `|` for a line break and END for the token `</tool_call>`:
+
+    a.py|</parameter>|</function>|END                  "a.py"
+    a.py|</parameter>|</function>|</function>|END      "a.py", because surplus closing tags are markup
+    a.py|</function>|END                               "a.py", because the closing tag was evidently left out
+    5|  </parameter>|</parameter>|</function>|END      "5|  </parameter>", because an indented tag is text
+    a.py|</path>|</function>|END                       doubtful: `</path>` is text, or a misspelt closing tag
+    a.py|</parameter>|more|</function>|END             doubtful: the value may have ended before "more"
+
+SECURITY.md, "Tool calls", lists the outputs that no parser can tell apart.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from segue_ingress.conversation.formats import CallFormat, TaggedArguments
+from segue_ingress.parsing.nesting import Nesting, Search
+from segue_ingress.parsing.scanner import GAP, Pattern, Reading, Scanner, Sink
+from segue_ingress.parsing.symbols import MARKERS
+from segue_ingress.parsing.value_types import Schema, alternatives, declarations
+
+TAG_KEY = re.compile(rf'[^<>"\n{MARKERS}]{{0,256}}')
+"""Matches a parameter's name within its tag."""
+
+_MAX_SURPLUS_TAGS = 16
+_KEPT_LINE_CHARACTERS = 64
+_TAG_OR_TOKEN = re.compile(rf"(?:[{MARKERS}]|<[^<>\n]{{0,64}}>?)?")
+_CLOSING_TAG = re.compile(r"</[^<>]{0,64}>\Z")
+_INDENTATION = re.compile(r"\n[ \t]+\Z")
+
+
+@dataclass
+class Value:
+    """A value while it is being read.
+
+    Attributes:
+        key: The parameter's name.
+        sink: Receives the text.
+        schema: The tool's schema.
+        given_keys: The keys of the call so far.
+        may_be_string: Whether the schema allows a string. Otherwise whitespace around the value means nothing.
+        has_indented_opener: Whether the model has indented the call's first parameter, and so may indent other markup.
+        is_blank: Whether the text so far is only whitespace.
+        may_have_ended: Whether the text has passed a closing tag that may have been the value's own.
+        keeps_closing_tags: Whether tags that looked surplus have turned out to close elements of the value.
+        last_line: The end of the text's last line so far.
+    """
+
+    key: str
+    sink: Sink
+    schema: Schema
+    given_keys: Collection[str]
+    may_be_string: bool
+    has_indented_opener: bool
+    is_blank: bool = True
+    may_have_ended: bool = False
+    keeps_closing_tags: bool = False
+    last_line: str = ""
+    _pieces: list[str] = field(default_factory=list)
+    _last_character: str = "\n"  # apart from spaces and tabs
+
+    def add(self, text: str) -> None:
+        """Append non-empty text, and pass it to the sink."""
+        self._pieces.append(text)
+        self.last_line = (self.last_line + text).rpartition("\n")[2][-_KEPT_LINE_CHARACTERS:]
+        self._last_character = text.rstrip(" \t")[-1:] or self._last_character
+        self.is_blank = self.is_blank and text.isspace()
+        self.sink(text)
+
+    @property
+    def text(self) -> str:
+        return "".join(self._pieces)
+
+    @property
+    def ends_in_indentation(self) -> bool:
+        """Whether the last line so far consists of spaces or tabs that belong to a string, and not to the markup."""
+        is_indentation = bool(self.last_line) and self._last_character == "\n"
+        return is_indentation and self.may_be_string and not self.has_indented_opener
+
+    @property
+    def ends_line_or_tag(self) -> bool:
+        """Whether only spaces or tabs have followed the start of a line or the end of a tag."""
+        return self._last_character in "\n>"
+
+    @property
+    def any_key_may_follow(self) -> bool:
+        """Whether the tool expects parameters that it does not declare."""
+        declares_keys = any(node.get("properties") for node in alternatives(self.schema, self.schema))
+        return not declares_keys or bool(self.schema.get("additionalProperties"))
+
+    def is_missing(self, key: str | None) -> bool:
+        """Return whether the tool declares a parameter that the call still lacks."""
+        return key is not None and key not in self.given_keys and bool(declarations(key, self.schema))
+
+
+class ValueEndFinder:
+    """Copies values from a scanner up to their end.
+
+    Args:
+        scanner: The text.
+        call_format: A format with `TaggedArguments`.
+
+    Attributes:
+        start: The markup that begins a parameter.
+        closer: The closing tag of a value.
+        closer_is_token: Whether that tag contains a control token, so that plain text cannot imitate it.
+        imitable: Whether plain text can imitate the tags, but not the marker that ends the block.
+        padded: Whether a line break on each side of a value belongs to the markup.
+        ends: The markup at which a value may end.
+    """
+
+    def __init__(self, scanner: Scanner, call_format: CallFormat) -> None:
+        tags = call_format.arguments
+        assert isinstance(tags, TaggedArguments)
+        pattern = scanner.pattern
+        symbols = scanner.symbols
+        before_key, after_key = tags.head.split("%s")
+        block_start = pattern(call_format.start_marker)
+        block_end = pattern(call_format.end_marker)
+        tail = pattern(call_format.tail)
+        next_head = pattern(call_format.head.partition("%s")[0])
+
+        self.start = pattern(before_key)
+        self.closer = pattern(tags.closer)
+        self.closer_is_token = symbols.has_token(tags.closer)
+        self.imitable = symbols.has_token(call_format.end_marker) and not self.closer_is_token
+        self.padded = after_key.endswith("\n")
+        self._scanner = scanner
+        self._tags = tags
+        self._block = (block_start, block_end)
+        self._quoted_start: Pattern = (call_format.start_marker,) if self.imitable else ()
+        self._opener = pattern(symbols.encode(tags.opener).rstrip(">"))
+        self._exact_end = (symbols.encode(tags.tail) + ("" if self.closer_is_token else "<"),)
+
+        # These cannot stand in a value unless it has opened a parameter. Text may hold one closing tag of XML.
+        if self.closer_is_token:
+            key_closer = pattern(after_key)[:1] if symbols.has_token(after_key) else self.closer[:2]
+            self._strays = [self.closer, self._opener, key_closer]
+        else:
+            self._strays = [self.closer * 2]
+
+        # Where text can imitate a call's tail, only a token, another call or the answer's end confirms it.
+        self._call_ends = [end for end in (tail + block_end, tail + block_start, tail + next_head, block_end) if end]
+        after_closer = self._call_ends if self.imitable else [tail, block_end]
+        self._final_closers = [self.closer + markup for markup in (self.start, *after_closer) if markup]
+        self._closers = [self.closer]
+        self._closed_ends = list(self._final_closers)
+        if self.padded:
+            self._closers.append(_on_new_line(self.closer))
+            self._closed_ends += map(_on_new_line, self._final_closers)
+
+        # If the model leaves out a closing tag, the line break after that tag is still markup.
+        self._unclosed_ends = [tail + block_end + block_start, tail + pattern(call_format.separator or "") + next_head]
+        self._next_parameter = self.start
+        if tags.tail.endswith("\n"):
+            self._unclosed_ends += [_on_new_line(end) for end in self._unclosed_ends]
+            self._next_parameter = _on_new_line(self.start)
+        self.ends = [*self._closers, *self._unclosed_ends]
+
+    def nesting(self) -> Nesting:
+        """Return a new count of this format's tags."""
+        opener = self._opener if self._opener[0] in self.start[0] else self.start  # GLM's key has a tag of its own.
+        return Nesting(self._scanner, opener, self.closer, self._final_closers, self._block)
+
+    def copy(self, value: Value) -> Reading[bool]:
+        """Copy up to the value's end, and return whether that end is certain."""
+        scanner = self._scanner
+        nesting = self.nesting()
+        stops = [*self.ends, self._next_parameter, self._quoted_start, *nesting.tags, *self._strays]
+        guessed = False
+        has_stray = False
+        while (yield from scanner.copy_until(stops, value.add)):
+            is_open = nesting.depth or nesting.blocks
+            is_markup = not is_open and not self._at_indented_tag(value)
+            if is_markup and (yield from self.accept_closing_tags(value)):
+                return not has_stray
+            spare = yield from self._search_at_end(nesting, value)
+            if spare is Search.NOT_FOUND:
+                break
+            if spare is Search.UNDECIDED:
+                guessed = True
+            if spare is None and is_markup and (yield from scanner.at(*self._strays)):
+                has_stray |= not (yield from nesting.at_opener())
+            if not nesting.blocks and (yield from scanner.at(self.closer)):
+                value.may_have_ended = True
+            elif (yield from scanner.at(self._quoted_start)):
+                value.may_have_ended = False  # A real call would begin with the marker's token.
+            yield from nesting.step(value.add)
+
+        # A tag or block that is still open may be that of a later parameter or call, which the value has swallowed.
+        swallowed_parameter = nesting.depth and (guessed or self.closer_is_token)
+        swallowed_call = nesting.blocks and (nesting.depth or value.may_have_ended)
+        if has_stray or swallowed_parameter or swallowed_call:
+            return False
+        if not (yield from scanner.at(*self._closers)):
+            return not self._may_contain_its_closer(value)
+        if self._lacks_padding():
+            # This tag may belong to the value, whose own closing tag the model has then left out.
+            return not (nesting.depth or value.ends_in_indentation)
+        return True
+
+    def copy_exact(self, value: Value) -> Reading[bool]:
+        """Copy up to where a grammar has ended the value (`argument_grammar._string_regex`). That end is certain."""
+        scanner = self._scanner
+        nesting = Nesting(scanner, self._opener, self.closer, ())
+        is_open = False
+        while (yield from scanner.copy_until([self._exact_end, *nesting.tags], value.add)):
+            if not is_open and (yield from scanner.at(self._exact_end)):
+                break
+            if (yield from scanner.at(self.closer)):
+                is_open = False
+            elif value.ends_line_or_tag and not self.closer_is_token:
+                is_open |= yield from nesting.at_opener(or_mention=False)
+            value.add(scanner.advance(1))
+        return True
+
+    def at_closed_end(self) -> Reading[bool]:
+        """Return whether a closing tag comes next, and directly after it a parameter or the end of the call."""
+        return (yield from self._scanner.at(*self._closed_ends))
+
+    def accept_closing_tags(self, value: Value) -> Reading[bool]:
+        """Consume a value's closing tag and any surplus ones, if a missing parameter or the call's end follows them."""
+        scanner = self._scanner
+        position = yield from self._closer_end()
+        if position is None or value.keeps_closing_tags:
+            return False
+        surplus: list[str] = []
+        while True:
+            gap = yield from scanner.look(GAP, position)
+            position += len(gap)
+            if (yield from self._call_continues(value, position)):
+                break
+            tag = yield from scanner.look(_TAG_OR_TOKEN, position)
+            is_closing_tag = _CLOSING_TAG.match(scanner.symbols.spell(tag))
+            if not is_closing_tag or _INDENTATION.search(gap) or len(surplus) == _MAX_SURPLUS_TAGS:
+                return False
+            if self._lacks_padding() and gap and tag == self._tags.closer:
+                return False  # This tag stands where the format puts the closing tag, and the first one does not.
+            surplus.append(tag)
+            position += len(tag)
+        if not self.closer_is_token and any(_count_open(value.text, tag) > 0 for tag in surplus):
+            value.keeps_closing_tags = True  # Counting again at each later tag would take quadratic time.
+            return False
+        scanner.advance(position)
+        return True
+
+    def _call_continues(self, value: Value, position: int) -> Reading[bool]:
+        """Return whether the call's end or a missing parameter begins at a position of the unread text."""
+        for end in self._call_ends:
+            if (yield from self._scanner.match(end, position)) is not None:
+                return True
+        return value.is_missing((yield from self._key_after(self.start, position)))
+
+    def _search_at_end(self, nesting: Nesting, value: Value) -> Reading[Search | None]:
+        """Return whether the value's own closing tag is still to come, or None if no value could end here."""
+        if (yield from self.at_closed_end()):
+            return (yield from self._search_at_closer(nesting, value))
+        if (yield from self._scanner.at(*self._unclosed_ends)):
+            return (yield from nesting.find_spare_closer())
+        return (yield from self._search_at_opener(nesting, value))
+
+    def _search_at_closer(self, nesting: Nesting, value: Value) -> Reading[Search | None]:
+        closer_end = yield from self._closer_end()
+        assert closer_end is not None
+        gap = yield from self._scanner.look(GAP, closer_end)
+        key = yield from self._key_after(self.start, closer_end + len(gap))
+        is_unexpected = key is not None and not (value.is_missing(key) or value.any_key_may_follow)
+        if nesting.depth:
+            # Searching at each element would keep an XML file from streaming.
+            return Search.UNDECIDED if is_unexpected else (yield from nesting.find_spare_closer())
+        if is_unexpected and value.may_be_string and not self.closer_is_token:
+            # The value may be a fragment of XML that reaches from one element into the next.
+            if self._at_indented_tag(value):
+                return None
+            begins_with_closer = value.is_blank and not self._at_line_break()
+            opener_is_text = _INDENTATION.search(gap) and not value.has_indented_opener
+            if begins_with_closer or opener_is_text:
+                return Search.UNDECIDED
+        return Search.NOT_FOUND
+
+    def _search_at_opener(self, nesting: Nesting, value: Value) -> Reading[Search | None]:
+        key = yield from self._key_after(self._next_parameter)
+        begins_line = key is not None
+        if not begins_line:
+            key = yield from self._key_after(self.start)
+        if key == value.key and value.is_blank and not self._at_indented_tag(value):
+            return Search.UNDECIDED  # The model may have doubled the value's opening tag.
+        if value.is_missing(key) and (begins_line or (yield from nesting.at_opener(or_mention=False))):
+            return (yield from nesting.find_spare_closer())
+        may_follow_closer = value.may_have_ended or "</" in value.last_line
+        if begins_line and (may_follow_closer or value.any_key_may_follow):
+            return Search.UNDECIDED  # This may be a parameter that the tool does not declare.
+        return None
+
+    def _may_contain_its_closer(self, value: Value) -> bool:
+        """Return whether a value that has ended without a closing tag may have passed that tag, or a misspelt one."""
+        text = self._scanner.symbols.spell(value.text)
+        if self.padded and value.may_be_string and text.endswith("\n"):
+            return True  # The empty line may be all that is left of the tag.
+        text = text.rstrip()
+        if self._tags.closer in text:
+            return True
+        last_tag = _CLOSING_TAG.search(text)
+        if last_tag and _count_open(text, last_tag[0]) == 0:
+            return False
+        last_line = text.rpartition("\n")[2]
+        return "</" in last_line or last_line.endswith(">") or self._tags.closer.strip("<>") in last_line
+
+    def _at_indented_tag(self, value: Value) -> bool:
+        """Return whether the next tag is indented plain text. A control token is meant wherever it stands."""
+        return value.ends_in_indentation and not self.closer_is_token and not self._at_line_break()
+
+    def _lacks_padding(self) -> bool:
+        """Return whether the line break is missing that the format puts before the closing tag."""
+        return self.padded and not self._at_line_break()
+
+    def _at_line_break(self) -> bool:
+        return self._scanner.unread.startswith("\n")
+
+    def _closer_end(self) -> Reading[int | None]:
+        """Return the end of the closing tag in the unread text, if that tag comes next."""
+        for closer in self._closers:
+            end = yield from self._scanner.match(closer)
+            if end is not None:
+                return end
+        return None
+
+    def _key_after(self, words: Pattern, start: int = 0) -> Reading[str | None]:
+        end = yield from self._scanner.match(words, start)
+        return None if end is None else (yield from self._scanner.look(TAG_KEY, end))
+
+
+def _count_open(text: str, closing_tag: str) -> int:
+    """Return how many more times a text opens the XML element of `closing_tag` than it closes that element."""
+    name = closing_tag.removeprefix("</").removesuffix(">")
+    openers = re.findall(rf"<{re.escape(name)}(?:\s[^<>]*)?(?<!/)>", text)
+    return len(openers) - text.count(closing_tag)
+
+
+def _on_new_line(words: Pattern) -> Pattern:
+    return ("\n" + words[0], *words[1:])

@@ -1,0 +1,12 @@
+"""Render a conversation as text with the model's chat template (docs/api/prompts.md).
+
+`model_files` parses the model's bundle, which holds the template. `chat_template` renders it in these steps:
+
+1. `output_schema` shows the model the schema of its answer.
+2. `template_input` converts the conversation to the data that templates expect. `control_tokens` keeps a client's text
+   from forging the template's tokens.
+3. `fallbacks` rewrites whatever the template would leave out, which `probes` has found by trying it.
+4. `jinja` renders the result.
+
+`images` carries images through all of these steps.
+"""

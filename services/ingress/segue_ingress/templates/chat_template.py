@@ -1,0 +1,155 @@
+"""Render a conversation with a model's chat template (docs/api/prompts.md).
+
+`template_probes` finds the template's call format and abilities when it is loaded, and `template_fallbacks` supplies
+the abilities that turn out to be missing.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Literal
+
+from segue.models.template_variables import SHOW_SCHEMA
+from segue_ingress.conversation.formats import CALL_FORMATS
+from segue_ingress.conversation.messages import Conversation
+from segue_ingress.templates import fallbacks as fallbacks
+from segue_ingress.templates.control_tokens import ControlTokens
+from segue_ingress.templates.images import images_of, render_parts, with_references, with_slots
+from segue_ingress.templates.jinja import JinjaTemplate, TemplateRenderError
+from segue_ingress.templates.model_files import ModelFiles
+from segue_ingress.templates.output_schema import show_schema
+from segue_ingress.templates.probes import Probe
+from segue_ingress.templates.template_input import TemplateData, TemplateInput
+
+__all__ = ["ChatTemplate", "FormatReason", "TemplateRenderError"]
+
+FormatReason = Literal["detected", "override", "generic", "unknown"]
+"""Why a model has its call format. With `unknown`, the template asks for a format that no description matches."""
+
+_CONTINUE_TAG = "SEGUE_CONTINUES_HERE"
+
+
+class ChatTemplate:
+    """A model's chat templates and their abilities.
+
+    Args:
+        files: The model's files, which must include a chat template.
+        control_tokens: The tokens that only the template may write.
+
+    Attributes:
+        source: The Jinja source that is used when there are tools.
+        call_format: The key of `CALL_FORMATS` by which answers are parsed.
+        format_reason: The reason for `call_format`.
+        splits_calls: Whether parallel calls are rendered as one turn each.
+
+    Raises:
+        InvalidTemplateError: If a template does not compile.
+    """
+
+    def __init__(self, files: ModelFiles, control_tokens: ControlTokens) -> None:
+        assert files.chat_template is not None
+        self._control_tokens = control_tokens
+        self._default_variables = files.template_kwargs
+        load = partial(JinjaTemplate, special_tokens=files.special_tokens, today=files.template_date)
+        self._default = load(files.chat_template)
+        self._tool_use = self._default if files.tool_template is None else load(files.tool_template)
+        for template in {self._default, self._tool_use}:
+            template.needs_parts = Probe(template, with_tools=False).needs_parts()
+        marker = "" if isinstance(files.images, str) else files.images.marker
+        self._marker = marker if control_tokens.pattern.search(marker) else ""  # A client could spell any other.
+        with_tools, is_generic = Probe(self._tool_use, with_tools=True), files.tool_call_parser == "generic"
+        self._lists_tools = not is_generic and with_tools.lists_tools()
+        detected = None if is_generic else with_tools.detect_format()
+        self.call_format, self.format_reason = _choose_format(files.tool_call_parser, detected, self._lists_tools)
+        # Calls in the history must look like those that the prompt asks for.
+        own_calls = self._lists_tools or detected == self.call_format
+        spelling = CALL_FORMATS[detected] if detected else None
+        self._default_abilities = self._tool_abilities = Probe(self._default, with_tools=False).abilities(
+            spelling, own_calls=own_calls, marker=self._marker
+        )
+        if self._lists_tools:
+            self._tool_abilities = with_tools.abilities(spelling, own_calls=own_calls, marker=self._marker)
+        self.splits_calls = not self._tool_abilities.parallel_calls
+        self.source = (self._tool_use if self._lists_tools else self._default).source
+
+    def render(self, conversation: Conversation) -> str:
+        """Return the prompt's text. Control tokens that the client spelt are marked (see `control_tokens`).
+
+        Each image is written as its `images.reference`.
+
+        Raises:
+            TemplateRenderError: If the template rejects the conversation.
+            ApiError: 400 if the conversation is too large or its template variables are not allowed.
+        """
+        if images := images_of(conversation):
+            text = with_references(self._render_escaped(with_slots(conversation, images), has_images=True), images)
+        else:
+            text = self._render_escaped(conversation, has_images=False)
+        return self._control_tokens.prune(text)
+
+    def _render_escaped(self, conversation: Conversation, *, has_images: bool) -> str:
+        spelling = CALL_FORMATS[self.call_format]
+        can = self._tool_abilities if conversation.tools else self._default_abilities
+        convert = TemplateInput(
+            self._control_tokens,
+            short_ids=self.call_format.startswith("mistral"),
+            object_arguments=can.object_arguments,
+            any_arguments=can.any_arguments,
+        )
+        given = fallbacks.with_defaults(conversation.template_kwargs, self._default_variables)
+        shown = conversation.messages if given.get(SHOW_SCHEMA) is False else show_schema(conversation)
+        messages = [convert.message(message) for message in shown]
+        tools = [convert.tool(tool) for tool in conversation.tools]
+        variables = {name: convert.value(value) for name, value in given.items()}
+        if conversation.continue_final_message:
+            if not messages or "tool_calls" in messages[-1]:
+                raise TemplateRenderError("only a final message without tool calls can be continued")
+            messages[-1]["content"] += f"{_CONTINUE_TAG} "
+        if tools and not self._lists_tools:
+            messages, tools = fallbacks.describe_tools(messages, tools, spelling), []
+        messages = fallbacks.fit_messages(messages, can, spelling, has_images=has_images)
+        render = partial(
+            self._render_fitted,
+            tools=tools,
+            add_generation_prompt=conversation.add_generation_prompt and not conversation.continue_final_message,
+            variables=fallbacks.fit_variables(variables, can),
+        )
+        as_parts = has_images and can.image_roles
+        text = render_parts(render, messages, can.image_roles, self._marker) if as_parts else render(messages)
+        return _cut_at_tag(text) if conversation.continue_final_message else text
+
+    def _render_fitted(self, messages: list[TemplateData], *, tools: list[TemplateData], **options: Any) -> str:
+        render = partial((self._tool_use if tools else self._default).render, messages, **options)
+        try:
+            return render(tools=tools or None)
+        except TemplateRenderError:
+            fitted = [self._fit_tool(tool) for tool in tools]
+            if fitted == tools:
+                raise
+            return render(tools=fitted)
+
+    def _fit_tool(self, tool: TemplateData) -> TemplateData:
+        """Templates that walk through schemas each fail on other valid ones, so only an attempt can tell."""
+        for candidate in (tool, *fallbacks.plainer_tools(tool)):
+            try:
+                self._tool_use.render([{"role": "user", "content": "?"}], tools=[candidate], add_generation_prompt=True)
+            except TemplateRenderError:
+                continue
+            return candidate
+        return tool
+
+
+def _choose_format(override: str | None, detected: str | None, lists_tools: bool) -> tuple[str, FormatReason]:
+    if override is not None and override != "generic":
+        return override, "override"
+    if detected is not None:
+        return detected, "detected"
+    return "hermes", "unknown" if lists_tools else "generic"
+
+
+def _cut_at_tag(text: str) -> str:
+    """End the text after the final message. The space after the tag shows whether the template trims messages."""
+    before, tag, after = text.rpartition(_CONTINUE_TAG)
+    if not tag:
+        raise TemplateRenderError("the chat template leaves out the final message, so it cannot be continued")
+    return before if after.startswith(" ") else before.rstrip()

@@ -1,0 +1,199 @@
+"""Parse the tokenizer and configuration in a model's bundle (`segue.models.bundle`). No code in them is run.
+
+Only `tokenizer.json` is required. `tokenizer_config.json`, `chat_template.jinja`, `generation_config.json` and
+`config.json` are used if they exist.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import date
+from pathlib import Path
+from typing import Any, get_args
+
+from tokenizers import Tokenizer
+
+from segue.images import MAX_SIDE, ImageRule
+from segue.models.bundle import (
+    CHAT_TEMPLATE,
+    IMAGES,
+    MAX_TEMPLATE_BYTES,
+    OVERRIDES,
+    TOKENIZER,
+    TOOL_TEMPLATE,
+    ToolCallParser,
+    tokenizer_digest,
+)
+from segue.models.template_variables import SPECIAL_TOKENS
+
+GEMMA_TEMPLATE = Path(__file__).with_name("gemma3.jinja")
+_MAX_EOS_IDS = 256
+_MAX_IMAGE_TOKENS = 1 << 17
+_MAX_IMAGE_TEXT = 600  # The characters of a marker, or of the reason for having no rule.
+_SAMPLING_RANGES: dict[str, tuple[type[float], float, float]] = {
+    "temperature": (float, 0, 100),
+    "top_p": (float, 0, 1),
+    "top_k": (int, -1, 1 << 30),
+    "min_p": (float, 0, 1),
+    "repetition_penalty": (float, 0.01, 100),
+    "max_new_tokens": (int, 1, 1 << 30),
+}
+
+
+class BundleError(ValueError):
+    """A bundle's files are unusable, or fail on one input. The message names the problem."""
+
+
+@dataclass(frozen=True)
+class ModelFiles:
+    """The tokenizer of a model and the parts of its configuration that concern text."""
+
+    tokenizer: Tokenizer
+    special_tokens: Mapping[str, str] = field(default_factory=dict)
+    """The text of each special token by name, such as `<bos>` for `bos_token`."""
+    eos_ids: frozenset[int] = frozenset()
+    add_bos: bool = False
+    """Whether the configuration asks for a leading bos token, whatever the tokenizer's post-processor does."""
+    chat_template: str | None = None
+    """The Jinja source, or None if the model has no template."""
+    tool_template: str | None = None
+    """The template named `tool_use`, which some models have for conversations with tools."""
+    sampling_defaults: Mapping[str, float] = field(default_factory=dict)
+    tokenizer_digest: bytes = b""
+    template_date: date | None = None
+    """The date that templates see, or None for the current one."""
+    template_kwargs: Mapping[str, Any] = field(default_factory=dict)
+    """The operator's defaults for the variables of templates."""
+    tool_call_parser: str | None = None
+    """The operator's choice among the keys of `CALL_FORMATS` and `generic`, or None to detect the format."""
+    images: ImageRule | str = "its engine takes only text"
+    """The rule for images, or the reason why the model is text-only."""
+
+
+def parse_model_files(files: Mapping[str, bytes]) -> ModelFiles:
+    """Parse the files of a bundle.
+
+    Raises:
+        BundleError: If a file is invalid.
+    """
+    try:
+        tokenizer = Tokenizer.from_buffer(files[TOKENIZER])
+    except Exception as error:  # the library raises bare Exception
+        raise BundleError(f"{TOKENIZER} is not a valid tokenizer: {error}") from error
+    tokenizer.no_truncation()
+    tokenizer.no_padding()
+    tokenizer_config = _parse_json(files, "tokenizer_config.json")
+    config = _parse_json(files, "config.json")
+    generation_config = _parse_json(files, "generation_config.json")
+    text_config = config.get("text_config") if isinstance(config.get("text_config"), dict) else {}
+    special_tokens = {
+        name: token for name in SPECIAL_TOKENS if (token := _token_text(tokenizer_config.get(name))) is not None
+    }
+    eos = [tokenizer.token_to_id(special_tokens["eos_token"])] if "eos_token" in special_tokens else []
+    for source in (generation_config, config, text_config or {}):
+        configured = source.get("eos_token_id")
+        eos += configured if isinstance(configured, list) else [configured]
+    eos_ids = frozenset(token for token in eos if type(token) is int and 0 <= token < 1 << 31)
+    if len(eos_ids) > _MAX_EOS_IDS:
+        raise BundleError(f"eos_token_id lists {len(eos_ids)} tokens, and the limit is {_MAX_EOS_IDS}")
+    templates = _find_chat_templates(files, tokenizer_config, config)
+    if not all(isinstance(source, str) and len(source) <= MAX_TEMPLATE_BYTES for source in templates.values()):
+        raise BundleError(f"a chat template is not a text of at most {MAX_TEMPLATE_BYTES} characters")
+    overrides = _parse_overrides(files)
+    return ModelFiles(
+        tokenizer=tokenizer,
+        special_tokens=special_tokens,
+        eos_ids=eos_ids,
+        add_bos=tokenizer_config.get("add_bos_token") is True,
+        chat_template=templates.get("default"),
+        tool_template=templates.get("tool_use"),
+        sampling_defaults=_sampling_defaults(generation_config),
+        tokenizer_digest=bytes.fromhex(tokenizer_digest(files)),
+        template_date=date.fromisoformat(day) if (day := overrides.get("chat_template_date")) else None,
+        template_kwargs=dict(overrides.get("default_chat_template_kwargs", {})),
+        tool_call_parser=overrides.get("tool_call_parser"),
+        images=_parse_images(files[IMAGES]) if IMAGES in files else ModelFiles.images,
+    )
+
+
+def _parse_images(content: bytes) -> ImageRule | str:
+    """Return the workers' rule or reason. An unusable rule leaves the model text-only."""
+    try:
+        if isinstance(given := json.loads(content), str):
+            return given[:_MAX_IMAGE_TEXT].encode(errors="replace").decode() or ModelFiles.images
+        rule = ImageRule(**given)
+        # The ingress's own process applies the rule, so it must neither overflow nor take long for the largest image.
+        is_plain = all(type(value) is int and 0 < value < 1 << 31 for value in rule.settings.values())
+        has_marker = 1 < len(rule.marker.encode()) <= _MAX_IMAGE_TEXT
+        if is_plain and has_marker and rule.tokens(MAX_SIDE, MAX_SIDE) <= _MAX_IMAGE_TOKENS:
+            return rule
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError, MemoryError):
+        pass
+    return "this ingress does not understand the workers' rule for images: upgrade it"
+
+
+def _parse_json(files: Mapping[str, bytes], name: str) -> dict[str, Any]:
+    try:
+        content = json.loads(files.get(name, b"{}"))
+    except ValueError as error:
+        raise BundleError(f"{name} is not valid JSON: {error}") from error
+    if not isinstance(content, dict):
+        raise BundleError(f"{name} is not a JSON object")
+    return content
+
+
+def _parse_overrides(files: Mapping[str, bytes]) -> dict[str, Any]:
+    """Return the workers' settings. One from a later release could change the prompt, so it must not be ignored."""
+    overrides = _parse_json(files, OVERRIDES)
+    known = {"chat_template_date", "default_chat_template_kwargs", "tool_call_parser", "aliases"}
+    if unknown := overrides.keys() - known:
+        raise BundleError(f"the workers set {min(unknown)!r}, which this ingress does not know: upgrade it")
+    if (parser := overrides.get("tool_call_parser")) not in (None, *get_args(ToolCallParser)):
+        raise BundleError(f"the workers set tool_call_parser to {parser!r}, unknown to this ingress: upgrade it")
+    return overrides
+
+
+def _token_text(value: object) -> str | None:
+    """Return a special token's text, which is configured as a string or as an object with `content`."""
+    if isinstance(value, dict):
+        value = value.get("content")
+    return value if isinstance(value, str) else None
+
+
+def _sampling_defaults(generation_config: Mapping[str, Any]) -> dict[str, float]:
+    """Return the parameters that vLLM reads from this file. Like vLLM, ignore `do_sample`."""
+    defaults = {}
+    for name, (kind, low, high) in _SAMPLING_RANGES.items():
+        value = generation_config.get(name)
+        if value is None:
+            continue
+        if not isinstance(value, int | float) or not low <= value <= high:
+            raise BundleError(f"generation_config.json sets {name} to {value!r}; give a number from {low} to {high}")
+        defaults[name] = kind(value)
+    return defaults
+
+
+def _find_chat_templates(
+    files: Mapping[str, bytes], tokenizer_config: Mapping[str, Any], config: Mapping[str, Any]
+) -> dict[str, str]:
+    """Return templates by name from the first of: Jinja files, tokenizer_config.json, and Segue's own for Gemma 3."""
+    if CHAT_TEMPLATE in files:
+        names = {"default": CHAT_TEMPLATE, "tool_use": TOOL_TEMPLATE}
+        return {name: _decode_template(files[file], file) for name, file in names.items() if file in files}
+    embedded = tokenizer_config.get("chat_template")
+    if isinstance(embedded, list):
+        return {entry.get("name"): entry.get("template") for entry in embedded}
+    if isinstance(embedded, str):
+        return {"default": embedded}
+    if str(config.get("model_type", "")).startswith("gemma3"):
+        return {"default": GEMMA_TEMPLATE.read_text(encoding="utf-8")}
+    return {}
+
+
+def _decode_template(content: bytes, name: str) -> str:
+    try:
+        return content.decode()
+    except UnicodeDecodeError as error:
+        raise BundleError(f"{name} is not UTF-8 text: {error}") from error

@@ -1,0 +1,137 @@
+"""Convert a conversation to the plain data that chat templates expect, escaping every string from the client."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from segue_ingress.conversation.json_text import parse_json
+from segue_ingress.conversation.messages import Message, Tool, ToolCall
+from segue_ingress.errors import bad_request
+from segue_ingress.templates.control_tokens import ControlTokens
+
+TemplateData = dict[str, Any]
+"""A message, tool or tool call in the layout of transformers' `apply_chat_template`."""
+
+REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
+"""The names under which templates look for a message's reasoning."""
+
+_MAX_ITEMS = 1 << 18
+_MISTRAL_ID = re.compile(r"[A-Za-z0-9]{9}")
+
+
+class TemplateInput:
+    """Convert the parts of one conversation.
+
+    Marks, parsed arguments and indented JSON take much more memory than they did in the request. The methods count
+    them and raise ApiError (400) at a number that is far beyond usual contexts.
+
+    Args:
+        control_tokens: The tokens to escape.
+        short_ids: Whether call ids must be nine letters or digits, as Mistral's templates demand.
+        object_arguments: Whether to parse the arguments of calls. Otherwise they stay JSON text.
+        any_arguments: Whether parsed arguments may be something other than an object. Otherwise their text is put
+            into one.
+    """
+
+    def __init__(
+        self, control_tokens: ControlTokens, *, short_ids: bool, object_arguments: bool, any_arguments: bool
+    ) -> None:
+        self._control_tokens = control_tokens
+        self._short_ids = short_ids
+        self._object_arguments = object_arguments
+        self._any_arguments = any_arguments
+        self._items = 0
+        self._names: dict[str, str] = {}  # Keys, function names and call ids repeat.
+
+    def message(self, message: Message) -> TemplateData:
+        """Convert a message. Unset fields are left out, because templates test for their presence."""
+        data: TemplateData = {"role": message.role, "content": self.value(message.content)}
+        if message.name:
+            data["name"] = self._name(message.name)
+        if message.reasoning:
+            data |= dict.fromkeys(REASONING_KEYS, self.value(message.reasoning))
+        if message.tool_calls:
+            data["tool_calls"] = [self._call(call) for call in message.tool_calls]
+        if message.role == "tool":
+            data["tool_call_id"] = self._call_id(message.tool_call_id or "")
+        return data
+
+    def tool(self, tool: Tool) -> TemplateData:
+        optional = {"description": tool.description, "parameters": tool.parameters}
+        given = {key: self.value(value) for key, value in optional.items() if value is not None}
+        return {"type": "function", "function": {"name": self._name(tool.name), **given}}
+
+    def value(self, value: Any, depth: int = 0) -> Any:
+        """Copy a JSON value with its strings and keys escaped."""
+        if isinstance(value, str):
+            escaped = self._control_tokens.escape(value)
+            self._count(1 + depth + len(escaped) - len(value))
+            return escaped
+        self._count(1 + depth)
+        if isinstance(value, dict | Mapping):
+            return {self._name(key): self.value(item, depth + 1) for key, item in value.items()}
+        if isinstance(value, list | tuple):
+            return [self.value(item, depth + 1) for item in value]
+        return value
+
+    def _call(self, call: ToolCall) -> TemplateData:
+        self._count(sum(map(call.arguments.count, ",[{")))
+        arguments = _parse_arguments(call.arguments) if self._object_arguments else call.arguments.strip() or "{}"
+        if not (self._any_arguments or isinstance(arguments, dict)):
+            arguments = {"arguments": call.arguments}
+        function = {"name": self._name(call.name), "arguments": self.value(arguments)}
+        return {"id": self._call_id(call.id), "type": "function", "function": function}
+
+    def _call_id(self, call_id: str) -> str:
+        if self._short_ids and not _MISTRAL_ID.fullmatch(call_id):
+            return hashlib.sha256(call_id.encode()).hexdigest()[:9]
+        return self._name(call_id)
+
+    def _name(self, name: str) -> str:
+        if (escaped := self._names.get(name)) is None:
+            escaped = self._names[name] = self._control_tokens.escape_name(name)
+        if escaped != name:
+            self._count(len(escaped) - len(name))
+        return escaped
+
+    def _count(self, items: int) -> None:
+        self._items += items
+        if self._items > _MAX_ITEMS:
+            raise bad_request(
+                f"The messages and tools hold more than {_MAX_ITEMS} brackets and JSON values, counting a value once "
+                "for each level of nesting. Shorten them.",
+                code="context_length_exceeded",
+            )
+
+
+def reasoning_as_part(message: TemplateData) -> TemplateData:
+    """Put a message's reasoning into its content, which is where the templates of Ministral 3 and Magistral look."""
+    if "reasoning" not in message:
+        return message
+    parts = [{"type": "thinking", "thinking": message["reasoning"]}, {"type": "text", "text": message["content"]}]
+    return message | {"content": parts}
+
+
+def canonical_arguments(arguments: str) -> str:
+    """Return the same text for all serializations of a value: clients reorder keys, respace, and write 1.0 as 1."""
+    return json.dumps(_canonical(_parse_arguments(arguments)), ensure_ascii=False)
+
+
+def _canonical(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _canonical(value[key]) for key in sorted(value)}
+    if isinstance(value, list):
+        return [_canonical(item) for item in value]
+    return int(value) if isinstance(value, float) and value.is_integer() and abs(value) < 1e21 else value
+
+
+def _parse_arguments(arguments: str) -> Any:
+    """Parse JSON text. Invalid text is kept, since agents send a truncated call back together with its error."""
+    try:
+        return parse_json(arguments.strip() or "{}")
+    except ValueError:
+        return arguments

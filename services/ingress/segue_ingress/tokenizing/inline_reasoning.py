@@ -1,0 +1,40 @@
+"""Recognize reasoning that a client sends back inside a message's content, as in `<think>Hm.</think>Four.`
+
+Chat templates look for such markers themselves, but cannot find them once `control_tokens` has escaped the content.
+Moving the thought forges nothing: the client could have set `reasoning` itself, and both fields are still escaped.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from segue_ingress.conversation.formats import CALL_FORMATS, ReasoningFormat
+from segue_ingress.conversation.messages import Conversation, Message
+from segue_ingress.tokenizing.tokenizer import ModelTokenizer
+
+_LINE_BREAKS = "\r\n"  # Templates write their own around the markers. Spaces stay, since they may be indentation.
+
+
+def extract_reasoning(conversation: Conversation, tokenizer: ModelTokenizer) -> Conversation:
+    """Move a closed thought in the model's format from the start of each assistant message into its `reasoning`."""
+    markers = tokenizer.reasoning_format
+    if markers is None:
+        return conversation
+    content_opening = CALL_FORMATS[tokenizer.call_format].content_opening
+    messages = [_extract(message, markers, content_opening) for message in conversation.messages]
+    return replace(conversation, messages=messages)
+
+
+def _extract(message: Message, markers: ReasoningFormat, content_opening: str) -> Message:
+    if message.role != "assistant" or message.reasoning:
+        return message
+    first_part, *other_parts = message.parts or (message.content,)
+    text = first_part.lstrip() if isinstance(first_part, str) else ""
+    if not text.startswith(markers.start):
+        return message
+    thought, end_marker, answer = text.removeprefix(markers.start).partition(markers.end)
+    if not end_marker:
+        return message
+    answer = answer.lstrip(_LINE_BREAKS).removeprefix(content_opening)
+    rest = Message.of(message.role, [answer, *other_parts])
+    return replace(message, content=rest.content, parts=rest.parts, reasoning=thought.strip(_LINE_BREAKS) or None)

@@ -1,0 +1,100 @@
+"""Keep the packed ids of text that a tenant has sent before, so that a step tokenizes only its new text.
+
+`stretches` and `chat_prompt` choose the keys, which are digests. Tenants share no entries, so the time of a request
+reveals nothing about another tenant's prompts. A miss only costs tokenizing, or prefill if the ids were an answer's.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import TypeVar
+
+from segue_ingress.conversation.messages import TurnTokens
+from segue_ingress.tokenizing.tokenizer import Piece
+
+Entry = TypeVar("Entry", Piece, TurnTokens)
+
+_ENTRY_OVERHEAD_BYTES = 384  # An estimate for the key, the objects and the dictionary slot.
+_FULL_SCOPES = 2  # The whole cache is as large as this many full scopes.
+
+
+@dataclass(frozen=True)
+class CacheScope:
+    """A partition of the cache. Tenants, models and tokenizers never share entries."""
+
+    tenant: str
+    model: str
+    tokenizer: bytes = b""
+
+
+class ScopeTable:
+    """The entries of one scope, least recently used first. Do not keep it across an `await`, which may evict it."""
+
+    def __init__(self) -> None:
+        self.entries: OrderedDict[bytes, Piece | TurnTokens] = OrderedDict()
+        self.size_bytes = 0
+
+    def get(self, key: bytes, kind: type[Entry]) -> Entry | None:
+        """Return an entry, and mark it as recently used."""
+        entry = self.entries.get(key)
+        if not isinstance(entry, kind):
+            return None
+        self.entries.move_to_end(key)
+        return entry
+
+
+class TokenCache:
+    """An LRU cache of token ids for each tenant and model. It is not thread-safe.
+
+    Args:
+        bytes_per_scope: Capacity per tenant and model; 0 disables the cache. All scopes together are limited to
+            twice that, at the expense of the least recently used scope's oldest entries.
+        max_scopes: Maximum number of scopes. The least recently used scope is evicted whole.
+
+    Attributes:
+        size_bytes: The size of all entries.
+    """
+
+    def __init__(self, bytes_per_scope: int, max_scopes: int) -> None:
+        self.size_bytes = 0
+        self._bytes_per_scope = bytes_per_scope
+        self._max_scopes = max_scopes
+        self._tables: OrderedDict[CacheScope, ScopeTable] = OrderedDict()
+
+    def table(self, scope: CacheScope) -> ScopeTable:
+        """Return a scope's entries for reading, and mark the scope as recently used."""
+        if scope not in self._tables:
+            return ScopeTable()
+        self._tables.move_to_end(scope)
+        return self._tables[scope]
+
+    def put(self, scope: CacheScope, key: bytes, entry: Piece | TurnTokens) -> None:
+        """Store an entry, and evict others until the limits hold."""
+        if _size_bytes(entry) > self._bytes_per_scope:
+            return
+        table = self._tables[scope] = self.table(scope)
+        if key in table.entries:
+            self._resize(table, -_size_bytes(table.entries.pop(key)))
+        table.entries[key] = entry
+        self._resize(table, _size_bytes(entry))
+        while table.size_bytes > self._bytes_per_scope:
+            self._evict_oldest(scope)
+        if len(self._tables) > self._max_scopes:
+            self.size_bytes -= self._tables.popitem(last=False)[1].size_bytes
+        while self.size_bytes > _FULL_SCOPES * self._bytes_per_scope:
+            self._evict_oldest(next(iter(self._tables)))
+
+    def _evict_oldest(self, scope: CacheScope) -> None:
+        table = self._tables[scope]
+        self._resize(table, -_size_bytes(table.entries.popitem(last=False)[1]))
+        if not table.entries:
+            del self._tables[scope]
+
+    def _resize(self, table: ScopeTable, change_bytes: int) -> None:
+        table.size_bytes += change_bytes
+        self.size_bytes += change_bytes
+
+
+def _size_bytes(entry: Piece | TurnTokens) -> int:
+    return len(entry.ids.data) + _ENTRY_OVERHEAD_BYTES

@@ -1,0 +1,201 @@
+"""Cached stretches give the ids of the whole text, and a step renders once and tokenizes only what is new."""
+
+from __future__ import annotations
+
+import json
+import random
+from functools import cache
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from tokenizers import AddedToken, Tokenizer, normalizers, pre_tokenizers
+
+from segue_ingress.conversation.messages import Conversation, Message, Tool, ToolCall
+from segue_ingress.errors import ApiError
+from segue_ingress.limits import PromptMeter, Reservation
+from segue_ingress.sharing import Budget
+from segue_ingress.templates.jinja import JinjaTemplate
+from segue_ingress.tokenizing import stretches
+from segue_ingress.tokenizing.chat_prompt import ChatPrompt, build_chat_prompt, cache_turn
+from segue_ingress.tokenizing.token_cache import CacheScope, TokenCache
+from segue_ingress.tokenizing.tokenizer import LocalTokenizer
+from tests.services.ingress.support.models import byte_fallback, byte_level
+from tests.services.ingress.support.real_templates import FAMILIES
+from tests.services.ingress.support.tool_templates import HERMES, tool_model
+
+SCOPE = CacheScope("a", "m")
+KINDS = ("byte level", "prefix space", "sentencepiece", "legacy sentencepiece")
+WORDS = [
+    "the",
+    " the",
+    " ",
+    "  ",
+    "\n",
+    "\t",
+    "e\u0301",
+    "\u0301",
+    "日",
+    "😀",
+    "＜eos＞",
+    "<",
+    "[",
+    "]",
+    '"',
+    "\\udfff",
+]
+NO_SPECIAL_TOKENS = "{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}"
+
+
+def base_tokenizer(kind: str) -> Tokenizer:
+    """Return a tokenizer whose ids depend on the neighbouring text in all the ways that the library offers."""
+    tokenizer = byte_fallback() if "sentencepiece" in kind else byte_level()
+    if kind == "prefix space":
+        tokenizer.normalizer = normalizers.Sequence([normalizers.NFKC(), normalizers.Strip()])
+        tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=True)
+    elif kind == "sentencepiece":
+        tokenizer.normalizer = None
+        tokenizer.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme="first", split=False)
+    elif kind == "legacy sentencepiece":
+        tokenizer.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")])
+    for trait in ("lstrip", "rstrip", "single_word", "normalized"):
+        tokenizer.add_special_tokens([AddedToken(f"<{trait}>", **{"normalized": False, trait: True})])
+    return tokenizer
+
+
+@cache
+def load(family: str, kind: str) -> LocalTokenizer:
+    return FAMILIES[family].model(base=base_tokenizer(kind), special_markers=kind != "prefix space")
+
+
+def tool_step(text: str, result: str) -> list[Message]:
+    call = ToolCall("call00001", "read", json.dumps({"path": text}))
+    return [Message("assistant", text, (call,), reasoning=text), Message("tool", result, tool_call_id=call.id)]
+
+
+class Replica:
+    """A token cache, and the work that its misses cause."""
+
+    def __init__(self, model: LocalTokenizer, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.model, self.cache = model, TokenCache(8 << 20, 8)
+        self.renders = 0
+        self.encoded: list[int] = []  # The characters of each step that tokenizes.
+        render, encode = JinjaTemplate.render, LocalTokenizer.encode_pieces
+
+        def count_render(*arguments: Any, **options: Any) -> str:
+            self.renders += 1
+            return render(*arguments, **options)
+
+        def count_encode(*arguments: Any) -> Any:
+            pieces = encode(*arguments)
+            self.encoded.append(sum(piece.length for piece in pieces))
+            return pieces
+
+        monkeypatch.setattr(JinjaTemplate, "render", count_render)
+        monkeypatch.setattr(LocalTokenizer, "encode_pieces", count_encode)
+
+    async def prompt(self, messages: list[Message], scope: CacheScope = SCOPE) -> ChatPrompt:
+        self.renders, self.encoded = 0, []
+        tools = [Tool("read", "Read a file.")] * any(message.tool_calls for message in messages)
+        return await build_chat_prompt(self.model, self.cache, scope, Conversation(list(messages), tools))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", FAMILIES)
+@settings(max_examples=8, deadline=None)
+@given(st.sampled_from(KINDS), st.sampled_from([4_000, 1 << 20]), st.data())
+async def test_cached_ids_equal_uncached_ids(family: str, kind: str, cache_bytes: int, data: st.DataObject) -> None:
+    model, token_cache = load(family, kind), TokenCache(cache_bytes, 1)
+    controls = sorted(model.control_tokens.ids)
+    hostile = st.sampled_from(controls).flatmap(lambda text: st.sampled_from([text, text[:-1], text[1:]]))
+    texts = st.lists(st.sampled_from(WORDS) | hostile, max_size=5).map("".join)
+    first, second, third = data.draw(st.tuples(texts, texts, texts))
+    messages, tools = [Message("system", first), Message("user", second)], [Tool("read", third)]
+    for more in (tool_step(first, third), [Message("assistant", second), Message("user", first)], tool_step(third, "")):
+        messages = messages + more
+        prompt = await build_chat_prompt(model, token_cache, SCOPE, Conversation(messages, tools))
+        assert prompt.ids == model.control_tokens.encode(prompt.text)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@settings(max_examples=40, deadline=None)
+@given(st.lists(st.sampled_from([*WORDS, *("<eos>", "<lstrip>", "<rstrip>", "<single_word>", "<normalized>") * 3])))
+async def test_tokens_that_depend_on_their_neighbours_keep_their_ids(kind: str, parts: list[str]) -> None:
+    model, token_cache = load("qwen3", kind), TokenCache(1 << 20, 1)
+    for text in ("".join(parts), "".join(parts[1:]), "".join(reversed(parts))):
+        split = stretches.Stretches.split(text, model.split_pattern, model.digest)
+        joined = await stretches.encode_stretches(model, token_cache, SCOPE, split, {}, None)
+        assert joined.ids == model.control_tokens.encode(text)
+
+
+@pytest.mark.parametrize("rewritten", [False, True])
+@pytest.mark.parametrize("family", FAMILIES)
+async def test_a_step_renders_once_and_tokenizes_its_new_text_in_one_call(
+    family: str, rewritten: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica = Replica(load(family, "byte level"), monkeypatch)
+    messages = [Message("user", "Go.")]
+    for step in range(6):
+        messages += tool_step(f"file {step}", f"line {step}\n" * 200)
+    prompt = await replica.prompt(messages)
+    for step in range(3):
+        generated = replica.model.control_tokens.encode(f"Answer {step}.")
+        cache_turn(replica.model, replica.cache, SCOPE, prompt, Message("assistant", f"Answer {step}."), generated)
+        assert replica.renders == 1
+        messages += [Message("assistant", f"Answer {step}" + ("!" if rewritten else ".")), Message("user", f"{step}?")]
+        prompt = await replica.prompt(messages)
+        assert replica.renders == len(replica.encoded) == 1
+        assert replica.encoded[0] < 1_000 < len(prompt.text) / 8
+
+
+async def test_tenants_share_no_stretches(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica, messages = Replica(tool_model(HERMES), monkeypatch), [Message("user", "A secret.")]
+    await replica.prompt(messages)
+    for scope in (CacheScope("b", "m"), CacheScope("a", "n"), CacheScope("a", "m", b"other")):
+        prompt = await replica.prompt(messages, scope)
+        assert replica.encoded == [len(prompt.text)]
+    await replica.prompt(messages)
+    assert replica.encoded == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_long_stretch_that_grows_is_tokenized_from_its_last_piece(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica, rng = Replica(tool_model(NO_SPECIAL_TOKENS, base_tokenizer(kind)), monkeypatch), random.Random(1)
+    messages: list[Message] = []
+    for words in (30_000, 10, 1_000, 1_000):
+        messages.append(Message("user", "".join(rng.choices([*WORDS, "<eos>"], k=words))))
+        prompt = await replica.prompt(messages)
+        assert len(messages) == 1 or sum(replica.encoded) < 22_000 < len(prompt.text) / 2
+    assert prompt.ids == replica.model.control_tokens.encode(prompt.text)
+
+
+async def test_a_long_stretch_without_word_breaks_is_cached_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = Replica(tool_model(HERMES), monkeypatch)
+    messages = [Message("user", "the " * 5_000 + "x" * 20_000 + " the" * 100)]
+    first = await replica.prompt(messages)
+    assert (await replica.prompt(messages)).ids == first.ids == replica.model.control_tokens.encode(first.text)
+    assert replica.encoded == []
+
+
+async def test_the_number_of_stretches_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stretches, "_MAX_STRETCHES", 4)
+    replica = Replica(tool_model(HERMES), monkeypatch)
+    prompt = await replica.prompt([Message("user", str(index)) for index in range(20)])
+    assert prompt.ids == replica.model.control_tokens.encode(prompt.text)
+    assert len(replica.cache.table(SCOPE).entries) <= 5
+
+
+@pytest.mark.parametrize("words", [100, 10_000])
+async def test_cached_ids_count_against_the_context(words: int) -> None:
+    model, token_cache = tool_model(HERMES), TokenCache(1 << 20, 1)
+    chat = Conversation([Message("user", "the " * words)])
+    tokens = len((await build_chat_prompt(model, token_cache, SCOPE, chat)).ids)
+    await build_chat_prompt(model, token_cache, SCOPE, chat, PromptMeter(tokens, "", Reservation(Budget(1 << 30))))
+    with pytest.raises(ApiError, match="context length"):
+        await build_chat_prompt(
+            model, token_cache, SCOPE, chat, PromptMeter(tokens - 1, "", Reservation(Budget(1 << 30)))
+        )
